@@ -96,7 +96,10 @@ class BadSectors:
     def _mend(self, node: Node, op: Op) -> bool:
         core, peer = node.core, node.core.state.peers[node.peer]
         self._errors[op] += 1
-        has_peer = (peer.is_established and peer.is_member) or peer.source is not None
+        has_peer = any(
+            (each.is_established and each.is_named) or each.source is not None
+            for each in core.state.others()
+        )
         may = core.serving and (has_peer or not peer.is_member)
         may = may and not core.verification.state.sectors.is_exhausted
         must = may and self._errors[op] == 1
@@ -110,12 +113,12 @@ class BadSectors:
         return is_mended
 
     def drill(self) -> None:
-        """Under load, a bad sector is read and repaired. One that both nodes lack is given up."""
+        """Under load, a bad sector is read and repaired. One that all nodes lack is given up."""
         scenario, world = self._scenario, self._scenario.world
         node, choice = world.primary(), random.Random(f"bad sectors {scenario.plan.seed}")
         if node is None:
             return
-        for each in world.nodes.values():
+        for each in world.replicas.values():
             self._heal(each, self._bad(each, 0, each.data.size_bytes))
         if world.timeouts.disk_timeout_s:
             self._damage.preparation_s = (0.002, 0.02)  # a slower commit makes the node unfit
@@ -129,26 +132,28 @@ class BadSectors:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} stays without its peer after a mend")
             place = choice.choice(sorted(node.ledger._open) or [0]) * SECTOR_BYTES
             place = min(place, node.data.size_bytes - SECTOR_BYTES)
-            on_both, given_up, earlier = number == 2, self.given_up, self._errors.copy()
-            for each in world.nodes.values() if on_both else [node]:
+            on_all, given_up, earlier = number == 2, self.given_up, self._errors.copy()
+            for each in world.replicas.values() if on_all else [node]:
                 self._damage.plant(each, place, Mark.BAD)
             # The core abandons a mend that is too slow, and a simulated disk can be.
             is_slow = self._read(node, place) > world.timeouts.peer_timeout_s
-            self._heal(world.other(node), self._bad(world.other(node), place, SECTOR_BYTES))
+            for each in world.replicas.values():
+                if each is not node:
+                    self._heal(each, self._bad(each, place, SECTOR_BYTES))
             if self._bad(node, place, SECTOR_BYTES):
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} has not repaired byte {place}")
             # A long read may have used up its attempts on the sectors of earlier rounds.
             is_worn = any(n <= ATTEMPTS_MAX < self._errors[op] for op, n in earlier.items())
             has_reason = (
-                on_both or is_slow or is_worn or node.core.verification.state.sectors.is_exhausted
+                on_all or is_slow or is_worn or node.core.verification.state.sectors.is_exhausted
             )
             if self.given_up > given_up and not has_reason:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} loses its replica for byte {place}")
-            if on_both and self.given_up == given_up:
+            if on_all and self.given_up == given_up:
                 raise Violation(Rule.BAD_SECTOR, f"byte {place} was read, but no node has it")
         if rounds > ERRORS_MAX and self.given_up == given_up:
             raise Violation(Rule.BAD_SECTOR, f"{node.name} survives {rounds} bad sectors")
-        for each in world.nodes.values():
+        for each in world.replicas.values():
             each.core.verification.state.sectors._error_times_s.clear()  # an hour passes
 
     def _read(self, node: Node, place: int) -> float:

@@ -36,7 +36,7 @@ def with_tampering(plan: Plan) -> Plan:
 
 
 class Drill:
-    """The episodes of one seed. Each begins and ends with a pair that is in sync."""
+    """The episodes of one seed. Each begins and ends with all replicas in sync."""
 
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario
@@ -52,8 +52,8 @@ class Drill:
             for node in self._world.every.values() if has_marks else ():
                 scenario.damage.marks(node).clear()
                 scenario.damage.on_marks_changed()
-            episode(self._choice.choice(list(self._world.nodes.values())))
-            for node in self._world.nodes.values():
+            episode(self._choice.choice(list(self._world.replicas.values())))
+            for node in self._world.replicas.values():
                 if not node.running:
                     node.start()
             for client in scenario.clients:
@@ -66,7 +66,7 @@ class Drill:
     # Episodes.
 
     def _rot(self, victim: Node) -> None:
-        for node in self._world.nodes.values():
+        for node in self._world.replicas.values():
             self._plant(node, self._choice.choice(list(Mark)))
         self._scatter()
         self._kill(victim)
@@ -96,7 +96,7 @@ class Drill:
     def _both_crash(self, victim: Node) -> None:
         scenario, world, choice = self._scenario, self._world, self._choice
         self._plant(victim, Mark.FLIPPED)
-        for node in world.nodes.values():
+        for node in world.replicas.values():
             verifying.stop_verify(scenario, node, ())
         scenario.damage.preparation_s = (0.002,)
         scenario.run(2.0)
@@ -114,7 +114,7 @@ class Drill:
 
     def _blocks(self) -> range:
         return range(
-            min(node.core.served_bytes for node in self._world.nodes.values()) // BLOCK_BYTES
+            min(node.core.served_bytes for node in self._world.replicas.values()) // BLOCK_BYTES
         )
 
     def _is_reserved(self, block: int) -> bool:
@@ -124,7 +124,7 @@ class Drill:
     def _plant(self, node: Node, mark: Mark) -> None:
         written, damage = self._world.exactness.written, self._scenario.damage
         taken = {
-            at // BLOCK_BYTES for each in self._world.nodes.values() for at in damage.marks(each)
+            at // BLOCK_BYTES for each in self._world.replicas.values() for at in damage.marks(each)
         }
         cold = [
             block

@@ -1,4 +1,4 @@
-"""What both nodes know of verifying a volume: the differences, the damage, and the latest run.
+"""What the nodes know of verifying a volume: the differences, the damage, and the latest run.
 
 `Findings` is one immutable value. A node sends all of it to its peer and stores all of it, so every
 copy is consistent in itself: the differences are those of the moment at which the run had reached
@@ -8,6 +8,7 @@ its cursor. An older copy therefore only repeats work. `merge` decides between t
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from itertools import pairwise
 from typing import Any
@@ -19,6 +20,7 @@ from repl.core.model.differences import (
     Difference,
     Differences,
     agrees,
+    is_exact,
     overlapping,
     revise,
     union,
@@ -27,8 +29,12 @@ from repl.core.model.throttle import RATE_BYTES_PER_S_MAX
 from repl.core.wire import Fields, PeerError
 
 TEXT_CHARACTERS_MAX = 300
-#: The most nodes whose damage is kept.
-NODES_MAX = 2
+#: The most nodes whose damage is kept. Release 0.4 reads no more than a pair has.
+NODES_MAX = 3
+PAIR = 2
+#: The most names in `VerifyRun.left_out`. Replicas can be replaced during a run.
+LEFT_OUT_MAX = 8
+_FIELDS_OF_THREE = ("three_ids", "left_out", "left_out_from")
 
 
 class RunState(enum.IntEnum):
@@ -66,6 +72,11 @@ class VerifyRun:
     heals: bool = False
     #: For a self-check, the id of the node that checks its own replica. Otherwise 0.
     alone_id: int = 0
+    #: The ascending node ids of the three replicas that it has compared. Empty for a pair.
+    three_ids: tuple[int, ...] = ()
+    #: The nodes whose replicas were away for a part of it, and where the first such part begins.
+    left_out: tuple[str, ...] = ()
+    left_out_from: int = 0
 
     @property
     def kind(self) -> str:
@@ -87,7 +98,7 @@ class Findings:
     damage: tuple[Damage, ...] = ()
     #: It lists damage that was found without the peer, or outside a run. No merge drops that.
     has_news: bool = False
-    #: The blocks that were damaged on both nodes. Their joined ranges of damage do not show that.
+    #: The blocks that were damaged on every node. Their joined ranges of damage do not show that.
     lost: Differences = ()
     #: The `number` of the run that has set `verified_s`.
     verified_number: int = 0
@@ -106,30 +117,48 @@ class Findings:
         """Return the damage of a node's replica."""
         return next((each for each in self.damage if each.node_id == node_id), Damage(node_id))
 
-    def record(self, seen: Seen, repaired_bytes: int, now_s: int) -> Findings:
+    def record(
+        self, seen: Seen, repaired_bytes: int, now_s: int, replica_count: int = PAIR
+    ) -> Findings:
         """Replace what is known of a range. One replica alone says nothing of differences."""
-        is_pair = len(seen.node_ids) > 1
+        is_alone = len(seen.node_ids) == 1
+        is_of_all = len(seen.node_ids) >= replica_count
         differences, passes = self.differences, self.verified_number
-        if is_pair:
+        if is_of_all:
             differences = revise(differences, seen.start, seen.end, seen.left, repaired_bytes)
+        elif not is_alone:
+            differences = self._differences_after_two_of_three(seen)
         everywhere = seen.damaged_everywhere()
-        if not is_pair:
+        if not is_of_all:
             everywhere = [each for each in everywhere if overlapping(self.lost, each[0], sum(each))]
         lost = revise(self.lost, seen.start, seen.end, everywhere, 0)
         damage = [self.damage_of(each).revise(seen, passes, now_s) for each in seen.node_ids]
-        damage += [
-            each for each in self.damage if not is_pair and each.node_id not in seen.node_ids
-        ]
-        has_news = self.has_news or (not is_pair and any(seen.damaged.values()))
-        return replace(
-            self, differences=differences, damage=_kept(damage), has_news=has_news, lost=lost
-        )
+        if not is_of_all:
+            damage += [each for each in self.damage if each.node_id not in seen.node_ids]
+        has_news = self.has_news or (is_alone and any(seen.damaged.values()))
+        kept = _kept(damage, max(replica_count, len(self.damage)))
+        return replace(self, differences=differences, damage=kept, has_news=has_news, lost=lost)
 
-    def note(self, seen: Seen, now_s: int) -> Findings:
+    def _differences_after_two_of_three(self, seen: Seen) -> Differences:
+        """Keep each difference that has no proof, because the unread replica may be part of it."""
+        proven = [
+            Difference(start, end, end - start)
+            for node_id in seen.node_ids
+            for each in overlapping(self.damage_of(node_id).ranges, seen.start, seen.end)
+            if is_exact(each)
+            for start, end in [(max(each.start, seen.start), min(each.end, seen.end))]
+        ]
+        found = revise((), seen.start, seen.end, seen.left, 0)
+        if self.running is not None and self.running.source_id:
+            # A repair can accept damage as right, and the unread replica knows nothing of that.
+            return union(self.differences, found, *[(each,) for each in proven])
+        return union(_without(self.differences, proven), found)
+
+    def note(self, seen: Seen, now_s: int, replica_count: int = PAIR) -> Findings:
         """Record what was found outside a run."""
         if self._has_listed(seen):
             return self  # this is most reads around damage, and the lists are long
-        new = self.record(seen, 0, now_s)
+        new = self.record(seen, 0, now_s, replica_count)
         return self if new == self else replace(new, revision=self.revision + 1, has_news=True)
 
     def _has_listed(self, seen: Seen) -> bool:
@@ -162,11 +191,35 @@ class Findings:
         run = replace(run, end=end, cursor=run.cursor - run.cursor % BLOCK_BYTES)
         return replace(self, revision=self.revision + 1, run=run)
 
+    def leave_out(self, node: str) -> Findings:
+        """Record that the run goes on without the replica of a node."""
+        run = self.running
+        assert run is not None
+        first = min(run.left_out_from, run.cursor) if run.left_out else run.cursor
+        names = tuple(sorted({*run.left_out, node}))[:LEFT_OUT_MAX]
+        return self._with_run(replace(run, left_out=names, left_out_from=first))
+
+    def include_all(self, node_ids: tuple[int, ...]) -> Findings:
+        """Record that the run goes on with every replica. It goes back to what one has missed."""
+        run = self.running
+        assert run is not None
+        three_ids = tuple(sorted(node_ids)) if len(node_ids) > PAIR else ()
+        cursor = min(run.left_out_from, run.cursor) if run.left_out else run.cursor
+        if three_ids and three_ids != run.three_ids:
+            cursor = run.start
+        if cursor != run.cursor:
+            cursor -= cursor % BLOCK_BYTES
+        run = replace(run, cursor=cursor, three_ids=three_ids, left_out=(), left_out_from=0)
+        return self._with_run(run)
+
+    def _with_run(self, run: VerifyRun) -> Findings:
+        return self if run == self.run else replace(self, revision=self.revision + 1, run=run)
+
     def finish(self, now_s: int, *, has_read_all: bool = True) -> Findings:
         """End the run, whose cursor has reached its end. `has_read_all`: every replica."""
         run = self.running
         assert run is not None and run.cursor == run.end, "a run ends at its end"
-        is_verified = run.is_whole and not run.source_id and has_read_all
+        is_verified = run.is_whole and not run.source_id and has_read_all and not run.left_out
         return replace(
             self,
             revision=self.revision + 1,
@@ -192,6 +245,25 @@ class Findings:
         stopped = replace(stopped, differences=(), damage=tuple(damage), lost=())
         return replace(stopped, number=number, revision=0)
 
+    def without_damage_of(self, node_id: int) -> Findings:
+        """Forget the damage of one of three replicas, because it is overwritten or gone."""
+        gone = self.damage_of(node_id).ranges
+        if not gone:
+            return self
+        damage = tuple(replace(d, ranges=()) if d.node_id == node_id else d for d in self.damage)
+        differences = _without(self.differences, filter(is_exact, gone))
+        return replace(self, revision=self.revision + 1, damage=damage, differences=differences)
+
+    def for_a_pair(self) -> Findings:
+        """Return what a node can read whose release knows only pairs."""
+        return replace(self, damage=_kept(list(self.damage), PAIR))
+
+    @property
+    def is_of_three(self) -> bool:
+        """Whether they have anything that the findings of a pair cannot have."""
+        run = self.run
+        return len(self.damage) > PAIR or (run is not None and bool(run.three_ids or run.left_out))
+
     def with_damage_of(self, mine: Findings) -> Findings:
         """Complete the copy of a peer that knows nothing of damage."""
         run, known = self.run, mine.run
@@ -201,14 +273,22 @@ class Findings:
         return replace(self, run=run, damage=mine.damage, lost=mine.lost, verified_number=number)
 
 
-def _kept(damage: list[Damage]) -> tuple[Damage, ...]:
+def _without(differences: Differences, ranges: Iterable[Difference]) -> Differences:
+    for start, end, _ in ranges:
+        differences = revise(differences, start, end, (), 0)
+    return differences
+
+
+def _kept(damage: list[Damage], count_max: int) -> tuple[Damage, ...]:
     """Return the records that say something, of the nodes with the latest damage."""
     latest = sorted(damage, key=lambda each: (-each.found_s, each.node_id))
     filled = [each for each in latest if each.found_bytes or each.ranges]
-    return tuple(sorted(filled[:NODES_MAX], key=lambda each: each.node_id))
+    if count_max > PAIR:
+        filled.sort(key=lambda each: not each.ranges)  # a former replica makes way first
+    return tuple(sorted(filled[:count_max], key=lambda each: each.node_id))
 
 
-def merge(one: Findings, other: Findings) -> Findings:
+def merge(one: Findings, other: Findings, replica_count: int = PAIR) -> Findings:
     """Return the findings that both nodes keep. The order of the arguments does not matter."""
     older, newer = sorted((one, other), key=_age)
     damage = {each.node_id: each for each in newer.damage}
@@ -218,12 +298,25 @@ def merge(one: Findings, other: Findings) -> Findings:
         damage[each.node_id] = replace(both, ranges=ranges)
     newer = replace(newer, has_news=False)
     lost = union(newer.lost, older.lost) if older.has_news else newer.lost
-    if (kept := _kept(list(damage.values()))) != newer.damage or lost != newer.lost:
+    count_max = max(replica_count, len(one.damage), len(other.damage))
+    if (kept := _kept(list(damage.values()), count_max)) != newer.damage or lost != newer.lost:
         newer = replace(newer, damage=kept, lost=lost, revision=newer.revision + 1)
     ended, run = older.run, newer.running
     if ended and run and ended.id == run.id and ended.state is RunState.STOPPED:
         return newer.stop(ended.ended_s, ended.reason)
     return newer
+
+
+def merge_returned(primary: Findings, returned: Findings) -> Findings:
+    """Merge the copy of one of three replicas that has just connected to the primary.
+
+    It may have a later run, and know nothing of what the other two have found meanwhile.
+    """
+    merged = merge(replace(primary, has_news=True), returned, NODES_MAX)
+    differences = union(merged.differences, primary.differences)
+    if differences == merged.differences:
+        return merged
+    return replace(merged, differences=differences, revision=merged.revision + 1)
 
 
 def _age(findings: Findings) -> tuple[int, int, bool, int, int, bool, str]:
@@ -239,7 +332,7 @@ def to_json(findings: Findings) -> dict[str, Any]:
     return {
         "number": findings.number,
         "revision": findings.revision,
-        "runs": [asdict(run) | {"state": int(run.state)} for run in [findings.run] if run],
+        "runs": [_run_to_json(run) for run in [findings.run] if run],
         "differences": _flat(findings.differences),
         "verified_s": findings.verified_s,
         "damage": [asdict(each) | {"ranges": _flat(each.ranges)} for each in findings.damage],
@@ -247,6 +340,13 @@ def to_json(findings: Findings) -> dict[str, Any]:
         "lost": _flat(findings.lost),
         "verified_number": findings.verified_number,
     }
+
+
+def _run_to_json(run: VerifyRun) -> dict[str, Any]:
+    body = asdict(run) | {"state": int(run.state)}
+    if run.three_ids or run.left_out:
+        return body | {"three_ids": list(run.three_ids), "left_out": list(run.left_out)}
+    return {key: value for key, value in body.items() if key not in _FIELDS_OF_THREE}
 
 
 def _flat(differences: Differences) -> list[int]:
@@ -304,6 +404,15 @@ def _run_from(fields: Fields) -> VerifyRun:
         heals=fields.has("heals") and fields.flag("heals"),
         alone_id=fields.number("alone_id") if fields.has("alone_id") else 0,
     )
+    if fields.has("three_ids"):
+        run = replace(
+            run,
+            three_ids=fields.numbers("three_ids", NODES_MAX),
+            left_out=fields.texts("left_out", LEFT_OUT_MAX, TEXT_CHARACTERS_MAX),
+            left_out_from=fields.number("left_out_from"),
+        )
+    if run.left_out and run.left_out_from < run.start:
+        raise PeerError("VERIFY_STATE: the part that was left out begins before the run")
     is_aligned = run.cursor == run.end or not run.cursor % BLOCK_BYTES
     is_cursor = run.start <= run.cursor <= run.end and is_aligned
     if not is_cursor or run.rate_bytes_per_s > RATE_BYTES_PER_S_MAX:

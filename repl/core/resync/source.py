@@ -370,7 +370,7 @@ class Source:
         """Leave a change that the target is not sent to the next pass."""
         # The dirty bit alone would be cleared by a chunk that was sent before this change.
         self._skipped.mark(offset, length)
-        self._dirty.mark(offset, length)
+        self._peer.mark_dirty(offset, length)
         self.write_launched(offset, length)
 
     def chunk_read(self, number: int, hole_end: int, digests: bytes | None) -> None:
@@ -447,10 +447,10 @@ class Source:
         is_queued = bool(self._peer.waiting_writes or self._writes.slots.waiting)
         # A write that waits for a member may keep the heal from its blocks until the resync ends.
         # A member has had their content, which is older than any write in flight.
-        is_postponed = self._peer.is_member and is_queued
+        is_postponed = self._peer.is_named and is_queued
         if is_postponed or self._lost.issuperset(_blocks_of(spans)):
             chunk.parts = _parts_around(chunk.offset, data, spans)
-            if self._peer.is_guest:
+            if self._is_newcomer:
                 # A blank newcomer has nothing to keep, and its digests would call its zeroes right.
                 chunk.parts += [(offset, bytes(length)) for offset, length in spans]
             self.chunk_read(number, 0, None)
@@ -466,6 +466,11 @@ class Source:
             retry()
 
         heal(spans, on_healed)
+
+    @property
+    def _is_newcomer(self) -> bool:
+        """Whether the target is that of a move. A third replica may have the only good copy."""
+        return self._peer.is_guest and self._peer is not self._volume.third
 
     def _send_parts(self, chunk: _Chunk, parts: list[tuple[int, bytes]]) -> None:
         if not parts:
@@ -501,6 +506,8 @@ class Source:
             return False
         if not self._dirty.any_in(offset, length):
             return True
+        if peer.is_guest:
+            return False  # only its own bitmap may tell of a write that it lacks
         return peer.missed.blocks is not None and not peer.missed.blocks.any_in(offset, length)
 
     def _again(self, chunk: _Chunk) -> None:
@@ -520,7 +527,7 @@ class Source:
 
     def ended(self) -> None:
         """Release all reservations, because the connection has ended."""
-        if self._peer.is_guest:
+        if self._is_newcomer:
             for offset in self._lost:
                 self._dirty.mark(offset, min(BLOCK_BYTES, self._dirty.size_bytes - offset))
         self.pace.on_connection_ended()
@@ -625,13 +632,13 @@ class Source:
     def _done(self, offset: int, length: int) -> None:
         before_bytes = self._dirty.set_bytes
         self._dirty.clear(offset, length)
-        if self._peer.is_guest:
+        if self._peer.is_guest or self._volume.third is not None:
             self._keep_unsent(offset, length)
         done_bytes = max(0, before_bytes - self._dirty.set_bytes)
         self._peer.progress.done(done_bytes, self._volume.now)
 
     def _keep_unsent(self, offset: int, length: int) -> None:
-        """Keep the blocks dirty whose change may be newer than what a newcomer has got."""
+        """Keep the blocks dirty whose change may be newer than what the target has got."""
         for span in self._volume.rewritten:
             self._dirty.mark(*span)
         if self._skipped.count:

@@ -1,6 +1,6 @@
 """The last part of a verify of the whole volume: each node checks its snapshots' saved blocks.
 
-It begins when the run's cursor has reached its end. The leader finishes the run once both listings
+It begins when the run's cursor has reached its end. The leader finishes the run once all listings
 name it as checked. So the run's limits, and an order to stop, hold for this part too.
 """
 
@@ -40,12 +40,16 @@ class SnapshotCheck:
 
     def is_awaited(self, run: VerifyRun) -> bool:
         """Return whether a node has yet to check its snapshots for a run that is at its end."""
-        exchange, theirs = self._exchange, self._exchange.theirs
+        exchange = self._exchange
         if self._is_due(run):
             return True
-        if not _includes_snapshots(run) or run.alone_id or not exchange.is_current:
+        if not _includes_snapshots(run) or run.alone_id:
             return False
-        return bool(theirs.snapshots) and theirs.checked not in (None, run.id)
+        listings = [exchange.theirs] if exchange.is_current else []
+        third = self._volume.third
+        if third is not None and third.is_established:
+            listings.append(exchange.of_third)
+        return any(each.snapshots and each.checked not in (None, run.id) for each in listings)
 
     def _is_due(self, run: VerifyRun) -> bool:
         is_mine = _includes_snapshots(run) and run.alone_id in (0, self._volume.record.node_id)

@@ -437,6 +437,7 @@ class Exchange:
             peer.is_guest and peer is not self._volume.third,
             tuple(sorted(self.damaged))[-DAMAGED_MAX:],
             self.checked,
+            self._damaged_beside(peer),
         )
         room_bytes = max(0, keeper.limit_bytes - keeper.holdings.used_bytes)
         room_bytes -= room_bytes % ROOM_STEP_BYTES
@@ -445,6 +446,21 @@ class Exchange:
             body = {} if before[:2] == told[:2] else mine.to_json()
             peer.send_control(Type.SNAPSHOTS, body | {"room_bytes": room_bytes})
         return told
+
+    def _damaged_beside(self, receiver: Peer) -> tuple[int, ...]:
+        """Return the damaged snapshots of the other receiver, to which this one has no link."""
+        if self._volume.third is None or not self._volume.is_primary:
+            return ()
+        if receiver is not self._volume.third:
+            return self.of_third.damaged
+        return self.theirs.damaged if self.is_current else ()
+
+    @property
+    def damaged_on_third(self) -> tuple[int, ...]:
+        """The ids of the third replica's damaged snapshots, by its own word or the primary's."""
+        if self._volume.third is None:
+            return ()
+        return self.of_third.damaged or (self.theirs.damaged_on_third if self.is_current else ())
 
     # Fetching.
 

@@ -15,7 +15,7 @@ PATIENCE_S = 12.0
 
 
 class Lacks:
-    """For how long each node of a connected pair has lacked a snapshot without fetching any."""
+    """For how long each replica that is in sync has lacked a snapshot without fetching any."""
 
     def __init__(self, volume: VolumeState, keeper: Keeper, exchange: Exchange) -> None:
         self._volume = volume
@@ -57,7 +57,24 @@ class Lacks:
         ]
 
     def _lacking(self) -> list[tuple[str, Snapshot]]:
-        """Return each node with a snapshot that only the other holds, oldest first."""
+        """Return each node with each snapshot that it lacks, oldest first."""
+        return self._lacking_in_pair() + self._lacking_on_follower()
+
+    def _lacking_on_follower(self) -> list[tuple[str, Snapshot]]:
+        """Only the primary hears of the follower's snapshots, and only it can supply them."""
+        follower = self._volume.third
+        listing = self._exchange.of_guest
+        if follower is None or listing is None or not follower.is_established:
+            return []
+        here = {each.id for each in self._keeper.index.snapshots}
+        lacking = here - {each.id for each in listing.snapshots}
+        return [
+            (follower.name, each)
+            for each in (self._exchange.known() if lacking else ())
+            if each.kind != BACKUP and each.id in lacking
+        ]
+
+    def _lacking_in_pair(self) -> list[tuple[str, Snapshot]]:
         exchange = self._exchange
         peer = exchange.peer
         # A peer that is not in sync cannot fetch, and the status already says so.
@@ -80,4 +97,5 @@ class Lacks:
         exchange = self._exchange
         if node == self._volume.node:
             return self._keeper.is_fetching and not exchange.needs_anchor
-        return exchange.theirs.is_fetching and not exchange.theirs.needs_anchor
+        listing = exchange.theirs if node in self._volume.peers else exchange.of_third
+        return listing.is_fetching and not listing.needs_anchor

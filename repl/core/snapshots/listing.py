@@ -33,11 +33,13 @@ class SnapshotListing:
     damaged: tuple[int, ...] = ()
     #: The id of the last verify for which it has checked them. None if its release checks none.
     checked: int | None = None
+    #: From the primary of three replicas: the `damaged` of its other receiver.
+    damaged_on_third: tuple[int, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         # Lists, because the names of the fields would not leave room for all in one frame.
         rows = [[*asdict(each).values()] for each in self.snapshots]
-        return {
+        body: dict[str, Any] = {
             "snapshots": rows,
             "doubted": self.doubted,
             "deleted": self.deleted,
@@ -46,7 +48,12 @@ class SnapshotListing:
             "needs_anchor": self.needs_anchor,
             "damaged": self.damaged,
             "checked": self.checked or 0,
-        } | ({"newcomer": True} if self.is_for_newcomer else {})
+        }
+        if self.is_for_newcomer:
+            body["newcomer"] = True
+        if self.damaged_on_third:
+            body["damaged_on_third"] = self.damaged_on_third
+        return body
 
 
 def listing_from(body: dict[str, Any]) -> SnapshotListing:
@@ -67,6 +74,7 @@ def listing_from(body: dict[str, Any]) -> SnapshotListing:
         fields.has("newcomer") and fields.flag("newcomer"),
         fields.numbers("damaged", LISTED_MAX) if fields.has("damaged") else (),
         fields.number("checked") if fields.has("checked") else None,
+        fields.numbers("damaged_on_third", LISTED_MAX) if fields.has("damaged_on_third") else (),
     )
 
 

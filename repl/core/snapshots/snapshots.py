@@ -359,9 +359,11 @@ class Snapshots(Feature):
         """Return an object for each damaged copy of a snapshot, oldest first."""
         exchange, volume = self.exchange, self._volume
         there = exchange.theirs.damaged if exchange.is_current else ()
-        if not (exchange.damaged or there):
+        if not (exchange.damaged or there or exchange.damaged_on_third):
             return []
         holders = [(volume.node, exchange.damaged), *((name, set(there)) for name in volume.peers)]
+        if volume.third is not None:
+            holders.append((volume.third.name, set(exchange.damaged_on_third)))
         return [
             {"name": each.name, "damaged_on": node}
             for each in exchange.known()

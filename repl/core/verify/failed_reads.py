@@ -69,6 +69,7 @@ class FailedReads:
     def _has_peer_to_ask(self) -> bool:
         """Return whether a peer that knows the frames is in sync, or is being resynced."""
         volume = self._volume
-        peers = [peer for peer in volume.peers.values() if peer.source and peer.keeps_log]
-        hellos = [peer.their_hello for peer in (*volume.established_members(), *peers)]
+        in_sync = [peer for peer in volume.named() if peer.is_established]
+        targets = [peer for peer in volume.others() if peer.source and peer.keeps_log]
+        hellos = [peer.their_hello for peer in (*in_sync, *targets)]
         return any(hello is not None and hello.verifies for hello in hellos)

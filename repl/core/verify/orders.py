@@ -22,9 +22,9 @@ def refusal(volume: VolumeState, pair: Pair | None, order: VerifyOrder) -> Verdi
     if pair is None:
         return refused("NO_SUCH_PEER", volume.reason("no-peer"))
     peer = pair.peer
-    if order.source not in ("", volume.node, peer.name):
-        cause = reason("no-such-replica", keep=order.source, known=[volume.node, peer.name])
-        return refused("NO_SUCH_PEER", cause)
+    known = [volume.node, *(each.name for each in volume.others())]
+    if order.source not in ("", *known):
+        return refused("NO_SUCH_PEER", reason("no-such-replica", keep=order.source, known=known))
     if volume.failed:
         return refused("DISK_FAILED", volume.reason("failed-see-status", reason=volume.failed))
     if peer.their_hello is not None and not pair.peer_verifies:
@@ -35,6 +35,11 @@ def refusal(volume: VolumeState, pair: Pair | None, order: VerifyOrder) -> Verdi
         return refused("PEER_NOT_IN_SYNC", peer.reason("diverged"))
     if not peer.is_established:
         return refused("PEER_NOT_IN_SYNC", peer.reason("not-in-sync"))
+    third = volume.third
+    if third is not None and order.source == third.name:
+        has_primary = volume.is_primary or peer.status.role == "primary"
+        if not (has_primary and third.is_named):
+            return refused("PEER_NOT_IN_SYNC", third.reason("source-left-out"))
     return None
 
 
@@ -95,7 +100,9 @@ def plan(volume: VolumeState, findings: Findings, order: VerifyOrder) -> VerifyR
 def _node_id(volume: VolumeState, name: str) -> int:
     if not name:
         return 0
-    return volume.record.node_id if name == volume.node else volume.peers[name].node_id
+    if name == volume.node:
+        return volume.record.node_id
+    return next(each.node_id for each in volume.others() if each.name == name)
 
 
 def _beside(
@@ -135,6 +142,9 @@ def _continued(volume: VolumeState, findings: Findings, run: VerifyRun) -> Verif
         is_whole=last.is_whole,
         started_s=last.started_s,
         repaired_bytes=last.repaired_bytes,
+        three_ids=last.three_ids,
+        left_out=last.left_out,
+        left_out_from=last.left_out_from,
     )
     first = None if last.heals else _first_to_heal(volume, findings, run)
     return run if first is None else replace(run, cursor=min(run.cursor, first))

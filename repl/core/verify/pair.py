@@ -1,9 +1,9 @@
-"""The two replicas as the leader of a comparison sees them, and the follower's side of that.
+"""The two replicas as the leader of a comparison sees them, and the other node's side of that.
 
 Requests are valid for one *term*. A term lasts while the replicas are in sync on one connection,
 and neither the roles nor the generation change. During a term, only the leader can issue client
-writes, so its reservations hold for both replicas. The follower declines every request while it is
-primary or changes its role.
+writes, so its reservations hold for both replicas. The other node declines every request while it
+is primary or changes its role.
 
 A running resync has terms too, in which its source leads. They serve only for read repairs.
 
@@ -58,7 +58,11 @@ class Pair(Replicas):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads: the primary does, and without one the lower node id."""
+        """Whether this node leads: the primary does, and without one the lower member."""
+        if self.volume.record.is_follower:
+            return False
+        if self.peer is self.volume.third:
+            return self.volume.is_primary
         if not self.peer.is_established:
             return self.peer.phase is Phase.SOURCE
         if self.volume.is_primary or self.peer.status.role == "primary":
@@ -78,15 +82,21 @@ class Pair(Replicas):
         is_paired = (peer.is_established or is_resyncing) and self.peer_verifies
         if not is_paired or not is_healthy or is_changing:
             return None
+        if peer is volume.third and peer.is_established and not peer.is_named:
+            return None  # no write waits for it, so a reservation would not hold for its replica
         generation = volume.record.generation.id if volume.record.lineage else 0
         return peer.connection_number, peer.phase, volume.is_primary, generation, volume.size_bytes
 
     def end_term(self) -> None:
         """Decline all requests in flight, on both nodes."""
+        self.cancel()
+        super().end_term()
+
+    def cancel(self) -> None:
+        """Have the peer decline the requests that it has."""
         is_connected = self._facts is not None and self._facts[0] == self.peer.connection_number
         if is_connected and any(is_remote for _request, _then, is_remote in self._open.values()):
             self.peer.send(Type.VERIFY_CANCEL)
-        super().end_term()
 
     # The leader.
 
@@ -131,7 +141,7 @@ class Pair(Replicas):
         if entry is not None:
             self._on_result(number, requests.result_from(frame, entry[0]))
 
-    # The follower.
+    # The node that is asked.
 
     def on_ask(self, frame: Frame) -> None:
         """Handle VERIFY_ASK. Each one gets its answer, unless the connection ends."""
@@ -147,7 +157,7 @@ class Pair(Replicas):
                 requests.send_result(peer, number, result if is_valid() else DECLINED)
 
         self._served += 1
-        self.replica.carry_out(request, is_valid, answer)
+        self.replica.carry_out(request, is_valid, answer, peer)
 
     def on_cancel(self) -> None:
         """Handle VERIFY_CANCEL: write nothing more for the peer's earlier requests."""

@@ -33,7 +33,8 @@ def heal_before(
         (offset - offset % unit_bytes, offset),
         (end, min(end + -end % unit_bytes, volume.size_bytes)),
     ]
-    theirs = [findings.damage_of(peer.node_id).ranges for peer in volume.established_members()]
+    in_sync = [peer for peer in volume.named() if peer.is_established]
+    theirs = [findings.damage_of(peer.node_id).ranges for peer in in_sync]
     spans = [part for each in (state.damaged, *theirs) for part in _within(each, rests)]
     if not (spans and volume.coverage.is_on):
         return False

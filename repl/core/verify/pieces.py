@@ -7,6 +7,7 @@ differs is a real difference, and a copy holds every acknowledged write.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -57,14 +58,17 @@ class PieceOutcome:
 
 
 class Pieces:
-    """The checks of pieces that are in flight on the leader."""
+    """The checks of pieces that are in flight on the leader. Three replicas need another `kind`."""
 
-    def __init__(self, replicas: Replicas, writes: ClientWrites) -> None:
+    def __init__(
+        self, replicas: Replicas, writes: ClientWrites, kind: type[Check] | None = None
+    ) -> None:
         self.replicas = replicas
+        self._kind = kind or _Check
         self._writes = writes
         self._volume = replicas.volume
         #: Each check, and when it began.
-        self._checks: dict[_Check, float] = {}
+        self._checks: dict[Check, float] = {}
 
     def __len__(self) -> int:
         return len(self._checks)
@@ -77,7 +81,7 @@ class Pieces:
             self._writes.release(check.reservation)
             then(outcome)
 
-        check = _Check(self.replicas, span, aim, end)
+        check = self._kind(self.replicas, span, aim, end)
         self._checks[check] = self._volume.now
         self._writes.reserve(check.reservation)
 
@@ -102,39 +106,34 @@ class Pieces:
             self.replicas.end_term()
 
 
-class _Check:
-    """One piece: reserve, compare, and after each copy compare again."""
+class Check(ABC):
+    """The check of one piece. It begins when its reservation is granted."""
 
     def __init__(
         self, replicas: Replicas, span: Span, aim: Aim, end: Callable[[PieceOutcome], None]
     ) -> None:
         self._replicas = replicas
-        self._peer = replicas.other
         self._offset, self._length = span
         self._aim = aim
-        #: The kinds of copy that were made: (step, whether to the peer). None is repeated.
-        self._tried: set[tuple[VerifyStep, bool]] = set()
-        #: The blocks that a heal has written: here, and there.
-        self._healed = [0, 0]
         self.end = end
         self.outcome = PieceOutcome()
         self.is_over = False
         self.reservation = Reservation(self._offset, self._length, self._compare)
 
+    @abstractmethod
+    def _compare(self) -> None:
+        """Have the replicas examine the piece, and act on their answers."""
+
     def _request(self, step: VerifyStep, detail: int, data: bytes = b"") -> VerifyRequest:
         return VerifyRequest(step, self._offset, self._length, detail, data)
 
+    def _examination(self) -> VerifyRequest:
+        knows_digests = self._replicas.replica.state.knows_digests
+        step = VerifyStep.EXAMINE if knows_digests else VerifyStep.DIGEST
+        return self._request(step, BLOCK_BYTES)
+
     def _spans(self, mask: int) -> list[Span]:
         return spans_of(self._offset, self._length, mask)
-
-    def _compare(self) -> None:
-        if not self.is_over:
-            step = (
-                VerifyStep.EXAMINE
-                if self._replicas.replica.state.knows_digests
-                else VerifyStep.DIGEST
-            )
-            self._replicas.ask_both(self._request(step, BLOCK_BYTES), self._on_compared)
 
     def _goes_on(self, *results: VerifyResult) -> bool:
         if not self.is_over and any(result.is_declined for result in results):
@@ -142,9 +141,40 @@ class _Check:
             self._finish()
         return not self.is_over
 
+    def _take_patches(self, mask: int, read: VerifyResult) -> None:
+        """Add the blocks that another replica was asked for to the outcome."""
+        if read.error:
+            self.outcome.lost += self._spans(mask)
+        data = read.data
+        for offset, length in self._spans(mask) if data else ():
+            self.outcome.patches.append((offset, data[:length]))
+            data = data[length:]
+
+    def _fail_to_write(self, node: str, error: str) -> None:
+        self.outcome.error = f"{node} cannot write at byte {self._offset}: {error}"
+        self._finish()
+
     def _finish(self) -> None:
         self.is_over = True
         self.end(self.outcome)
+
+
+class _Check(Check):
+    """One piece on one or two replicas: reserve, compare, and after each copy compare again."""
+
+    def __init__(
+        self, replicas: Replicas, span: Span, aim: Aim, end: Callable[[PieceOutcome], None]
+    ) -> None:
+        super().__init__(replicas, span, aim, end)
+        self._peer = replicas.other
+        #: The kinds of copy that were made: (step, whether to the peer). None is repeated.
+        self._tried: set[tuple[VerifyStep, bool]] = set()
+        #: The blocks that a heal has written: here, and there.
+        self._healed = [0, 0]
+
+    def _compare(self) -> None:
+        if not self.is_over:
+            self._replicas.ask_both(self._examination(), self._on_compared)
 
     @property
     def _is_in_sync(self) -> bool:
@@ -193,7 +223,7 @@ class _Check:
         volume, move = self._replicas.volume, self._replicas.volume.placement.move
         is_replacing = volume.guest is not None and move is not None and move.is_replacement
         is_copying = any(
-            peer.source is not None and not peer.is_established for peer in volume.peers.values()
+            peer.source is not None and not peer.is_established for peer in volume.others()
         )
         return self._aim.heals and (is_copying or is_replacing)
 
@@ -272,6 +302,9 @@ class _Check:
     def _adopt(self, proof: UnitProof, here: VerifyResult) -> None:
         """Have the digests stored that the replicas lack. The reservation keeps them true."""
         mask = 0 if self._peer is None else proof.adoptable
+        if self._replicas.lacks_a_replica:
+            # Without a proof, two that agree must not outvote the third replica.
+            mask &= proof.unequal
         accepted = proof.damaged_here & ~proof.unequal if self._aim.source_id else 0
         proof.damaged_here &= ~accepted
         proof.damaged_there &= ~accepted
@@ -318,15 +351,9 @@ class _Check:
         self._note_lost(proof, proof.damaged_here & ~mask | self._unsupplied(proof))
 
         def on_read(result: VerifyResult) -> None:
-            if not self._goes_on(result):
-                return
-            if result.error:
-                self.outcome.lost += self._spans(mask)
-            data = result.data
-            for offset, length in self._spans(mask) if data else ():
-                self.outcome.patches.append((offset, data[:length]))
-                data = data[length:]
-            self._complete(proof, is_certain=not doubted)
+            if self._goes_on(result):
+                self._take_patches(mask, result)
+                self._complete(proof, is_certain=not doubted)
 
         if mask:
             self._replicas.ask(self._request(VerifyStep.READ, mask), on_read, is_remote=True)
@@ -334,8 +361,9 @@ class _Check:
             self._complete(proof, is_certain=not doubted)
 
     def _note_lost(self, proof: UnitProof, lost: int) -> None:
-        if self._peer is not None and self._is_in_sync:
-            lost &= proof.unequal  # if both have the same content, the digest may be at fault
+        # If all replicas have the same content, the digest may be at fault.
+        if self._peer is not None and self._is_in_sync and not self._replicas.lacks_a_replica:
+            lost &= proof.unequal
         self.outcome.lost = self._spans(lost)
 
     def _current_there(self, mask: int) -> int:
@@ -365,8 +393,7 @@ class _Check:
         if result.error:
             assert self._peer is not None
             node = self._peer.name if to_peer else self._peer.volume.node
-            self.outcome.error = f"{node} cannot write at byte {self._offset}: {result.error}"
-            self._finish()
+            self._fail_to_write(node, result.error)
             return
         if write.step is not VerifyStep.MEND:
             self.outcome.repaired_bytes += span_bytes(write.spans)

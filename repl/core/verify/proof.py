@@ -2,11 +2,15 @@
 
 A valid stored digest describes the content that the block has on every replica that is in sync. So
 the digest of one node also judges the other's block. Two valid digests that differ prove nothing.
+
+Of three replicas, two that agree prove nothing either: one may be a copy of the other's damage.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import reduce
+from operator import and_, or_
 
 from repl.core.model.coverage import STORED_BYTES
 from repl.core.model.verify_jobs import UNREADABLE, VerifyResult
@@ -88,6 +92,68 @@ def judge(here: VerifyResult, there: VerifyResult, *, is_in_sync: bool) -> UnitP
             proof.damaged_there |= bit & ~proof.unreadable_there  # it must supply nothing
         proof.expected += min(valid, default=bytes(STORED_BYTES))
     assert not proof.good_here & proof.damaged_here and not proof.good_there & proof.damaged_there
+    return proof
+
+
+@dataclass(slots=True)
+class TrioProof:
+    """What is known of the blocks of a piece on three replicas. Each list has a mask for each."""
+
+    answers: list[VerifyResult]
+    unreadable: list[int]
+    damaged: list[int]
+    good: list[int]
+    #: The blocks in which any two replicas differ, or that one cannot read.
+    unequal: int = 0
+    #: Like the fields of `UnitProof`.
+    adoptable: int = 0
+    expected: bytes = b""
+
+    @property
+    def good_anywhere(self) -> int:
+        """The blocks that match the stored digest on some replica."""
+        return reduce(or_, self.good)
+
+    @property
+    def judged(self) -> int:
+        """The blocks for which a stored digest tells good from damaged."""
+        return self.good_anywhere | reduce(or_, self.damaged)
+
+    def differing(self, one: int, other: int) -> int:
+        """Return the blocks that two replicas can read, and in which they differ."""
+        return compare(self.answers[one].data, self.answers[other].data).differing
+
+    def unusable(self, place: int) -> int:
+        """Return the blocks that a replica must not supply."""
+        return self.unreadable[place] | self.damaged[place]
+
+    def unsupplied(self, place: int) -> int:
+        """Return the blocks that a replica cannot read, and that no other can supply."""
+        return reduce(and_, map(self.unusable, range(len(self.answers))), self.unreadable[place])
+
+
+def judge_three(answers: list[VerifyResult]) -> TrioProof:
+    """Judge the answers of three replicas in sync to `VerifyStep.EXAMINE`."""
+    unreadable = [compare(each.data, each.data).unreadable_here for each in answers]
+    proof = TrioProof(answers, unreadable, [0 for _ in answers], [0 for _ in answers])
+    proof.unequal = reduce(or_, (compare(answers[0].data, each.data).unequal for each in answers))
+    for block, at in enumerate(range(0, len(answers[0].data), DIGEST_BYTES)):
+        bit = 1 << block
+        found = [each.data[at : at + STORED_BYTES] for each in answers]
+        stored = {stored_of(each, block) for each in answers}
+        valid = stored - {b""}
+        is_equal = not proof.unequal & bit
+        if is_equal and (not valid or found[0] in valid):
+            valid = {found[0]}
+            if stored != valid:
+                proof.adoptable |= bit
+        elif is_equal or len(valid) == 1:
+            for place, digest in enumerate(found):
+                verdicts = proof.good if digest in valid else proof.damaged
+                verdicts[place] |= bit & ~unreadable[place]
+            if b"" in stored:
+                proof.adoptable |= bit
+        proof.expected += min(valid, default=bytes(STORED_BYTES))
     return proof
 
 

@@ -19,7 +19,7 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import Span, overlapping
 from repl.core.model.verify_jobs import VerifyResult
 from repl.core.state.undo import UndoCause, keep_version
-from repl.core.state.volume_state import VolumeState
+from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.digests import Digests
 from repl.core.verify.requests import DECLINED, Then, VerifyRequest, VerifyStep
 from repl.core.verify.state import VerifyState
@@ -49,8 +49,13 @@ class LocalReplica:
         """Call `then` after a delay that may be shorter than a tick."""
         self._volume.outbox.add_verify_job(jobs.Wake(self._number(lambda _result: then()), delay_s))
 
-    def carry_out(self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then) -> None:
-        """Carry out a request. A write is declined unless `is_valid` holds when it is issued."""
+    def carry_out(
+        self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then, source: Peer | None
+    ) -> None:
+        """Carry out a request. A write is declined unless `is_valid` holds when it is issued.
+
+        The data of a write has come from `source`.
+        """
         volume, step = self._volume, request.step
         if request.offset + request.length > volume.size_bytes:
             then(DECLINED)  # the peer has grown first
@@ -63,7 +68,8 @@ class LocalReplica:
         elif step is VerifyStep.SYNC:
             volume.syncs.request(lambda: then(VerifyResult()))
         elif step in (VerifyStep.REPAIR, VerifyStep.MEND, VerifyStep.HEAL):
-            self._prepare_write(request, is_valid, then)
+            assert source is not None
+            self._prepare_write(request, is_valid, then, source)
         elif step is VerifyStep.SAVE:
             self._save(request.spans, lambda: then(VerifyResult()))
         elif step is VerifyStep.ADOPT and self.digests.is_target:
@@ -78,15 +84,16 @@ class LocalReplica:
         volume = self._volume
         is_adoption = request.step is VerifyStep.ADOPT
         adopted = [each for each in request.spans if is_adoption and self._is_damaged(each)]
-        if volume.guest is None or not adopted:
+        newcomer = self._newcomer
+        if newcomer is None or not adopted:
             self.digests.carry_out(request, is_valid, then)
             return
 
         def answer_once_marked(result: VerifyResult) -> None:
             volume.commits.request(lambda: then(result), with_maps=True)
 
-        self._mark_for_guest(adopted)
-        self._reconnect_guest(adopted)
+        _mark_dirty(newcomer, adopted)
+        _reconnect(newcomer, adopted)
         self.digests.carry_out(request, is_valid, answer_once_marked)
 
     def _leave_out(self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then) -> None:
@@ -115,21 +122,23 @@ class LocalReplica:
     def _is_damaged(self, span: Span) -> bool:
         return bool(overlapping(self.state.damaged, span[0], sum(span)))
 
-    def _mark_for_guest(self, spans: list[Span]) -> None:
-        """Have these blocks copied to a newcomer again, which no repair reaches."""
-        if self._volume.guest is not None:
-            for offset, length in spans:
-                self._volume.guest.mark_dirty(offset, length)
+    @property
+    def _newcomer(self) -> Peer | None:
+        return self._volume.guest if self._volume.third is None else None
 
-    def _reconnect_guest(self, spans: list[Span]) -> None:
-        """End the connection of a newcomer that may have the former content of these blocks.
+    def _unreached_by(self, step: VerifyStep, source: Peer) -> Peer | None:
+        """Return the node that needs a resync of the blocks which this replica gets from `source`.
 
-        Its snapshots share that content. It compares them on each new connection.
+        The remaining one of three replicas needs none if the same check reaches it, or if the
+        blocks only get back what was written. A resync's target may supply an older write.
         """
-        guest = self._volume.guest
-        source = None if guest is None else guest.source
-        if guest is not None and source is not None and any(map(source.may_have_sent, spans)):
-            guest.drop("a repair has changed blocks that it has: the handshake begins anew")
+        volume = self._volume
+        if volume.third is None:
+            return volume.guest
+        remaining = next(each for each in volume.others() if each is not source)
+        if step is VerifyStep.REPAIR:
+            return None if remaining.is_established else remaining
+        return None if step is VerifyStep.HEAL or source.is_established else remaining
 
     def exempt(self) -> None:
         """Keep the backing's samples out of the listed ranges, and those that a repair changes."""
@@ -153,7 +162,7 @@ class LocalReplica:
         return number
 
     def _prepare_write(
-        self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then
+        self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then, source: Peer
     ) -> None:
         volume, spans, is_mend = self._volume, request.spans, request.step is VerifyStep.MEND
         if is_mend and not all(self.state.sectors.may_repair(*span) for span in spans):
@@ -172,13 +181,15 @@ class LocalReplica:
                 end(DECLINED)
 
         def on_written(result: VerifyResult) -> None:
-            # A newcomer has the right content of a bad sector, unless that was lost.
-            self._reconnect_guest([e for e in spans if not is_mend or self._is_damaged(e)])
+            if unreached is not None:
+                # A newcomer has the right content of a bad sector, unless that was lost.
+                has_it = is_mend and unreached is self._newcomer
+                _reconnect(unreached, [e for e in spans if not has_it or self._is_damaged(e)])
             volume.syncs.request(lambda: on_durable(result))
 
         def on_durable(result: VerifyResult) -> None:
             for offset, length in spans if is_mend and not result.error else ():
-                self.state.sectors.on_repaired(offset, length, next(iter(volume.peers)))
+                self.state.sectors.on_repaired(offset, length, source.name)
             end(result)
 
         def end(result: VerifyResult) -> None:
@@ -192,7 +203,9 @@ class LocalReplica:
         repaired = spans if request.step is VerifyStep.REPAIR else []
         self._volume.rewritten += spans
         self.repairing += repaired
-        self._mark_for_guest(spans)
+        unreached = self._unreached_by(request.step, source)
+        if unreached is not None:
+            _mark_dirty(unreached, spans)
         self.exempt()
         for offset, length in spans:
             volume.gate.mark_only(offset, length)
@@ -203,3 +216,19 @@ class LocalReplica:
                 volume.coverage.on_repair(offset, length)
         has_marks = volume.gate.is_on or volume.coverage.is_on or volume.guest is not None
         volume.commits.request(write, with_maps=has_marks)
+
+
+def _mark_dirty(peer: Peer, spans: list[Span]) -> None:
+    for offset, length in spans:
+        peer.mark_dirty(offset, length)
+
+
+def _reconnect(peer: Peer, spans: list[Span]) -> None:
+    """End the connection of a node that may have been sent the former content of these blocks.
+
+    A newcomer's snapshots share that content. It compares them on each new connection.
+    """
+    source = peer.source
+    is_sent = peer.is_established if source is None else any(map(source.may_have_sent, spans))
+    if spans and is_sent:
+        peer.drop("a repair has changed blocks that it has: the handshake begins anew")

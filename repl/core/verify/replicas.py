@@ -33,9 +33,19 @@ class Replicas:
         self.on_term_ended: Callable[[], None] = lambda: None
 
     @property
+    def others(self) -> list[Peer]:
+        """The other nodes whose replicas are read."""
+        return [] if self.other is None else [self.other]
+
+    @property
+    def lacks_a_replica(self) -> bool:
+        """Whether the volume has three replicas, and these are only two of them."""
+        return self.volume.third is not None and len(self.others) == 1
+
+    @property
     def node_ids(self) -> tuple[int, ...]:
         """The nodes of the replicas, this one first."""
-        return self.volume.record.node_id, *([self.other.node_id] if self.other else [])
+        return self.volume.record.node_id, *[peer.node_id for peer in self.others]
 
     @property
     def is_busy(self) -> bool:
@@ -62,9 +72,13 @@ class Replicas:
         self._term += 1
         self._facts = None
         ended, self._open = self._open, {}
+        self._withdraw_requests()
         self.on_term_ended()
         for _request, then, _is_remote in ended.values():
             then(DECLINED)
+
+    def _withdraw_requests(self) -> None:
+        """Keep other nodes from acting on the ended term's requests. No reservation has ended."""
 
     def ask(self, request: VerifyRequest, then: Then, *, is_remote: bool) -> None:
         """Ask one replica, and call `then` once. The caller must have checked the term."""
@@ -73,7 +87,8 @@ class Replicas:
         self._number += 1
         self._open[self._number] = request, then, False
         is_valid = partial(self._is_term, self._term)
-        self.replica.carry_out(request, is_valid, partial(self._on_result, self._number))
+        on_result = partial(self._on_result, self._number)
+        self.replica.carry_out(request, is_valid, on_result, self.other)
 
     def ask_both(
         self, request: VerifyRequest, then: Callable[[VerifyResult, VerifyResult], None]

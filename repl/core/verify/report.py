@@ -25,7 +25,7 @@ from repl.messages.wording.reasons import Reason, reason
 #: The most ranges in the status and in an event.
 STATUS_RANGES = 8
 #: No status has more, because each part begins at an edge of a range in one of the bounded lists.
-PARTS_MAX = 6 * RANGES_MAX
+PARTS_MAX = 8 * RANGES_MAX
 #: A range, the nodes on which it is damaged, and whether it is lost.
 _Part = tuple[Difference, list[str], bool]
 
@@ -46,7 +46,7 @@ def status(
         "lost_bytes": total_bytes(part for part, _nodes, is_lost in parts if is_lost),
         "damage": {
             name: _damage_status(findings.damage_of(node_id), volume.wall_clock_s)
-            for node_id, name in _names(volume).items()
+            for node_id, name in node_names(volume).items()
         },
     }
 
@@ -74,11 +74,15 @@ def _summary(parts: list[_Part], ranges_max: int = STATUS_RANGES) -> dict[str, A
     return {
         "differing_bytes": total_bytes(part for part, _nodes, _is_lost in parts),
         "range_count": len(parts),
-        "ranges": [
-            _range(part) | {"damaged_on": nodes[0] if len(nodes) == 1 else None, "lost": is_lost}
-            for part, nodes, is_lost in parts[:ranges_max]
-        ],
+        "ranges": [_part_status(*each) for each in parts[:ranges_max]],
     }
+
+
+def _part_status(part: Difference, nodes: list[str], is_lost: bool) -> dict[str, Any]:
+    found = _range(part) | {"damaged_on": nodes[0] if len(nodes) == 1 else None, "lost": is_lost}
+    if len(nodes) > 1 and not is_lost:
+        found |= {"damaged_on": nodes[0], "also_damaged_on": nodes[1]}
+    return found
 
 
 def _range(part: Difference) -> dict[str, Any]:
@@ -89,7 +93,14 @@ def _range(part: Difference) -> dict[str, Any]:
 def _parts(volume: VolumeState, findings: Findings) -> list[_Part]:
     """Cut the ranges where the proof changes. The caller must not change the list."""
     listed = Findings(differences=findings.differences, damage=findings.damage, lost=findings.lost)
-    return _cut(listed, tuple(_names(volume).items()), len(volume.peers))
+    return _cut(listed, tuple(node_names(volume).items()), _other_count(volume))
+
+
+def _other_count(volume: VolumeState) -> int:
+    """Return how many other replicas could have a block. A third that never connected has none."""
+    third = volume.third
+    has_third = third is not None and third.name in node_names(volume).values()
+    return len(volume.others() if has_third else volume.peers)
 
 
 # Each status needs the parts, and cutting a full list holds up the clients for milliseconds.
@@ -136,7 +147,7 @@ def _lost(volume: VolumeState, findings: Findings) -> list[Difference]:
 
 def healable(volume: VolumeState, findings: Findings) -> list[Difference]:
     """Return the ranges that have damage, and that are not known to be lost."""
-    damaged = union(*(findings.damage_of(each).ranges for each in _names(volume)))
+    damaged = union(*(findings.damage_of(each).ranges for each in node_names(volume)))
     return [
         part
         for part, _nodes, is_lost in _parts(volume, findings)
@@ -144,12 +155,14 @@ def healable(volume: VolumeState, findings: Findings) -> list[Difference]:
     ]
 
 
-def _names(volume: VolumeState) -> dict[int, str]:
+def node_names(volume: VolumeState) -> dict[int, str]:
     """Return the names of the nodes by their ids, as far as those are known."""
-    names = {
-        known.node_id: known.name for known in volume.record.peers if known.name in volume.peers
-    }
-    names.pop(0, None)
+    names = {each.node_id: each.name for each in volume.others() if each.node_id}
+    record = volume.record
+    if volume.third is not None and not volume.third.node_id and record.lineage:
+        # The two receivers may never have met.
+        for node_id in set(record.generation.named) - {record.node_id, *names}:
+            names[node_id] = volume.third.name
     return {volume.record.node_id: volume.node} | names
 
 
@@ -165,32 +178,37 @@ def _run_status(
     forecast = progress.forecast(remaining_bytes, volume.now)
     if not obstacle and progress.is_stalled(volume.now):
         obstacle = reason("run-stalled", for_s=STALLED_AFTER_S).why
-    return forecast | {
-        "id": f"{run.id:016x}",
-        "kind": run.kind,
-        "state": run.state.name.lower(),
-        "source": _source(volume, run),
-        "heals": run.heals,
-        "alone_on": _names(volume).get(run.alone_id),
-        "by": run.by,
-        "started_s": run.started_s,
-        "ended_s": run.ended_s or None,
-        "start_bytes": run.start,
-        "end_bytes": run.end,
-        "done_bytes": done_bytes(run),
-        "rate_limit_bytes_per_s": run.rate_bytes_per_s,
-        "repaired_bytes": run.repaired_bytes,
-        "reason": obstacle if run.state is RunState.RUNNING else run.reason,
-    }
+    left_out: dict[str, Any] = {"left_out": list(run.left_out)} if run.left_out else {}
+    return (
+        forecast
+        | left_out
+        | {
+            "id": f"{run.id:016x}",
+            "kind": run.kind,
+            "state": run.state.name.lower(),
+            "source": _source(volume, run),
+            "heals": run.heals,
+            "alone_on": node_names(volume).get(run.alone_id),
+            "by": run.by,
+            "started_s": run.started_s,
+            "ended_s": run.ended_s or None,
+            "start_bytes": run.start,
+            "end_bytes": run.end,
+            "done_bytes": done_bytes(run),
+            "rate_limit_bytes_per_s": run.rate_bytes_per_s,
+            "repaired_bytes": run.repaired_bytes,
+            "reason": obstacle if run.state is RunState.RUNNING else run.reason,
+        }
+    )
 
 
 def _source(volume: VolumeState, run: VerifyRun) -> str | None:
-    return _names(volume).get(run.source_id)
+    return node_names(volume).get(run.source_id)
 
 
 def emit_damage(volume: VolumeState, old: Findings, new: Findings) -> None:
-    """Report the damage that was found or healed since `old`. Both nodes do that."""
-    for node_id, name in _names(volume).items():
+    """Report the damage that was found or healed since `old`. Each node does that."""
+    for node_id, name in node_names(volume).items():
         before, now = old.damage_of(node_id), new.damage_of(node_id)
         if now.found_bytes > before.found_bytes:
             volume.emit("DAMAGE_FOUND", damaged_on=name, bytes=now.found_bytes - before.found_bytes)
@@ -206,13 +224,15 @@ def emit_damage(volume: VolumeState, old: Findings, new: Findings) -> None:
 
 
 def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
-    """Report that a run has begun or ended. Both nodes do that."""
+    """Report that a run has begun or ended. Each node does that."""
     run = new.run
     if run is None or (old.run and (old.run.id, old.run.state) == (run.id, run.state)):
         return
     summary = _summary(_parts(volume, new))
     left, outcome = run.end - run.cursor, _outcome(volume, new, run)
-    manner: dict[str, Any] = {"heals": run.heals, "alone_on": _names(volume).get(run.alone_id)}
+    manner: dict[str, Any] = {"heals": run.heals, "alone_on": node_names(volume).get(run.alone_id)}
+    if run.left_out:
+        outcome = reason("left-out", outcome=outcome, nodes=list(run.left_out))
     if run.state is RunState.RUNNING and run.source_id:
         volume.emit("REPAIR_STARTED", source=_source(volume, run), by=run.by, **summary)
     elif run.state is RunState.RUNNING:
@@ -245,11 +265,13 @@ def _outcome(volume: VolumeState, findings: Findings, run: VerifyRun) -> Reason:
     """Say what is left after a run. A self-check speaks only of its own replica."""
     if run.alone_id:
         count_bytes = total_bytes(findings.damage_of(run.alone_id).ranges)
-        node = _names(volume).get(run.alone_id)
+        node = node_names(volume).get(run.alone_id)
         return reason("damaged" if count_bytes else "no-damage", bytes=count_bytes, on=node)
     if not (count_bytes := total_bytes(findings.ranges)):
         return volume.reason("no-difference")
     is_lost = count_bytes == total_bytes(_lost(volume, findings))
+    if is_lost and volume.third is not None:
+        return reason("lost-of-three", bytes=count_bytes)
     return reason("lost" if is_lost else "differ", bytes=count_bytes)
 
 

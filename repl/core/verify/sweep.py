@@ -4,7 +4,8 @@ Both replicas hash large units while client writes go on. Equal digests settle a
 flight can make equal replicas look different, but it hides only a difference that it overwrites.
 Every other unit is a suspect, and `Pieces` compares it exactly. A repair visits only the ranges
 that are known to differ. A unit that differs from its stored digests is a suspect too. The
-replicas store the digests of a unit in which they agree.
+replicas store the digests of a unit in which they agree. `Trio` presents the two receivers of three
+replicas as one peer.
 
 Chunks end in any order, but are reported in ascending order, so that one cursor describes the run.
 """
@@ -18,7 +19,7 @@ from functools import partial
 from typing import Protocol
 
 from repl.core.model.damage import Seen
-from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind
+from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind, overlapping
 from repl.core.model.findings import VerifyRun
 from repl.core.model.throttle import BURST_S, Throttle, ThrottleSettings
 from repl.core.model.verify_jobs import READS_MAX, VerifyResult
@@ -91,7 +92,7 @@ class Sweep:
     ) -> None:
         self.is_over = False
         self._replicas = checks.replicas
-        self._pieces = checks
+        self.checks = checks
         self._volume = self._replicas.volume
         self._run = run
         self._aim = Aim(run.source_id, run.heals)
@@ -125,10 +126,12 @@ class Sweep:
 
     def _piece_bytes(self) -> int:
         """Return the size of a piece whose repair delays no ping, with `CHECKS_MAX` in flight."""
-        peer = self._replicas.other
-        if peer is None:
-            return pieces.PIECE_BYTES
-        return self._volume.link_load.piece_bytes(peer.name)
+        sizes = (self._volume.link_load.piece_bytes(peer.name) for peer in self._replicas.others)
+        return min(sizes, default=pieces.PIECE_BYTES)
+
+    def _may_outvote(self, start: int, end: int) -> bool:
+        """Return whether new digests of a range could accuse a replica that is not being read."""
+        return self._replicas.lacks_a_replica and bool(overlapping(self._volume.listed, start, end))
 
     def advance(self) -> None:
         """Report the chunks that are done, and start as much work as the limits allow."""
@@ -138,7 +141,7 @@ class Sweep:
             chunk, span = self._suspects.popleft()
             self._checks += 1
             then = partial(self._on_checked, chunk, span[0], self._volume.now)
-            self._pieces.check(span, self._aim, then)
+            self.checks.check(span, self._aim, then)
         while self._may_start(self._reads, READS_MAX) and not self._suspects:
             if len(self._chunks) >= CHUNKS_MAX or (span_to_read := self._next()) is None:
                 break
@@ -207,6 +210,8 @@ class Sweep:
                 self._suspects += [(chunk, span) for span in spans]
                 chunk.pending += len(spans)
                 agreed += bytes(DIGEST_BYTES)
+            elif self._may_outvote(start, start + UNIT_BYTES):
+                agreed += bytes(DIGEST_BYTES)
             else:
                 agreed += here.data[unit * DIGEST_BYTES : (unit + 1) * DIGEST_BYTES]
         hole_end = min(here.hole_end, there.hole_end)
@@ -214,6 +219,8 @@ class Sweep:
             self._throttle.spent(-request.length)
             self._skip_to(hole_end)
         self._reads -= 1
+        if self._may_outvote(request.offset, hole_end):
+            hole_end = 0
         if any(each & HAS_OFFER for each in here.stored + there.stored):
             self._store(chunk, requests.store_request(request, agreed, hole_end))
         self._end_work(chunk, began_s)

@@ -1,7 +1,7 @@
 """The checks that a read waits for: that of a client, of a snapshot, or of a resync's source.
 
 They run beside a verify, also while this node resyncs its peer. They use the peer's replica if it
-can be asked within `peer_timeout_s`.
+can be asked within `peer_timeout_s`. Of three replicas, they use all that can be asked.
 """
 
 from __future__ import annotations
@@ -9,28 +9,29 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from repl.core.model.damage import Seen
-from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.core.model.differences import BLOCK_BYTES, Span, blocks_of
 from repl.core.model.verify_jobs import Fetched
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import pieces
-from repl.core.verify.pair import Pair
+from repl.core.verify.links import Link, Links
 from repl.core.verify.pieces import Aim, PieceOutcome, Pieces
 from repl.core.verify.requests import span_bytes
 
 
 class Urgent:
-    """The urgent checks of one volume. `paired` is None without a peer."""
+    """The urgent checks of one volume."""
 
     def __init__(
         self,
         volume: VolumeState,
-        paired: Pieces | None,
+        links: Links,
         alone: Pieces,
         on_started: Callable[[], None],
         on_seen: Callable[[Seen], None],
     ) -> None:
         self._volume = volume
-        self._paired, self._alone = paired, alone
+        self._links = links
+        self._alone = alone
         self._on_started = on_started
         self._on_seen = on_seen
         #: The checks that wait for a term, or for the peer.
@@ -138,10 +139,83 @@ class Urgent:
         self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None], *, waits: bool
     ) -> None:
         """Check one piece. With `waits`, outlast interruptions, and do without a missing peer."""
-        volume, paired = self._volume, self._paired
-        until_s = volume.now + volume.timeouts.peer_timeout_s
-        pair = None if paired is None else paired.replicas
-        assert pair is None or isinstance(pair, Pair)
+        until_s = self._volume.now + self._volume.timeouts.peer_timeout_s
+        if self._links.third is not None and self._volume.is_primary:
+            self._check_three(span, aim, then, until_s, waits=waits)
+        else:
+            self._check_with(self._links.peer, span, aim, then, until_s, waits=waits)
+
+    def _check_three(
+        self,
+        span: Span,
+        aim: Aim,
+        then: Callable[[PieceOutcome], None],
+        until_s: float,
+        *,
+        waits: bool,
+    ) -> None:
+        """Check all three replicas together if they are in sync, and else one after the other."""
+        volume = self._volume
+        checks = self._links.of_three
+
+        def on_checked(outcome: PieceOutcome) -> None:
+            if outcome.is_complete:
+                then(outcome)
+            elif not outcome.error and volume.now < until_s:
+                self._postponed.append(attempt)
+            else:
+                self._check_in_turn(span, aim, then, until_s, waits=waits)
+
+        def attempt() -> None:
+            if checks.replicas.check_term():
+                self._on_started()
+                checks.check(span, aim, on_checked)
+            else:
+                self._check_in_turn(span, aim, then, until_s, waits=waits)
+
+        attempt()
+
+    def _check_in_turn(
+        self,
+        span: Span,
+        aim: Aim,
+        then: Callable[[PieceOutcome], None],
+        until_s: float,
+        *,
+        waits: bool,
+    ) -> None:
+        """Check with a replica that is in sync first, and with the other if blocks still lack."""
+        links = [e for e in self._links.all if e.pair.peer.is_named or e.pair.peer.source]
+        links.sort(key=lambda link: not link.pair.peer.is_established)
+
+        def on_first(first: PieceOutcome) -> None:
+            if len(links) < 2 or _is_supplied(first, aim):
+                then(first)
+                return
+            if first.seen is not None and waits and (aim.heals or aim.fetches):
+                self._on_seen(first.seen)
+
+            def on_second(second: PieceOutcome) -> None:
+                then(_together(first, second, aim))
+
+            self._check_with(links[1], span, aim, on_second, until_s, waits=waits)
+
+        link = links[0] if links else self._links.peer
+        self._check_with(link, span, aim, on_first, until_s, waits=waits)
+
+    def _check_with(
+        self,
+        link: Link | None,
+        span: Span,
+        aim: Aim,
+        then: Callable[[PieceOutcome], None],
+        until_s: float,
+        *,
+        waits: bool,
+    ) -> None:
+        """Check this replica against one other, or alone if that cannot be asked in time."""
+        volume = self._volume
+        pair = None if link is None else link.pair
 
         def on_checked(outcome: PieceOutcome) -> None:
             # The peer declines until it has stored a promotion. Ask again at the next tick.
@@ -154,13 +228,16 @@ class Urgent:
                 then(outcome)
 
         def attempt() -> None:
+            if link is not None and link not in self._links.all:
+                check_alone()  # the third replica has been removed
+                return
             is_resyncing = pair is not None and pair.peer.source is not None
-            is_away = pair is not None and pair.peer.is_member and pair.peer.their_hello is None
+            is_away = pair is not None and pair.peer.is_named and pair.peer.their_hello is None
             may_come = pair is not None and (pair.peer_verifies or is_away) and volume.now < until_s
             is_awaited = may_come and (is_resyncing or volume.is_primary) if waits else is_resyncing
-            if paired is not None and pair is not None and pair.check_term() and pair.is_leader:
+            if link is not None and link.pair.check_term() and link.pair.is_leader:
                 self._on_started()
-                paired.check(span, aim, on_checked)
+                link.checks.check(span, aim, on_checked)
             elif is_awaited and not volume.failed:
                 # A member reconnects, a resync starts or ends, or this node is being promoted.
                 self._postponed.append(attempt)
@@ -177,3 +254,20 @@ class Urgent:
                 then(PieceOutcome())
 
         attempt()
+
+
+def _is_supplied(outcome: PieceOutcome, aim: Aim) -> bool:
+    """Return whether a check has left nothing that a further replica could supply."""
+    is_mended = outcome.is_readable_here or aim.fetches
+    return outcome.is_complete and is_mended and not outcome.lost
+
+
+def _together(first: PieceOutcome, second: PieceOutcome, aim: Aim) -> PieceOutcome:
+    """Return the result of two checks of one piece, with different replicas."""
+    if aim.fetches and first.is_complete and second.is_complete:
+        lost = blocks_of(first.lost) & blocks_of(second.lost)
+        ends = {at: sum(span) for span in second.lost for at in blocks_of([span])}
+        second.lost = [(at, min(BLOCK_BYTES, ends[at] - at)) for at in sorted(lost)]
+        second.patches = first.patches + second.patches
+    # No block counts as lost before both replicas have answered.
+    return second if first.is_complete or _is_supplied(second, aim) else first

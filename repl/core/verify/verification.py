@@ -1,7 +1,9 @@
-"""Verify and repair of one volume: the commands, the findings that both nodes share, the status.
+"""Verify and repair of one volume: the commands, the findings that its nodes share, the status.
 
 A command only changes the findings, on whichever node it is given, and that node sends them to its
-peer. The leader then does what the findings ask for. So no command is forwarded, and a run goes on
+peer. A primary passes them on between its two receivers.
+
+The leader then does what the findings ask for. So no command is forwarded, and a run goes on
 after a restart, a lost link or a change of roles. docs/internals/verify.md gives the rules.
 """
 
@@ -13,10 +15,11 @@ from functools import partial
 from typing import Any
 
 from repl.core.handshake.decision import Action
+from repl.core.handshake.hello import Hello
 from repl.core.model import findings as stored_form
 from repl.core.model.damage import Seen
 from repl.core.model.differences import overlapping, union
-from repl.core.model.findings import Findings, VerifyRun, merge
+from repl.core.model.findings import PAIR, Findings, VerifyRun, merge, merge_returned
 from repl.core.model.progress import Progress
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
@@ -28,6 +31,7 @@ from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify import orders, partial_writes, report
 from repl.core.verify.background import Background
 from repl.core.verify.failed_reads import FailedReads
+from repl.core.verify.links import Link, Links
 from repl.core.verify.pair import Pair
 from repl.core.verify.pieces import Pieces
 from repl.core.verify.replica import LocalReplica
@@ -45,7 +49,7 @@ KEEP_INTERVAL_S = 5.0
 
 
 class Verification(Feature):
-    """The comparisons of one volume with its peer."""
+    """The comparisons of one volume with its other replicas."""
 
     frames = (Type.VERIFY_STATE, Type.VERIFY_ASK, Type.VERIFY_ANSWER, Type.VERIFY_CANCEL)
     poll_time = PollTime.BEFORE_PEERS
@@ -65,11 +69,10 @@ class Verification(Feature):
         self._progress = Progress(volume.now)
         #: The repaired bytes of the pieces beyond the cursor, by offset.
         self._repaired: dict[int, int] = {}
-        #: The findings that were last sent and stored, and when.
-        self._sent, self._sent_s = self.findings, volume.now
+        #: The findings that were last stored, and when.
         self._kept, self._kept_s = self.findings, volume.now
-        #: The last connection on which this node has sent its findings, and received the peer's.
-        self._sent_on = self._heard_on = 0
+        #: Whether the volume has had three replicas in this process.
+        self._has_had_three = False
         #: The findings whose damage was last told in events, and when.
         self._told, self._told_s = self.findings, -KEEP_INTERVAL_S
         self._listed = self.findings.differences, self.findings.damage
@@ -78,16 +81,9 @@ class Verification(Feature):
         self.digests = self.replica.digests
         #: The checks of this replica alone.
         self._alone = Pieces(Replicas(volume, self.replica), writes)
-        #: Both are None for a volume without a peer.
-        self._pair: Pair | None = None
-        self._paired: Pieces | None = None
-        for peer in volume.peers.values():
-            self._pair = Pair(peer, self.replica)
-            self._paired = Pieces(self._pair, writes)
-        self._all_checks = [each for each in (self._paired, self._alone) if each is not None]
-        for checks in self._all_checks:
-            checks.replicas.on_term_ended = partial(self._on_term_ended, checks)
-        self.urgent = Urgent(volume, self._paired, self._alone, self._activate, self._note)
+        self._alone.replicas.on_term_ended = partial(self._on_term_ended, self._alone)
+        self._links = Links(volume, self.replica, writes, self._on_term_ended)
+        self.urgent = Urgent(volume, self._links, self._alone, self._activate, self._note)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
         writes.heal_before = lambda span, then: partial_writes.heal_before(
             volume, self.state, self.findings, self.urgent, span, then
@@ -104,6 +100,19 @@ class Verification(Feature):
         self._is_active = is_active
         if is_active:
             self._volume.hooks.ask_for_polls()
+
+    @property
+    def _pair(self) -> Pair | None:
+        """This replica and the peer's. None for a volume without a peer."""
+        return None if self._links.peer is None else self._links.peer.pair
+
+    @property
+    def _all_checks(self) -> list[Pieces]:
+        return [*self._links.checks, self._alone]
+
+    @property
+    def _replica_count(self) -> int:
+        return PAIR if self._volume.third is None else PAIR + 1
 
     # For the data path.
 
@@ -163,16 +172,15 @@ class Verification(Feature):
         self._volume.answer(number, self._start(order))
 
     def _start(self, order: VerifyOrder) -> Verdict:
-        volume, pair = self._volume, self._pair
-        if (refusal := orders.refusal(volume, pair, order)) is not None:
+        volume = self._volume
+        if (refusal := orders.refusal(volume, self._pair, order)) is not None:
             return refusal
-        if (
-            pair is not None
-            and not order.is_alone
-            and self._heard_on != pair.peer.connection_number
-        ):
-            self._send()
-            return refused("VOLUME_BUSY", pair.peer.reason("findings-awaited"))
+        links = [] if order.is_alone else self._links.all
+        unheard = [link for link in links if link.pair.peer.is_established and not link.is_heard]
+        for link in unheard:
+            self._send(link)
+        if unheard:
+            return refused("VOLUME_BUSY", unheard[0].pair.peer.reason("findings-awaited"))
         planned = orders.plan(volume, self.findings, order)
         if isinstance(planned, Verdict):
             return planned
@@ -212,30 +220,46 @@ class Verification(Feature):
 
     def on_frame(self, peer: Peer, frame: Frame) -> None:
         """Handle a frame of a comparison. Raises `PeerError` if it breaks the protocol."""
-        if peer.is_guest:
+        if peer.is_guest and peer is not self._volume.third:
             return
-        kind, pair = frame[0], self._pair
-        if pair is None or not (pair.peer.phase in AGREED and pair.peer_verifies):
+        kind = frame[0]
+        link = self._links.to(peer)
+        if link is None or not (peer.phase in AGREED and link.pair.peer_verifies):
             raise PeerError(f"{kind.name}: not expected now")
         if kind is Type.VERIFY_ASK:
             self.is_active = True
-            pair.on_ask(frame)
+            link.pair.on_ask(frame)
         elif kind is Type.VERIFY_ANSWER:
-            pair.on_answer(frame)
+            link.pair.on_answer(frame)
         elif kind is Type.VERIFY_CANCEL:
-            pair.on_cancel()
+            link.pair.on_cancel()
         else:
-            theirs = stored_form.from_json(decode_body(kind, frame[6]))  # type: ignore[arg-type]
-            self._heard_on, self._sent = pair.peer.connection_number, theirs
-            if not pair.peer_knows_digests:
-                self._sent = theirs = theirs.with_damage_of(self.findings)
-            merged = merge(self.findings, theirs)
-            if merged != self.findings:
-                if merged != replace(self.findings, has_news=False):
-                    self._end_sweep()
-                self._change(merged)
-            self._publish()
-            self._work()
+            body = decode_body(kind, frame[6])  # type: ignore[arg-type]
+            self._on_findings(link, stored_form.from_json(body))
+
+    def _on_findings(self, link: Link, theirs: Findings) -> None:
+        volume = self._volume
+        has_returned = volume.third is not None and volume.is_primary and not link.is_heard
+        if not link.pair.peer_knows_digests:
+            theirs = theirs.with_damage_of(self.findings)
+        link.heard_on = link.pair.peer.connection_number
+        link.sent = theirs
+        if has_returned:
+            merged = merge_returned(self.findings, theirs)
+        else:
+            merged = merge(self.findings, theirs, self._replica_count)
+        if merged != self.findings:
+            if merged != replace(self.findings, has_news=False):
+                self._end_sweep()
+            self._change(merged)
+        self._publish()
+        self._work()
+
+    def on_handshake_recorded(self, peer: Peer, theirs: Hello) -> None:
+        """Forget the damage of the one of three replicas to which a full resync begins."""
+        is_full = peer.decision is not None and peer.decision.action is Action.FULL_SOURCE
+        if is_full and self._volume.third is not None:
+            self._change(self.findings.without_damage_of(peer.node_id))
 
     def on_handshake_agreed(self, peer: Peer) -> None:
         """Forget the differences if a full resync begins. Its target keeps them for an undo."""
@@ -246,16 +270,18 @@ class Verification(Feature):
             volume, is_source = self._volume, decision.action is Action.FULL_SOURCE
             if not is_source and not volume.record.known_zeroes:
                 self.digests.restart()  # the backing may be another one
-            source_id = volume.record.node_id if is_source else peer.node_id
-            self._change(self.findings.void(volume.wall_clock_s, source_id))
+            if volume.third is None:
+                source_id = volume.record.node_id if is_source else peer.node_id
+                self._change(self.findings.void(volume.wall_clock_s, source_id))
+            elif not is_source:
+                # The remaining replica may differ as before.
+                self._change(self.findings.without_damage_of(volume.record.node_id))
 
     def on_peer_changed(self, peer: Peer) -> None:
         """Compare with another node from now on. A newcomer is a copy of this replica."""
-        pair, volume = self._pair, self._volume
-        assert pair is not None
-        pair.check_term()
-        pair.peer = pair.other = peer
-        if peer.connected:
+        volume = self._volume
+        self._links.on_peer_changed(peer)
+        if peer.connected and volume.third is None:
             self._change(self.findings.void(volume.wall_clock_s, volume.record.node_id))
 
     def on_peer_in_sync(self, peer: Peer) -> None:
@@ -277,6 +303,7 @@ class Verification(Feature):
                 checks.tick()
         self.urgent.tick()
         self.digests.tick()
+        self._forget_former_replicas()
         if volume.now - self._told_s >= KEEP_INTERVAL_S:
             self._tell_damage()
         if run is not None and 0 < run.until_s <= volume.wall_clock_s:
@@ -287,6 +314,17 @@ class Verification(Feature):
         self._publish()
         self._work()
 
+    def _forget_former_replicas(self) -> None:
+        """Take the damage of a third replica off the list when the volume no longer has it."""
+        volume = self._volume
+        self._has_had_three |= volume.third is not None
+        if not (self._has_had_three and self.findings.damage and volume.is_primary):
+            return
+        present = {*report.node_names(volume), *volume.record.generation.named}
+        for each in self.findings.damage:
+            if each.node_id not in present:
+                self._change(self.findings.without_damage_of(each.node_id))
+
     # The leader's work.
 
     def _work(self) -> None:
@@ -296,6 +334,8 @@ class Verification(Feature):
         self.is_active |= self._background.checks is not None
         if run is None:
             return
+        if checks is not None and not run.alone_id:
+            run = self._note_replicas(checks)
         if run.alone_id and self._is_peer_older:
             self.on_sweep_failed("a peer of an older release has connected")
         elif checks is None:
@@ -307,14 +347,35 @@ class Verification(Feature):
             self._sweep.advance()
         elif run.end > self._volume.size_bytes or run.source_id not in self._source_ids():
             self.on_sweep_failed("the volume has changed since it began")
-        elif self._is_checking_snapshots:
+        elif self._is_checking_snapshots or self._lacks_source(checks, run):
             return
-        elif not checks:  # an earlier sweep's repairs must be durable first
+        elif not (checks or (not run.alone_id and any(self._links.checks))):
+            # An earlier sweep's repairs must be durable first.
             known = self.findings.ranges
             only = known if run.source_id else None
             self._sweep = Sweep(checks, run, self.count_client_requests, self, only)
             self.is_active = True
             self._sweep.start(has_known_ranges=bool(known))
+
+    def _note_replicas(self, checks: Pieces) -> VerifyRun:
+        """Record in the run which replicas it goes on with, and return it."""
+        before = self.findings.running
+        third = self._volume.third
+        if third is not None and checks.replicas.lacks_a_replica:
+            self._change(self.findings.leave_out(third.name))
+        else:
+            self._change(self.findings.include_all(checks.replicas.node_ids))
+        run = self.findings.running
+        assert before is not None and run is not None
+        if self._sweep and (self._sweep.checks is not checks or run.cursor != before.cursor):
+            self._end_sweep()
+        return run
+
+    @staticmethod
+    def _lacks_source(checks: Pieces, run: VerifyRun) -> bool:
+        """Return whether a repair must wait for the third replica, which it is to keep."""
+        is_read = run.source_id in (0, *checks.replicas.node_ids)
+        return checks.replicas.lacks_a_replica and not is_read
 
     def _checks_for(self, run: VerifyRun | None) -> Pieces | None:
         """Return the checks with which this node may lead a run now; without one, a pass."""
@@ -324,12 +385,26 @@ class Verification(Feature):
         if run is not None and run.alone_id:
             is_alone = run.alone_id == volume.record.node_id
         elif pair is not None and pair.check_term() and pair.peer.is_established:
-            is_heard = self._heard_on == pair.peer.connection_number == self._sent_on
-            return self._paired if pair.is_leader and (is_heard or run is None) else None
+            return self._checks_in_sync(needs_findings=run is not None) if pair.is_leader else None
         else:
             has_sole_copies = pair is None or (volume.is_primary and not pair.peer.connected)
             is_alone = run is None and has_sole_copies
         return self._alone if is_alone and self._alone.replicas.check_term() else None
+
+    def _checks_in_sync(self, *, needs_findings: bool) -> Pieces | None:
+        """Return the checks of all replicas that are in sync, if each of them can be asked.
+
+        A follower that cannot is either back or dropped within seconds.
+        """
+        links = self._links
+        assert links.peer is not None
+        third = links.third
+        has_follower = third is not None and third.pair.peer.is_named and self._volume.is_primary
+        asked = links.all if has_follower else [links.peer]
+        if needs_findings and not all(link.has_exchanged for link in asked):
+            return None
+        checks = links.of_three if has_follower else links.peer.checks
+        return checks if checks.replicas.check_term() else None
 
     @property
     def _is_peer_older(self) -> bool:
@@ -346,10 +421,10 @@ class Verification(Feature):
 
     def _note(self, seen: Seen) -> None:
         """List what a check outside a run has found."""
-        self._change(self.findings.note(seen, self._volume.wall_clock_s))
+        self._change(self.findings.note(seen, self._volume.wall_clock_s, self._replica_count))
 
     def _source_ids(self) -> tuple[int, ...]:
-        return 0, *self._volume.record.generation.members
+        return 0, *self._volume.record.generation.named
 
     def count_client_requests(self) -> int:
         """Return a number that grows with each request of a client."""
@@ -361,7 +436,7 @@ class Verification(Feature):
 
     def _on_term_ended(self, checks: Pieces) -> None:
         run = self.findings.running
-        if run is None or (checks is self._alone) == bool(run.alone_id):
+        if run is None or (self._sweep is not None and self._sweep.checks is checks):
             self._end_sweep()
         if self._background.checks is checks:
             self._background.stop()
@@ -372,7 +447,8 @@ class Verification(Feature):
     def on_compared(self, seen: Seen) -> None:
         passed = [offset for offset in self._repaired if offset < seen.end]
         repaired_bytes = sum(self._repaired.pop(offset) for offset in passed)
-        revised = self.findings.record(seen, repaired_bytes, self._volume.wall_clock_s)
+        now_s = self._volume.wall_clock_s
+        revised = self.findings.record(seen, repaired_bytes, now_s, self._replica_count)
         self._change(revised.advance(seen.end, repaired_bytes))
 
     def on_repaired(self, offset: int, count_bytes: int) -> None:
@@ -402,7 +478,7 @@ class Verification(Feature):
             assert old.run is not None and new.run is not None
             gained = report.done_bytes(new.run) - report.done_bytes(old.run)
             self._progress.done(max(0, gained), self._volume.now)
-            if new.run.repaired_bytes:
+            if self._may_have_repaired_here(new.run):
                 self.replica.keeps_version = False  # an earlier process may have done that
             return
         self._end_sweep()
@@ -439,37 +515,45 @@ class Verification(Feature):
         self._progress = Progress(self._volume.now)
         self._repaired.clear()
         if run is not None:
-            self.replica.keeps_version = not run.repaired_bytes
+            self.replica.keeps_version = not self._may_have_repaired_here(run)
+
+    def _may_have_repaired_here(self, run: VerifyRun) -> bool:
+        """With three replicas, the count of bytes does not tell which of them was overwritten."""
+        return bool(run.repaired_bytes) and self._volume.third is None
 
     def _publish(self) -> None:
         """Send and store the findings if they have changed, mere progress only at intervals."""
-        volume, pair, findings = self._volume, self._pair, self.findings
+        volume, findings = self._volume, self.findings
         if _is_due(self._kept, findings, volume.now - self._kept_s >= KEEP_INTERVAL_S):
             self._kept, self._kept_s = findings, volume.now
             volume.outbox.add_verify_job(Keep(findings))
-        if pair is None or not (pair.peer.is_established and pair.peer_verifies):
-            return
-        connection = pair.peer.connection_number
-        if self._sent_on != connection:
-            if not findings.is_blank or self._heard_on == connection:
-                self._send()
-        elif _is_due(self._sent, findings, volume.now - self._sent_s >= SEND_INTERVAL_S):
-            self._send()
+        for link in self._links.all:
+            if not (link.pair.peer.is_established and link.pair.peer_verifies):
+                continue
+            if link.sent_on != link.pair.peer.connection_number:
+                if not findings.is_blank or link.is_heard:
+                    self._send(link)
+            elif _is_due(link.sent, findings, volume.now - link.sent_s >= SEND_INTERVAL_S):
+                self._send(link)
 
-    def _send(self) -> None:
-        assert self._pair is not None
-        peer = self._pair.peer
-        self._sent, self._sent_s = self.findings, self._volume.now
-        self._sent_on = peer.connection_number
-        peer.send_control(Type.VERIFY_STATE, stored_form.to_json(self.findings))
+    def _send(self, link: Link) -> None:
+        peer = link.pair.peer
+        link.sent = self.findings
+        link.sent_s = self._volume.now
+        link.sent_on = peer.connection_number
+        knows_three = peer.their_hello is not None and peer.their_hello.follows
+        findings = self.findings if knows_three else self.findings.for_a_pair()
+        peer.send_control(Type.VERIFY_STATE, stored_form.to_json(findings))
 
     # Status.
 
     def _obstacle(self) -> str:
         run = self.findings.running
-        order = VerifyOrder(
-            is_alone=run is not None and run.alone_id == self._volume.record.node_id
-        )
+        order = VerifyOrder()
+        if run is not None and run.alone_id == self._volume.record.node_id:
+            order = VerifyOrder(is_alone=True)
+        elif run is not None and self._volume.third is not None:
+            order = VerifyOrder(source=report.node_names(self._volume).get(run.source_id, ""))
         refusal = orders.refusal(self._volume, self._pair, order)
         if refusal is None and self._is_checking_snapshots:
             return self._volume.reason("checking-snapshots").why

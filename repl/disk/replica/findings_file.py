@@ -15,6 +15,8 @@ from repl.core.wire import PeerError
 from repl.disk.replica.metadata.file import sync_dir
 
 VERSION = 1
+#: The version of findings about three replicas. Release 0.4 would misread them.
+VERSION_OF_THREE = 2
 
 
 class FindingsFile:
@@ -29,8 +31,8 @@ class FindingsFile:
         try:
             with open(self.path, "rb") as file:
                 body = json.load(file)
-            if not isinstance(body, dict) or body.get("version") != VERSION:
-                return Findings(), f"it does not have version {VERSION}"
+            if not isinstance(body, dict) or body.get("version") not in (VERSION, VERSION_OF_THREE):
+                return Findings(), f"it does not have version {VERSION} or {VERSION_OF_THREE}"
             return stored_form.from_json(body), ""
         except FileNotFoundError:
             return Findings(), ""
@@ -43,8 +45,9 @@ class FindingsFile:
         if not os.path.isdir(folder):
             os.mkdir(folder, 0o700)
             sync_dir(self._state_dir)
+        version = VERSION_OF_THREE if findings.is_of_three else VERSION
         with open(temporary, "w", encoding="utf-8") as file:
-            json.dump({"version": VERSION} | stored_form.to_json(findings), file)
+            json.dump({"version": version} | stored_form.to_json(findings), file)
             file.flush()
             os.fsync(file.fileno())
         os.rename(temporary, self.path)

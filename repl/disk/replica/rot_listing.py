@@ -9,6 +9,7 @@ from __future__ import annotations
 from repl.core.model.coverage import EXTENT_BYTES, EXTENT_SHIFT, Cover, Coverage
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.core.model.findings import NODES_MAX, PAIR
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.verify_jobs import DigestEntry, DigestOffer, StoreDigests
 from repl.disk.replica import digests
@@ -26,9 +27,10 @@ def list_damage(files: ReplicaFiles, name: str, now_s: int) -> None:
     _store_digests(files, name, spans)
     file = FindingsFile(files.state_dir, node_id)
     findings, _problem = file.load()
+    replica_count = NODES_MAX if files.record.peer_name else PAIR
     for span in spans:
         seen = Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]})
-        findings = findings.note(seen, now_s)
+        findings = findings.note(seen, now_s, replica_count)
     file.store(findings)
 
 

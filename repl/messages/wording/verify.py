@@ -9,6 +9,8 @@ TEMPLATES = {
     # Refusals.
     "cannot-verify": "{peer} runs a release that cannot verify → upgrade {peer}, then: " + _VERIFY,
     "not-in-sync": "{peer} is connected, but the replicas are not in sync → " + WAIT_IN_SYNC,
+    "source-left-out": "the replica on {peer} is not in sync with a primary, so it cannot be read "
+    "→ see what it lacks: replctl status {volume}",
     "findings-awaited": "{peer} has not answered yet → " + AGAIN,
     "out-of-range": "the range does not lie within the {size_bytes} bytes of {volume} → " + _VERIFY,
     "no-difference": f"no difference is known → {_VERIFY}",
@@ -42,6 +44,8 @@ TEMPLATES = {
     "damaged": "{bytes:size} of the replica on {on} is damaged",
     "no-damage": "no damage is known on {on}",
     "lost": "{bytes:size} is damaged on both replicas",
+    "lost-of-three": "{bytes:size} is damaged on every replica",
+    "left-out": "{outcome}; the replica on {nodes: and on } was away, and is not compared",
     "differ": "the replicas differ in {bytes:size}",
     "differ-from": "{outcome}, first at byte {offset}",
     "DAMAGE_FOUND": "{bytes:size} of the replica on {damaged_on} is not what was written",

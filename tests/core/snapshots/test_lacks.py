@@ -17,16 +17,26 @@ class Scene:
         self.snapshot = Snapshot(1, 1, "monday", kind, 0, 1 << 20)
         held = {node: () if node == lacking else (self.snapshot,) for node in ("alpha", "beta")}
         self.volume = SimpleNamespace(node="alpha", now=0.0, outbox=SimpleNamespace(changed=False))
+        self.volume.peers = ["beta"]
+        self.volume.third = None
         index = SimpleNamespace(snapshots=held["alpha"])
         self.keeper = SimpleNamespace(index=index, is_loading=False, is_fetching=False)
         self.exchange = SimpleNamespace(
             peer=SimpleNamespace(name="beta", is_established=True),
             is_current=True,
             needs_anchor=False,
+            of_guest=None,
             theirs=SimpleNamespace(snapshots=held["beta"], is_fetching=False, needs_anchor=False),
             known=lambda: [self.snapshot],
         )
         self.lacks = Lacks(self.volume, self.keeper, self.exchange)
+
+    def add_follower(self, *, is_in_sync=True):
+        """Add gamma, which holds no snapshot. Return its listing."""
+        self.volume.third = SimpleNamespace(name="gamma", is_established=is_in_sync)
+        listing = SimpleNamespace(snapshots=(), is_fetching=False, needs_anchor=False)
+        self.exchange.of_guest = self.exchange.of_third = listing
+        return listing
 
     def fetch(self, *, needs_anchor=False):
         self.keeper.is_fetching = self.exchange.theirs.is_fetching = True
@@ -79,3 +89,28 @@ def test_a_report_outlasts_further_attempts_and_ends_with_the_copy():
     assert scene.reported_after(1) == ["beta"]
     scene.exchange.theirs.snapshots = (scene.snapshot,)
     assert scene.reported_after(0) == []
+
+
+def test_a_lack_on_the_follower_is_reported():
+    scene = Scene("nobody")
+    scene.add_follower()
+    assert scene.reported_after(LONG_S) == ["gamma"]
+
+
+def test_a_long_fetch_of_the_follower_is_not_reported():
+    scene = Scene("nobody")
+    scene.add_follower().is_fetching = True
+    assert scene.reported_after(LONG_S) == []
+
+
+def test_a_fetch_of_the_secondary_does_not_excuse_the_follower():
+    scene = Scene("beta")
+    scene.add_follower()
+    scene.fetch()
+    assert scene.reported_after(LONG_S) == ["gamma"]
+
+
+def test_a_third_replica_that_is_being_resynced_is_not_reported():
+    scene = Scene("nobody")
+    scene.add_follower(is_in_sync=False)
+    assert scene.reported_after(LONG_S) == []

@@ -1,4 +1,4 @@
-"""The checkers of stored digests. They judge by the images and the flaws of both disks.
+"""The checkers of stored digests. They judge by the images and the flaws of all disks.
 
 A flaw is **guarded** while its block has had a valid digest of the right content ever since it was
 planted. The promises hold for those. An *exposed* flaw may spread, and may get a digest.
@@ -6,7 +6,7 @@ planted. The promises hold for those. An *exposed* flaw may spread, and may get 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, cast
 
 from repl.core.model.coverage import STORED_BYTES
@@ -18,6 +18,7 @@ from repl.disk.replica.digests import stored_digests_of
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.healing.disk import TAG_AT, TAGS_MAX, Flaw, FlawedDisk, block_of
 from tests.sim.healing.work import KEEPS, OLDER, DigestWork
+from tests.sim.verifying.damage import targets_of
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def _blocks_of(spans: list[Span]) -> list[int]:
 
 
 class Checker:
-    """The damage of one world. It gives both nodes a `FlawedDisk` and their `DigestWork`."""
+    """The damage of one world. It gives each node a `FlawedDisk` and their `DigestWork`."""
 
     def __init__(self, world: World, modes: tuple[str, ...]) -> None:
         self._world = world
@@ -59,7 +60,7 @@ class Checker:
         #: By block: the digests that it has had with an exposed flaw.
         self._tolerated: dict[int, set[bytes]] = {}
         #: The blocks that a resync's source has found damaged, and that it may leave out.
-        self._left_out: set[int] = set()
+        self._left_out: defaultdict[str, set[int]] = defaultdict(set)
         #: Spared blocks whose replicas differ by a write that need not last. Neither is wrong.
         self._ambiguous: set[int] = set()
         #: The nodes whose digest file has had a fault.
@@ -70,20 +71,46 @@ class Checker:
         self._accused: set[tuple[int, int]] = set()
         self._healing_runs: set[int] = set()
         #: The blocks that were listed when the last resync began.
-        self._spared: set[int] = set()
+        self._spared: defaultdict[str, set[int]] = defaultdict(set)
         self._looked: dict[str, tuple[int, ...]] = {}
         #: By node: the flaws that it listed when it last had no commit to make.
         self._proven: dict[str, dict[int, Flaw]] = {}
-        self._phases: dict[str, Phase] = {}
+        self._phases: dict[tuple[str, str], Phase] = {}
         #: By place: the last request for a part of its block, since its flaw was listed.
         self._partial: dict[int, Op] = {}
         known: dict[int, list[Flaw]] = {}
+        if world.trio is not None:
+            # No release without digests can hold one of three replicas.
+            modes = tuple(KEEPS if mode == OLDER else mode for mode in modes)
         for node, mode in zip(world.every.values(), (*modes, KEEPS), strict=False):
             disk = node.data = FlawedDisk(node.data.size_bytes)
             disk.known, disk.on_change = known, lambda at, node=node: self._on_change(node, at)
             node.digests = DigestWork(node, self, mode)
         world.on_start.append(lambda node: work_of(node).on_start())
         world.on_verify_jobs = lambda node, jobs: work_of(node).jobs.carry_out(jobs)
+
+    def others_of(self, node: Node) -> list[Node]:
+        """Return the nodes of the other replicas."""
+        if self._world.trio is None:
+            return [self._world.other(node)]
+        return [each for each in self._world.every.values() if each is not node]
+
+    def _is_newcomer(self, node: Node) -> bool:
+        return self._world.trio is None and self._world.is_spare(node)
+
+    def _resync_to(self, target: Node) -> str:
+        """Return the key of a resync in `_left_out` and `_spared`. A pair has one at a time."""
+        return "" if self._world.trio is None else target.name
+
+    def _is_shared(self, node: Node, block: int) -> bool:
+        """Whether all replicas show the same content."""
+        shown = disk_of(node).shown(block, BLOCK_BYTES)
+        return all(disk_of(e).shown(block, BLOCK_BYTES) == shown for e in self.others_of(node))
+
+    def _flaw_elsewhere(self, node: Node, place: int, sector: bytes) -> Flaw | None:
+        """Return the flaw that another replica shows as this sector."""
+        found = (disk_of(each).find(place, sector) for each in self.others_of(node))
+        return next(filter(None, found), None)
 
     # Faults.
 
@@ -175,10 +202,12 @@ class Checker:
 
     def on_read(self, node: Node, offset: int, length: int) -> None:
         """A check reads a range, and may take digests of it."""
-        disk, other = disk_of(node), disk_of(self._world.other(node))
+        disk = disk_of(node)
         for place, flaw in disk.in_range(offset, length).items():
             block = block_of(place)
-            is_chosen = self.has_chosen and other.in_range(block, BLOCK_BYTES)
+            is_chosen = self.has_chosen and any(
+                disk_of(other).in_range(block, BLOCK_BYTES) for other in self.others_of(node)
+            )
             if flaw.is_exposed or is_chosen:
                 shown = disk.shown(block, self._length(node, block))
                 self._tolerated.setdefault(block, set()).add(stored_digests_of(shown))
@@ -187,13 +216,13 @@ class Checker:
         """A guarded flaw gets no digest, unless an operator accepts it."""
         disk = disk_of(node)
         self.reached["stored alone"] += not node.core.state.peers[node.peer].connected
-        is_source = node.core.state.peers[node.peer].phase is Phase.SOURCE
+        is_source = bool(targets_of(node))
         for entry in job.entries:
             for block in _blocks_of(entry.spans):
                 flaws = disk.in_range(block, BLOCK_BYTES).values()
                 at = (block - entry.offer.offset) // BLOCK_BYTES * STORED_BYTES
                 digest = entry.offer.digests[at : at + STORED_BYTES]
-                is_left_out = block in self._left_out and not is_source
+                is_left_out = block in self._left_out[self._resync_to(node)] and not is_source
                 is_behind = node.core.record.inconsistent or is_left_out
                 if not entry.offer.digest and (is_behind or self._marks_loss(node, block, digest)):
                     self._on_adopted(node, block, digest)
@@ -213,10 +242,10 @@ class Checker:
         the peer's older data, or those would pass for an acknowledged write.
         """
         length = self._length(node, block)
-        older = disk_of(self._world.other(node)).shown(block, length)
-        if digest in (stored_digests_of(older), stored_digests_of(bytes(length))):
+        older = [disk_of(each).shown(block, length) for each in self.others_of(node)]
+        if digest in map(stored_digests_of, (*older, bytes(length))):
             return False
-        is_alone = not node.core.state.peers[node.peer].is_established
+        is_alone = not all(each.is_established for each in node.core.state.others())
         is_unreadable = bool(disk_of(node).bad_in(block, BLOCK_BYTES))
         return is_alone and is_unreadable and not self.stored(node, block)
 
@@ -229,13 +258,12 @@ class Checker:
 
     def on_repair(self, node: Node, place: int, sector: bytes, *, is_chosen: bool) -> bytes:
         """A heal, a mend or an operator's repair writes a sector. Return what reaches the disk."""
-        disk, other, block = disk_of(node), self._world.other(node), block_of(place)
+        disk, block = disk_of(node), block_of(place)
         if sector == disk.image[place : place + SECTOR_BYTES]:
-            is_source = node.core.state.peers[node.peer].phase is Phase.SOURCE
-            self.reached["source healed" if is_source else "healed"] += place in disk.flaws
+            self.reached["source healed" if targets_of(node) else "healed"] += place in disk.flaws
             self.reached["mended"] += place in disk.bad
             return sector
-        if (flaw := disk_of(other).find(place, sector)) is not None:
+        if (flaw := self._flaw_elsewhere(node, place, sector)) is not None:
             # A primary of release 0.2 asks for no stored digest before it mends its own sector.
             is_chosen |= self.has_chosen and bool(disk.bad_in(block, BLOCK_BYTES))
             if not (flaw.is_exposed or is_chosen) and work_of(node).mode != OLDER:
@@ -245,8 +273,7 @@ class Checker:
             self._spoiled[node.name].add(block)
             return disk.tagged(place, flaw)
         # Only a resync's target may supply other data: it can lack writes that need not last.
-        is_source = node.core.state.peers[node.peer].phase is Phase.SOURCE
-        if not is_source or sector != other.data.image[place : place + SECTOR_BYTES]:
+        if all(sector != each.data.image[place:][:SECTOR_BYTES] for each in targets_of(node)):
             raise Violation(Rule.REPAIR, f"{node.name}: a repair undoes a write at {place}")
         try:
             node.ledger.check(sector, f"the repair on {node.name}", place)
@@ -257,7 +284,7 @@ class Checker:
     def _on_overruled(self, node: Node, block: int, flaw: Flaw) -> None:
         """An operator keeps proven damage instead of a good block. The snapshots keep that one."""
         is_sound = not self._file_faults and block not in self._spoiled[node.name]
-        is_sound &= all(work_of(each).mode == KEEPS for each in self._world.nodes.values())
+        is_sound &= all(work_of(each).mode == KEEPS for each in self._world.replicas.values())
         if is_sound and node.snapshots is not None and not flaw.is_exposed:
             self.reached["overruled"] += 1
             flaw.good_in = frozenset(self._world.snapshots.truth)
@@ -265,9 +292,9 @@ class Checker:
     def on_chunk_damaged(self, source: Node, target: Node, spans: list[Span]) -> None:
         for block in _blocks_of(spans):
             self._check_accused(source, block, "a resync")
-            if self._world.is_spare(target):
+            if self._is_newcomer(target):
                 continue  # a newcomer gets zeroes
-            self._left_out.add(block)
+            self._left_out[self._resync_to(target)].add(block)
             span = slice(block, block + BLOCK_BYTES)
             if target.data.image[span] != source.data.image[span]:
                 self._spoiled[target.name].add(block)
@@ -275,7 +302,7 @@ class Checker:
     def on_sent(self, source: Node, target: Node, offset: int, data: bytes) -> bytes:
         """A resync sends data. Return it with a tag in place of each flaw."""
         disk, sent = disk_of(source), bytearray(data)
-        if self._world.is_spare(target) and not any(data):
+        if self._is_newcomer(target) and not any(data):
             self._note_zeroed(disk, offset, len(data))
         for place in [at for at in disk.known if offset <= at < offset + len(data)]:
             part = slice(place - offset, place - offset + SECTOR_BYTES)
@@ -301,31 +328,31 @@ class Checker:
             if not (is_shared or overlapping(source.core.state.listed, place, place + 1)):
                 raise Violation(Rule.SPREAD, f"{newcomer.name} joins with damage at {place}")
 
-    def _even_out(self, source: Node) -> None:
+    def _even_out(self, source: Node, target: Node) -> None:
         """At the end of a resync, turn what it has left different on the target into flaws."""
-        target, writes = self._world.other(source), source.core.parts.writes
+        writes = source.core.parts.writes
+        left_out = self._left_out[self._resync_to(target)]
+        (peer,) = (each for each in source.core.state.others() if each.name == target.name)
         mine, theirs = disk_of(source), disk_of(target)
         flawed = {block_of(place) for place in (*mine.flaws, *theirs.flaws)}
         shift = source.core.maps.remaining.block_shift
         spared = {
             at
-            for block in self._spared
+            for block in self._spared[self._resync_to(target)]
             for at in range(block >> shift << shift, (block >> shift) + 1 << shift, BLOCK_BYTES)
         }
-        for block in sorted(self._left_out | flawed | spared):
+        for block in sorted(left_out | flawed | spared):
             end = min(block + BLOCK_BYTES, source.core.size_bytes)
             for place in range(block, end, SECTOR_BYTES):
                 right = bytes(mine.image[place : place + SECTOR_BYTES])
                 is_written = any(
                     each.offset <= place < each.offset + each.length
                     for each in writes.in_flight.values()
-                ) or any(
-                    at <= place < at + n for _, at, n in source.core.state.peers[target.name].recent
-                )
+                ) or any(at <= place < at + n for _, at, n in peer.recent)
                 if is_written or right == theirs.image[place : place + SECTOR_BYTES]:
                     continue
                 shown = bytes(theirs.shown(place, SECTOR_BYTES))
-                if block in self._left_out:
+                if block in left_out:
                     self.reached["left out"] += 1
                 elif shown != mine.shown(place, SECTOR_BYTES):
                     if block not in spared:
@@ -341,11 +368,12 @@ class Checker:
                 theirs.allocated[place // BLOCK_BYTES] = 1
                 target.evened_out.add(block)
                 self._spoiled[target.name].add(block)
-        self._left_out.clear()
+        left_out.clear()
 
     def _check_not_current(self, target: Node, block: int) -> None:
         """No stored digest calls the old content of a block that was left out right."""
-        if block not in self._left_out or not target.running or target.core.record.crashed:
+        is_left_out = block in self._left_out[self._resync_to(target)]
+        if not is_left_out or not target.running or target.core.record.crashed:
             return
         if work_of(target).mode == OLDER or target.stored().maps.uncovered.any_in(block, 1):
             return
@@ -367,7 +395,7 @@ class Checker:
                 place, sector = offset + start, data[start : start + SECTOR_BYTES]
                 if sector == node.data.image[place : place + SECTOR_BYTES]:
                     continue
-                if (flaw := disk_of(self._world.other(node)).find(place, sector)) is None:
+                if (flaw := self._flaw_elsewhere(node, place, sector)) is None:
                     node.ledger.check(sector, f"what {node.peer} supplies", place)
                 elif not flaw.is_exposed and work_of(node).mode != OLDER:  # it asks for no digest
                     raise Violation(Rule.READ_DAMAGE, f"{node.peer} supplies damage at {place}")
@@ -402,8 +430,7 @@ class Checker:
 
     def _check_partial(self, node: Node, place: int) -> None:
         """No write to a part of a listed block takes the digest from its flaw."""
-        block, other = block_of(place), disk_of(self._world.other(node))
-        is_same = disk_of(node).shown(block, BLOCK_BYTES) == other.shown(block, BLOCK_BYTES)
+        is_same = self._is_shared(node, block_of(place))
         is_begun = self._partial.get(place) in node.core.parts.writes.in_flight
         if is_begun and not is_same and place in self.listed_flaws(node):
             raise Violation(Rule.LAUNDERED, f"{self._partial[place]} keeps the damage at {place}")
@@ -412,11 +439,9 @@ class Checker:
         """A client reads no guarded flaw that was listed when its read began."""
         if fetched.lost:
             return  # it gets an error
-        disk, other = disk_of(node), disk_of(self._world.other(node))
-        for place, flaw in disk.in_range(op.offset, op.length).items():
-            block = block_of(place)
+        for place, flaw in disk_of(node).in_range(op.offset, op.length).items():
             is_patched = any(at <= place < at + len(data) for at, data in fetched.patches)
-            is_same = disk.shown(block, BLOCK_BYTES) == other.shown(block, BLOCK_BYTES)
+            is_same = self._is_shared(node, block_of(place))
             if listed.get(place) is flaw and not (flaw.is_exposed or is_patched or is_same):
                 raise Violation(Rule.READ_DAMAGE, f"{op} on {node.name} returns damage at {place}")
 
@@ -444,15 +469,17 @@ class Checker:
                 self._check_partial(node, place)
         if core.state.commits.idle:
             self._proven[node.name] = self.listed_flaws(node)
-        if self._world.is_spare(node):
+        if self._is_newcomer(node):
             return
-        phase = core.state.peers[node.peer].phase
-        if phase is not self._phases.get(node.name):
-            self._phases[node.name] = phase
-            if phase is Phase.SOURCE:
-                self._spared = blocks_in(core.state.listed)
-            elif phase is Phase.JOINING:
-                self._even_out(node)
+        for peer in core.state.others():
+            target = self._world.every[peer.name]
+            resync = self._resync_to(target)
+            if peer.phase is not self._phases.get((node.name, resync)):
+                self._phases[node.name, resync] = peer.phase
+                if peer.phase is Phase.SOURCE:
+                    self._spared[resync] = blocks_in(core.state.listed)
+                elif peer.phase is Phase.JOINING:
+                    self._even_out(node, target)
         findings = core.verification.findings
         if findings is not self._findings.get(node.name):
             self._findings[node.name] = findings
@@ -477,7 +504,7 @@ class Checker:
         is_target = node.phase_before is Phase.TARGET
         is_target |= node.core.state.peers[node.peer].phase is Phase.TARGET
         has_cause = is_target or self.has_chosen or node.name in self._file_faults
-        has_cause |= any(work_of(each).mode != KEEPS for each in self._world.nodes.values())
+        has_cause |= any(work_of(each).mode != KEEPS for each in self._world.replicas.values())
         if not has_cause and self._world.exactness.written.isdisjoint(near):
             raise Violation(Rule.COVERED, f"{node.name} drops the digest of byte {place}")
 
@@ -487,7 +514,7 @@ class Checker:
             raise Violation(Rule.ACCUSED, f"{by} accuses {node.name} at byte {block}")
 
     def _check_findings(self, node: Node, findings: Findings) -> None:
-        for each in self._world.nodes.values():
+        for each in self._world.replicas.values():
             for block in blocks_in(findings.damage_of(each.node_id).ranges):
                 if (each.node_id, block) not in self._accused:
                     self._accused.add((each.node_id, block))
@@ -503,14 +530,16 @@ class Checker:
             self._check_healed(findings)
 
     def _check_healed(self, findings: Findings) -> None:
-        """A finished heal leaves no guarded flaw whose block was always good on the other node."""
-        run, nodes = findings.run, self._world.nodes.values()
+        """A finished heal leaves no guarded flaw whose block was always good on another node."""
+        run = findings.run
+        nodes = [each for each in self._world.replicas.values() if each.name not in run.left_out]
         if any(work_of(node).mode == OLDER for node in nodes):
             return
         self.reached["heals"] += 1
         for node in nodes:
             for place, flaw in disk_of(node).in_range(run.start, run.end - run.start).items():
                 is_due = not flaw.is_exposed and flaw.planted_s < run.started_s
-                if is_due and block_of(place) not in self._spoiled[node.peer]:
+                others = [each for each in self.others_of(node) if each.name not in run.left_out]
+                if is_due and any(block_of(place) not in self._spoiled[e.name] for e in others):
                     text = f"byte {place} of {node.name} is still damaged after {run}"
                     raise Violation(Rule.UNHEALED, text)

@@ -22,7 +22,7 @@ from tests.sim.healing.disk import block_of
 from tests.sim.healing.work import FILE_NAME, KEEPS, OFF, OLDER
 from tests.sim.ledger import Op, OpKind
 from tests.sim.plan import AIMS, NODE_NAMES, Plan, Step
-from tests.sim.verifying.seeds import are_alike, run_order, stop_verify
+from tests.sim.verifying.seeds import any_replica, are_alike, run_order, stop_verify
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ def _draw_rot(choice: random.Random):
 def rot(scenario: Scenario, node: Node, values) -> None:
     """Damage sectors, most of them with data. Some blocks are damaged on both nodes."""
     world, checker, choice = scenario.world, scenario.digests, random.Random(values[1])
-    node = node if node.running else world.other(node)
+    node = any_replica(scenario, node if node.running else world.other(node), values[1])
     if not node.running:
         return
     size_bytes, other = node.core.coverage.uncovered.size_bytes, world.other(node)
@@ -159,7 +159,11 @@ def rot(scenario: Scenario, node: Node, values) -> None:
         block = choice.choice(choice.choice((written, dirty or written, range(size_bytes >> 12))))
         place = block * BLOCK_BYTES + choice.randrange(8) * SECTOR_BYTES
         place, pattern = min(place, size_bytes - SECTOR_BYTES), choice.getrandbits(12)
-        for each in (node, other) if choice.random() < 0.15 else (node,):
+        share = choice.random()
+        victims = [node, other] if share < 0.15 else [node]
+        if share < 0.05 and world.trio is not None:
+            victims = list(world.replicas.values())
+        for each in victims:
             if not each.running or place >= each.core.coverage.uncovered.size_bytes:
                 continue
             if choice.random() < 0.1:
@@ -223,7 +227,8 @@ def self_check(scenario: Scenario, node: Node, _values) -> None:
 def keep_replica(scenario: Scenario, node: Node, values) -> None:
     """`replctl verify --repair --from`, from the damaged node as often as from the other."""
     scenario.digests.has_chosen = True
-    _order(scenario, node, VerifyOrder(source=scenario.world.at(values[0]).name))
+    source = any_replica(scenario, scenario.world.at(values[0]), int(scenario.world.clock.now_s))
+    _order(scenario, node, VerifyOrder(source=source.name))
 
 
 @action("read-damage", own_seeds=True)
@@ -296,7 +301,8 @@ def digests_lost(scenario: Scenario, node: Node, values) -> None:
 def drill(scenario: Scenario) -> None:
     """Without faults, data becomes covered, damage is found and healed, and all comes to rest."""
     world, checker = scenario.world, scenario.digests
-    choice, nodes = random.Random(f"digests drill {scenario.plan.seed}"), list(world.nodes.values())
+    choice = random.Random(f"digests drill {scenario.plan.seed}")
+    nodes = list(world.replicas.values())
     for node in nodes:
         stop_verify(scenario, node, ())
         work_of(node).place.failing.clear()
@@ -322,7 +328,8 @@ def drill(scenario: Scenario) -> None:
     run_order(scenario, [choice.choice(nodes)], VerifyOrder(heals=True))
     for node in nodes:
         for place, flaw in disk_of(node).flaws.items():
-            is_good_there = not disk_of(world.other(node)).in_range(block_of(place), BLOCK_BYTES)
+            others = (disk_of(each) for each in checker.others_of(node))
+            is_good_there = not all(each.in_range(block_of(place), BLOCK_BYTES) for each in others)
             if is_good_there and not flaw.is_exposed:
                 raise Violation(Rule.UNHEALED, f"the heal has left byte {place} of {node.name}")
     _come_to_rest(scenario)
@@ -355,7 +362,7 @@ def _uncovered(nodes: list[Node]) -> str:
 
 def _come_to_rest(scenario: Scenario) -> None:
     """The clients stop. The findings become equal and stay so, and nothing is left open."""
-    nodes, reached = list(scenario.world.nodes.values()), scenario.digests.reached
+    nodes, reached = list(scenario.world.replicas.values()), scenario.digests.reached
     for client in scenario.clients:
         client.stop()
     if all(work_of(node).mode == KEEPS for node in nodes):
@@ -366,9 +373,9 @@ def _come_to_rest(scenario: Scenario) -> None:
         now_s = scenario.world.clock.now_s
         if last[0] != reached["findings sent"]:
             last[:] = reached["findings sent"], now_s
-        alpha, beta = (node.core.verification.findings for node in nodes)
-        if not are_alike(scenario, replace(alpha, has_news=False), replace(beta, has_news=False)):
-            return f"the findings stay different: {alpha}, {beta}"
+        first, *others = (replace(e.core.verification.findings, has_news=False) for e in nodes)
+        if not all(are_alike(scenario, first, other) for other in others):
+            return f"the findings stay different: {first}, {others}"
         return "the findings are sent again and again" if now_s - last[1] < 5.0 else ""
 
     _wait(scenario, Rule.CONVERGENCE, unrest)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.mutants import three
+from tests.sim.mutants import three, three_damage
 from tests.sim.mutants.mutant import DATA, FORK, Mutant, mutant
 from tests.sim.violation import Rule
 
@@ -1186,7 +1186,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     mutant(
         "give-up-a-reservation-without-a-cancel",
-        "Pair.end_term",
+        "Pair.cancel",
         "self.peer.send(Type.VERIFY_CANCEL)",
         "pass",
         Rule.REPAIR,
@@ -1715,9 +1715,9 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     mutant(
         "repair-behind-a-newcomer",
-        "LocalReplica._mark_for_guest",
-        "self._volume.guest is not None",
-        "False",
+        "_mark_dirty",
+        "peer.mark_dirty(offset, length)",
+        "pass",
         Rule.SPREAD,
         features="digests,moves",
     ),
@@ -1775,4 +1775,5 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.PROTOCOL,
     ),
     *three.MUTANTS,
+    *three_damage.MUTANTS,
 )

@@ -14,6 +14,7 @@ import enum
 import errno
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, cast
 
 from repl.core.handshake.decision import Action
@@ -41,7 +42,7 @@ class Mark(enum.Enum):
 
 
 class Damage:
-    """The damage in one world. It also runs the verify jobs of both nodes."""
+    """The damage in one world. It also runs the verify jobs of all nodes."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -59,7 +60,7 @@ class Damage:
         self.guards_listed = False
         #: The target of a resync has every acknowledged write, so it must keep its listed blocks.
         self.must_spare = False
-        self._is_source: dict[str, bool] = {}
+        self._is_source: dict[tuple[str, str], bool] = {}
         world.on_apply.append(self._check_listed)
         world.on_change += [partial(self._even_out, node) for node in world.every.values()]
         world.on_start.append(lambda node: self._disks[node.name].on_start())
@@ -72,27 +73,28 @@ class Damage:
         self.on_marks_changed()
 
     @property
-    def _paired(self) -> list[_Disk]:
-        return [self._disks[name] for name in self._world.nodes]
+    def _replicas(self) -> list[_Disk]:
+        return [self._disks[name] for name in self._world.replicas]
 
     def marks(self, node: Node) -> dict[int, Mark]:
         return self._disks[node.name].marks
 
     def differing(self, *, durably: bool = False) -> set[int]:
         """The blocks with a sector that differs; with `durably`, also after a loss of power."""
-        alpha, beta = self._paired
-        places = alpha.flipped() ^ beta.flipped()
-        if durably:
-            places |= alpha.flipped(durable=True) ^ beta.flipped(durable=True)
+        places: set[int] = set()
+        for one, other in pairwise(self._replicas):
+            places |= one.flipped() ^ other.flipped()
+            if durably:
+                places |= one.flipped(durable=True) ^ other.flipped(durable=True)
         return {_block_of(place) for place in places}
 
     def unreadable(self) -> set[int]:
-        """The blocks that neither node can read."""
-        alpha, beta = (
+        """The blocks that no node can read."""
+        first, *others = (
             {_block_of(place) for place, mark in disk.marks.items() if mark is Mark.BAD}
-            for disk in self._paired
+            for disk in self._replicas
         )
-        return alpha & beta
+        return first.intersection(*others)
 
     def on_marks_changed(self) -> None:
         now_s, known = self._world.clock.wall_clock_s, self._differs_since_s
@@ -104,7 +106,10 @@ class Damage:
             return
         ranges = target.core.state.listed
         is_whole = target.core.state.peers[target.peer].decision.action is Action.FULL_TARGET
-        may_overwrite = is_whole or (target.keeps_version and not self.must_spare)
+        # After a crash, a source cannot tell the writes that its guest lacks from its intents.
+        is_guest = self._world.is_spare(target) or target.core.record.is_follower
+        must_spare = self.must_spare and not is_guest
+        may_overwrite = is_whole or (target.keeps_version and not must_spare)
         if may_overwrite:
             return
         for _peer, kind, _seq, offset, length, _flags, _payload in map(apply_fields, jobs):
@@ -119,15 +124,22 @@ class Damage:
         They may differ there by writes that need not survive. The other checkers compare images,
         and the marks keep the difference itself.
         """
-        is_source = source.running and source.core.state.peers[source.peer].phase is Phase.SOURCE
-        was_source, self._is_source[source.name] = self._is_source.get(source.name), is_source
-        if was_source or not is_source:
-            return  # later on, a mirrored write may be in flight without a dirty bit
-        target, dirty = self._world.other(source), source.core.maps.dirty[source.peer]
+        if not source.running:
+            self._is_source = {k: v for k, v in self._is_source.items() if k[0] != source.name}
+            return
+        for peer in source.core.state.others():
+            # A pair's peer can change in a move, which begins no resync.
+            link = source.name, peer.name if self._world.trio else ""
+            was_source = self._is_source.get(link)
+            self._is_source[link] = peer.phase is Phase.SOURCE
+            # Later on, a mirrored write may be in flight without a dirty bit.
+            if self._is_source[link] and not was_source and peer.missed.is_all:
+                self._even_out_spared(source, self._world.every[peer.name])
+
+    def _even_out_spared(self, source: Node, target: Node) -> None:
+        dirty = source.core.maps.dirty[target.name]
         size_bytes = dirty.size_bytes
-        spared = (
-            source.core.state.listed if source.core.state.peers[source.peer].missed.is_all else ()
-        )
+        spared = source.core.state.listed
         for start, end, _ in spared:
             start, end = start >> dirty.block_shift, -(-min(end, size_bytes) >> dirty.block_shift)
             for at in (n << dirty.block_shift for n in range(start, end) if not dirty.is_set(n)):
@@ -155,11 +167,18 @@ class Damage:
             self._differs_since_s.clear()  # a full resync has begun, which would end real damage
         self.on_marks_changed()
         known = blocks_of(first)
+        compared_end = min(run.cursor, run.left_out_from) if run.left_out else run.cursor
         for block, since_s in self._differs_since_s.items():
-            is_passed = not run.source_id and run.start <= block < run.cursor
+            is_passed = not run.source_id and run.start <= block < compared_end
             if since_s < run.started_s and (is_passed or block in known) and block not in listed:
                 text = f"{node.name} does not list byte {block}, which differs: {run}"
                 raise Violation(Rule.MISSED_DIFFERENCE, text)
+
+
+def targets_of(node: Node) -> list[Node]:
+    """The other replicas to which this node is sending a resync."""
+    others = node.core.state.others()
+    return [node.world.every[peer.name] for peer in others if peer.phase is Phase.SOURCE]
 
 
 def blocks_of(findings: Findings) -> set[int]:
@@ -299,8 +318,7 @@ class _Disk:
     def _check_change(self, place: int, sector: bytes) -> None:
         """Only a resync's target may supply other data: it can lack writes that need not last."""
         node = self._node
-        is_source = node.core.state.peers[node.peer].phase is Phase.SOURCE
-        if not is_source or sector != node.world.other(node).data.image[place:][:SECTOR_BYTES]:
+        if all(sector != each.data.image[place:][:SECTOR_BYTES] for each in targets_of(node)):
             raise Violation(Rule.REPAIR, f"{node.name}: a repair undoes a write at {place}")
         try:
             node.ledger.check(sector, f"the read repair on {node.name}", place)

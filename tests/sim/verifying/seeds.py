@@ -64,6 +64,12 @@ def small_units(plan: Plan) -> Iterator[None]:
         yield
 
 
+def any_replica(scenario: Scenario, node: Node, drawn: int) -> Node:
+    """Return the node of a step, or for one in three drawn numbers the third replica's."""
+    trio = scenario.world.trio
+    return trio.third if trio is not None and trio.third.running and not drawn % 3 else node
+
+
 def _draw_damage(choice: random.Random):
     return (choice.choice((1, 3, 12)), choice.getrandbits(30))
 
@@ -73,6 +79,7 @@ def damage(scenario: Scenario, node: Node, values) -> None:
     """Damage sectors, most of them where clients write."""
     if not node.running:
         return
+    node = any_replica(scenario, node, values[1])
     choice, size_bytes = random.Random(values[1]), node.core.served_bytes
     written = sorted(node.ledger._open)
     for _ in range(values[0]):
@@ -112,7 +119,8 @@ def stop_verify(_scenario: Scenario, node: Node, _values) -> None:
 @action("repair", lambda choice: (choice.choice(NODE_NAMES),), own_seeds=True)
 def repair(scenario: Scenario, node: Node, values) -> None:
     """`replctl verify --repair --from`, from the damaged node as often as from the other."""
-    _order(node, VerifyOrder(source=scenario.world.at(values[0]).name))
+    source = any_replica(scenario, scenario.world.at(values[0]), int(scenario.world.clock.now_s))
+    _order(node, VerifyOrder(source=source.name))
 
 
 @action("stall-repair", own_seeds=True)
@@ -159,7 +167,7 @@ def drill(scenario: Scenario) -> None:
     """Without faults, a verify finds exactly the damage, and a repair ends it."""
     world, found = scenario.world, scenario.damage
     choice = random.Random(f"verify drill {scenario.plan.seed}")
-    nodes = list(world.nodes.values())
+    nodes = list(world.replicas.values())
     primary = world.primary()
     if primary is not None and not scenario.plan.has_engine and choice.random() < 0.3:
         primary.demote(lambda _verdict: None)
@@ -192,20 +200,23 @@ def are_alike(scenario: Scenario, alpha: Findings, beta: Findings) -> bool:
 
 
 def run_order(scenario: Scenario, nodes: list[Node], order: VerifyOrder) -> Findings:
-    """Give the order on these nodes at once, and return the findings when both have its end."""
-    world = scenario.world
-    before = max(node.core.verification.findings.number for node in world.nodes.values())
+    """Give the order on these nodes at once, and return the findings when all have its end."""
+    replicas = list(scenario.world.replicas.values())
+    before = max(node.core.verification.findings.number for node in replicas)
 
     def agreed() -> Findings | None:
-        alpha, beta = (node.core.verification.findings for node in world.nodes.values())
-        return alpha if are_alike(scenario, alpha, beta) and alpha.number > before else None
+        first, *others = (node.core.verification.findings for node in replicas)
+        is_agreed = all(are_alike(scenario, first, other) for other in others)
+        return first if is_agreed and first.number > before else None
 
     for _ in range(int(DRILL_S)):
-        if all(each.core.verification.findings.number <= before for each in world.nodes.values()):
+        if all(each.core.verification.findings.number <= before for each in replicas):
             for node in nodes:
                 _order(node, order)
         scenario.run(1.0)
         if (findings := agreed()) and findings.run.state is RunState.FINISHED:
+            if findings.run.left_out:
+                raise Violation(Rule.MISSED_DIFFERENCE, f"a replica is left out: {findings.run}")
             return findings
-    states = [node.core.verification.status() for node in world.nodes.values()]
+    states = [node.core.verification.status() for node in replicas]
     raise Violation(Rule.CONVERGENCE, f"{order} does not end: {states}")

@@ -1,0 +1,103 @@
+"""The deliberate bugs in the rules by which verify and healing cover three replicas."""
+
+from __future__ import annotations
+
+from tests.sim.mutants.mutant import Edit, Mutant
+from tests.sim.violation import Rule
+
+_RULES = frozenset(
+    {Rule.MISSED_DIFFERENCE, Rule.UNHEALED, Rule.SPREAD, Rule.READ_DAMAGE, Rule.REPAIR}
+)
+
+
+def _bug(name: str, case: str, function: str, old: str, new: str, *also: Edit) -> Mutant:
+    cases = "tests.sim.three.damage_cases"
+    return Mutant(name, function, old, new, _RULES, case=case, cases=cases, also=also)
+
+
+MUTANTS: tuple[Mutant, ...] = (
+    _bug(
+        "sweep-without-the-follower",
+        "damage_on_the_follower_is_found_and_healed",
+        "Trio.ask_both",
+        "_joined(request, secondary, follower)",
+        "secondary",
+    ),
+    _bug(
+        "read-only-from-the-secondary",
+        "a_client_reads_the_only_good_copy_from_the_follower",
+        "TrioCheck._fetch",
+        "for place in PLACES:",
+        "for place in PLACES[:2]:",
+    ),
+    _bug(
+        "vote-by-majority",
+        "two_replicas_do_not_outvote_the_third",
+        "judge_three",
+        'valid = stored - {b""}',
+        'valid = stored - {b""} or {each for each in found if found.count(each) == 2}',
+    ),
+    _bug(
+        "outvote-an-absent-replica",
+        "two_replicas_do_not_outvote_one_that_is_away",
+        "Sweep._may_outvote",
+        "return self._replicas.lacks_a_replica and",
+        "return False and",
+    ),
+    _bug(
+        "unlist-a-difference-of-an-absent-replica",
+        "two_replicas_do_not_outvote_one_that_is_away",
+        "Findings._differences_after_two_of_three",
+        "union(_without(self.differences, proven), found)",
+        "found",
+    ),
+    _bug(
+        "count-two-of-three-as-verified",
+        "a_verify_says_that_the_follower_was_away",
+        "Findings.finish",
+        " and not run.left_out",
+        "",
+    ),
+    _bug(
+        "do-not-go-back-for-the-follower",
+        "a_verify_goes_back_for_a_follower_that_returns",
+        "Findings.include_all",
+        "replace(run, cursor=cursor, ",
+        "replace(run, ",
+    ),
+    _bug(
+        "void-the-list-at-a-swap",
+        "an_exchange_keeps_the_list",
+        "Verification.on_peer_changed",
+        " and volume.third is None",
+        "",
+    ),
+    _bug(
+        "take-the-list-of-a-returning-replica",
+        "a_self_check_of_the_absent_follower_keeps_the_members_list",
+        "Verification._on_findings",
+        "if has_returned:",
+        "if False:",
+    ),
+    _bug(
+        "repair-without-a-mark-for-the-absent-replica",
+        "a_repair_of_the_primary_reaches_a_follower_that_was_away",
+        "LocalReplica._unreached_by",
+        "None if remaining.is_established else remaining",
+        "None",
+    ),
+    _bug(
+        "heal-a-source-only-from-the-secondary",
+        "a_resync_takes_the_only_good_copy_from_the_follower",
+        "Urgent._check_in_turn",
+        "if len(links) < 2 or",
+        "if True or",
+    ),
+    _bug(
+        "send-the-follower-zeroes-for-a-lost-block",
+        "a_resync_leaves_the_follower_its_older_copy_of_a_lost_block",
+        "Source._is_newcomer",
+        " and self._peer is not self._volume.third",
+        "",
+    ),
+)

@@ -1,0 +1,344 @@
+"""Three quiet replicas with stored digests, and damage on them.
+
+`python -m tests.sim.three.damage_cases NAME` plays one case for the hunt of a mutant.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+from repl.core import actions as commands
+from repl.core.model.findings import Findings, RunState
+from repl.core.model.timeouts import Timeouts
+from repl.core.model.verdict import Verdict
+from repl.core.model.verify_jobs import Fetched, VerifyOrder
+from tests.sim.disk import BLOCK_BYTES
+from tests.sim.features import plan_of
+from tests.sim.geometry import MIB, Geometry, applied
+from tests.sim.healing import seeds
+from tests.sim.healing.checker import blocks_in, disk_of
+from tests.sim.healing.work import KEEPS
+from tests.sim.ledger import OpKind
+from tests.sim.network import Link
+from tests.sim.node import Node
+from tests.sim.scenario import Scenario
+from tests.sim.three.cases import AT, IDLE_S, Three
+from tests.sim.violation import Rule, Violation
+
+
+class Damaged(Three):
+    """Three replicas in sync. The block at `AT` has data, and a digest on each."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        super().__init__(scenario)
+        self.checker = scenario.digests
+        self.nodes = self.a, self.b, self.c
+        self.write_cold()
+
+    def write_cold(self) -> None:
+        """Write the block, and wait for its digest on each node that runs."""
+        self.write(self.a)
+        running = [node for node in self.nodes if node.running]
+        self.until(lambda: all(self.checker.stored(node, AT) for node in running), 60.0)
+        self.run(IDLE_S)
+
+    def rot(self, *nodes: Node) -> None:
+        """Flip the same bit of the block on these nodes."""
+        for node in nodes:
+            assert self.checker.plant(node, AT, 1) is not None
+
+    def rot_without_proof(self, *nodes: Node) -> None:
+        """Flip that bit just after a write, so that the block has no digest."""
+        self.write(self.a)
+        self.flush(self.a)
+        self.rot(*nodes)
+
+    def lose_follower(self) -> None:
+        self.stop(self.c)
+        self.until(lambda: not self.a.core.record.generation.follower)
+
+    def start_follower(self) -> None:
+        self.c.start()
+        self.until(lambda: self.world.trio.is_in_sync)
+
+    def begin(self, order: VerifyOrder, node: Node) -> None:
+        """Give an order, and repeat it while the other nodes have not answered."""
+        verdicts: list[Verdict] = []
+        while not verdicts or verdicts[-1].code == "VOLUME_BUSY":
+            node.command(commands.StartVerify(order), verdicts.append)
+            self.run(0.05)
+        assert verdicts[-1].ok, verdicts[-1]
+
+    def result(self, node: Node) -> Findings:
+        """Wait for the end of the run, and until the other nodes have heard of it."""
+        self.until(lambda: findings_of(node).run.state is RunState.FINISHED, 60.0)
+        self.run(1.0)
+        return findings_of(node)
+
+    def verify(self, on: Node | None = None, **fields: Any) -> Findings:
+        self.begin(VerifyOrder(**fields), on or self.a)
+        return self.result(on or self.a)
+
+    def expect_flaws_on(self, *nodes: Node) -> None:
+        flawed = [node for node in self.nodes if disk_of(node).flaws]
+        expect(flawed == list(nodes), Rule.UNHEALED, f"flaws on {[each.name for each in flawed]}")
+
+
+def findings_of(node: Node) -> Findings:
+    return node.core.verification.findings
+
+
+def expect(is_true: object, rule: Rule, otherwise: str) -> None:
+    if not is_true:
+        raise Violation(rule, otherwise)
+
+
+def expect_listed(node: Node, *damaged: Node) -> None:
+    """A node lists the block, and names exactly these replicas as damaged."""
+    findings = findings_of(node)
+    named = {each.node_id for each in findings.damage if each.ranges}
+    is_right = blocks_in(findings.ranges) == {AT} and named == {e.node_id for e in damaged}
+    expect(is_right, Rule.MISSED_DIFFERENCE, f"{node.name} has {findings}")
+
+
+@contextlib.contextmanager
+def with_digests() -> Iterator[Damaged]:
+    geometry = Geometry(size_bytes=2 * MIB)
+    drawn = plan_of(2, ("three",))
+    policy = replace(drawn.policies[0], lease_s=4.0, prefer="")
+    plan = replace(
+        drawn,
+        geometry=geometry,
+        link=Link(),
+        timeouts=Timeouts(),
+        clients=0,
+        slow=(1.0, 1.0),
+        opening=(),
+        policies=(policy, policy),
+        digests=(KEEPS, KEEPS),
+    )
+    with applied(geometry), seeds.small_pauses(plan):
+        yield Damaged(Scenario(plan))
+
+
+CASES: dict[str, Callable[[Damaged], None]] = {}
+
+
+def case(play: Callable[[Damaged], None]) -> Callable[[Damaged], None]:
+    CASES[play.__name__] = play
+    return play
+
+
+# All three are in sync.
+
+
+@case
+def damage_on_the_follower_is_found_and_healed(three: Damaged) -> None:
+    three.rot(three.c)
+    three.verify(on=three.b)
+    for node in three.nodes:
+        expect_listed(node, three.c)
+    healed = three.verify(on=three.c, heals=True)
+    three.expect_flaws_on()
+    expect(healed.verified_s and not healed.ranges, Rule.UNHEALED, f"the heal has left {healed}")
+
+
+@case
+def the_follower_heals_both_members(three: Damaged) -> None:
+    three.rot(three.a, three.b)
+    three.verify()
+    expect_listed(three.a, three.a, three.b)
+    expect(not three.a.core.verification.status()["lost_bytes"], Rule.ACCUSED, "it counts as lost")
+    three.verify(heals=True)
+    three.expect_flaws_on()
+
+
+@case
+def a_client_reads_the_only_good_copy_from_the_follower(three: Damaged) -> None:
+    three.rot(three.a, three.b)
+    three.verify()
+    found: list[Fetched] = []
+    three.a.turn(lambda: three.a.core.verification.fetch_damaged(AT, BLOCK_BYTES, found.append))
+    three.until(lambda: found)
+    right = [(AT, bytes(three.c.data.image[AT : AT + BLOCK_BYTES]))]
+    expect(found[0].patches == right and not found[0].lost, Rule.READ_DAMAGE, "it gets no data")
+
+
+@case
+def a_sector_that_both_members_cannot_read_comes_from_the_follower(three: Damaged) -> None:
+    three.checker.spoil(three.a, AT)
+    three.checker.spoil(three.b, AT)
+    three.submit(three.a, OpKind.READ)
+    three.run(2.0)
+    expect(not (disk_of(three.a).bad or disk_of(three.b).bad), Rule.BAD_SECTOR, "it stays bad")
+
+
+@case
+def a_block_is_lost_only_if_all_three_are_damaged(three: Damaged) -> None:
+    three.rot(*three.nodes)
+    three.verify(heals=True)
+    for node in three.nodes:
+        expect_listed(node, *three.nodes)
+        expect(node.core.verification.status()["lost_bytes"], Rule.MISSED_DIFFERENCE, "not lost")
+
+
+@case
+def two_replicas_do_not_outvote_the_third(three: Damaged) -> None:
+    three.rot_without_proof(three.a, three.b)
+    three.run(IDLE_S)
+    three.verify()
+    three.verify(heals=True)
+    expect_listed(three.a)
+    three.expect_flaws_on(three.a, three.b)
+
+
+@case
+def a_repair_from_the_follower_overwrites_both_members(three: Damaged) -> None:
+    three.rot_without_proof(three.a, three.b)
+    three.verify()
+    repaired = three.verify(on=three.b, source=three.c.name)
+    three.expect_flaws_on()
+    expect(not repaired.ranges, Rule.REPAIR, f"the repair has left {repaired.ranges}")
+
+
+@case
+def an_exchange_keeps_the_list(three: Damaged) -> None:
+    three.rot(three.c)
+    three.verify()
+    three.a.command(commands.Exchange())
+    three.await_pair(three.a, three.c)
+    three.until(lambda: three.world.trio.is_in_sync)
+    expect_listed(three.a, three.c)
+    three.verify(heals=True)
+    three.expect_flaws_on()
+
+
+# The follower is away.
+
+
+@case
+def a_verify_says_that_the_follower_was_away(three: Damaged) -> None:
+    three.lose_follower()
+    findings = three.verify(on=three.b)
+    is_told = findings.run.left_out == (three.c.name,) and not findings.verified_s
+    expect(is_told, Rule.MISSED_DIFFERENCE, f"two of three pass for the volume: {findings}")
+
+
+@case
+def a_verify_goes_back_for_a_follower_that_returns(three: Damaged) -> None:
+    three.rot(three.c)
+    three.lose_follower()
+    three.begin(VerifyOrder(rate_bytes_per_s=16 * BLOCK_BYTES), three.a)
+    three.until(lambda: findings_of(three.a).run.cursor > AT)
+    three.start_follower()
+    assert findings_of(three.a).running is not None
+    findings = three.verify(rate_bytes_per_s=100 * MIB)
+    expect_listed(three.a, three.c)
+    expect(findings.verified_s and not findings.run.left_out, Rule.CONVERGENCE, f"{findings}")
+
+
+@case
+def two_replicas_do_not_outvote_one_that_is_away(three: Damaged) -> None:
+    three.rot_without_proof(three.a, three.b)
+    three.verify()
+    three.lose_follower()
+    three.verify()
+    three.run(IDLE_S)
+    expect_listed(three.a)
+    three.start_follower()
+    three.verify(heals=True)
+    three.expect_flaws_on(three.a, three.b)
+
+
+@case
+def a_repair_of_the_primary_reaches_a_follower_that_was_away(three: Damaged) -> None:
+    three.rot_without_proof(three.a, three.c)
+    three.verify()
+    three.run(IDLE_S)
+    three.lose_follower()
+    three.verify(source=three.b.name)
+    three.start_follower()
+    three.expect_flaws_on()
+
+
+@case
+def a_self_check_of_the_absent_follower_keeps_the_members_list(three: Damaged) -> None:
+    three.lose_follower()
+    three.rot(three.b)
+    three.verify()
+    three.part(three.c, three.a, three.b)
+    three.c.start()
+    three.run(1.0)
+    for _ in range(2):
+        three.verify(on=three.c, is_alone=True)
+    three.rejoin(three.a, three.c)
+    three.until(lambda: three.world.trio.is_in_sync)
+    three.run(2.0)
+    for node in three.nodes:
+        expect_listed(node, three.b)
+
+
+# A resync of the follower meets damage.
+
+
+@case
+def a_resync_takes_the_only_good_copy_from_the_follower(three: Damaged) -> None:
+    three.lose_follower()
+    three.rot(three.a, three.b)
+    three.a.turn(lambda: three.a.core.state.third.mark_dirty(AT, BLOCK_BYTES))
+    three.start_follower()
+    three.expect_flaws_on(three.b)
+
+
+@case
+def a_resync_leaves_the_follower_its_older_copy_of_a_lost_block(three: Damaged) -> None:
+    three.lose_follower()
+    older = bytes(three.c.data.image[AT : AT + BLOCK_BYTES])
+    three.write_cold()
+    three.rot(three.a, three.b)
+    three.start_follower()
+    three.run(2.0)
+    expect(disk_of(three.c).shown(AT, BLOCK_BYTES) == older, Rule.SPREAD, "it is overwritten")
+    expect_listed(three.a, *three.nodes)
+
+
+@case
+def a_new_disk_of_the_follower_keeps_the_members_list(three: Damaged) -> None:
+    three.rot(three.b, three.c)
+    three.verify()
+    three.lose_follower()
+    three.world.replace_disk(three.c, blank=True)
+    three.start_follower()
+    three.run(2.0)
+    for node in three.nodes:
+        expect_listed(node, three.b)
+
+
+def play(name: str) -> None:
+    """Play a case. Raises `Violation`."""
+    with with_digests() as three:
+        try:
+            CASES[name](three)
+        except Violation as error:
+            error.add_note("\n".join(three.world.log[-60:]))
+            raise
+
+
+def main(name: str) -> int:
+    """Print the outcome as the simulator's `--json` does."""
+    failures = []
+    try:
+        play(name)
+    except Violation as error:
+        failures.append({"rule": error.rule.value, "failure": str(error)})
+    print(json.dumps({"seeds": 1, "failures": failures}))
+    return len(failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))
