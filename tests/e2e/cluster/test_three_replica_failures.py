@@ -386,6 +386,20 @@ def test_a_cut_between_the_receivers_changes_nothing_until_the_primary_dies(scen
     assert scene.judge().primary is secondary
 
 
+def test_both_members_report_a_cut_between_the_receivers_until_it_ends(scene):
+    primary, secondary, follower = scene.roles
+
+    def is_blocked(volume):
+        found = [(each["node"], each["code"]) for each in volume["failover"]["blockers"]]
+        return (secondary.name, "FOLLOWER_UNREACHABLE") in found
+
+    scene.lab.cut(secondary, follower, replication_only=True)
+    for node in (primary, secondary):
+        node.wait_volume(is_blocked, "reports the cut", deadline_s=DEADLINE_S)
+    assert not ctl(follower, "failover", "status", exit_status=10)["ready"]
+    assert scene.judge() == scene.roles
+
+
 def test_an_isolated_primary_returns_as_the_follower(scene):
     primary, secondary, follower = scene.roles
     with scene.writing() as writers:

@@ -15,6 +15,7 @@ from tests.support.csi import BLOCK, EXT4, driver_on
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import ctl, listed, wait_all_up
 from tests.support.nodes import Nodes
+from tests.support.three_replicas import wait_three
 
 pytestmark = [pytest.mark.timeout(600)]
 SIZE = {"required_bytes": 8 * MIB}
@@ -268,3 +269,16 @@ def test_the_replica_that_a_dead_node_had_made_never_serves_the_new_volume(nodes
     wait_for(lambda: "left" not in [each["name"] for each in beta.status()["volumes"]])
     assert transfer(primary, "left") == DATA
     driver.until_done("DeleteVolume", volume_id="left")
+
+
+@pytest.mark.slow
+def test_a_class_gets_three_replicas_and_a_pod_on_the_follower_draws_the_primary(nodes, driver):
+    fields = order("three", parameters={"replicas": "3"})
+    twice(driver.until_done, method="CreateVolume", **fields)
+    follower = wait_three(nodes, "three").follower
+    wait_for(lambda: listed(nodes["gamma"], "three")["in_sync"], what="the list follows")
+    published = {"volume_id": "three", "node_id": follower.name}
+    driver.until_done("ControllerPublishVolume", **published, volume_capability=BLOCK)
+    assert wait_three(nodes, "three").primary is follower
+    driver.until_done("ControllerUnpublishVolume", **published)
+    driver.until_done("DeleteVolume", volume_id="three")
