@@ -608,8 +608,9 @@ class DifferenceStatus(TypedDict):
     length: Annotated[int, "Its length."]
     differing_bytes: Annotated[int, "Less than `length` if close ranges were joined into this one."]
     damaged_on: Annotated[
-        str | None, "The node whose replica is damaged; null without a proof, or if both are."
+        str | None, "The node whose replica is damaged; null without a proof, or if all are."
     ]
+    also_damaged_on: NotRequired[Annotated[str, "The second node, if two of three are damaged."]]
     lost: Annotated[bool, "True if it is damaged on every replica."]
 
 
@@ -641,6 +642,9 @@ class VerifyRunStatus(ProgressStatus):
     source: Annotated[str | None, "For a repair: the node whose replica is kept."]
     heals: Annotated[bool, "True for a verify that overwrites the blocks that are proven damaged."]
     alone_on: Annotated[str | None, "For a self-check: the only node whose replica is read."]
+    left_out: NotRequired[
+        Annotated[list[str], "Of three replicas: the nodes that were away, and are not compared."]
+    ]
     by: Annotated[str, "Who started it."]
     started_s: Annotated[int, "When it was first started, in seconds since 1970."]
     ended_s: Annotated[int | None, "When it was stopped or finished."]
@@ -670,7 +674,7 @@ class VerifyStatus(TypedDict):
     lost_bytes: Annotated[int, "The part of `differing_bytes` that is damaged on every replica."]
     damage: Annotated[dict[str, DamageStatus], "The damage of each replica, by its node's name."]
     damaged_snapshots: Annotated[
-        list[DamagedSnapshotStatus], "The first 8, on this node and on a connected peer."
+        list[DamagedSnapshotStatus], "The first 8, on this node and on connected replicas."
     ]
 
 

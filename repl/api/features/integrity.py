@@ -8,8 +8,9 @@ from typing import Final
 from repl.api import progress
 from repl.api.finding import CRITICAL, DEGRADED, NOTE, Finding, Findings
 from repl.api.remarks import moment
+from repl.api.replicas import are_all_in_sync
 from repl.api.schema import VolumeStatus
-from repl.api.status import is_in_sync, unfinished_verify
+from repl.api.status import unfinished_verify
 from repl.messages import units
 
 
@@ -57,7 +58,7 @@ def _against_damage(volume: VolumeStatus) -> Iterator[str]:
         if run and run["state"] == "running" and run["heals"]:
             yield "wait for the heal to end"
         else:
-            when = "" if is_in_sync(volume) else "once the replicas are in sync, "
+            when = "" if are_all_in_sync(volume) else "once the replicas are in sync, "
             yield f"{when}heal it from the good replica:  replctl verify {name} --heal"
     if _describe_loss(volume):
         yield f"see the lost ranges:  replctl verify {name} --show"
@@ -103,7 +104,9 @@ def verified_line(volume: VolumeStatus) -> str:
     differences = describe_differences(volume) or (last and "no difference is known")
     if not volume["peers"] or 0 < found["lost_bytes"] == found["differing_bytes"]:
         return last  # `damage` tells the rest
-    return "; ".join(filter(None, (differences, last)))
+    away = found["run"].get("left_out") if found["run"] else None
+    left_out = f"the last run has not compared {' and '.join(away)}" if away else ""
+    return "; ".join(filter(None, (differences, last, left_out)))
 
 
 def damage_line(volume: VolumeStatus) -> str:

@@ -50,17 +50,19 @@ def trouble(volume: VolumeStatus) -> Finding | None:
         what = f"its snapshots take {used} of {limit}, and at the limit the oldest is given up"
         step = f"delete snapshots, free space in snapshot_dir, or raise snapshot_size:  {listing}"
     elif missing := found.get("missing"):
-        return _keeps_lacking(volume["name"], missing[0])
+        return _keeps_lacking(volume, missing[0])
     else:
         return None
     return Finding(DEGRADED, "snapshots", what, step)
 
 
-def _keeps_lacking(name: str, missing: MissingSnapshotsStatus) -> Finding:
+def _keeps_lacking(volume: VolumeStatus, missing: MissingSnapshotsStatus) -> Finding:
+    name = volume["name"]
     node = missing["node"]
-    what = f"the snapshot {missing['newest']} has only one copy: {node} has not fetched it"
+    copies = "fewer than three copies" if volume.get("replicas") else "only one copy"
+    what = f"the snapshot {missing['newest']} has {copies}: {node} has not fetched it"
     if missing["count"] > 1:
-        what = f"{missing['count']} snapshots have only one copy: {node} has not fetched them"
+        what = f"{missing['count']} snapshots have {copies}: {node} has not fetched them"
     step = (
         f"free space for snapshots on {node}, or repair their disk; then have it try again:  "
         f"replctl snapshot create {name} trial && replctl snapshot delete {name} trial   "

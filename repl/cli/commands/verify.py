@@ -14,10 +14,12 @@ import click
 from repl.api.client import NODES_AWAY
 from repl.api.commands import VerifyRepair, VerifyShow, VerifyStart, VerifyStop
 from repl.api.progress import percent
+from repl.api.replicas import other_replicas, third_of
 from repl.api.schema import DifferenceStatus, VerifyRunStatus, VerifyStatus, conform
+from repl.api.status import is_connected, read_volume
 from repl.backup import lost
 from repl.cli import parameters
-from repl.cli.commands.undo import undo_outlook
+from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.commands.wait import DURATION, UNREACHABLE_GRACE_S
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, report, write_words
@@ -77,8 +79,8 @@ def verify(session: Session, /, volume: str | None, plain: bool, **options: Any)
     follows that one. Without a peer in sync, this node checks its replica against its digests.
 
     Exit status 0 if the replicas are equal, or if the only one or that of --alone is undamaged. 10
-    if a difference or damage is left. Otherwise 5 if the peer is not in sync, and 6 if the verify
-    was stopped before its end.
+    if a difference or damage is left. Otherwise 5 if the peer or a third replica is not in sync,
+    and 6 if the verify was stopped before its end.
     """
     given = {
         f"--{key.replace('_', '-')}": value
@@ -248,30 +250,45 @@ def _confirm_repair(
     found = _result(name, session.client.run(VerifyRepair(**arguments, dry_run=True), name), given)
     status = session.client.status_with(name)
     volume = next(each for each in status["volumes"] if each["name"] == name)
-    nodes = [status["node"], *(peer["name"] for peer in volume["peers"] if "--alone" not in given)]
+    others = [] if "--alone" in given else other_replicas(read_volume(volume))
+    nodes = [status["node"], *(each["name"] for each in others)]
+    targets = [node for node in nodes if node != source]
     limits = "".join(f" {key} {given[key]}" for key in ("--offset", "--length") if key in given)
     limits += " --alone" * ("--alone" in given)
     command = f"replctl verify {name} --repair --from {source}{limits} --confirm {name}"
     for warning in render.repair_warnings(found, source):
         write_words(warning)
-    if (target := next((node for node in nodes if node != source), None)) is None:
+    if not targets:
         stake = f"The present content of {name} on {source} counts as right from now on."
         loss = "the damaged blocks count as right from then on, and the proof is lost"
         confirm_by_name(name, given.get("--confirm"), command, lambda: stake, loss)
         return
-    outlook = undo_outlook(session, name, target, found["differing_bytes"])
+    outlooks = [_outlook(session, volume, node, found["differing_bytes"]) for node in targets]
+    target = " and ".join(targets)
     lines = [
         f"Up to {units.format_size(found['differing_bytes'])} of {name} on {target} are "
         f"overwritten with the blocks of {source}."
     ]
-    if volume["export"]["primary"] == target:
-        lines.append(f"{target} is primary: its clients will read the new content.")
+    if (primary := volume["export"]["primary"]) in targets:
+        lines.append(f"{primary} is primary: its clients will read the new content.")
+    lines += [outlook.text for outlook in outlooks]
     loss = f"the blocks that differ are overwritten on {target}"
-    confirm_by_name(
-        name, given.get("--confirm"), command, lambda: "\n".join([*lines, outlook.text]), loss
+    confirm_by_name(name, given.get("--confirm"), command, lambda: "\n".join(lines), loss)
+    for outlook in outlooks:
+        if "--confirm" in given and not outlook.fits:
+            write_words(outlook.text)
+
+
+def _outlook(session: Session, volume: dict[str, Any], node: str, needed_bytes: int) -> Outlook:
+    """Tell whether a node can keep what a repair overwrites. Only a connected one says so."""
+    third = third_of(read_volume(volume))
+    if third is None or third["name"] != node or is_connected(third):
+        return undo_outlook(session, volume["name"], node, needed_bytes)
+    return Outlook(
+        False,
+        f"UNDO UNKNOWN: {node} is not connected to this node. To see whether it has free space "
+        f"for one, run there:  replctl undo list {volume['name']}",
     )
-    if "--confirm" in given and not outlook.fits:
-        write_words(outlook.text)
 
 
 def _follow(session: Session, name: str, reply: dict[str, Any], plain: bool) -> dict[str, Any]:
@@ -334,7 +351,7 @@ def _result(name: str, reply: dict[str, Any], given: dict[str, Any]) -> dict[str
     ranges = [r for r in ranges if r["offset"] < end and start < r["offset"] + r["length"]]
     return {
         "volume": name,
-        "complete": run is not None and run["state"] == "finished",
+        "complete": run is not None and run["state"] == "finished" and not render.left_out(run),
         "differing_bytes": sum(each["differing_bytes"] for each in ranges),
         "lost_bytes": sum(each["differing_bytes"] for each in ranges if each["lost"]),
         "ranges": ranges,
@@ -348,7 +365,7 @@ def _result(name: str, reply: dict[str, Any], given: dict[str, Any]) -> dict[str
 
 def _damaged_ranges(found: VerifyStatus, node: str) -> list[DifferenceStatus]:
     """Return the ranges with damage on a node. A joined range may hold some and name no node."""
-    named = [each for each in found["ranges"] if each["lost"] or each["damaged_on"] == node]
+    named = [each for each in found["ranges"] if each["lost"] or node in render.damaged_nodes(each)]
     damaged_bytes = found["damage"][node]["damaged_bytes"] if node in found["damage"] else 0
     if sum(each["differing_bytes"] for each in named) >= damaged_bytes:
         return named
@@ -361,4 +378,7 @@ def _exit_status(found: dict[str, Any], given: dict[str, Any]) -> int:
     if found["differing_bytes"] or found["damaged_snapshots"]:
         return DIFFERENT_EXIT_STATUS
     is_recent = time.time() - (found["verified_s"] or 0) < given.get("--older-than", 0)
-    return 0 if found["complete"] or is_recent else TimedOut.exit_status
+    if found["complete"] or is_recent:
+        return 0
+    is_finished = found["run"] is not None and found["run"]["state"] == "finished"
+    return Refused.exit_status if is_finished else TimedOut.exit_status

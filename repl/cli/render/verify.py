@@ -42,7 +42,12 @@ def result(found: dict[str, Any]) -> str:
         ending = "is left" if run["source"] or run["repaired_bytes"] else "was found"
         is_elsewhere = any(each["damaged_bytes"] for each in found["damage"].values())
         where = " in that part" if is_elsewhere and not run["alone_on"] else ""
-        lines.append(f"No {what} {ending if found['complete'] else 'is known so far'}{where}.")
+        if left_out(run):
+            where += " between the replicas that were compared"
+        is_finished = run["state"] == "finished"
+        lines.append(f"No {what} {ending if is_finished else 'is known so far'}{where}.")
+    lines += [f"The replica on {node} was away, and is NOT COMPARED." for node in left_out(run)]
+    lines += _only_good_copies(found)
     lines += _copies(found)
     lines += [
         f"Snapshot {one_line(each['name'])} is damaged on {one_line(each['damaged_on'])}."
@@ -50,6 +55,20 @@ def result(found: dict[str, Any]) -> str:
     ]
     lines += [f"Next  {step}" for step in _next_steps(found)]
     return "\n".join(lines)
+
+
+def left_out(run: VerifyRunStatus | None) -> list[str]:
+    """Return the nodes of a volume's three replicas without which a run has gone on."""
+    return [] if run is None else [one_line(node) for node in run.get("left_out", ())]
+
+
+def damaged_nodes(each: DifferenceStatus) -> list[str]:
+    """Return the nodes that a range names as damaged."""
+    return [node for node in (each["damaged_on"], each.get("also_damaged_on")) if node]
+
+
+def _has_three(found: dict[str, Any]) -> bool:
+    return len(found["damage"]) > 2
 
 
 def _table(found: dict[str, Any]) -> Iterator[str]:
@@ -62,12 +81,23 @@ def _table(found: dict[str, Any]) -> Iterator[str]:
         yield f"The replicas differ in {amount}, in {count}:"
     yield f"{'OFFSET':>16} {'LENGTH':>14} {'DIFFERING':>14}  DAMAGED ON"
     for each in ranges[:LISTED_RANGES]:
-        node = one_line(each["damaged_on"] or ("both" if each["lost"] else "unknown"))
+        everywhere = "all three" if _has_three(found) else "both"
+        unnamed = everywhere if each["lost"] else "unknown"
+        node = one_line(" and ".join(sorted(damaged_nodes(each))) or unnamed)
         numbers = f"{each['offset']:>16} {each['length']:>14} {each['differing_bytes']:>14}"
         yield f"{numbers}  {node}{' (lost)' * each['lost']}"
     if len(ranges) > LISTED_RANGES:
         more = len(ranges) - LISTED_RANGES
         yield f"and {more} more:  replctl verify {found['volume']} --show --json"
+
+
+def _only_good_copies(found: dict[str, Any]) -> Iterator[str]:
+    """Yield the nodes that alone can have some blocks, because both other replicas are damaged."""
+    twice = [each for each in found["ranges"] if "also_damaged_on" in each]
+    for node in sorted(found["damage"]):
+        own = [each for each in twice if node not in damaged_nodes(each)]
+        if count_bytes := sum(each["differing_bytes"] for each in own):
+            yield f"Only {one_line(node)} can have a good copy of {format_size(count_bytes)}."
 
 
 def _copies(found: dict[str, Any]) -> Iterator[str]:
@@ -101,10 +131,18 @@ def _next_steps(found: dict[str, Any]) -> Iterator[str]:
     # A heal comes first, because a repair would also overwrite the proven ranges.
     if any(each["damaged_on"] and not each["lost"] for each in ranges):
         when = "with the peer in sync, " if run is None or run["alone_on"] else ""
+        if away := left_out(run):
+            when = f"with {' and '.join(away)} in sync, "
         yield f"{when}heal the damage from the good replica:  replctl verify {name} --heal"
-    elif not all(map(_is_proven, ranges)):
+    elif away := left_out(run):
         yield (
-            "find out which node is right, then overwrite these ranges on the other:  "
+            f"see what keeps {' and '.join(away)} away, and verify again once it is in sync:  "
+            f"replctl status {name}"
+        )
+    elif not all(map(_is_proven, ranges)):
+        others = "others" if _has_three(found) else "other"
+        yield (
+            f"find out which node is right, then overwrite these ranges on the {others}:  "
             f"replctl verify {name} --repair --from NODE"
         )
     if found["damaged_snapshots"] and run is not None and run["heals"]:
@@ -123,7 +161,7 @@ def repair_warnings(found: dict[str, Any], source: str) -> Iterator[str]:
     damaged_bytes = sum(
         each["differing_bytes"]
         for each in found["ranges"]
-        if each["damaged_on"] == source and not each["lost"]
+        if source in damaged_nodes(each) and not each["lost"]
     )
     if damaged_bytes:
         yield (

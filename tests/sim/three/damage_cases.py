@@ -50,7 +50,8 @@ class Damaged(Three):
     def rot(self, *nodes: Node) -> None:
         """Flip the same bit of the block on these nodes."""
         for node in nodes:
-            assert self.checker.plant(node, AT, 1) is not None
+            flaw = self.checker.plant(node, AT, 1)
+            expect(flaw, Rule.CONVERGENCE, f"the block is still changing on {node.name}")
 
     def rot_without_proof(self, *nodes: Node) -> None:
         """Flip that bit just after a write, so that the block has no digest."""

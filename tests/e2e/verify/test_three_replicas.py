@@ -1,0 +1,130 @@
+"""Verify, healing, snapshots and growth of a volume with three replicas, on real daemons.
+
+The tests share one cluster. Each has a volume of its own.
+"""
+
+import os
+import random
+
+import pytest
+
+from tests.e2e.snapshots.steps import connected
+from tests.support.daemon import MIB, wait_for
+from tests.support.listing import DEADLINE_S, ctl
+from tests.support.three_replicas import (
+    backings_of,
+    create_three,
+    judge_three,
+    running_nodes,
+    wait_three,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+BLOCK_BYTES = 4096
+DATA = random.Random(0).randbytes(4 * MIB)
+FIRST = MIB + 33 * BLOCK_BYTES
+SECOND = 3 * MIB + 33 * BLOCK_BYTES
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    with running_nodes() as cluster:
+        yield cluster.all
+
+
+def write(node, name, data, offset=0):
+    with connected(node, name) as client:
+        client.pwrite(data, offset)
+        client.flush()
+
+
+def read(node, export):
+    with connected(node, export) as client:
+        return bytes(client.pread(len(DATA), 0))
+
+
+def create_with_digests(nodes, name):
+    """Create a volume that holds `DATA`, with its digests on every replica. Return its roles."""
+    roles = create_three(nodes, name)
+    write(roles.primary, name, DATA)
+    ctl(roles.primary, "verify", name)
+    return roles
+
+
+def rot(nodes, name, node, offset):
+    with backings_of(nodes, name)[node.name].open("r+b", buffering=0) as backing:
+        os.pwrite(backing.fileno(), b"rot", offset)
+        os.fsync(backing.fileno())
+
+
+def assert_all_hold(nodes, name, data):
+    judge_three(nodes, name)
+    assert all(path.read_bytes() == data for path in backings_of(nodes, name).values())
+
+
+def test_damage_on_the_follower_and_on_the_primary_is_named_and_healed(nodes):
+    primary, secondary, follower = create_with_digests(nodes, "rotten")
+    rot(nodes, "rotten", follower, FIRST)
+    rot(nodes, "rotten", primary, SECOND)
+    found = ctl(secondary, "verify", "rotten", exit_status=10)
+    named = {each["offset"]: each["damaged_on"] for each in found["ranges"]}
+    assert named == {FIRST: follower.name, SECOND: primary.name}
+    healed = ctl(follower, "verify", "rotten", "--heal")
+    assert healed["complete"] and healed["run"]["repaired_bytes"] == 2 * BLOCK_BYTES
+    assert_all_hold(nodes, "rotten", DATA)
+
+
+def test_the_only_good_copy_on_the_follower_is_named_served_and_heals_the_members(nodes):
+    primary, secondary, follower = create_with_digests(nodes, "twice")
+    rot(nodes, "twice", primary, FIRST)
+    rot(nodes, "twice", secondary, FIRST)
+    done = primary.ctl("verify", "twice", deadline_s=DEADLINE_S)
+    assert done.returncode == 10
+    assert f"Only {follower.name} can have a good copy of 4 KiB." in done.stdout
+    assert read(primary, "twice") == DATA
+    ctl(primary, "verify", "twice", "--heal")
+    assert_all_hold(nodes, "twice", DATA)
+
+
+def test_a_repair_keeps_the_follower_where_no_digest_decides(nodes):
+    primary, secondary, follower = create_three(nodes, "unproven", "digests=false")
+    write(primary, "unproven", DATA)
+    rot(nodes, "unproven", primary, FIRST)
+    rot(nodes, "unproven", secondary, FIRST)
+    found = ctl(primary, "verify", "unproven", "--heal", exit_status=10)
+    assert [each["damaged_on"] for each in found["ranges"]] == [None]
+    ctl(secondary, "verify", "unproven", "--repair", "--from", follower.name, "--confirm=unproven")
+    assert_all_hold(nodes, "unproven", DATA)
+    for node in (primary, secondary):
+        assert ctl(node, "undo", "list", "unproven")["versions"]
+
+
+def test_a_snapshot_a_rollback_and_a_grow_reach_all_three(nodes):
+    primary, _secondary, follower = create_with_digests(nodes, "rolled")
+    ctl(primary, "snapshot", "create", "rolled", "monday")
+    write(primary, "rolled", bytes(MIB), FIRST)
+    for node in nodes:
+        assert read(node, "rolled@monday") == DATA
+    ctl(follower, "snapshot", "rollback", "rolled", "monday", "--confirm=rolled")
+    assert_all_hold(nodes, "rolled", DATA)
+    ctl(primary, "volume", "grow", "rolled", "8MiB")
+    write(primary, "rolled", DATA, len(DATA))
+    assert_all_hold(nodes, "rolled", DATA + DATA)
+    assert ctl(follower, "verify", "rolled")["complete"]
+
+
+def test_a_verify_without_the_follower_does_not_pass_for_a_full_one(nodes):
+    primary, _secondary, follower = create_three(nodes, "partial")
+    follower.stop()
+    try:
+        wait_for(
+            lambda: not primary.volume("partial")["replicas"]["follower"], DEADLINE_S, "it has left"
+        )
+        found = ctl(primary, "verify", "partial", exit_status=5)
+    finally:
+        follower.start()
+    assert found["run"]["left_out"] == [follower.name]
+    assert not found["complete"] and found["verified_s"] is None
+    wait_three(nodes, "partial")
+    assert ctl(primary, "verify", "partial")["verified_s"]
