@@ -36,3 +36,19 @@ def test_a_peer_that_is_back_and_prepares_its_part_of_a_settle_is_not_given_up()
     pair.beta.hold_commits = False
     pair.run()
     assert op in pair.alpha.replies and not pair.alpha.metadata.record.alone
+
+
+def test_a_peer_that_has_synced_by_itself_is_not_dropped_for_a_later_request_to_sync() -> None:
+    """It sends no further ACK. A primary with a follower asks for such syncs after writes end."""
+    pair = established_pair()
+    pair.alpha.write(0, data(1))
+    pair.run()
+    pair.beta.begin_turn()
+    pair.beta.session.receiver.sync()
+    pair.run()
+    peer = pair.alpha.peer_state
+    assert peer.durable_seq == peer.sent_seq
+    pair.alpha.begin_turn()
+    peer.ask_sync()
+    pair.advance(120.0)  # twice the time that a sync may take
+    assert peer.is_in_sync

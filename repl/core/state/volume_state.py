@@ -1021,7 +1021,8 @@ class Peer:
         """Ask the peer to make everything sent until now durable."""
         if self._sync_asked_seq < self.sent_seq:
             self._sync_asked_seq = self.sent_seq
-            if self.live.unsynced_since_s is None:
+            # A peer that has already synced all this by itself sends no further ACK.
+            if self.live.unsynced_since_s is None and self.durable_seq < self.sent_seq:
                 self.live.unsynced_since_s = self.volume.now
             self.send(Type.SYNC, self.sent_seq)
 
