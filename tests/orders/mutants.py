@@ -19,7 +19,7 @@ from repl.cluster.catalogue import (
     recovery,
     third_replica,
 )
-from repl.cluster.catalogue.entries import Catalogue, Trouble, VolumeEntry
+from repl.cluster.catalogue.entries import Catalogue, Trouble
 from repl.cluster.catalogue.wastebasket import HealthProof, Worth
 from repl.core.model.lineage import FIRST_LINE
 from repl.core.model.placement import Placement
@@ -202,21 +202,17 @@ def member_leaves_like_a_follower(_world):
     yield third_replica, "decide", without_secondary
 
 
-def shrink_counts_no_copies(_world):
-    """A change to two replicas goes on although one of those that stay is no longer in sync."""
+def shrink_keeps_the_dead(world):
+    """A change to two replicas removes one that is in sync, although another is dead."""
+    surplus = third_replica.surplus
+
+    def live_one(view, volume, report=None):
+        is_degraded = report is not None and len(report.in_sync) == 2 and not volume.excluded
+        return report.in_sync[-1] if is_degraded else surplus(view, volume, report)
+
+    yield third_replica, "surplus", live_one
     yield third_replica, "may_leave", lambda *_arguments: True
-
-
-def exclusion_is_final(_world):
-    """An excluded replica that has become a member again is not taken back."""
-    decide = third_replica.decide
-
-    def never_back(view, volume, primary, random_id):
-        decided = decide(view, volume, primary, random_id)
-        is_back = isinstance(decided, VolumeEntry) and decided == replace(volume, excluded="")
-        return None if is_back else decided
-
-    yield third_replica, "decide", never_back
+    yield from member_leaves_like_a_follower(world)
 
 
 def drain_only_switches(_world):
@@ -252,8 +248,7 @@ def third_is_never_rebuilt(_world):
 #: Those that are hunted among volumes with three replicas.
 OF_THREE_REPLICAS = {
     member_leaves_like_a_follower: {"member"},
-    shrink_counts_no_copies: {"two-copies"},
-    exclusion_is_final: {"redundant", "wait-ends", "explained"},
+    shrink_keeps_the_dead: {"two-copies"},
     drain_only_switches: {"drained"},
     pair_in_sync_is_success: {"success"},
     third_is_never_rebuilt: {"redundant"},

@@ -42,6 +42,7 @@ class ThreeChecks(Checks):
                     "dead": replica is None or not replica.is_whole,
                     "behind": node not in in_sync,
                     "in sync": node in in_sync,
+                    "cut off": node in self._world.etcd.cut_off,
                     "no three": not volume.has_three or volume.creation is not None,
                 }
                 self._seen_s |= {(fact, volume.id, node): now_s for fact in facts if facts[fact]}
@@ -76,10 +77,10 @@ class ThreeChecks(Checks):
         def was(fact):
             return self._was(fact, volume.id, node, DECISION_AGE_S)
 
-        if not was("no member"):
-            self.fail("member", f"{volume.name} on {node} is {verb} as a member")
         if not (was("two others") or was(excuse)):
             self.fail("two-copies", f"{volume.name} on {node} is {verb} without two others in sync")
+        if not was("no member"):
+            self.fail("member", f"{volume.name} on {node} is {verb} as a member")
 
     def check_success(self, command, reply):
         super().check_success(command, reply)
@@ -103,7 +104,8 @@ class ThreeChecks(Checks):
                 continue
             facts = ("no member", "two others", "dead", "no three")
             was = {each for each in facts if self._was(each, volume.id, node, REPORT_AGE_S)}
-            is_cut_off = self._world.was_cut_off
+            # A node without etcd counts as down, so its drain promises only another primary.
+            is_cut_off = self._was("cut off", volume.id, node, REPORT_AGE_S)
             if not ({"no member", "two others"} <= was or {"dead", "no three"} & was or is_cut_off):
                 self.fail("drained", f"{node} is drained, and {volume.name} needs it")
 

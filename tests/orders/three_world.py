@@ -1,5 +1,7 @@
 """A storm in which most volumes have three replicas, and the operator changes that number."""
 
+import asyncio
+
 from repl.api import cluster_commands as orders
 from tests.orders import three_checks
 from tests.orders.actors import Faults, Operator
@@ -10,7 +12,9 @@ from tests.orders.world import World
 class ThreeOperator(Operator):
     def __init__(self, world):
         super().__init__(world)
-        self._kinds += [self._count, self._count, self._move, self._move, self._drain_for_a_reboot]
+        self._spares_one = True
+        own = [self._count, self._move, self._drain_for_a_reboot]
+        self._kinds += own * (1 + len(self._kinds) // 4)
 
     async def _order(self, kind, **arguments):
         is_open = kind is orders.ClusterCreate and "replicas=" not in arguments["settings"]
@@ -22,13 +26,18 @@ class ThreeOperator(Operator):
         return await super()._order(kind, **arguments)
 
     async def _count(self, name):
-        if self._dice.random() < 0.4:
-            self._world.faults.strike_change()
         count = self._dice.choice([2, 3, 3])
+        roll = self._dice.random()
+        if roll < 0.3:
+            self._world.faults.strike_change()
+        elif roll < 0.7 and count == 2:
+            self._world.faults.kill_one_of_three()
+            await asyncio.sleep(self._dice.choice([0, 6, 12]))
         await self._order(orders.ClusterSet, name=name, settings=f"replicas={count}")
 
     async def _drain_for_a_reboot(self, _name):
-        node = self._dice.choice(sorted(self._world.nodes))
+        nodes = sorted(each.node.name for each in self._world.replicas())
+        node = self._dice.choice(nodes or sorted(self._world.nodes))
         await self._order(orders.NodeDrain, node=node, waits_s=40)
         await self._order(orders.NodeResume, node=node)
 
@@ -46,9 +55,20 @@ class ThreeFaults(Faults):
         if tries and not self._world.is_calm:
             self._later(lambda: self.strike_change(tries - 1), 0.2)
 
-    def _cut_off(self, node):
-        self._world.was_cut_off = True
-        super()._cut_off(node)
+    def _node_of_three(self):
+        """Return a node of a volume that has all three replicas in sync, or None."""
+        found = [r.node for each in self._world.replicas() if each.follower for r in each.in_sync]
+        return self._dice.choice(found) if found else None
+
+    def kill_one_of_three(self):
+        if (node := self._node_of_three()) is not None:
+            self._crash(node, down_s=(20, 45))
+
+    def act(self):
+        if self._dice.random() < 0.3 and (node := self._node_of_three()) is not None:
+            self._reinstall(node, ["disk"])
+        else:
+            super().act()
 
 
 class ThreeWorld(World):
@@ -57,13 +77,12 @@ class ThreeWorld(World):
     operator_class = ThreeOperator
     faults_class = ThreeFaults
     stream = 3 << 40
+    storm_s = 120
 
     def __init__(self, seed, folder, loop):
         super().__init__(seed, folder, loop)
         #: By node id: the node on which that replica has run.
         self.names = {}
-        #: A node without etcd counts as down, so its drain promises only another primary.
-        self.was_cut_off = False
 
     def judge(self, catalogue, entry, shown):
         if entry.has_three:

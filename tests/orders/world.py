@@ -37,6 +37,7 @@ class World:
     faults_class = Faults
     #: Added to the seed, so that another kind of world has a random stream of its own.
     stream = 0
+    storm_s = STORM_S
 
     def __init__(self, seed, folder, loop):
         self.seed, self.folder, self._loop = seed, folder, loop
@@ -118,8 +119,8 @@ class World:
         order_rate, fault_rate = self.dice.choice([0.08, 0.2]), self.dice.choice([0.012, 0.03])
         await asyncio.sleep(3)
         operator.start()
-        for tick in range(int((STORM_S + CALM_S) / TICK_S)):
-            self.is_calm = tick * TICK_S >= STORM_S
+        for tick in range(int((self.storm_s + CALM_S) / TICK_S)):
+            self.is_calm = tick * TICK_S >= self.storm_s
             if not self.is_calm and self.dice.random() < order_rate:
                 operator.act()
             if not self.is_calm and self.dice.random() < fault_rate:
