@@ -48,6 +48,8 @@ class Cluster:
     """Two nodes, and a witness that is the client too."""
 
     engine: str
+    #: The machines that can hold data.
+    nodes = NODES
 
     def __init__(self, site, cleanups):
         self.site, self.cleanups = site, cleanups
@@ -75,11 +77,11 @@ class Cluster:
         if place in ("serving", "client"):
             server = self.serving(volume)
             return [(server if place == "serving" else self.client).name]
-        return {"both": NODES[::-1], "alpha": ["alpha"]}[place]
+        return {"both": self.nodes[::-1], "alpha": ["alpha"]}[place]
 
     def _find(self, volume, fits, what):
         def find():
-            for machine in (self.site.machines[name] for name in NODES):
+            for machine in (self.site.machines[name] for name in self.nodes):
                 if machine.is_on:
                     ask = (self.site.folder / "venv/replctl", "--json", "status")
                     status = json.loads(machine.call(*ask).stdout)
