@@ -1,7 +1,8 @@
 """Four real nodes with a catalogue, under random orders and faults at once, judged by the ledger.
 
 Any order may fail. After each round the faults end, and the cluster must come to rest by itself:
-each volume served and in sync on two nodes, with every acknowledged write, and no other file.
+each volume served and in sync on its two or three nodes, with every acknowledged write on each, and
+no other file.
 """
 
 from __future__ import annotations
@@ -21,10 +22,11 @@ from tests.support.cloning import held_back, running_clone
 from tests.support.daemon import wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
-from tests.support.listing import ctl, judge_cluster, kept_by, listed, wait_all_up, wait_healthy
+from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.nodes import ClusterNode, Nodes
 from tests.torture import priorities
 from tests.torture.pod import POD, running_pod
+from tests.torture.replica_counts import Change, ReplicaCounts, judge
 
 VOLUMES = ("a", "b")
 #: An order's volume that no client uses.
@@ -47,8 +49,11 @@ CLONED_SHARE = 0.3
 class Round:
     """The orders and faults that one seed draws for the cluster as it is."""
 
-    def __init__(self, nodes: Nodes, volumes: dict, dice: random.Random) -> None:
+    def __init__(
+        self, nodes: Nodes, volumes: dict, dice: random.Random, counts: ReplicaCounts
+    ) -> None:
         self._nodes, self._volumes, self._dice = nodes, volumes, dice
+        self._counts = counts
         self._made = f"s{dice.getrandbits(32):x}"
         self.done: Counter[str] = Counter()
 
@@ -56,6 +61,7 @@ class Round:
         dice = self._dice
         name, node = dice.choice(sorted(self._volumes)), dice.choice(self._nodes.all).name
         holder = dice.choice(self._volumes[name]["nodes"])
+        replicas = self._counts.setting()
         waits = [
             *[("move", name, f"--from={holder}")] * 4,
             ("move", name, "--cancel"),
@@ -63,11 +69,11 @@ class Round:
             ("node", "drain", node, "--replicas"),
             ("set", name, f"snapshots.daily={dice.randint(1, 9)}"),
             ("set", name, f"resync_priority={dice.choice(priorities.PRIORITIES)}"),
-            ("create", SPARE, "4MiB"),
-            ("create", SPARE, "4MiB", "--allow-degraded"),
+            ("create", SPARE, "4MiB", replicas),
+            ("create", SPARE, "4MiB", replicas, "--allow-degraded"),
             ("delete", SPARE, "--confirm", SPARE),
             ("undelete", SPARE),
-            ("create", SPARE, "--from", f"{VOLUMES[0]}@first"),
+            ("create", SPARE, "--from", f"{VOLUMES[0]}@first", replicas),
             ("delete", name, "--purge", "--dry-run"),
         ]
         # Both ids of a former replica are tried. Neither may cost the live volume anything.
@@ -85,13 +91,21 @@ class Round:
         words = dice.choice([*((*each, "--timeout=8") for each in waits), *others])
         return dice.choice(self._nodes.all), dice.uniform(0, 1), words
 
-    def give(self, node: ClusterNode, delay_s: float, words: tuple[str, ...]) -> None:
+    def give(self, node: ClusterNode, delay_s: float, words: tuple[str, ...]) -> bool:
+        """Run a command after the delay, and return whether it reported success."""
         time.sleep(delay_s)
         with contextlib.suppress(subprocess.TimeoutExpired):
             done = node.ctl(*words, deadline_s=30)
             print(f"  {node.name}: {' '.join(words)}: {done.returncode}", flush=True)
             assert "Traceback" not in done.stderr, done.stderr
             self.done[words[0]] += not done.returncode
+            return not done.returncode
+        return False
+
+    def change_replicas(self, change: Change) -> bool:
+        is_done = self.give(change.node, change.delay_s, change.words)
+        self.done[f"replicas={change.count}"] += is_done
+        return is_done
 
     def strike(self, may_wipe: bool) -> None:
         dice, voters = self._dice, self._nodes.voters
@@ -167,12 +181,16 @@ class Round:
         self.done["lost volume"] += 1
 
     def create_degraded(self, name: str, ledger: Ledger) -> None:
-        """Make a volume anew while one of its nodes is dead, and write to it beside a fault."""
+        """Make a volume anew while its second node is dead, and write to it beside a fault."""
         first, second = self._dice.sample(self._nodes.all, 2)
         ctl(first, "delete", name, "--confirm", name)
         second.kill()
-        words = ("create", name, "4MiB", f"--nodes={first.name},{second.name}", "--allow-degraded")
-        ctl(first, *words, "--background")
+        names = [first.name, second.name]
+        others = [node for node in self._nodes if node.name not in names]
+        if third := self._counts.third_node(others):
+            names.append(third.name)
+        words = ("create", name, "4MiB", f"replicas={len(names)}", f"--nodes={','.join(names)}")
+        ctl(first, *words, "--allow-degraded", "--background")
         if self._dice.random() < 0.5:
             time.sleep(self._dice.uniform(0, 2))
             first.kill()
@@ -207,23 +225,28 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
         nodes.start()
         wait_all_up(nodes.all)
         ledgers = {name: Ledger(1024, seed=seed, block_bytes=4096) for name in VOLUMES}
+        counts = ReplicaCounts(seed, 0)
         for name in VOLUMES:
-            ctl(nodes.all[0], "create", name, "4MiB")
+            ctl(nodes.all[0], "create", name, "4MiB", counts.setting())
         # The copies of this volume take seconds, so faults interrupt them and they must resume.
         ctl(nodes.all[0], "set", VOLUMES[1], "resync_rate_limit=512K")
         ctl(nodes.all[0], "snapshot", "create", VOLUMES[0], "first")
         ctl(nodes.all[0], "backup", "init", str(nodes.folder / "store"), "--no-key")
         ledgers[POD] = ledgers[STANDBY] = Ledger(1024, seed=seed)
         for name in (POD, STANDBY):
-            ctl(nodes.all[0], "create", name, "4MiB")
+            ctl(nodes.all[0], "create", name, "4MiB", counts.setting())
         _update_standby(nodes, is_first=True)
-        volumes = judge_cluster(nodes.all, ledgers)
+        volumes = judge(nodes, ledgers)
         for number in rounds:
             if time.monotonic() > ends_s:
                 break
-            print(f"round {number}", flush=True)
+            threes = [name for name, each in volumes.items() if len(each["nodes"]) == 3]
+            print(f"round {number}; three replicas: {', '.join(threes) or 'none'}", flush=True)
             dice = random.Random(f"{seed}/{number}")
-            this = Round(nodes, volumes, dice)
+            counts = ReplicaCounts(seed, number)
+            change = counts.change(nodes, volumes)
+            this = Round(nodes, volumes, dice, counts)
+            this.done["volume with three replicas"] += len(threes)
             orders = [this.order() for _ in range(dice.randint(1, 3))]
             with contextlib.ExitStack() as stack:
                 clients = [
@@ -231,7 +254,7 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                     for name in VOLUMES
                 ]
                 if not os.geteuid():
-                    stack.enter_context(running_pod(nodes, ledgers[POD], dice))
+                    stack.enter_context(running_pod(nodes, ledgers[POD], dice, counts.setting()))
                     this.done["pod"] += 1
                 clone_dice = random.Random(f"{seed}/{number}/clone")
                 if clone_dice.random() < CLONED_SHARE:
@@ -239,6 +262,7 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                     this.done["clone"] += 1
                 with ThreadPoolExecutor() as pool:
                     given = [pool.submit(this.give, *each) for each in orders]
+                    changed = pool.submit(this.change_replicas, change) if change else None
                     # Only a first fault meets two replicas of each volume, so that one may go.
                     for count in range(dice.randint(1, 2)):
                         this.strike(may_wipe=not count)
@@ -248,17 +272,20 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 for client in clients:
                     client.wait_acknowledged(20, deadline_s=120)
             _update_standby(nodes)
+            if change and changed and changed.result():
+                volume = judge(nodes, ledgers)[change.volume]
+                assert len(volume["nodes"]) == change.count, volume
             if dice.random() < UNDELETED_SHARE:
-                judge_cluster(nodes.all, ledgers)
+                judge(nodes, ledgers)
                 this.delete_and_undelete(VOLUMES[1])
             if dice.random() < RESTORED_SHARE:
-                judge_cluster(nodes.all, ledgers)
+                judge(nodes, ledgers)
                 this.lose_and_restore(VOLUMES[1])
             if dice.random() < DEGRADED_SHARE:
-                judge_cluster(nodes.all, ledgers)
+                judge(nodes, ledgers)
                 ledgers[VOLUMES[1]] = Ledger(1024, seed=seed + number + 1, block_bytes=4096)
                 this.create_degraded(VOLUMES[1], ledgers[VOLUMES[1]])
-            volumes = judge_cluster(nodes.all, ledgers)
+            volumes = judge(nodes, ledgers)
             done, played = done + this.done, played + 1
     return f"{played} rounds; {', '.join(f'{n} × {what}' for what, n in sorted(done.items()))}"
 

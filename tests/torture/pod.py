@@ -32,8 +32,11 @@ def _fence(node):
 
 
 @contextlib.contextmanager
-def running_pod(nodes, ledger, dice):
-    """Write during the block, without a driver. No fault may reach the writer as an error."""
+def running_pod(nodes, ledger, dice, *settings):
+    """Write during the block, without a driver. No fault may reach the writer as an error.
+
+    `settings` are those of the volume with the filesystem.
+    """
     node = dice.choice(nodes.all)
     is_fenced = dice.random() < 0.5
     print(f"  a pod on {node.name}{', fenced at the end' * is_fenced}", flush=True)
@@ -42,7 +45,7 @@ def running_pod(nodes, ledger, dice):
         try:
             writer = DeviceWriter(str(use.begin().target), ledger.seed)
             writer.ledger = ledger
-            ctl(node, "create", FILES, "16MiB", "--mkfs=ext4")
+            ctl(node, "create", FILES, "16MiB", "--mkfs=ext4", *settings)
             files = Use(node, driver, EXT4, FILES).begin()
             driver.kill()
             with writer:
