@@ -7,7 +7,7 @@ import time
 from bench.processes import ContenderBroke
 from tests.support.daemon import Node
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 
 BLOCK_BYTES = 4096
 #: Each writer has a part of the volume to itself.
@@ -20,17 +20,18 @@ class Writer(Ledger):
     """A client that writes to part number `part` of the volume whenever `node` serves it.
 
     It is its own ledger, so that it sees each acknowledgement. Times are `time.monotonic`.
-    Enter `client` to start it.
+    Enter `client` to start it. A quiet one sends one write at a time, and rests after each.
     """
 
-    def __init__(self, node: Node, part: int) -> None:
+    def __init__(self, node: Node, part: int, *, is_quiet: bool = False) -> None:
         region = range(part * PART_BLOCKS, (part + 1) * PART_BLOCKS)
         super().__init__(region.stop, seed=part, block_bytes=BLOCK_BYTES)
         self.first_s = self.last_s = self.longest_pause_s = 0.0
-        self.client = LedgerClient(
+        kind = RestingClient if is_quiet else LedgerClient
+        self.client = kind(
             self,
             node.uri(),
-            depth=DEPTH,
+            depth=1 if is_quiet else DEPTH,
             run_blocks=1,
             flush_every=FLUSH_EVERY,
             region=region,

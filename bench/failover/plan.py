@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from functools import partial
 
-from bench.failover import clients, crashes, lease_cost, outages, pacemaker, saturation, sickness
+from bench.failover import (
+    clients,
+    crashes,
+    lease_cost,
+    outages,
+    pacemaker,
+    saturation,
+    sickness,
+    three_replicas,
+)
 from bench.scale.measuring import Planned, Sampling
 from repl.core.model.failover import LEASE_DEFAULT_S
 from repl.messages.units import format_size
@@ -41,6 +50,20 @@ def plan(saturated_s: int) -> list[Planned]:
             f"4 KiB blocks at depth {clients.DEPTH}. Another tries the peer every "
             f"{RECONNECT_PAUSE_S * 1000:g} ms. The peer must have every acknowledged write.",
             cuts,
+        ),
+        Planned(
+            "three",
+            "Power cut of the primary with three replicas",
+            "load",
+            "The same gap with two replicas and with three, each on a new cluster of three nodes "
+            "that `replctl cluster` has set up, with TLS and the default lease. `extra_s` is their "
+            "difference. The measuring clients write about 25 blocks a second. The heavy load is "
+            "fio's 4 KiB random writes at depth 32, over "
+            f"{format_size(three_replicas.LOADED_BYTES)}. The survivors must be equal afterwards.",
+            {
+                three_replicas.QUIET: partial(three_replicas.power_cuts, is_heavy=False),
+                three_replicas.HEAVY: partial(three_replicas.power_cuts, is_heavy=True),
+            },
         ),
         Planned(
             "switch",

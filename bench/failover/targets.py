@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from dataclasses import dataclass
 
-from bench.failover import crashes, sickness
+from bench.failover import crashes, sickness, three_replicas
 from bench.failover.plan import DEFAULT_LEASE, DEFAULT_TOKEN, SHORT_LEASE_S, SHORT_TOKEN, cut_label
 from bench.markdown import table
 from bench.scale.tables import Point, ScaleRun
@@ -33,6 +33,13 @@ BOUNDS = (
         Bound(f"power cut, {label}: seconds", "cut", label, "s", at_most_s)
         for lease_s, at_most_s in ((LEASE_DEFAULT_S, 4.0), (SHORT_LEASE_S, 1.5))
         for label in (cut_label(lease_s, of_leader=False), cut_label(lease_s, of_leader=True))
+    ),
+    Bound(
+        "power cut of a quiet volume: seconds more with three replicas than with two",
+        "three",
+        three_replicas.QUIET,
+        "extra_s",
+        1.5,
     ),
     Bound("planned switch: seconds", "switch", DEFAULT_LEASE, "s", 0.5),
     *(

@@ -27,6 +27,7 @@ LONG_NAMES = (
     "drbd",
     "resync_priority",
     "rebuild",
+    "three_replicas",
 )
 
 

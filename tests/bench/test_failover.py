@@ -8,7 +8,16 @@ from click.testing import CliRunner
 
 from bench import __main__ as commands
 from bench import machine
-from bench.failover import cluster, crashes, lease_cost, pacemaker, plan, saturation, targets
+from bench.failover import (
+    cluster,
+    crashes,
+    lease_cost,
+    pacemaker,
+    plan,
+    saturation,
+    targets,
+    three_replicas,
+)
 from bench.failover.clients import Writer
 from bench.scale.measuring import Measuring, Planned
 from bench.scale.tables import Point
@@ -21,7 +30,8 @@ SHORT_CUT = plan.cut_label(0.5, of_leader=True)
 
 def test_every_target_names_a_line_of_the_plan():
     lines = {(each.key, label) for each in plan.plan(1) for label in each.lines}
-    assert {(bound.key, bound.label) for bound in targets.BOUNDS} == lines
+    only_reported = {("three", three_replicas.HEAVY)}
+    assert {(bound.key, bound.label) for bound in targets.BOUNDS} == lines - only_reported
 
 
 @pytest.mark.parametrize(
@@ -98,6 +108,8 @@ def test_every_table_is_measured_on_a_real_cluster(key, tmp_path, monkeypatch):
     monkeypatch.setattr(lease_cost, "SAMPLE_S", 2)
     monkeypatch.setattr(lease_cost, "WATCH_SAMPLE_S", 2)
     monkeypatch.setattr(pacemaker, "MONITORED_S", 2)
+    monkeypatch.setattr(three_replicas, "LOADED_BYTES", 16 << 20)
+    monkeypatch.setattr(three_replicas, "LOAD_S", (0.5, 1.0))
     for name, value in {"SIZE_BYTES": 1 << 30, "COLD_BYTES": 16 << 20, "WRITES": 1000}.items():
         monkeypatch.setattr(crashes, name, value)
     path = tmp_path / "failover.json"

@@ -26,6 +26,7 @@ from typing import Any
 from repl.cluster.setup import files
 from repl.cluster.setup.description import REPLICATION_PORT
 from tests.support.cluster import install_programs
+from tests.support.daemon import ROOT
 from tests.support.lab import BLOCK_BYTES, VOLUME, BaseLab, LabNode
 from tests.support.ledger import Ledger
 from tests.support.listing import wait_all_up
@@ -90,17 +91,20 @@ class ClusterLab(BaseLab):
         can_step: bool = False,
         node_count: int = 4,
         voter_count: int = 3,
+        root: Path = ROOT,
     ) -> Iterator[ClusterLab]:
         """Yield a running cluster without volumes. `cluster` has texts for keys of `[cluster]`.
 
         can_step: the daemons are those of `tests.support.stepping`, with their nodes' folders.
-        The first `voter_count` nodes are the voters.
+        The first `voter_count` nodes are the voters. root: the checkout whose daemons run.
         """
         names = NAMES[:node_count]
         with contextlib.ExitStack() as stack:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-lab-")))
             install_programs(folder / "bin")
             nodes = tuple(InstalledNode(n, folder / n, (VOLUME,), REPLICATION_PORT) for n in names)
+            for node in nodes:
+                node.root = root
             stepping = (sys.executable, "-m", "tests.support.stepping")
             for node in nodes if can_step else ():
                 node.wrapper = (*stepping, str(node.folder))
