@@ -34,7 +34,8 @@ def failover() -> None:
 def status(session: Session, volume: str | None) -> int:
     """List every reason why VOL, or any volume, would not fail over now.
 
-    The exit status is 0 if a failover would work, and 10 otherwise.
+    The exit status is 0 if a failover would work, and 10 otherwise. On the follower of a volume
+    with three replicas, the answer is the primary's.
     """
     node, volumes = _volumes(session, volume)
     reports = [_report(*_as_a_member_sees_it(session, each, node)) for each in volumes]
@@ -51,7 +52,7 @@ def status(session: Session, volume: str | None) -> int:
 def pause(session: Session, volume: str | None) -> None:
     """Stop takeovers and automatic promotions of VOL, or of all volumes.
 
-    Those are this node's, and all of the catalogue. The pause holds on both nodes, and
+    Those are this node's, and all of the catalogue. The pause holds on all their nodes, and
     survives restarts. A primary that loses its peer still continues alone.
     """
     _set_paused(session, volume, "pause")

@@ -1,4 +1,4 @@
-"""`replctl volume grow`: enlarge both replicas, the attached device and its filesystem."""
+"""`replctl volume grow`: enlarge the replicas, the attached device and its filesystem."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def grow(
 ) -> None:
     """Grow VOL to SIZE, or by +SIZE, while it is in use. Run it on any node.
 
-    It grows both replicas, then the primary's device and a mounted ext4 or XFS. To finish a grow
+    It grows all replicas, then the primary's device and a mounted ext4 or XFS. To finish a grow
     that was interrupted, repeat the command with the total size.
 
     It first checks that the backings are blank between the old and the new size. If one is not,

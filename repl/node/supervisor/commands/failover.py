@@ -23,6 +23,7 @@ async def ping(call: Call, command: Ping) -> JsonObject:
     try:
         await call.remote_nodes.run(command.node, Ping(), timeout_s=PING_TIMEOUT_S)
     except ReplError as error:
-        # Only the part before the semicolon concerns the link.
-        return {"problem": error.why.partition(";")[0] or error.what}
+        if error.code == "NODE_SILENT":
+            return {"problem": "it accepts a connection, but does not answer"}
+        return {"problem": error.why or error.what}
     return {"problem": ""}

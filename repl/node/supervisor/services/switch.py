@@ -193,6 +193,14 @@ class Switch:
         command = f"replctl switch {self._volume} --to {follower}"
         secondary = self.peer
         with self.exclusive():
+            if (sick := self._own_sickness(await self._status())) is not None:
+                # An exchange stores a generation here, which that disk cannot do.
+                raise Refused(
+                    f"Cannot switch {self._volume} to {follower}.",
+                    f"only the secondary can take over from an unfit disk, and {sick['why']}",
+                    f"replctl switch {self._volume} --to {secondary}",
+                    code="VOLUME_BUSY",
+                )
             await self._check_movable(follower, drop_clients, command)
             await self._request(Exchange(node=follower))
             try:

@@ -1,0 +1,31 @@
+"""The exchange with which a switch to the follower's node begins."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from repl.api.status import read_volume
+from repl.core.model.fitness import DISK_FULL, DISK_STUCK
+from repl.messages.errors import Refused
+from repl.node.supervisor.services.switch import Switch
+from tests.api import three
+
+
+@pytest.mark.parametrize("code", [DISK_STUCK, DISK_FULL])
+def test_a_primary_with_an_unfit_disk_tries_no_exchange(code):
+    status = read_volume(three.primary())
+    status["export"]["primary"] = "alpha"
+    status["fitness"] = {"ailments": [{"node": "alpha", "code": code, "why": "", "next": ""}]}
+    commands = []
+
+    async def await_volume():
+        return status
+
+    site = SimpleNamespace(volume="db", node="alpha", emit=None)
+    worker = SimpleNamespace(await_volume=await_volume, run=commands.append)
+    switch = Switch(site, "beta", worker, SimpleNamespace(holds=set()), None)
+    with pytest.raises(Refused) as refusal:
+        asyncio.run(switch.run("gamma", False, "an operator"))
+    assert refusal.value.next_step == "replctl switch db --to beta"
+    assert commands == []
