@@ -7,7 +7,6 @@ differs is a real difference, and a copy holds every acknowledged write.
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -106,7 +105,7 @@ class Pieces:
             self.replicas.end_term()
 
 
-class Check(ABC):
+class Check:
     """The check of one piece. It begins when its reservation is granted."""
 
     def __init__(
@@ -120,9 +119,9 @@ class Check(ABC):
         self.is_over = False
         self.reservation = Reservation(self._offset, self._length, self._compare)
 
-    @abstractmethod
     def _compare(self) -> None:
         """Have the replicas examine the piece, and act on their answers."""
+        raise NotImplementedError
 
     def _request(self, step: VerifyStep, detail: int, data: bytes = b"") -> VerifyRequest:
         return VerifyRequest(step, self._offset, self._length, detail, data)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import reduce
-from operator import and_, or_
 
 from repl.core.model.coverage import STORED_BYTES
 from repl.core.model.verify_jobs import UNREADABLE, VerifyResult
@@ -112,12 +111,12 @@ class TrioProof:
     @property
     def good_anywhere(self) -> int:
         """The blocks that match the stored digest on some replica."""
-        return reduce(or_, self.good)
+        return reduce(int.__or__, self.good)
 
     @property
     def judged(self) -> int:
         """The blocks for which a stored digest tells good from damaged."""
-        return self.good_anywhere | reduce(or_, self.damaged)
+        return self.good_anywhere | reduce(int.__or__, self.damaged)
 
     def differing(self, one: int, other: int) -> int:
         """Return the blocks that two replicas can read, and in which they differ."""
@@ -129,14 +128,19 @@ class TrioProof:
 
     def unsupplied(self, place: int) -> int:
         """Return the blocks that a replica cannot read, and that no other can supply."""
-        return reduce(and_, map(self.unusable, range(len(self.answers))), self.unreadable[place])
+        blocks = self.unreadable[place]
+        for other in range(len(self.answers)):
+            blocks &= self.unusable(other)
+        return blocks
 
 
 def judge_three(answers: list[VerifyResult]) -> TrioProof:
     """Judge the answers of three replicas in sync to `VerifyStep.EXAMINE`."""
     unreadable = [compare(each.data, each.data).unreadable_here for each in answers]
     proof = TrioProof(answers, unreadable, [0 for _ in answers], [0 for _ in answers])
-    proof.unequal = reduce(or_, (compare(answers[0].data, each.data).unequal for each in answers))
+    proof.unequal = reduce(
+        int.__or__, (compare(answers[0].data, each.data).unequal for each in answers)
+    )
     for block, at in enumerate(range(0, len(answers[0].data), DIGEST_BYTES)):
         bit = 1 << block
         found = [each.data[at : at + STORED_BYTES] for each in answers]
