@@ -38,6 +38,8 @@ class LocalReplica:
         self.repairing: list[Span] = []
         #: Whether the next repair of a block is the first of its run.
         self.keeps_version = False
+        #: Whether an operator's repair is running.
+        self.is_in_repair = False
         #: Lists damage of this replica.
         self.on_seen: Callable[[Seen], None] = lambda _seen: None
 
@@ -92,9 +94,23 @@ class LocalReplica:
         def answer_once_marked(result: VerifyResult) -> None:
             volume.commits.request(lambda: then(result), with_maps=True)
 
+        def on_adopted(_result: VerifyResult) -> None:
+            self.digests.carry_out(VerifyRequest(VerifyStep.STORE), is_valid, on_stored)
+
+        def on_stored(result: VerifyResult) -> None:
+            _reconnect(newcomer, adopted)
+            for span in adopted:
+                volume.rewritten.remove(span)
+            answer_once_marked(result)
+
         _mark_dirty(newcomer, adopted)
         _reconnect(newcomer, adopted)
-        self.digests.carry_out(request, is_valid, answer_once_marked)
+        if self.is_in_repair:
+            # A repair accepts the damage. Until its digests are stored, a resync sends zeroes.
+            volume.rewritten += adopted
+            self.digests.carry_out(request, is_valid, on_adopted)
+        else:
+            self.digests.carry_out(request, is_valid, answer_once_marked)
 
     def _leave_out(self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then) -> None:
         if not is_valid():

@@ -514,6 +514,7 @@ class Verification(Feature):
         run = self.findings.running
         self._progress = Progress(self._volume.now)
         self._repaired.clear()
+        self.replica.is_in_repair = run is not None and bool(run.source_id)
         if run is not None:
             self.replica.keeps_version = not self._may_have_repaired_here(run)
 

@@ -1721,6 +1721,14 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SPREAD,
         features="digests,moves",
     ),
+    mutant(
+        "accept-damage-behind-a-newcomer",
+        "LocalReplica._change_digests",
+        "if self.is_in_repair:",
+        "if False:",
+        Rule.SPREAD,
+        features="digests,moves",
+    ),
     # Resuming a copy.
     mutant(
         "resume-without-the-writes-of-another-primary",
