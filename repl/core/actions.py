@@ -45,6 +45,10 @@ class Promote:
     request: PromoteRequest
 
     def apply(self, parts: Parts, number: int) -> None:
+        state = parts.state
+        if self.request.peer_dead and state.third is not None:
+            state.contact.on_forced(state.now)
+            state.outbox.changed = True  # the third node is dialled now
         if not parts.fitness.giving_way.ask_to_withdraw(number, self.request):
             (parts.failover or parts.roles).promote(number, self.request)
 

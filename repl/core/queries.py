@@ -74,7 +74,8 @@ def refusal_code(parts: Parts, peer: str) -> str:
 def wanted_peers(parts: Parts) -> list[str]:
     """Return the nodes that are to be connected now: the peer, and perhaps the guest."""
     state = parts.state
-    is_wanted = state.guest is not None and (parts.moves.wants_guest or state.may_serve_third)
+    wants_third = state.may_serve_third or parts.third.is_asked
+    is_wanted = state.guest is not None and (parts.moves.wants_guest or wants_third)
     return [each.name for each in state.peers_and_guest() if is_wanted or not each.is_guest]
 
 
@@ -112,5 +113,5 @@ def findings(parts: Parts) -> dict[str, Any] | None:
 
 
 def undo_rooms(parts: Parts) -> dict[str, Room | None]:
-    """Return the room in each peer's undo area; None if the peer has reported none."""
-    return {name: peer.status.undo_room for name, peer in parts.state.peers.items()}
+    """Return the room in each other replica's undo area; None if its node has reported none."""
+    return {each.name: each.status.undo_room for each in parts.state.others()}

@@ -9,7 +9,7 @@ from __future__ import annotations
 from repl.core.failover.controller import ClaimWait, Failover
 from repl.core.fitness.advice import serve_on_peer
 from repl.core.handshake.decision import Action
-from repl.core.membership import identity, promotion, replacement
+from repl.core.membership import dead_nodes, identity, promotion, replacement
 from repl.core.membership.promotion import PromoteRequest, judge, last_resort, peer_dead
 from repl.core.model import fitness
 from repl.core.model.failover import PACEMAKER
@@ -33,7 +33,7 @@ def situation(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
     `cut_by` describes the operator who disconnected this node, or is empty.
     """
     volume, failover = parts.state, parts.failover
-    found = _of_this_node(parts, link) or _of_the_pair(parts, cut_by, link)
+    found = _of_this_node(parts, link) or _of_the_third(parts) or _of_the_pair(parts, cut_by, link)
     if failover is not None and failover.is_stranded:
         found[:0] = _unblock_takeover(volume, failover)
     if failover is not None and (outage := failover.outage_blocker()) is not None:
@@ -70,7 +70,9 @@ def slowness(peer: Peer) -> Outstanding | None:
 def reported_claim_wait(parts: Parts) -> ClaimWait | None:
     """Return the primary's wait for a grant, once it counts as a freeze."""
     wait = parts.failover.wait if parts.failover is not None else None
-    return wait if wait is not None and wait.is_reported else None
+    # The grant may have made the follower the peer. The next tick ends the wait.
+    is_current = wait is not None and wait.peer in parts.state.peers
+    return wait if wait is not None and is_current and wait.is_reported else None
 
 
 def _of_this_node(parts: Parts, link: LinkAdvice) -> list[Reason]:
@@ -91,7 +93,7 @@ def _of_this_node(parts: Parts, link: LinkAdvice) -> list[Reason]:
     if volume.full:
         full = reason("full-primary", reason=volume.full, pending=parts.writes.pending)
         return [full] if volume.record.alone else [full, *serve_on_peer(volume)]
-    if (question := parts.permits.question) is not None:
+    if (question := parts.permits.question) is not None and question.peer in volume.peers:
         peer = volume.peers[question.peer]
         found = [peer.reason("awaits-permit", for_s=volume.now - parts.permits.since_s)]
         if peer.connected:
@@ -120,6 +122,16 @@ def _unblock_takeover(volume: VolumeState, failover: Failover) -> list[Reason]:
     steps = [blocker.next_step for blocker in arbiter.blockers()]
     steps += [volume.reason("failover-paused").next_step] if arbiter.is_paused else []
     return [reason("unblock-takeover", steps=steps)] if steps else []
+
+
+def _of_the_third(parts: Parts) -> list[Reason]:
+    """Return a split-brain between two nodes that are not each other's peer, if there is one."""
+    volume = parts.state
+    if volume.third is None or parts.splits:
+        return []
+    return [each.reason("third-diverged") for each in volume.others() if is_in_split_brain(each)][
+        :1
+    ]
 
 
 def _of_the_pair(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
@@ -184,7 +196,7 @@ def _resuming(volume: VolumeState, away: Peer | None, cut_by: str) -> list[Reaso
     if cut_by:
         return [resumes, away.reason("cut", by=cut_by)]
     resort = last_resort(volume)
-    force = away.reason("give-up-peer", resort=resort) if resort else peer_dead(volume)
+    force = _give_up(away, resort) if resort else peer_dead(volume)
     return [resumes, away.reason("may-be-promoted"), force]
 
 
@@ -206,7 +218,8 @@ def _away(peer: Peer, cut_by: str, link: LinkAdvice) -> list[Reason]:
         return [*found, peer.reason("degraded")] if is_degraded else found
     if here := _serve_here(volume):
         return found + here
-    if not volume.record.fresh and (lack := promotion.join_refusal(volume)) is not None:
+    is_member = not (volume.record.fresh or volume.record.is_follower)
+    if is_member and (lack := promotion.join_refusal(volume)) is not None:
         found.append(peer.reason("needs-peer", cause=lack.cause))
     resort = last_resort(volume)
     if promotion.peer_dead_would_help(volume):
@@ -215,7 +228,18 @@ def _away(peer: Peer, cut_by: str, link: LinkAdvice) -> list[Reason]:
         # The peer has acknowledged writes that this replica lacks, so the operator cannot
         # truthfully use `--peer-dead`.
         resort = volume.reason("lose-data")
-    return [*found, peer.reason("give-up-peer", resort=resort)] if resort else found
+    return [*found, _give_up(peer, resort)] if resort else found
+
+
+def _give_up(peer: Peer, resort: Reason) -> Reason:
+    """Return the last resort, for the case that every other replica is lost."""
+    volume = peer.volume
+    if volume.third is None:
+        return peer.reason("give-up-peer", resort=resort)
+    nodes = sorted(each.name for each in volume.others())
+    return dead_nodes.better_node(volume) or volume.reason(
+        "give-up-both", nodes=nodes, resort=resort
+    )
 
 
 def _reach(peer: Peer, link: LinkAdvice) -> Reason:

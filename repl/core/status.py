@@ -359,11 +359,12 @@ def _resync_order(volume: VolumeState) -> dict[str, Any]:
 
 
 def is_forced(record: VolumeRecord) -> bool:
-    """Return False if each generation since the last with a second member rests on proof."""
+    """Return False if each generation since the last with every replica rests on proof."""
+    replica_count = 3 if record.peer_name else 2
     for age, each in enumerate(record.lineage):
         if each.counter != record.generation.counter - age:
             return True  # a generation that was dropped from the lineage may have been forced
-        if len(each.members) > 1:
+        if len(each.named) >= replica_count:
             return False
         if each.origin in FORCED_ORIGINS:
             return True

@@ -69,6 +69,7 @@ _DRAWS: tuple[dict[str, float], ...] = (
     {"holders": 0.3},
     {"pacing": 0.5},
     {"rest": 0.5},
+    {"three": 0.25},
 )
 #: A volume with three replicas has none of these, or moves its replicas in another way.
 _NOT_WITH_THREE = frozenset({"pacemaker", "forwarding", "rest", "moves"})

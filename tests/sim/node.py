@@ -753,9 +753,11 @@ class Node:
         """
         world, other = self.world, self.world.other(self)
         incarnation, was_true = other.incarnation, world.may_vouch(self)
+        until_s = world.clock.now_s + world.timeouts.meeting_s
 
         def answered(verdict: Verdict) -> None:
-            if verdict.code == "PROMOTE_UNRECORDED":
+            is_asking = verdict.cause.name == "third-unheard" and world.clock.now_s < until_s
+            if verdict.code == "PROMOTE_UNRECORDED" or is_asking:
                 self.later(0.1, lambda: world.clock.after(0.0, lambda: repeat(verdict)))
             else:
                 answer(verdict)

@@ -296,6 +296,8 @@ class Scenario:
             world.set_slow(node, 1.0)
         world.network.link = Link(split=self.plan.link.split)
         self.operators.repair()
+        if world.trio is not None:
+            world.trio.place_all()
         if self.plan.moves:
             moves.settle(self)
         self.wait_until_served()

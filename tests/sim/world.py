@@ -646,6 +646,8 @@ class World:
                 "--accept-half-copied" * asked.accept_half_copied,
             ]
             self.say(node.name, " ".join(["promote", *filter(None, words)]))
+            if self.trio is not None:
+                asked = self.trio.completed(node, asked)
             node.promote(asked, verdicts.append)
         return verdicts
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from repl.core.failover.arbiter import Arbiter, Claim
 from repl.core.failover.lease import Lease
-from repl.core.membership import identity, promotion
+from repl.core.membership import dead_nodes, identity, promotion
 from repl.core.membership.generations import Generations
 from repl.core.membership.permits import Permits
 from repl.core.membership.process_pause import ProcessPause
@@ -305,7 +305,10 @@ class Failover:
 
     def _why_not_dead(self, request: PromoteRequest) -> Verdict | None:
         volume, lost = self._volume, self._lost_members()
-        if [peer.name for peer in lost] != [request.peer_dead]:
+        if volume.third is not None:
+            if (refusal := dead_nodes.refusal(volume, request.peer_dead)) is not None:
+                return refusal
+        elif [peer.name for peer in lost] != [request.peer_dead]:
             return refused("NO_SUCH_PEER", volume.reason("not-awaited", peer=request.peer_dead))
         if lost[0].their_hello is not None and self._was_heard_lately(lost[0]):
             return refused("PEER_IS_CONNECTED", lost[0].reason("heard-lately"))

@@ -15,14 +15,13 @@ from typing import Final
 from repl.core.failover.register import RegisterArbiter
 from repl.core.failover.restart import AWAY_MAX_S
 from repl.core.membership import identity
+from repl.core.model.contact import REPEAT_S_MAX
 from repl.core.model.verdict import Verdict, refused
 from repl.core.state.volume_state import VolumeState
 
 UNRECORDED: Final = "PROMOTE_UNRECORDED"
 #: The extra second covers a difference in the clocks' rates.
 FORCED_WAIT_S: Final = AWAY_MAX_S + 1.0
-#: After a longer time without a repetition, the command has ended.
-REPEAT_S_MAX: Final = 2.0
 
 
 class Forcing:

@@ -193,7 +193,8 @@ class GivingWay:
 
     def ask_to_withdraw(self, number: int, request: PromoteRequest) -> bool:
         """Ask a stuck primary that an operator calls dead to withdraw. Return whether it is one."""
-        peer = self._volume.peers.get(request.peer_dead)
+        named = request.peer_dead.split(",")
+        peer = next((each for each in self._volume.peers.values() if each.name in named), None)
         theirs = None if peer is None else self._state.report_of(peer)
         if peer is None or theirs is None or not theirs.has(DISK_STUCK):
             return False

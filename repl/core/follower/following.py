@@ -55,7 +55,7 @@ class Following(Feature):
         if not volume.is_primary:
             self._primary_since_s = volume.now
             return
-        if volume.third is not None and self._writes.has_held_replies:
+        if self._writes.has_held_replies and _is_beside_follower(volume.record):
             for each in volume.named():
                 if not each.is_established and not each.has_stored_generation:
                     each.note_needed()
@@ -71,7 +71,7 @@ class Following(Feature):
             volume.send_status()
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
-        if self._volume.is_primary and self._volume.third is not None:
+        if self._volume.is_primary and _is_beside_follower(new):
             # A handshake too can show that a replica has stored the generation.
             self._writes.reply_to_waiting()
 
@@ -180,3 +180,8 @@ class Following(Feature):
             return False
         self._retired.end()
         return True
+
+
+def _is_beside_follower(record: VolumeRecord) -> bool:
+    """Return whether the announcement rule applies. The third node itself may be gone already."""
+    return any(entry.follower for entry in record.lineage[:2])

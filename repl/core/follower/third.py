@@ -1,7 +1,7 @@
 """The third node of a volume with three replicas: who talks to it, and when it becomes the peer.
 
 Each node has one peer, and the remaining node is its guest. Only a primary sends data to its guest.
-Any other node listens to its guest only to learn that it is primary now.
+Any other node talks to its guest only to learn whether that has taken the volume over.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from repl.core.handshake.decision import (
     Decision,
 )
 from repl.core.handshake.hello import Hello
-from repl.core.membership import identity, peer_names
+from repl.core.membership import dead_nodes, identity, peer_names, revalidation
 from repl.core.membership.generations import Generations
 from repl.core.membership.roles import Roles
 from repl.core.model.lineage import FORCED_ORIGINS
+from repl.core.model.peer_facts import DECLINED, Sighting
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
+from repl.core.state import events
 from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Type
 from repl.messages.wording.reasons import Reason
 
-#: The code of the GOODBYE frame with which a node declines to replicate with another.
-DECLINED: Final = "NOT_A_SOURCE"
 #: The decisions in which this node's data or lineage would replace the other's, and the reverse.
 _LEADING: Final = SOURCE_ACTIONS | set(AWAITED)
 _FOLLOWING: Final = TARGET_ACTIONS | {Action.YIELD}
@@ -111,6 +111,22 @@ class Third(Feature):
         volume.change_record(volume.record.with_peer_name(""))
         self._wiring.on_guest_changed()
 
+    @property
+    def is_asked(self) -> bool:
+        """Whether this node dials the third only for its HELLO, which a promotion may need."""
+        volume = self._volume
+        if volume.third is None or volume.failed or volume.record.fresh:
+            return False
+        if volume.contact.is_being_forced(volume.now):
+            return True
+        if volume.is_primary:
+            return False
+        # An ordinary takeover is over sooner, and is not to meet a handshake in progress.
+        away_s = volume.now - self._peer.absence.since_s
+        is_away = self._peer.phase in (Phase.DOWN, Phase.HANDSHAKE)
+        is_stranded = is_away and away_s >= volume.timeouts.peer_timeout_s
+        return is_stranded or revalidation.awaits_follower(volume)
+
     # The one-source rule.
 
     def refuse_decision(self, peer: Peer, decision: Decision) -> bool:
@@ -120,9 +136,9 @@ class Third(Feature):
         if peer is self._volume.third and not is_forced:
             self._volume.contact.has_heard_third = True
         if objection is not None:
-            peer.drop(objection.why)
-            peer.send_control(Type.GOODBYE, {"code": DECLINED, "sentence": objection.why[:500]})
+            self._decline(peer, decision, objection)
             return True
+        peer.absence.sighting = None
         if peer is not self._volume.third or decision.action not in _FOLLOWING:
             return False
         if self._volume.is_primary:
@@ -131,6 +147,19 @@ class Third(Feature):
         self.change_peer()
         return False
 
+    def _decline(self, peer: Peer, decision: Decision, objection: Reason) -> None:
+        """End the connection, and remember what the other node has shown."""
+        volume, theirs = self._volume, peer.their_hello
+        assert theirs is not None
+        has_better_claim = dead_nodes.has_better_claim(volume.record, theirs)
+        peer.absence.sighting = Sighting(peer.connected_s, volume.now, has_better_claim)
+        peer.decision = None
+        if decision.action in (Action.SPLIT_BRAIN, Action.REFUSE):
+            peer.decision = decision
+            events.decided(peer, decision)
+        peer.drop(objection.why)
+        peer.send_control(Type.GOODBYE, {"code": DECLINED, "sentence": objection.why[:500]})
+
     def _objection(self, peer: Peer, decision: Decision) -> Reason | None:
         """Return why this node does not act on a decision, or None."""
         volume, theirs = self._volume, peer.their_hello
@@ -138,12 +167,14 @@ class Third(Feature):
         if volume.record.is_follower and decision.action in _LEADING:
             return volume.reason("follower-is-no-source")
         if peer is not volume.third:
-            return None
+            is_in_vain = theirs.only_asks and decision.action in _FOLLOWING
+            return peer.reason("peer-serves-no-third") if is_in_vain else None
         if not theirs.follows or theirs.arbiter != volume.arbiter_id:
             return peer.reason("cannot-be-third")
         if decision.action in _FOLLOWING:
             is_free = not (volume.is_changing_role or volume.is_changing_generation)
-            may_lead = theirs.is_primary or _was_forced_since(volume.record, theirs)
+            is_serving = theirs.is_primary and not theirs.only_asks
+            may_lead = is_serving or _was_forced_since(volume.record, theirs)
             return None if may_lead and is_free else peer.reason("third-is-no-source")
         if decision.action in _LEADING:
             return None if volume.may_serve_third else volume.reason("serves-no-third")

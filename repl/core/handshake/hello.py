@@ -97,8 +97,12 @@ class Hello:
     is_copy_resumable: bool | None = None
     #: Whether the sender can be a follower, and knows LEVEL.
     follows: bool = False
+    #: Whether the sender's settings have three replicas. The receiver's may lag behind.
+    has_three: bool = False
     #: Whether the sender has three replicas, and the receiver is not its peer.
     is_to_third: bool = False
+    #: Whether the sender would be no source for that third node now, even if it is primary.
+    only_asks: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -127,6 +131,7 @@ def build(
     checks_blank: bool = False,
     placement: Placement = _ANYWHERE,
     is_to_third: bool = False,
+    only_asks: bool = False,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -166,7 +171,9 @@ def build(
         standbys=snapshots,
         moves=True,
         follows=True,
+        has_three=bool(placement.others),
         is_to_third=is_to_third,
+        only_asks=only_asks,
         checks_blank=checks_blank,
         saves=snapshots and digests,
         voided_holder=record.voided_holder,
@@ -302,8 +309,12 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["moves"] = True
     if hello.follows:
         body["follows"] = True
+    if hello.has_three:
+        body["three"] = True
     if hello.is_to_third:
         body["to_third"] = True
+    if hello.only_asks:
+        body["only_asks"] = True
     if hello.saves:
         body["saves"] = True
     if hello.voided_holder is not None:
@@ -359,7 +370,9 @@ def from_json(body: dict[str, Any]) -> Hello:
         standbys=fields.has("standbys") and fields.flag("standbys"),
         moves=fields.has("moves") and fields.flag("moves"),
         follows=fields.has("follows") and fields.flag("follows"),
+        has_three=fields.has("three") and fields.flag("three"),
         is_to_third=fields.has("to_third") and fields.flag("to_third"),
+        only_asks=fields.has("only_asks") and fields.flag("only_asks"),
         saves=fields.has("saves") and fields.flag("saves"),
         checks_blank=fields.has("checks_blank") and fields.flag("checks_blank"),
         is_copy_resumable=fields.flag("resumable") if fields.has("resumable") else None,

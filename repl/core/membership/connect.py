@@ -279,6 +279,7 @@ class Session:
             doubt=self._introduction.trust.doubt,
             placement=volume.placement,
             is_to_third=self.peer is volume.third,
+            only_asks=self.peer is volume.third and not volume.may_serve_third,
             **abilities,
         )
 
@@ -387,7 +388,7 @@ class Session:
         replaced = peer.is_named and peer.node_id != peer.their_hello.node_id
         if not replaced or not volume.is_primary or decision.action is Action.REFUSE:
             return False
-        if volume.third is not None:
+        if volume.third is not None or volume.placement.others or peer.their_hello.has_three:
             # Before it lost its disk, a member may have passed the volume on to the third node. So
             # it is left behind like one that is absent, which takes a claim.
             peer.note_needed()

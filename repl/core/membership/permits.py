@@ -174,8 +174,8 @@ class Permits(Feature):
         self.provider.withdraw()
         passed_s = volume.now - self.since_s
         self._frozen_before_s += passed_s
-        peer = volume.peers[question.peer]
-        why = peer.reason("peer-is-back" if peer.is_member else "goes-on-alone")
+        is_back = any(each.name == question.peer for each in volume.members())
+        why = volume.reason("peer-is-back" if is_back else "goes-on-alone", peer=question.peer)
         if not waiting:
             why = volume.reason("no-longer-primary")
         told = volume.reason("thawed-because", frozen_s=passed_s, cause=why)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from repl.core.handshake.decision import Decision
-from repl.core.membership import identity, replacement, revalidation
+from repl.core.membership import dead_nodes, identity, replacement, revalidation
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -27,7 +27,10 @@ _LIFTED_BY_PEER = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class PromoteRequest:
-    """The options of a promote command. `peer_dead` names the node confirmed down, or is empty."""
+    """The options of a promote command.
+
+    `peer_dead` names the nodes that are confirmed down, separated by commas, or is empty.
+    """
 
     peer_dead: str = ""
     lose_data: bool = False
@@ -90,8 +93,8 @@ def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
     if request.lose_data:
         accepted = reason("damage-accepted" if request.accept_half_copied else "loss-accepted")
         return Evidence(_signed(accepted, request))
-    if request.peer_dead and volume.record.is_follower:
-        return Evidence(_judge_members_dead(volume, request))
+    if request.peer_dead and has_three(volume):
+        return Evidence(_judge_nodes_dead(volume, request))
     if request.peer_dead:
         return Evidence(_judge_peer_dead(volume, request))
     return _evidence(volume)
@@ -177,6 +180,8 @@ def peer_dead(volume: VolumeState, peer: str = "") -> Reason:
     A peer that holds our promotion grant can use it until the nodes reconnect. In that case the
     operator must also ensure that the peer is not promoted.
     """
+    if has_three(volume):
+        return dead_nodes.advice(volume)
     peer, is_released = peer or ", ".join(volume.peers), volume.record.released
     return volume.reason("peer-dead-after-release" if is_released else "peer-dead", peer=peer)
 
@@ -263,35 +268,36 @@ def _judge_peer_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
     return _signed(reason("confirmed-dead", peer=peer_name), request)
 
 
-def _member_names(volume: VolumeState) -> list[str]:
-    members = volume.record.generation.members
-    return sorted(known.name for known in volume.record.peers if known.node_id in members)
+def has_three(volume: VolumeState) -> bool:
+    """Return whether a promotion must take a third replica into account."""
+    return volume.third is not None or volume.record.is_follower
 
 
 def _follower_refusal(volume: VolumeState) -> Verdict | None:
     """Return a refusal on a follower. It cannot know whether the members have dropped it."""
     if not volume.record.is_follower:
         return None
-    members = ",".join(sorted(each.name for each in volume.others()) or _member_names(volume))
-    return refused("PROMOTE_NO_EVIDENCE", volume.reason("is-follower", members=members))
+    return refused("PROMOTE_NO_EVIDENCE", volume.reason("is-follower", peer_dead=peer_dead(volume)))
 
 
-def _judge_members_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
-    """Judge `--peer-dead` on a follower, which must name both members."""
-    refusal = _follower_refusal(volume)
-    assert refusal is not None
-    needed = {*_member_names(volume), *(each.name for each in volume.others())}
-    if set(request.peer_dead.split(",")) != needed:
+def _judge_nodes_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
+    for peer in volume.peers.values():
+        if peer.connected:
+            return refused("PEER_IS_CONNECTED", peer.reason("peer-not-dead"))
+    if (refusal := dead_nodes.refusal(volume, request.peer_dead)) is not None:
         return refusal
     for each in volume.others():
-        if each.connected:
-            return refused("PEER_IS_CONNECTED", each.reason("peer-not-dead"))
         if volume.now <= each.promise_ends_s:
             return refused("PROMOTE_HANDSHAKE", each.reason("lease-runs"))
-    return _signed(reason("confirmed-dead", peer=request.peer_dead), request)
+    names = request.peer_dead.split(",")
+    template = "confirmed-dead" if len(names) == 1 else "all-confirmed-dead"
+    return _signed(reason(template, peer=request.peer_dead, nodes=names), request)
 
 
 def _removed_refusal(volume: VolumeState, removed: list[str]) -> Verdict:
+    if not identity.unconfigured_members(volume):
+        cause = volume.reason("not-ruled-out", nodes=removed, peer_dead=peer_dead(volume))
+        return refused("PROMOTE_NO_EVIDENCE", cause)
     advice = peer_dead(volume, removed[0])
     cause = volume.reason("member-removed", removed=removed, peer_dead=advice)
     return refused("PROMOTE_NO_EVIDENCE", cause)

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import math
+from typing import Final
+
 from repl.core.model.timeouts import SHORT_PAUSE_S
+
+#: A caller repeats a forced promotion that is refused for now. After so long, its command is over.
+REPEAT_S_MAX: Final = 2.0
 
 
 class Contact:
@@ -24,6 +30,19 @@ class Contact:
         #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after
         #: another.
         self.handshakes_decided = 0
+        #: When the last `--peer-dead` command began, and when it was last repeated.
+        self.forced_since_s = -math.inf
+        self._forced_s = -math.inf
+
+    def on_forced(self, now_s: float) -> None:
+        """Note a `--peer-dead` command, or a repetition of it."""
+        if not self.is_being_forced(now_s):
+            self.forced_since_s = now_s
+        self._forced_s = now_s
+
+    def is_being_forced(self, now_s: float) -> bool:
+        """Return whether a `--peer-dead` command is under way."""
+        return now_s - self._forced_s <= REPEAT_S_MAX
 
     def on_pause_ended(self, pause_s: float, now_s: float, generation_id: int) -> None:
         """Treat a long process pause like a new start. Just discount the time of a short one."""

@@ -11,6 +11,8 @@ from repl.core.model.undo import Room, room_from
 from repl.core.wire import Fields
 
 UNKNOWN: Final = "unknown"
+#: The code of the GOODBYE frame with which one of three nodes declines to replicate with another.
+DECLINED: Final = "NOT_A_SOURCE"
 
 
 class HandshakeTerms(NamedTuple):
@@ -62,6 +64,16 @@ def _text_or(fields: Fields, name: str, former: str) -> str:
     return fields.text(name, 40) if fields.has(name) else former
 
 
+class Sighting(NamedTuple):
+    """With three replicas: what a node has shown in a handshake that was then declined."""
+
+    #: When that connection began, and when the handshake was decided.
+    connected_s: float
+    at_s: float
+    #: It may serve, or may have writes that this node lacks.
+    has_better_claim: bool
+
+
 @dataclass(slots=True)
 class PeerAbsence:
     """Since when a peer is away, and the signs that tell whether it is alive meanwhile."""
@@ -80,3 +92,5 @@ class PeerAbsence:
     has_stopped: bool = False
     #: The peer was stopped as a primary with clients, and will ask for that role again.
     will_resume: bool = False
+    #: None again once a handshake is accepted.
+    sighting: Sighting | None = None

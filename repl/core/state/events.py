@@ -12,6 +12,7 @@ from typing import Any
 from repl.core.handshake.decision import Action, Decision
 from repl.core.model.lineage import Generation
 from repl.core.model.liveness import Outstanding
+from repl.core.model.peer_facts import DECLINED
 from repl.core.model.progress import Progress
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
@@ -96,6 +97,9 @@ def refused(peer: Peer) -> None:
             peer.volume.emit("PEER_UNREACHABLE", quoted(peer.absence.refusal), peer=peer.name)
             return
         told = peer.reason("peer-refuses", refusal=peer.absence.refusal)
+        if peer.absence.refusal_code == DECLINED:  # the usual answer until a node is primary
+            peer.volume.note("info", told.why)
+            return
         peer.volume.emit("PEER_REFUSED", told, peer=peer.name, rule="goodbye")
 
 

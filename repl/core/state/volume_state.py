@@ -646,6 +646,8 @@ class Peer:
 
         # Owner: state/volume_state.py
         self.connection_number += 1
+        #: When this connection began, or when the last one ended.
+        self.connected_s = self.volume.now
         self.sent_seq = 0
         self.acked_seq = 0
         self.durable_seq = 0

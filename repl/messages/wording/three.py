@@ -11,6 +11,8 @@ TEMPLATES = {
     "neither",
     "serves-no-third": "{node} is not serving {volume} now, and only the primary resyncs the third "
     "replica",
+    "peer-serves-no-third": "{peer} is not serving {volume} now, and only the primary resyncs the "
+    "third replica",
     "cannot-be-third": "{peer} runs a version of repld without three replicas, or has other "
     "[failover] settings than {node}",
     "fix-NOT_A_SOURCE": "→ the primary connects to {node} by itself; see which node that is: "
@@ -20,9 +22,25 @@ TEMPLATES = {
     "set-without-follower": "new writes are on {members: and }, without a follower",
     # Promotion.
     "is-follower": "{node} is the follower of {volume}, and cannot know whether the other two have "
-    "continued without it. → bring one of them back; or if both are down, and neither served "
-    "without this replica (this gives up any later write): "
-    "replctl promote {volume} --peer-dead {members}",
+    "continued without it → bring one of them back; or {peer_dead:next}",
+    "peers-dead": "→ if {nodes: and } are stopped or have lost their disks, and neither "
+    "acknowledged a write without {node} (this gives up any later write): "
+    "replctl promote {volume} --peer-dead {names}",
+    "give-up-both": "→ if both {nodes: and } are gone for good, give up the writes that only they "
+    "have: {resort:next}",
+    "all-confirmed-dead": "an operator confirmed that {nodes: and } are stopped",
+    "not-ruled-out": "{nodes: or } may be primary, or may hold newer writes → bring it back; or "
+    "{peer_dead:next}",
+    "third-unheard": "{peer} holds the third replica, may have taken {volume} over, and does not "
+    "answer → start repld on {peer}, and run the command again; or {peer_dead:next}",
+    "has-better-claim": "{peer} is running, and is primary or has a newer replica than {node} "
+    "→ on {peer}: " + STATUS,
+    "see-better-node": "→ {peer} is running, and has the better replica; on {peer}: " + STATUS,
+    # A split-brain between nodes that are no pair.
+    "third-diverged": "{node} and {peer} have each acknowledged writes that the other lacks, and "
+    "both keep them → copy what you need from the side that is to lose, demote it, and then run on "
+    "each of its nodes (this gives up that side's writes): "
+    "replctl volume adopt {volume} --discard --lose-data --confirm {volume}",
     "grow-on-primary": "only the primary reaches all three replicas of {volume}, and {node} is not "
     "primary. → run the command on the primary",
     # Exchanging the secondary and the follower.

@@ -102,6 +102,33 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         Edit("RegisterArbiter._act", "claim is not None", "claim and self.is_armed"),
     ),
+    # The third-node rule.
+    _bug(
+        "peer-dead-without-the-third",
+        "peer_dead_waits_for_a_third_node_that_is_cut_off",
+        Edit("_has_answered", "since_s = third", "return True\n    since_s = third"),
+    ),
+    _bug(
+        "peer-dead-beside-a-better-third",
+        "peer_dead_is_refused_beside_a_third_node_that_serves",
+        Edit("_better_claim_refusal", "if sighting is None or", "if True or"),
+    ),
+    _bug(
+        "peer-dead-on-an-old-answer",
+        "peer_dead_needs_an_answer_that_is_newer_than_the_command",
+        Edit("_has_answered", " and sighting.connected_s >= since_s", ""),
+    ),
+    # The settings.
+    _bug(
+        "settings-remove-the-follower-at-once",
+        "a_follower_that_is_removed_has_every_write_until_it_is_dropped",
+        Edit("Third.on_placed", " and not volume.needs_third", ""),
+    ),
+    _bug(
+        "settings-replace-a-member",
+        "a_member_that_is_removed_stays_until_it_has_made_way",
+        Edit("Third._may_replace_peer", "return is_left_behind and", "return True and"),
+    ),
     # Announcement.
     _bug(
         "reply-before-all-stored",
@@ -135,7 +162,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "blank-peer-needs-no-claim",
         "a_blank_secondary_may_have_passed_the_volume_on",
-        Edit("Session._retires_member", "volume.third is not None", "False"),
+        Edit("Session._retires_member", "if volume.third is not None or", "if False and"),
+        Edit("build", "bool(placement.others)", "False"),
     ),
     _bug(
         "new-partner-unanswered",

@@ -151,6 +151,15 @@ def case(play: Callable[[Three], None]) -> Callable[[Three], None]:
     return play
 
 
+@case
+def idle_replicas_keep_their_connections(three: Three) -> None:
+    three.write(three.a)
+    before = [each.connection_number for each in three.a.core.state.others()]
+    three.run(80.0)
+    if [each.connection_number for each in three.a.core.state.others()] != before:
+        raise Violation(Rule.LIVENESS, "a connection has ended without a fault")
+
+
 # Who decides.
 
 
@@ -336,6 +345,144 @@ def a_rewound_generation_on_the_follower_is_no_split_brain(three: Three) -> None
     three.write(a)
     three.rejoin(a, c)
     three.await_pair(a, c)
+
+
+def _expect_no_promotion(three: Three, node: Node, dead: Node) -> None:
+    three.world.promote(node, PromoteRequest(peer_dead=dead.name))
+    three.run(2 * FAILOVER_S)
+    if node.serving:
+        raise Violation(Rule.TWO_PRIMARIES, f"{node.name} is promoted beside the third node")
+
+
+def _pass_the_volume_to_the_follower(three: Three) -> None:
+    """`b` is left behind unawares, and `c` takes over from `a`."""
+    three.hide_etcd(three.b)
+    three.part(three.b, three.a, three.c)
+    three.await_pair(three.a, three.c)
+    three.run(3.0)  # etcd learns of the new pair
+    three.power_off(three.a)
+    three.write(three.c)
+
+
+@case
+def peer_dead_waits_for_a_third_node_that_is_cut_off(three: Three) -> None:
+    _pass_the_volume_to_the_follower(three)
+    _expect_no_promotion(three, three.b, three.a)
+
+
+@case
+def peer_dead_is_refused_beside_a_third_node_that_serves(three: Three) -> None:
+    """`c` is the secondary of a dead primary, and will take over once it reaches etcd."""
+    three.hide_etcd(three.b)
+    three.part(three.b, three.a)
+    three.await_pair(three.a, three.c)
+    three.hide_etcd(three.c)
+    three.power_off(three.a)
+    _expect_no_promotion(three, three.b, three.a)
+
+
+@case
+def peer_dead_needs_an_answer_that_is_newer_than_the_command(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    b.core.set_timeouts(replace(b.core.timeouts, meeting_s=120.0))
+    for node in (a, b):
+        three.hide_etcd(node)
+    three.part(a, b)
+    three.until(lambda: b.core.state.third.absence.sighting)
+    three.part(b, c)
+    three.world.register.set_path(a.name, Path.UP)
+    three.await_pair(a, c)
+    three.run(3.0)
+    three.power_off(a)
+    three.write(c)
+    _expect_no_promotion(three, b, a)
+
+
+@case
+def a_secondary_is_promoted_beside_a_running_follower(three: Three) -> None:
+    three.write(three.a)
+    for node in (three.b, three.c):
+        three.hide_etcd(node)
+    three.power_off(three.a)
+    three.run(FAILOVER_S)
+    three.world.promote(three.b, PromoteRequest(peer_dead=three.a.name))
+    three.until(lambda: three.b.serving, 60.0)
+    three.until(lambda: three.c.node_id in three.b.core.record.generation.members)
+
+
+@case
+def a_frozen_primary_is_given_the_follower_by_an_operator(three: Three) -> None:
+    three.hide_etcd(three.a)
+    three.power_off(three.b)
+    op = three.submit(three.a)
+    three.run(FAILOVER_S)
+    three.world.promote(three.a, PromoteRequest(peer_dead=three.b.name))
+    three.until(lambda: op.acked, 60.0)
+    three.until(lambda: three.c.node_id in three.a.core.record.generation.members)
+
+
+@case
+def a_follower_is_not_promoted_beside_a_running_member(three: Three) -> None:
+    for node in (three.b, three.c):
+        three.hide_etcd(node)
+    three.power_off(three.a)
+    three.run(FAILOVER_S)
+    three.world.promote(three.c, PromoteRequest(peer_dead=f"{three.a.name},{three.b.name}"))
+    three.run(2 * FAILOVER_S)
+    if three.c.serving:
+        raise Violation(Rule.FOLLOWER, "the follower is promoted beside a member that runs")
+
+
+@case
+def a_split_brain_with_the_third_node_is_reported_on_both_sides(three: Three) -> None:
+    three.part(three.c, three.a, three.b)
+    three.write(three.a, 0)
+    three.hide_etcd(three.c)
+    three.run(FAILOVER_S)
+    _promote_the_follower(three)
+    three.world.trio.parted.clear()
+    three.run(5.0)
+    for node in (three.a, three.c):
+        if "--discard" not in node.core.status()["next"]:
+            raise Violation(Rule.CONVERGENCE, f"{node.name} does not report the split-brain")
+    three.is_split = True
+
+
+# The settings.
+
+
+@case
+def a_follower_that_is_removed_has_every_write_until_it_is_dropped(three: Three) -> None:
+    a, b = three.a, three.b
+    three.delay(a, b, 1.0)
+    three.world.trio.place(a, (b.name,))
+    three.write(a)
+    three.until(lambda: not a.core.guest_name)
+
+
+@case
+def a_member_that_is_removed_stays_until_it_has_made_way(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.hide_etcd(a)
+    three.world.trio.place(a, (c.name,))
+    three.world.trio.place(c, (a.name,))
+    three.run(FAILOVER_S)
+    if a.core.peer_names != (b.name,):
+        raise Violation(Rule.FOLLOWER, "the settings have replaced a member")
+    a.command(commands.Exchange())
+    three.until(lambda: a.core.peer_names == (c.name,) and not a.core.guest_name)
+    three.write(a)
+
+
+@case
+def a_primary_that_is_alone_replaces_a_dead_peer(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.power_off(c)
+    three.until(lambda: not a.core.record.generation.follower)
+    three.power_off(b)
+    three.write(a)
+    three.world.trio.place(a, (c.name,))
+    three.until(lambda: a.core.peer_names == (c.name,) and not a.core.guest_name)
 
 
 def _promote_the_follower(three: Three, offset: int = AT) -> None:

@@ -42,7 +42,7 @@ def with_three(plan: Plan) -> Plan:
         kept = [each for each in steps if _name_of(each) not in _REFUSED]
         for _ in range(choice.randint(3, 7)):
             name = choice.choice(
-                ("third", "third", "lose-link", "lose-link", "exchange", "lose-member")
+                ("third", "third", "lose-link", "lose-link", "exchange", "lose-member", "shrink")
             )
             kept.insert(choice.randint(0, len(kept)), step(name))
         rounds.append(tuple(kept))
@@ -115,6 +115,28 @@ def lose_member(scenario: Scenario, node: Node, values: Values) -> None:
     """A member goes away for long enough that the third replica takes its place."""
     ACTIONS[cast(str, values[0])].do(scenario, node, ())
     scenario.run(cast(float, values[1]))
+
+
+def _draw_shrink(choice: random.Random) -> Values:
+    delays_s = [choice.choice((0.0, 0.0, 0.5, 4.0)) * choice.random() for _ in range(4)]
+    return (choice.random() < 0.7, choice.uniform(1.0, 10.0), *delays_s)
+
+
+@action("shrink", _draw_shrink, own_seeds=True)
+def shrink(scenario: Scenario, node: Node, values: Values) -> None:
+    """The settings lose one replica for a while. Each node learns of each change in its own time.
+
+    The replica is mostly the third one. But the catalogue may lag, so it can also be a member.
+    """
+    world, trio = scenario.world, scenario.world.trio
+    leaving = trio.third if values[0] else node
+    lasts_s, *delays_s = cast(tuple[float, ...], values[1:])
+    first, second = (each for each in world.every.values() if each is not leaving)
+    world.fault("world", f"{leaving.name} is to give up its replica")
+    for staying, other in ((first, second), (second, first)):
+        shrinks_s, grows_s = delays_s.pop(), delays_s.pop()
+        trio.place_later(shrinks_s, staying, (other.name,))
+        trio.place_later(shrinks_s + lasts_s + grows_s, staying, (other.name, leaving.name))
 
 
 # Drills.

@@ -7,15 +7,19 @@ applies to those two. The node that is left over is the third.
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
+from dataclasses import replace
 from itertools import combinations, permutations
 from typing import TYPE_CHECKING
 
-from repl.core import queries
+from repl.core import actions, queries
 from repl.core.handshake.decision import Action, decide
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.lineage import Origin
 from repl.core.model.placement import Placement
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
+from repl.core.parts import Parts
 from repl.core.state.volume_state import Peer
 from tests.sim.ledger import WRITES, Ledger, Op
 from tests.sim.violation import Rule, Violation
@@ -41,12 +45,43 @@ class Trio:
         self._records: dict[str, VolumeRecord] = {}
         #: For each line of copies: the newest generation that has acknowledged a write, and when.
         self._newest: dict[Ledger, tuple[int, int, int]] = {}
+        self._resets = 0
+        #: Each node's peer and guest, when its status was last asked for.
+        self._links: dict[str, tuple[str, ...]] = {}
         # A stream of its own: how often it asks changes nothing of what happens.
         self._choice = random.Random(4)
         for node in world.every.values():
-            others = tuple(name for name in world.names if name != node.name)
+            others = self._others_of(node)
             node.placement = Placement(others=others, may_create=node.name != "gamma")
         world.on_change.append(self._check_sources)
+        world.on_change.append(self._ask_for_status)
+
+    # The settings.
+
+    def _others_of(self, node: Node) -> tuple[str, ...]:
+        return tuple(name for name in self._world.names if name != node.name)
+
+    def place(self, node: Node, others: tuple[str, ...]) -> None:
+        """Tell one node which others are to hold a replica."""
+        if others == node.placement.others:
+            return
+        self._world.say(node.name, f"is to replicate with {' and '.join(others)}")
+        node.placement = replace(node.placement, others=others)
+        if node.running:
+            node.command(actions.TakePlacement(node.placement, others[0]))
+
+    def place_later(self, delay_s: float, node: Node, others: tuple[str, ...]) -> None:
+        """Call `place` after a while, unless `place_all` comes first."""
+        resets = self._resets
+        self._world.clock.after(
+            delay_s, lambda: resets == self._resets and self.place(node, others)
+        )
+
+    def place_all(self) -> None:
+        """Give every node the settings with three replicas."""
+        self._resets += 1
+        for node in self._world.every.values():
+            self.place(node, self._others_of(node))
 
     # Who is who.
 
@@ -64,8 +99,13 @@ class Trio:
     def peer_of(self, node: Node) -> str:
         if node.volume is not None:
             return node.volume.peer_names[0]
-        record, (first, second) = self.record_of(node), node.placement.others
-        return second if record is not None and node.placement.guest_in(record) == first else first
+        record = self.record_of(node)
+        return node.placement.others[0] if record is None else node.placement.linked_in(record)[0]
+
+    def rest_of(self, node: Node) -> Node:
+        """Return the node that is neither this one nor its peer."""
+        names = (node.name, node.peer)
+        return next(each for each in self._world.every.values() if each.name not in names)
 
     @property
     def pair(self) -> tuple[Node, Node]:
@@ -96,22 +136,34 @@ class Trio:
 
     def is_left_behind(self, node: Node) -> bool:
         """Whether an operator has promoted the follower, unknown to this node."""
-        theirs = self.record_of(self._world.every[node.core.guest_name])
+        theirs = self.record_of(self.rest_of(node))
         known = {entry.id for entry in node.laws.record.lineage}
         return theirs is not None and any(
             entry.origin is Origin.PEER_DEAD and entry.id not in known for entry in theirs.lineage
         )
 
     def may_vouch(self, node: Node) -> bool:
-        """Whether the remaining node leaves an operator's word about this one's peer true."""
-        record = node.core.record
-        rest = self._world.every[node.core.guest_name]
-        if record.is_follower:
+        """Whether the remaining node leaves an operator's word about this one's peer true.
+
+        If that node runs and the settings name it, it is for the core to ask it.
+        """
+        rest = self.rest_of(node)
+        if node.core.record.is_follower:
             return not rest.running
-        known = {entry.id for entry in record.lineage}
-        theirs = self.record_of(rest)
-        is_reachable = rest.port_to(node.peer).connected
-        return not is_reachable and all(entry.id in known for entry in theirs.lineage[:1])
+        if rest.port_to(node.peer).connected:
+            return False
+        return bool(rest.running and node.core.guest_name) or not self._is_ahead(rest, node)
+
+    def _is_ahead(self, other: Node, node: Node) -> bool:
+        known = {entry.id for entry in node.core.record.lineage}
+        return any(entry.id not in known for entry in self.record_of(other).lineage[:1])
+
+    def completed(self, node: Node, request: PromoteRequest) -> PromoteRequest:
+        """Add the third node to a `--peer-dead` of the peer, if that node is down too."""
+        rest = self.rest_of(node)
+        if request.peer_dead != node.peer or rest.running or not node.core.guest_name:
+            return request
+        return replace(request, peer_dead=f"{node.peer},{rest.name}")
 
     def wanted_links(self) -> list[tuple[Node, Node]]:
         """Return the pairs of running nodes of which one wants a connection, that one first."""
@@ -120,7 +172,9 @@ class Trio:
             if frozenset(node.name for node in both) in self.parted:
                 continue
             for dialer, other in (both, both[::-1]):
-                if dialer.running and other.name in dialer.core.query(queries.wanted_peers):
+                if _has_link(dialer, other, queries.wanted_peers) and _has_link(
+                    other, dialer, queries.accepted_peers
+                ):
                     links.append((dialer, other))
                     break
         return links
@@ -189,6 +243,15 @@ class Trio:
                 if node.core.record.is_follower or (each.is_guest and not node.core.is_primary):
                     raise Violation(Rule.FOLLOWER, f"{node.name} must not send to {each.name}")
 
+    def _ask_for_status(self) -> None:
+        """The status can be built in the very turn in which a node's peer or guest has changed."""
+        for node in self._world.every.values():
+            if node.running:
+                links = (*node.core.peer_names, node.core.guest_name)
+                if self._links.get(node.name) != links:
+                    self._links[node.name] = links
+                    node.core.status()
+
     def _check_synced(self, node: Node, record: VolumeRecord) -> None:
         """A replica stores a generation only when all that it has applied is durable."""
         is_beside_follower = any(entry.follower for entry in record.lineage[:2])
@@ -231,6 +294,10 @@ class Trio:
             _check_covered(cover, source, target, when)
 
 
+def _has_link(node: Node, other: Node, query: Callable[[Parts], list[str]]) -> bool:
+    return node.running and other.name in node.core.query(query)
+
+
 def _is_sending(peer: Peer) -> bool:
     is_streaming = peer.is_established and peer.volume.is_primary
     return is_streaming or peer.phase in (Phase.SOURCE, Phase.JOINING)
@@ -239,6 +306,8 @@ def _is_sending(peer: Peer) -> bool:
 def _check_covered(cover: Cover, source: Side, target: Side, when: str) -> None:
     """If `source` became primary and resynced its guest `target`, it would miss no difference."""
     if source.volume.guest_name != target.node.name or source.volume.record.inconsistent:
+        return
+    if source.node.name not in target.volume.maps.dirty:
         return
     if source.node.is_tampered or target.node.is_tampered:
         return
