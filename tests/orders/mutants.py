@@ -202,17 +202,17 @@ def member_leaves_like_a_follower(_world):
     yield third_replica, "decide", without_secondary
 
 
-def shrink_keeps_the_dead(world):
+def shrink_keeps_the_dead(_world):
     """A change to two replicas removes one that is in sync, although another is dead."""
-    surplus = third_replica.surplus
+    shrink = third_replica._shrink
 
-    def live_one(view, volume, report=None):
-        is_degraded = report is not None and len(report.in_sync) == 2 and not volume.excluded
-        return report.in_sync[-1] if is_degraded else surplus(view, volume, report)
+    def without_a_live_one(view, volume, primary):
+        in_sync = primary.report.in_sync
+        if len(in_sync) == 2 and not volume.excluded:
+            return replace(volume, excluded=in_sync[-1])
+        return shrink(view, volume, primary)
 
-    yield third_replica, "surplus", live_one
-    yield third_replica, "may_leave", lambda *_arguments: True
-    yield from member_leaves_like_a_follower(world)
+    yield third_replica, "_shrink", without_a_live_one
 
 
 def drain_only_switches(_world):
@@ -238,11 +238,7 @@ def pair_in_sync_is_success(_world):
 
 def third_is_never_rebuilt(_world):
     """A volume that still has two of its three replicas counts as whole."""
-    yield (
-        third_replica,
-        "has_work",
-        lambda volume, _report: volume.is_growing or volume.is_shrinking,
-    )
+    yield third_replica, "_is_lost", lambda *_arguments: False
 
 
 #: Those that are hunted among volumes with three replicas.

@@ -13,8 +13,17 @@ class ThreeOperator(Operator):
     def __init__(self, world):
         super().__init__(world)
         self._spares_one = True
-        own = [self._count, self._move, self._drain_for_a_reboot]
-        self._kinds += own * (1 + len(self._kinds) // 4)
+
+    def act(self, kind=None):
+        """Beside each random request, make one about a volume that exists."""
+        super().act(kind)
+        names = sorted({each.name for each in self._world.replicas()})
+        if kind is None and names:
+            own = self._dice.choice(
+                [self._count, self._count, self._move, self._drain_for_a_reboot]
+            )
+            name = self._dice.choice(names)
+            super().act(lambda _name: own(name))
 
     async def _order(self, kind, **arguments):
         is_open = kind is orders.ClusterCreate and "replicas=" not in arguments["settings"]
