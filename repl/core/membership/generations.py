@@ -335,7 +335,7 @@ class Generations:
         staying = {member.node_id for member in volume.members()}
         members = tuple(sorted({volume.record.node_id, peer.node_id, *staying}))
         # The new-partner rule: this may be another node than the last secondary.
-        answered = volume.third is not None and volume.is_primary
+        answered = bool(volume.placement.others) and volume.is_primary
         self._extend(members, current.primary, Origin.JOINED, "", answered)
 
     def _join_aborted(self) -> None:

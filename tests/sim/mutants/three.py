@@ -123,6 +123,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "settings-remove-the-follower-at-once",
         "a_follower_that_is_removed_has_every_write_until_it_is_dropped",
         Edit("Third.on_placed", " and not volume.needs_third", ""),
+        Edit("is_announced", "return confirmed.issuperset", "return True or confirmed.issuperset"),
     ),
     _bug(
         "settings-replace-a-member",

@@ -453,6 +453,14 @@ def a_split_brain_with_the_third_node_is_reported_on_both_sides(three: Three) ->
 
 @case
 def a_follower_that_is_removed_has_every_write_until_it_is_dropped(three: Three) -> None:
+    three.write(three.a)
+    three.delay(three.a, three.c, 1.0)
+    three.world.trio.place(three.a, (three.b.name,))
+    three.write(three.a)
+
+
+@case
+def replies_go_on_when_the_secondary_stores_a_removal_late(three: Three) -> None:
     a, b = three.a, three.b
     three.delay(a, b, 1.0)
     three.world.trio.place(a, (b.name,))
