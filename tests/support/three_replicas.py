@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from repl.api.status import is_in_charge
 from tests.support.daemon import Json, Node, wait_for
 from tests.support.lab_cluster import InstalledNode
 from tests.support.ledger import Ledger
@@ -116,7 +117,7 @@ def _running(nodes: Iterable[Node]) -> list[Node]:
 def _serving(nodes: Iterable[Node], name: str) -> Node:
     for node in _running(nodes):
         for volume in node.status()["volumes"]:
-            if volume["name"] == name and volume["role"] == "primary" and volume["serving"]:
+            if volume["name"] == name and is_in_charge(volume):
                 return node
     raise AssertionError(f"no node serves {name}")
 
