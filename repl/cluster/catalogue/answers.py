@@ -67,7 +67,8 @@ def serves_without(answers: Answers, node: str) -> bool:
     if answer is None or answer.report is None:
         return False
     if answer.report.members:
-        return node not in answer.report.named
+        # A replica whose node the primary does not know has an empty name, and may be this one.
+        return {node, ""}.isdisjoint(answer.report.named)
     return answer.is_degraded and answer.report.peer == node
 
 

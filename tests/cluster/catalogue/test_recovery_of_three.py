@@ -24,6 +24,9 @@ from repl.cluster.catalogue.reports import (
     NodeReport,
     ReplicaReport,
 )
+from repl.core.model.lineage import Generation, Origin
+from repl.core.model.record import VolumeRecord
+from repl.core.status import is_forced
 from tests.cluster.catalogue.test_recovery import REPORTS, SCHEDULE, code_of
 from tests.meta.test_advice import faults_of
 
@@ -243,9 +246,23 @@ def test_a_file_without_metadata_is_not_overwritten_while_the_primary_names_its_
     assert not answers.may_rejoin(VOLUME, "c", {"a": primary, "b": answer(1)})
 
 
+def test_a_file_without_metadata_is_not_overwritten_while_a_named_replica_has_no_name():
+    primary = answer(1, is_serving=True, peer="b", members=("a", ""))
+    assert not answers.may_rejoin(VOLUME, "c", {"a": primary, "b": answer(1)})
+
+
 def test_a_file_without_metadata_rejoins_once_the_primary_has_dropped_it():
     primary = answer(2, 1, is_serving=True, peer="b", members=("a", "b"))
     assert answers.may_rejoin(VOLUME, "c", {"a": primary, "b": answer(2, 1)})
+
+
+def test_a_forced_promotion_counts_until_all_three_replicas_have_joined_again():
+    forced = Generation(1, 11, 3, (3,), True, Origin.PEER_DEAD, 0)
+    paired = Generation(2, 12, 3, (2, 3), True, Origin.JOINED, 0)
+    complete = replace(paired, counter=3, id=13, follower=1)
+    record = VolumeRecord(3, 1 << 20, 7, (paired, forced), peer_name="b")
+    assert is_forced(record)
+    assert not is_forced(replace(record, lineage=(complete, paired, forced)))
 
 
 def idle(follower):
