@@ -12,10 +12,11 @@ from collections import Counter
 
 from tests.orders.bad_day import BadDay
 from tests.orders.mutants import MUTANTS
+from tests.orders.three_bad_day import ThreeBadDay
 from tests.orders.three_world import ThreeWorld
 from tests.orders.world import World, simulate
 
-KINDS = {"storm": World, "bad-day": BadDay, "three": ThreeWorld}
+KINDS = {"storm": World, "bad-day": BadDay, "three": ThreeWorld, "three-bad-day": ThreeBadDay}
 
 
 def main():

@@ -33,6 +33,11 @@ class Fate(enum.Enum):
 
 
 class BadDay(World):
+    node_count = 4
+    #: The further settings of the volume.
+    settings = ()
+    steps_max = STEPS_MAX
+
     def __init__(self, seed, folder, loop):
         super().__init__(seed, folder, loop)
         self.keep_s = 86400
@@ -48,7 +53,7 @@ class BadDay(World):
         self._backed_up = set()
 
     async def run(self):
-        self.boot_nodes(4)
+        self.boot_nodes(self.node_count)
         self._operator = Follower(self)
         self.faults = Faults(self, lambda: None)
         day = asyncio.create_task(self._day())
@@ -60,8 +65,8 @@ class BadDay(World):
 
     async def _day(self):
         await asyncio.sleep(3)
-        settings = backups.SETTINGS if self.has_schedule else ""
-        await self._operator.create_plain(NAME, settings)
+        schedule = [backups.SETTINGS] if self.has_schedule else []
+        await self._operator.create_plain(NAME, "\n".join([*schedule, *self.settings]))
         for _ in range(self.dice.randint(0, 3)):
             await asyncio.sleep(self.dice.uniform(2, 8))
             await self._operator.everyday(NAME)
@@ -168,7 +173,7 @@ class BadDay(World):
     # What the operator does then.
 
     async def _follow_advice(self, refusal):
-        for steps in range(STEPS_MAX + 1):
+        for steps in range(self.steps_max + 1):
             if await self._await_primary(1 if refusal else SETTLE_S):
                 self.seen[f"served after {steps} steps"] += 1
                 self._check_served()
@@ -183,9 +188,9 @@ class BadDay(World):
                 self.seen["no copy"] += 1
                 self._check_nothing_left(advice)
                 return
-            if steps < STEPS_MAX:
+            if steps < self.steps_max:
                 refusal = await self._operator.take_step(advice)
-        self.checks.fail("advice-ends", f"after {STEPS_MAX} steps it is: {advice}")
+        self.checks.fail("advice-ends", f"after {self.steps_max} steps it is: {advice}")
 
     def _check_served(self):
         """Check that the newest data is served, by the volume or by one that was saved from it."""
