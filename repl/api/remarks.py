@@ -39,7 +39,9 @@ def remarks(volume: VolumeStatus, finding: Finding, now_s: float | None) -> Iter
     """Yield the remarks about a volume and its peers. `finding` is the volume's verdict."""
     for peer in copies.links(volume):
         if not is_connected(peer):
-            yield from _contact(peer, now_s)
+            # Only a primary is connected to the third node, so there may have been no contact.
+            if peer in volume["peers"] or peer.get("contact_lost_time_s") is not None:
+                yield from _contact(peer, now_s)
         elif peer["resync"] is not None:
             yield from _away(peer, now_s)
         # The volume's `why` tells of a slow peer, unless something worse has happened.

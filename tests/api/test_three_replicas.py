@@ -217,6 +217,12 @@ def test_follower_without_a_primary_is_critical():
     assert found.level is Level.CRITICAL and found.sentence.endswith("it is the follower")
 
 
+def test_new_primary_does_not_claim_to_have_lost_a_contact_that_it_never_had():
+    assert "Contact" not in text_of(
+        "alpha", three.primary(third=away("gamma", contact_lost_before_s=1))
+    )
+
+
 def test_slow_follower_is_a_finding_of_the_primary():
     assert causes(three.primary(third=connected("gamma", slow_s=2.0))) == ["peer-slow"]
 
