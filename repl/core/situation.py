@@ -14,6 +14,7 @@ from repl.core.membership.promotion import PromoteRequest, judge, last_resort, p
 from repl.core.model import fitness
 from repl.core.model.failover import PACEMAKER
 from repl.core.model.liveness import SLOW_PART, LinkAdvice, Outstanding
+from repl.core.model.peer_facts import DECLINED
 from repl.core.model.states import Phase
 from repl.core.parts import Parts
 from repl.core.stalls import pause_reason, paused_on
@@ -44,7 +45,9 @@ def situation(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
 def is_refused(peer: Peer) -> bool:
     """Return whether either node refuses the other before the handshake."""
     return peer.phase in _AWAY and (
-        bool(peer.absence.refusal) or replacement.awaits_confirmation(peer)
+        bool(peer.absence.refusal)
+        or replacement.awaits_confirmation(peer)
+        or _has_unfit_replica(peer)
     )
 
 
@@ -125,13 +128,22 @@ def _unblock_takeover(volume: VolumeState, failover: Failover) -> list[Reason]:
 
 
 def _of_the_third(parts: Parts) -> list[Reason]:
-    """Return a split-brain between two nodes that are not each other's peer, if there is one."""
+    """Return a split-brain or a refusal between two nodes that are no pair, if there is one."""
     volume = parts.state
     if volume.third is None or parts.splits:
         return []
-    return [each.reason("third-diverged") for each in volume.others() if is_in_split_brain(each)][
-        :1
-    ]
+    for each in volume.others():
+        if is_in_split_brain(each):
+            return [each.reason("third-diverged")]
+        if each.decision is not None and _has_unfit_replica(each):
+            return [each.decision.cause]
+    return []
+
+
+def _has_unfit_replica(other: Peer) -> bool:
+    """Return whether a handshake between two nodes that are no pair has ended in a refusal."""
+    is_declined = other.absence.sighting is not None or other.absence.refusal_code == DECLINED
+    return is_declined and other.decision is not None and other.decision.action is Action.REFUSE
 
 
 def _of_the_pair(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from repl.core import queries
+from repl.core.handshake.decision import Action
 from repl.core.membership import replacement
 from repl.core.membership.promotion import PromoteRequest, join_refusal
 from repl.core.model.states import Phase
@@ -91,6 +92,25 @@ class Operators:
         nodes = self._world.nodes.values()
         if self._world.excuses or any(map(_awaits_confirmation, nodes)):
             self._resolve()
+        if self._world.excuses and self._world.trio is not None:
+            self._discard_the_third()
+
+    def _discard_the_third(self) -> None:
+        """Overwrite a third replica that a primary with a secondary in sync does not take."""
+        primary, third = self._world.primary(), self._world.trio.third
+        if primary is None or not third.running or third.stopping:
+            return
+        state = primary.core.state
+        if state.third is None or state.third.name != third.name or not state.established_members():
+            return
+        decision = state.third.decision
+        if decision is None or decision.action not in (Action.REFUSE, Action.SPLIT_BRAIN):
+            return
+        if third.core.is_primary:
+            third.demote(lambda _verdict: None)
+        elif not third.core.record.fresh:
+            third.say("its copy is discarded by an operator")
+            third.discard()
 
     def _resolve(self) -> None:
         """End what only a person can end, once it has lasted for a while."""

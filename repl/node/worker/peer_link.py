@@ -257,7 +257,9 @@ class PeerLink:
             if peer["refusal"]:
                 why = f"{peer['name']} refuses the connection: {peer['refusal']}"
                 return LinkCause(causes.code_of_refusal(peer["refusal_code"]), why)
-            if peer["phase"] != "refused" or handshake is None:
+            # Two nodes that are no pair end the connection after a refusal.
+            has_refused = peer["phase"] == "refused" or bool(self._settings.others)
+            if handshake is None or not has_refused:
                 return LinkCause("LINK_REFUSED", f"the replica on {peer['name']} was replaced")
             is_version = handshake["rule"] == "protocol-version"
             return LinkCause(
