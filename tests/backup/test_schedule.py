@@ -55,6 +55,11 @@ def test_one_node_leads(node, volume, peer_has_schedule, expected):
     assert leads(node, read_volume(volume), peer_has_schedule) == expected
 
 
+def test_a_follower_never_leads():
+    follower = recorded.secondary() | {"replicas": {"is_follower": True}}
+    assert not leads("alpha", read_volume(follower), peer_has_schedule=False)
+
+
 @pytest.fixture
 def wait(monkeypatch):
     """Let so many seconds pass for the trackers."""
