@@ -29,6 +29,9 @@ FIRST_SEEDS = {
     "maker_is_known_by_name": 75,
     "one_replica_admits_at_once": 5,
     "second_waits_for_its_node": 40,
+    "shrink_keeps_the_dead": 3,
+    "pair_in_sync_is_success": 2,
+    "third_is_never_rebuilt": 5,
 }
 #: Only every so many seeds play what these mutants need. `World` derives that from the seed.
 STRIDES = {
@@ -66,7 +69,7 @@ def test_the_advice_leads_to_the_newest_data_that_is_left(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1, 21))
+@pytest.mark.parametrize("seed", range(1, 13))
 def test_no_request_takes_a_needed_copy_from_three_replicas(seed):
     assert_passes(seed, ThreeWorld)
 

@@ -73,9 +73,13 @@ class ThreeFaults(Faults):
         if (node := self._node_of_three()) is not None:
             self._crash(node, down_s=(20, 45))
 
-    def act(self):
-        if self._dice.random() < 0.3 and (node := self._node_of_three()) is not None:
+    def destroy_one_of_three(self):
+        if (node := self._node_of_three()) is not None:
             self._reinstall(node, ["disk"])
+
+    def act(self):
+        if self._dice.random() < 0.3:
+            self.destroy_one_of_three()
         else:
             super().act()
 
@@ -92,6 +96,11 @@ class ThreeWorld(World):
         super().__init__(seed, folder, loop)
         #: By node id: the node on which that replica has run.
         self.names = {}
+
+    async def _await_rest(self):
+        """Lose one more disk, whose replica no request of the operator removes by chance."""
+        self.faults.destroy_one_of_three()
+        await super()._await_rest()
 
     def judge(self, catalogue, entry, shown):
         if entry.has_three:
