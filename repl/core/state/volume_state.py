@@ -317,7 +317,7 @@ class VolumeState:
         if new.size_bytes != old.size_bytes:
             self.size_bytes = new.size_bytes
             self.outbox.resized = self.outbox.changed = True
-            for peer in self.peers.values():
+            for peer in self.peers_and_guest():
                 if peer.missed.blocks is not None:
                     peer.missed.blocks.resize(new.size_bytes, self.maps.remaining.block_shift)
         self.hooks.on_record_stored(old, new)

@@ -227,7 +227,7 @@ class Trio:
                 raise Violation(Rule.FOLLOWER, f"{node.name} was the follower, and is promoted")
         elif generation.primary != node.node_id and not node.data.failing:
             self._check_synced(node, after)
-        elif generation.primary == node.node_id and node.core.is_primary:
+        elif generation.primary == node.node_id and node.running and node.core.is_primary:
             is_new_pair = before.lineage and set(generation.members) - {*before.generation.members}
             if is_new_pair and not generation.answered:
                 text = f"{node.name} has a new secondary, in a generation that can be rewound"
