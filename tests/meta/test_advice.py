@@ -48,11 +48,12 @@ LOSS = re.compile(
 )
 
 #: These name the loss themselves. Their callers give the harmless way.
-CLAUSES = {"repl/api/usage.py:dropping", "peer-dead", "peer-dead-after-release"}
+CLAUSES = {"repl/api/usage.py:dropping", "peer-dead", "peer-dead-after-release", "peers-dead"}
 #: These name the loss, and are appended to the harmless way. `tests/core/test_status.py` checks the
 #: advice that a status makes of such templates.
 ENDINGS = {
     "awaits-grant",
+    "give-up-both",
     "give-up-peer",
     "serve-instead",
     "serve-on-peer",

@@ -23,7 +23,6 @@ from repl.core.model.lineage import FORCED_ORIGINS
 from repl.core.model.peer_facts import DECLINED, Sighting
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
-from repl.core.state import events
 from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Type
@@ -136,7 +135,7 @@ class Third(Feature):
         if peer is self._volume.third and not is_forced:
             self._volume.contact.has_heard_third = True
         if objection is not None:
-            self._decline(peer, decision, objection)
+            self._decline(peer, objection)
             return True
         peer.absence.sighting = None
         if peer is not self._volume.third or decision.action not in _FOLLOWING:
@@ -147,16 +146,12 @@ class Third(Feature):
         self.change_peer()
         return False
 
-    def _decline(self, peer: Peer, decision: Decision, objection: Reason) -> None:
+    def _decline(self, peer: Peer, objection: Reason) -> None:
         """End the connection, and remember what the other node has shown."""
         volume, theirs = self._volume, peer.their_hello
         assert theirs is not None
         has_better_claim = dead_nodes.has_better_claim(volume.record, theirs)
         peer.absence.sighting = Sighting(peer.connected_s, volume.now, has_better_claim)
-        peer.decision = None
-        if decision.action in (Action.SPLIT_BRAIN, Action.REFUSE):
-            peer.decision = decision
-            events.decided(peer, decision)
         peer.drop(objection.why)
         peer.send_control(Type.GOODBYE, {"code": DECLINED, "sentence": objection.why[:500]})
 

@@ -322,6 +322,7 @@ class Session:
             return
         decision = decide(mine, theirs)
         if any(feature.refuse_decision(peer, decision) for feature in self._features):
+            self._on_declined(decision)
             return
         if replacement.needs_confirmation(peer, theirs, decision):
             # This node's role or promotion grant may have ended since the peer's hello arrived.
@@ -347,6 +348,16 @@ class Session:
                 feature.on_handshake_recorded(peer, theirs)
         body = {"action": decision.action.value, "rule": decision.rule, "token": token}
         volume.commits.when_stored(volume.record, lambda: self._send_decision(mine, body))
+
+    def _on_declined(self, decision: Decision) -> None:
+        """With three replicas, report a decision that needs an operator although it is declined."""
+        peer = self.peer
+        if peer.absence.sighting is None:
+            return
+        peer.decision = None
+        if decision.action in (Action.SPLIT_BRAIN, Action.REFUSE):
+            peer.decision = decision
+            events.decided(peer, decision)
 
     def _await_common_size(self, action: Action) -> None:
         """Put off the decision until both replicas have the size `common_bytes`.

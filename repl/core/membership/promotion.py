@@ -290,8 +290,9 @@ def _judge_nodes_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
         if volume.now <= each.promise_ends_s:
             return refused("PROMOTE_HANDSHAKE", each.reason("lease-runs"))
     names = request.peer_dead.split(",")
-    template = "confirmed-dead" if len(names) == 1 else "all-confirmed-dead"
-    return _signed(reason(template, peer=request.peer_dead, nodes=names), request)
+    if len(names) > 1:
+        return _signed(reason("all-confirmed-dead", nodes=names), request)
+    return _signed(reason("confirmed-dead", peer=request.peer_dead), request)
 
 
 def _removed_refusal(volume: VolumeState, removed: list[str]) -> Verdict:

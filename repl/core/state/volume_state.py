@@ -641,13 +641,13 @@ class Peer:
     def reset_connection(self) -> None:
         """Reset everything that belongs to one connection, whichever module owns it."""
         # Owner: none
+        #: When this connection began, or when the last one ended.
+        self.connected_s = self.volume.now
         self.progress = Progress(self.volume.now)
         self.live = Liveness(self.volume.now, self.volume.wall_clock_s)
 
         # Owner: state/volume_state.py
         self.connection_number += 1
-        #: When this connection began, or when the last one ended.
-        self.connected_s = self.volume.now
         self.sent_seq = 0
         self.acked_seq = 0
         self.durable_seq = 0
