@@ -27,7 +27,8 @@ class Change:
 
     @property
     def words(self) -> tuple[str, ...]:
-        return ("set", self.volume, f"replicas={self.count}", "--timeout=8")
+        # It outlasts most faults, so that the judge often has a reported success to check.
+        return ("set", self.volume, f"replicas={self.count}", "--timeout=25")
 
 
 class ReplicaCounts:
