@@ -117,7 +117,8 @@ class Round:
         self.done[kind] += 1
         if kind == "worker":
             with contextlib.suppress(AssertionError, ProcessLookupError):  # it may have none
-                node.signal_worker(signal.SIGKILL, dice.choice(sorted(self._volumes)))
+                if pid := node.volume(dice.choice(sorted(self._volumes)))["worker_pid"]:
+                    os.kill(pid, signal.SIGKILL)
             return
         if kind == "etcd wiped":
             voters.wipe()
