@@ -23,6 +23,7 @@ from repl.core.model.lineage import FORCED_ORIGINS
 from repl.core.model.peer_facts import DECLINED, Sighting
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
+from repl.core.resync import resuming
 from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Type
@@ -198,6 +199,7 @@ class Third(Feature):
             # The next resync with the new peer clears these.
             former.mark_intents_in(volume.maps.dirty[former.name], hot=False)
             volume.maps.dirty[former.name].merge(volume.maps.remaining)
+        resuming.before_guest_becomes_peer(volume.third)
         volume.swap_peer_and_guest()
         volume.change_record(volume.record.with_peer_name(self._peer.name))
         volume.commits.request(with_maps=True)

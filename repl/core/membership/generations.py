@@ -319,6 +319,8 @@ class Generations:
             self._join_aborted()
         elif here[0] and peer.durable_seq >= wanted:
             self._step = None
+            if peer.source is not None:
+                peer.source.forget_skipped()
             assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits are left"
             self._extend_with(peer)
             for each in volume.named():

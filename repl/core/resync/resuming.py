@@ -55,6 +55,19 @@ def revisit_listed(target: Peer) -> None:
         target.mark_dirty(start, end - start)
 
 
+def before_guest_becomes_peer(guest: Peer) -> None:
+    """Mark the writes that a resync's target has not applied.
+
+    A checkpoint that has begun does not wait for it, and `before_intents_are_cleared` will no
+    longer be about this node.
+    """
+    if guest.source is None or guest.is_named:
+        return
+    for seq, offset, length in guest.recent:
+        if seq > guest.acked_seq:
+            guest.mark_unsent(offset, length)
+
+
 def before_intents_are_cleared(guest: Peer) -> None:
     """Make the commit that clears write intents store all that the guest may lack.
 

@@ -373,6 +373,16 @@ class Source:
         self._peer.mark_dirty(offset, length)
         self.write_launched(offset, length)
 
+    def forget_skipped(self) -> None:
+        """Clear the dirty bits of `skip` in a join, once the target durably has every write.
+
+        A joining target is sent each write. It was marked only because its intent was cleared
+        before the target had applied it.
+        """
+        for first, last in self._skipped.runs():
+            self._dirty.clear_blocks(first, last)
+        self._skipped.clear_all()
+
     def chunk_read(self, number: int, hole_end: int, digests: bytes | None) -> None:
         """Send a chunk that the data path has read, or retry it if it is stale.
 

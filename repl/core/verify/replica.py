@@ -17,6 +17,7 @@ from functools import partial
 from repl.core.model import verify_jobs as jobs
 from repl.core.model.damage import Seen
 from repl.core.model.differences import Span, overlapping
+from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import VerifyResult
 from repl.core.state.undo import UndoCause, keep_version
 from repl.core.state.volume_state import Peer, VolumeState
@@ -222,6 +223,8 @@ class LocalReplica:
         unreached = self._unreached_by(request.step, source)
         if unreached is not None:
             _mark_dirty(unreached, spans)
+            if unreached.phase is Phase.JOINING:
+                _reconnect(unreached, spans)  # its join must not end with dirty bits
         self.exempt()
         for offset, length in spans:
             volume.gate.mark_only(offset, length)

@@ -241,6 +241,11 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     # Intents.
     _bug(
+        "no-marks-for-a-guest-that-becomes-the-peer",
+        "a_guest_becomes_the_peer_while_intent_slots_are_freed",
+        Edit("before_guest_becomes_peer", "seq > guest.acked_seq", "False"),
+    ),
+    _bug(
         "no-marks-for-the-guest-after-a-crash",
         "a_secondary_that_crashes_compares_its_intents_with_the_follower",
         Edit("Volume._open", "(peer.is_guest or not peer.is_member)", "not peer.is_named"),

@@ -11,6 +11,7 @@ import json
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from unittest import mock
 
 from repl.core import actions as commands
 from repl.core.membership.promotion import PromoteRequest
@@ -64,6 +65,14 @@ class Three:
         self.until(lambda: node.serving)
         op = self.submit(node, OpKind.WRITE, offset)
         self.until(lambda: op.acked)
+
+    def crowd_intents(self, node: Node) -> None:
+        """Send writes to more extents than have a slot, without letting time pass."""
+        client = Client(self.world, Load(vanish=0.0))
+        client.attach_to(node)
+        self.scenario.clients.append(client)
+        for offset in range(0, node.core.size_bytes, 1 << Geometry().extent_shift):
+            client.submit(Op(self.world.next_version(), OpKind.WRITE, offset, BLOCK_BYTES, False))
 
     def flush(self, node: Node) -> None:
         op = self.submit(node, OpKind.FLUSH)
@@ -555,6 +564,39 @@ def members_that_return_follow_a_follower_that_was_promoted_and_demoted(three: T
 
 
 # What may differ.
+
+
+@case
+def a_guest_becomes_the_peer_while_intent_slots_are_freed(three: Three) -> None:
+    a, c = three.a, three.c
+    three.stop(c)
+    three.write(a)
+    three.stop(three.b)
+    three.run(IDLE_S)
+    c.start()
+    guest = a.core.state.third
+    # The join waits until a round that does not include the guest is freeing slots.
+    with mock.patch.object(a.core.parts.generations, "join"):
+        three.until(lambda: guest.source is not None and guest.source.is_complete)
+        three.delay(a, c, 2.0)
+        three.crowd_intents(a)
+        three.until(lambda: a.core.parts.checkpoints._slots_barrier is not None)
+    three.run(0.5)
+    three.power_off(a)
+
+
+@case
+def a_follower_joins_while_intent_slots_are_freed(three: Three) -> None:
+    three.stop(three.c)
+    three.write(three.a)
+    three.run(IDLE_S)
+    three.c.start()
+    guest = three.a.core.state.third
+    three.until(lambda: guest.source is not None and guest.source.waits_for_own_sync)
+    three.crowd_intents(three.a)
+    three.until(lambda: guest.phase is Phase.JOINING)
+    three.delay(three.a, three.c, 1.0)
+    three.until(lambda: guest.is_in_sync)
 
 
 def _write_only_to(three: Three, receiver: Node, other: Node) -> None:
