@@ -102,6 +102,13 @@ class Seen:
         damaged = {node_id: cut(spans) for node_id, spans in self.damaged.items()}
         return Seen(start, end, self.node_ids, cut(self.left), damaged)
 
+    def of_leader(self) -> Seen:
+        """Return what is known of the first replica alone."""
+        node_id = self.node_ids[0]
+        damaged = {node_id: self.damaged.get(node_id, [])}
+        healed = {node_id: self.healed.get(node_id, [])}
+        return Seen(self.start, self.end, (node_id,), damaged=damaged, healed=healed)
+
     def add(self, part: Seen) -> None:
         """Add what the check of a part has shown."""
         self.left += part.left

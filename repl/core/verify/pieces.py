@@ -34,6 +34,8 @@ class Aim:
     heals: bool = False
     #: Change nothing. Get from the peer the blocks that this replica must not serve.
     fetches: bool = False
+    #: A further replica is asked next, so no block is given up yet.
+    is_tentative: bool = False
 
 
 @dataclass(slots=True)
@@ -199,6 +201,10 @@ class _Check(Check):
                 )
                 return
         unsupplied = self._unsupplied(proof)
+        if self._aim.is_tentative:
+            self._note_lost(proof, proof.damaged_here | unsupplied)
+            self._complete(proof)
+            return
         if self._is_leaving_out and (unproven := unsupplied & ~proof.knows(here)):
             self._prove_loss(proof, unproven)
             return

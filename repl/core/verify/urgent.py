@@ -7,6 +7,7 @@ can be asked within `peer_timeout_s`. Of three replicas, they use all that can b
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span, blocks_of
@@ -187,6 +188,9 @@ class Urgent:
         """Check with a replica that is in sync first, and with the other if blocks still lack."""
         links = [e for e in self._links.all if e.pair.peer.is_named or e.pair.peer.source]
         links.sort(key=lambda link: not link.pair.peer.is_established)
+        if aim.heals and len(links) == 2 and not links[0].pair.peer.is_established:
+            self._heal_from_targets(links, span, then, until_s)
+            return
 
         def on_first(first: PieceOutcome) -> None:
             if len(links) < 2 or _is_supplied(first, aim):
@@ -202,6 +206,34 @@ class Urgent:
 
         link = links[0] if links else self._links.peer
         self._check_with(link, span, aim, on_first, until_s, waits=waits)
+
+    def _heal_from_targets(
+        self, links: list[Link], span: Span, then: Callable[[PieceOutcome], None], until_s: float
+    ) -> None:
+        """Heal a piece while neither other replica is in sync.
+
+        A target lists a lost block as its own damage. So the first one is told of a loss only
+        after the second has failed to supply the block too.
+        """
+        aim = Aim(heals=True)
+
+        def on_first(first: PieceOutcome) -> None:
+            if _is_supplied(first, aim):
+                then(first)
+                return
+            if first.seen is not None:
+                self._on_seen(first.seen.of_leader())
+            self._check_with(links[1], span, aim, partial(on_second, first), until_s, waits=True)
+
+        def on_second(first: PieceOutcome, second: PieceOutcome) -> None:
+            if first.is_complete and second.seen is not None and not _is_supplied(second, aim):
+                self._on_seen(second.seen)
+                self._check_with(links[0], span, aim, then, until_s, waits=True)
+            else:
+                then(_together(first, second, aim))
+
+        tentative = Aim(heals=True, is_tentative=True)
+        self._check_with(links[0], span, tentative, on_first, until_s, waits=True)
 
     def _check_with(
         self,

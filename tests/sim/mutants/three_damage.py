@@ -93,6 +93,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "if len(links) < 2 or",
         "if True or",
     ),
+    Mutant(
+        "give-a-block-up-before-both-targets-are-asked",
+        "Urgent._check_in_turn",
+        "if aim.heals and len(links) == 2",
+        "if False and len(links) == 2",
+        frozenset({Rule.ACCUSED}),
+        case="a_target_is_not_accused_of_a_block_that_the_other_target_supplies",
+        cases="tests.sim.three.damage_cases",
+    ),
     _bug(
         "send-the-follower-zeroes-for-a-lost-block",
         "a_resync_leaves_the_follower_its_older_copy_of_a_lost_block",

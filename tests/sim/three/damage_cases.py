@@ -309,6 +309,21 @@ def a_resync_leaves_the_follower_its_older_copy_of_a_lost_block(three: Damaged) 
 
 
 @case
+def a_target_is_not_accused_of_a_block_that_the_other_target_supplies(three: Damaged) -> None:
+    three.rot(three.a)
+    three.lose_follower()
+    three.stop(three.b)
+    three.until(lambda: three.a.core.record.alone)
+    three.world.replace_disk(three.b, blank=True)
+    three.b.start()
+    three.start_follower()
+    three.run(2.0)
+    three.expect_flaws_on()
+    accused = findings_of(three.a).damage_of(three.b.node_id)
+    expect(not accused.found_bytes, Rule.ACCUSED, f"the new disk has {accused}")
+
+
+@case
 def a_new_disk_of_the_follower_keeps_the_members_list(three: Damaged) -> None:
     three.rot(three.b, three.c)
     three.verify()
