@@ -95,6 +95,12 @@ class Checker:
             return [self._world.other(node)]
         return [each for each in self._world.every.values() if each is not node]
 
+    def _partners_of(self, node: Node) -> list[Node]:
+        """Return `others_of`, without a replica that the settings of this node have removed."""
+        if self._world.trio is None:
+            return self.others_of(node)
+        return [self._world.every[peer.name] for peer in node.core.state.others()]
+
     def _is_newcomer(self, node: Node) -> bool:
         return self._world.trio is None and self._world.is_spare(node)
 
@@ -105,7 +111,7 @@ class Checker:
     def _is_shared(self, node: Node, block: int) -> bool:
         """Whether all replicas show the same content."""
         shown = disk_of(node).shown(block, BLOCK_BYTES)
-        return all(disk_of(e).shown(block, BLOCK_BYTES) == shown for e in self.others_of(node))
+        return all(disk_of(e).shown(block, BLOCK_BYTES) == shown for e in self._partners_of(node))
 
     def _flaw_elsewhere(self, node: Node, place: int, sector: bytes) -> Flaw | None:
         """Return the flaw that another replica shows as this sector."""
@@ -513,33 +519,50 @@ class Checker:
         if block not in self._spoiled[node.name] and not is_doubtful:
             raise Violation(Rule.ACCUSED, f"{by} accuses {node.name} at byte {block}")
 
+    def _is_behind(self, accused: Node, block: int, lister: Node) -> bool:
+        """Whether a replica that a list names lacks the content of its source.
+
+        One of two targets can learn of a lost block through the resync of the other.
+        """
+        span = slice(block, block + BLOCK_BYTES)
+        source = lister
+        if accused is lister and self._world.trio is not None:
+            source = self._world.every[lister.peer]
+            if block not in self._spoiled[source.name] or not lister.core.record.inconsistent:
+                return False
+        return accused.data.image[span] != source.data.image[span]
+
     def _check_findings(self, node: Node, findings: Findings) -> None:
         for each in self._world.replicas.values():
             for block in blocks_in(findings.damage_of(each.node_id).ranges):
                 if (each.node_id, block) not in self._accused:
                     self._accused.add((each.node_id, block))
                     self.reached["listed"] += 1
-                    span = slice(block, block + BLOCK_BYTES)
-                    if each is not node and each.data.image[span] != node.data.image[span]:
+                    if self._is_behind(each, block, node):
                         self._spoiled[each.name].add(block)  # a resync leaves it out
                     self._check_accused(each, block, f"the list of {node.name}")
         run = findings.run
         is_heal = run is not None and run.heals and not run.alone_id
         if is_heal and run.state is RunState.FINISHED and run.id not in self._healing_runs:
             self._healing_runs.add(run.id)
-            self._check_healed(findings)
+            self._check_healed(node, findings)
 
-    def _check_healed(self, findings: Findings) -> None:
+    def _check_healed(self, leader: Node, findings: Findings) -> None:
         """A finished heal leaves no guarded flaw whose block was always good on another node."""
         run = findings.run
-        nodes = [each for each in self._world.replicas.values() if each.name not in run.left_out]
+        nodes = list(self._world.replicas.values())
+        absent = set(run.left_out)
+        if self._world.trio is not None:
+            # The volume may have shrunk to a pair.
+            absent |= {e.name for e in self.others_of(leader) if e not in self._partners_of(leader)}
+        nodes = [each for each in nodes if each.name not in absent]
         if any(work_of(node).mode == OLDER for node in nodes):
             return
         self.reached["heals"] += 1
         for node in nodes:
             for place, flaw in disk_of(node).in_range(run.start, run.end - run.start).items():
                 is_due = not flaw.is_exposed and flaw.planted_s < run.started_s
-                others = [each for each in self.others_of(node) if each.name not in run.left_out]
+                others = [each for each in self.others_of(node) if each.name not in absent]
                 if is_due and any(block_of(place) not in self._spoiled[e.name] for e in others):
                     text = f"byte {place} of {node.name} is still damaged after {run}"
                     raise Violation(Rule.UNHEALED, text)

@@ -100,6 +100,15 @@ class Damage:
         now_s, known = self._world.clock.wall_clock_s, self._differs_since_s
         self._differs_since_s = {b: known.get(b, now_s) for b in self.differing(durably=True)}
 
+    def _excuse_removed_replica(self) -> None:
+        """While the volume has shrunk to a pair, no run has to know where the third one differs."""
+        for node in self._world.every.values():
+            if node.running and node.core.state.third is None:
+                one, other = self._disks[node.name], self._disks[node.peer]
+                places = one.flipped(durable=True) ^ other.flipped(durable=True)
+                for block in self._differs_since_s.keys() - map(_block_of, places):
+                    self._differs_since_s[block] = self._world.clock.wall_clock_s
+
     def _check_listed(self, target: Node, jobs: list[ApplyJob]) -> None:
         """A resync touches a listed block only if it must, and after an undo began."""
         if not self.guards_listed:
@@ -166,6 +175,8 @@ class Damage:
         if findings.number > first.number:
             self._differs_since_s.clear()  # a full resync has begun, which would end real damage
         self.on_marks_changed()
+        if self._world.trio is not None:
+            self._excuse_removed_replica()
         known = blocks_of(first)
         compared_end = min(run.cursor, run.left_out_from) if run.left_out else run.cursor
         for block, since_s in self._differs_since_s.items():
