@@ -117,7 +117,7 @@ def no_room(scenario: Scenario, node: Node, values: Values) -> None:
 def drill(scenario: Scenario) -> None:
     """All is well: grow to the largest size under load. The peers must stay connected."""
     world, size_bytes = scenario.world, scenario.plan.geometry.size_bytes
-    nodes = list(world.nodes.values())
+    nodes = list(world.replicas.values())
     scenario.run_until(actions.CONTACT_S * 3, lambda: not any(n.has_no_room for n in nodes))
     if not world.established():
         return
@@ -127,10 +127,12 @@ def drill(scenario: Scenario) -> None:
 
     before = connections()
     holders = frozenset(node.name for node in nodes if node.data.old_sectors)
-    verdicts = order(world.dice.world.choice(nodes), GrowOrder(size_bytes, holders))
+    # Only a primary reaches all of three replicas. The supervisor passes the command on to it.
+    leader = world.dice.world.choice(nodes) if world.trio is None else world.primary()
+    verdicts = order(leader, GrowOrder(size_bytes, holders))
     scenario.run_until(GROW_S, lambda: bool(verdicts))
     scenario.run(0.5)
     served = [node.core.served_bytes for node in nodes]
-    if not (verdicts and verdicts[0].ok) or served != [size_bytes] * 2 or connections() != before:
+    if not (verdicts and verdicts[0].ok) or set(served) != {size_bytes} or connections() != before:
         text = f"a grow to {size_bytes} ends with {verdicts}, and the sizes {served}"
         raise Violation(Rule.SIZE, f"{text}; connections {before} became {connections()}")

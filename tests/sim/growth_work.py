@@ -57,8 +57,8 @@ def order(node: Node, wanted: GrowOrder) -> list[Verdict]:
 
     def ask(number: int) -> None:
         # The operator gives up what the named nodes hold now, unless such a node is away.
-        is_connected = node.core.state.peers[node.peer].phase in AGREED
-        for named in (node, node.world.other(node)) if is_connected else (node,):
+        connected = [each.name for each in node.core.state.others() if each.phase in AGREED]
+        for named in (node, *(node.world.every[name] for name in connected)):
             if named.name in wanted.overwrite:
                 old = named.data.old_sectors
                 old.update({at: True for at in old if at < wanted.size_bytes})
@@ -110,10 +110,10 @@ def _zero(data: DataDisk, start: int, end: int) -> None:
 
 
 def check_served(node: Node) -> None:
-    """A primary gives clients no size that a member of its stored generation lacks."""
-    other, served_bytes = node.world.other(node), node.core.served_bytes
-    for member in (node, other):
-        if member.node_id in node.laws.record.generation.members:
+    """A primary gives clients no size that a replica of its stored generation lacks."""
+    world, served_bytes = node.world, node.core.served_bytes
+    for member in (node, world.other(node)) if world.trio is None else world.every.values():
+        if member.node_id in node.laws.record.generation.named:
             stored_bytes = member.stored_facts().size_bytes
             if stored_bytes < served_bytes:
                 text = f"{node.name} serves {served_bytes} bytes; {member.name} has {stored_bytes}"

@@ -263,6 +263,10 @@ class Checker:
             for node in nodes:
                 if doubted := set(node.core.snapshots.keeper.index.doubted) - damaged:
                     return f"{node.name} doubts {sorted(doubted)} for ever"
+        if self._world.trio is not None:
+            # Each node gives up snapshots at its own limit, so the third may have the last copy.
+            index = self._world.trio.third.core.snapshots.keeper.index
+            held.append({each.id: each.name for each in index.snapshots})
         for name, snapshot_id in self.taken.items():
             if all(snapshot_id not in each for each in held):
                 return f"{name} was taken, and is gone"
