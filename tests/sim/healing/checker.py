@@ -101,12 +101,6 @@ class Checker:
             return self.others_of(node)
         return [self._world.every[peer.name] for peer in node.core.state.others()]
 
-    def _partners_of(self, node: Node) -> list[Node]:
-        """Return `others_of`, without a replica that the settings of this node have removed."""
-        if self._world.trio is None:
-            return self.others_of(node)
-        return [self._world.every[peer.name] for peer in node.core.state.others()]
-
     def _is_newcomer(self, node: Node) -> bool:
         return self._world.trio is None and self._world.is_spare(node)
 
