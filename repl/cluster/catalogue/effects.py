@@ -322,7 +322,10 @@ def _of_ending(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     for replica in (each.replica for each in volume.retired if view.is_up(each.replica.node)):
         lags = [each for each in _of_removal(view, volume, replica) if not each.is_unconfirmed]
         report = view.report_of(volume.name, replica)
-        yield _ended(lags[0], report) if lags else Lag(replica.node, "it puts its replica away")
+        lag = lags[0] if lags else Lag(replica.node, "it puts its replica away")
+        # One of three has had no primary since it was excluded, so it reports that it is blocked.
+        is_expected = report is not None and bool(report.members) and lag.trouble is None
+        yield _ended(lag, report) if lags and not is_expected else lag
     yield from _of_readiness({r.node: view.report_of(volume.name, r) for r in volume.replicas})
 
 

@@ -71,7 +71,8 @@ def _among_three(
     # A newcomer or an excluded replica may be about to be retired.
     may_exchange = has_follower and report.follower in volume.nodes_without(volume.excluded)
     if may_exchange and standing(report.follower) > standing(secondary):
-        return Exchange(secondary)
+        # The switch that has made this node primary lasts until its services run.
+        return None if report.services == "starting" else Exchange(secondary)
     if standing(secondary) > standing(node):
         return Switch(secondary)
     return None

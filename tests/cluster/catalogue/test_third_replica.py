@@ -267,6 +267,25 @@ def test_a_move_is_not_done_while_its_newcomer_is_down():
     assert list(effects.of_move(cluster.view, cluster.volume))
 
 
+def test_a_long_move_does_not_fail_because_the_leaving_replica_has_had_no_primary():
+    cluster = moving()
+    step(cluster, "abd")
+    cluster.run("abd")
+    cluster.change_replica(retired(cluster), is_blocked=True)
+    (lag,) = effects.of_move(cluster.view, cluster.volume)
+    assert lag.trouble is None
+
+
+def test_an_exchange_waits_for_the_services_of_the_switch_before_it():
+    cluster = Cluster().create("abc")
+    set_state(cluster, "a", NodeState.DRAINED)
+    cluster.run("bac")
+    cluster.change_replica("b", services="starting")
+    assert handover(cluster) is None
+    cluster.change_replica("b", services="running")
+    assert handover(cluster) == Exchange("a")
+
+
 # Rebuilding.
 
 
