@@ -162,6 +162,14 @@ def test_change_of_the_replicas_is_named(change, words):
     assert f"Change {words}" in text_of("alpha", three.primary(replica_change=change)).split("\n")
 
 
+@pytest.mark.parametrize(("newcomer", "may_cancel"), [("gamma", True), ("beta", False)])
+def test_no_second_move_is_advised_during_a_move(newcomer, may_cancel):
+    change = {"kind": "replacing", "leaving": "delta", "to": newcomer}
+    text = text_of("alpha", three.primary(third=away("gamma"), replica_change=change))
+    assert "--from" not in text
+    assert ("replctl move db --cancel" in text) == may_cancel
+
+
 def test_volume_that_shrinks_is_ok_with_the_two_that_stay():
     assert causes(three.primary(replicas=three.replicas(None, ["alpha", "beta"], wanted=2))) == []
 

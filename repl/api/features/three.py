@@ -103,7 +103,7 @@ def _next_step(volume: VolumeStatus) -> str:
         return f"see the cause on {primary}:  replctl status {name}"
     for peer in _missing(volume):
         if not is_connected(peer):
-            return _reconnect(name, peer)
+            return _reconnect(volume, peer)
         if peer["replication_state"] == "paused":
             return f"on the node that has paused it:  replctl resync {name} resume"
         if peer["resync"] and peer["resync"]["stalled"]:
@@ -111,8 +111,9 @@ def _next_step(volume: VolumeStatus) -> str:
     return f"nothing to do; to wait:  replctl wait {name} --for in-sync"
 
 
-def _reconnect(name: str, peer: PeerStatus) -> str:
+def _reconnect(volume: VolumeStatus, peer: PeerStatus) -> str:
     """Return the steps that bring back a node that is not connected, or replace its replica."""
+    name = volume["name"]
     node = peer["name"]
     problem = peer.get("link_problem")
     step = (problem and problem["next"]) or f"see on {node}:  replctl status {name}"
@@ -122,7 +123,14 @@ def _reconnect(name: str, peer: PeerStatus) -> str:
         step = handshake["next"] if handshake and handshake["next"] and not problem else step
     elif kind is None or kind.may_be_down:
         step = f"start repld on {node}; if it runs, {step}"
-    return f"{step}; to build that replica on a spare node now:  replctl move {name} --from {node}"
+    change = volume.get("replica_change")
+    if not change or change["kind"] != "replacing":
+        rebuild = f"replctl move {name} --from {node}"
+        return f"{step}; to build that replica on a spare node now:  {rebuild}"
+    # A volume has one move at a time.
+    if node == change["to"] and node != change["leaving"]:
+        return f"{step}; to give the move up:  replctl move {name} --cancel"
+    return step
 
 
 def change_line(volume: VolumeStatus) -> str:
