@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from repl.api.commands import Continue, Demote, Promote
-from repl.api.replicas import other_replicas
+from repl.api.replicas import other_replicas, third_of
 from repl.api.schema import PeerStatus, VolumeStatus, conform
 from repl.api.status import failover_blockers, is_worker_silent, read_volume
 from repl.api.usage import dropping
@@ -214,6 +214,9 @@ def peer_dead_statement(session: Session, volume: str, given: str) -> str:
     found = _known_volume(session, volume)
     removed = [conform(PeerStatus, member) for member in found.get("removed_members", ())]
     peers = {peer["name"]: peer for peer in (*other_replicas(found), *removed)}
+    if (third := third_of(found)) is not None and found["role"] != "primary":
+        # This node hears of the third only through the primary, so that contact counts.
+        peers[third["name"]] = found["peers"][0]
     names = given.split(",")
     if unknown := [name for name in names if name not in peers]:
         known = ", ".join(peers) or "none"

@@ -42,6 +42,16 @@ def test_peer_dead_confirms_each_of_two_nodes(daemon, replctl):
     assert posted(daemon)[0]["peer_dead"] == "alpha,beta"
 
 
+def test_peer_dead_dates_both_losses_by_the_last_contact_with_the_primary(daemon, replctl):
+    status = three.cut_off()
+    status["peers"][0]["contact_lost_time_s"] = 1_800_000_000.0
+    status["replicas"]["third"]["contact_lost_time_s"] = 1_700_000_000.0
+    daemon.on("GET", VOLUME, (200, status))
+    daemon.on("POST", f"{VOLUME}/promote", (200, {}))
+    result = replctl("promote", "db", "--peer-dead", "alpha,beta")
+    assert result.err.count("contact was lost at 2027-01-1") == 2
+
+
 @pytest.mark.parametrize(
     ("names", "code"), [("alpha,delta", "NO_SUCH_PEER"), ("alpha,", "USAGE"), (",", "USAGE")]
 )
