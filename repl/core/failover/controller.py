@@ -293,6 +293,8 @@ class Failover:
             volume.answer(number, refusal)
         else:
             permit = volume.reason("called-dead", by=request.by, peer=request.peer_dead)
+            if len(names := request.peer_dead.split(",")) > 1:
+                permit = volume.reason("all-called-dead", by=request.by, nodes=names)
             volume.emit(
                 "ALONE_PERMITTED",
                 permit,

@@ -115,6 +115,8 @@ class Outage:
         return Blocker("OUTAGE_UNPROVEN", *cause.words)
 
     def _outlook(self, policy: FailoverPolicy) -> Reason:
+        if self._volume.third is not None:
+            return reason("three-never-serve")
         if not policy.serve_after_outage_s:
             return reason("never-serves")
         if obstacle := self._obstacle():

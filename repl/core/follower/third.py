@@ -170,11 +170,19 @@ class Third(Feature):
         if decision.action in _FOLLOWING:
             is_free = not (volume.is_changing_role or volume.is_changing_generation)
             is_serving = theirs.is_primary and not theirs.only_asks
-            may_lead = is_serving or _was_forced_since(volume.record, theirs)
+            is_forced = _was_forced_since(volume.record, theirs)
+            may_lead = is_serving or (is_forced and not self._is_filled_with(theirs))
             return None if may_lead and is_free else peer.reason("third-is-no-source")
         if decision.action in _LEADING:
             return None if volume.may_serve_third else volume.reason("serves-no-third")
         return decision.cause
+
+    def _is_filled_with(self, theirs: Hello) -> bool:
+        """Return whether the peer is resyncing this replica, and has the other's generation."""
+        source = self._peer.their_hello
+        if source is None or self._peer.phase not in (Phase.TARGET_STARTING, Phase.TARGET):
+            return False
+        return any(entry.id == theirs.lineage[0].id for entry in source.lineage)
 
     def on_handshake_recorded(self, peer: Peer, theirs: Hello) -> None:
         """Void the base that a full resync makes meaningless."""

@@ -29,6 +29,8 @@ TEMPLATES = {
     "give-up-both": "→ if both {nodes: and } are gone for good, give up the writes that only they "
     "have: {resort:next}",
     "all-confirmed-dead": "an operator confirmed that {nodes: and } are stopped",
+    "all-called-dead": "{by:operator} confirmed that {nodes: and } are stopped",
+    "three-never-serve": "→ without another replica, this node does not serve by itself",
     "not-ruled-out": "{nodes: or } may be primary, or may hold newer writes → bring it back; or "
     "{peer_dead:next}",
     "third-unheard": "{peer} holds the third replica, may have taken {volume} over, and does not "
