@@ -14,9 +14,9 @@ def no_pair_to_resolve(volume: str, node: str, peer: str, keep: str) -> Refused:
         f"Cannot resolve a split-brain of {volume} on {node}.",
         f"{fact}. With three replicas, only two nodes that are each other's peer and are connected "
         "can resolve one",
-        f"see whether any have diverged:  replctl list {volume}   If so, on each node whose data "
-        "is to go, copy what you need and demote it. Then discard its replica, which loses the "
-        "writes that only it has:  "
+        f"see whether any have diverged:  replctl list {volume}   If so, copy what you need from "
+        "the side whose data is to go, pause the failover, and demote its primary. Then discard "
+        "each of its replicas, which loses the writes that only they have:  "
         f"replctl volume adopt {volume} --discard --lose-data --confirm {volume}",
         code="NOT_SPLIT",
     )

@@ -49,7 +49,9 @@ def show(session: Session, volume: str) -> None:
     elif found.get("split_brain") is True:
         session.data("\n".join(_picture(found)))
     else:
-        if found.get("unresolved") is True:
+        if found.get("unresolved") is True and _text(found, "third"):
+            text = f"is in a split-brain: {_text(found, 'why').rstrip('.')}"
+        elif found.get("unresolved") is True:
             text = f"was in a split-brain at the last contact with {_text(found, 'peer')}, which "
             text += "must be connected to show or resolve it; it is not connected"
         else:

@@ -122,7 +122,9 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     reports = {each.node: view.report_of(entry.name, each) for each in in_use}
     found = _summary(view, entry.name, reports, primaries)
     if entry.has_three:
-        found |= redundancy.summary(view, entry, reports, found["primary"])
+        # Each of two primaries counts only the copies of its own fork.
+        counting = found["primary"] if len(primaries) == 1 else None
+        found |= redundancy.summary(view, entry, reports, counting)
         if found["level"] == "ok" and not found["in_sync"]:
             found |= {
                 "level": "degraded",
@@ -144,6 +146,8 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     advice = recovery.advise(view, entry)
     if len(primaries) > 1:
         found |= _two_primaries(entry.name, primaries)
+        if entry.has_three:  # a plain demotion would only make that side's secondary serve
+            found["next"] = f"decide which data to keep, then follow:  replctl status {entry.name}"
     elif advice is not None:
         found |= {"level": "critical", "why": advice.why, "next": advice.next}
     if twins := [

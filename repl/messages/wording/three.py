@@ -40,9 +40,11 @@ TEMPLATES = {
     "see-better-node": "→ {peer} is running, and has the better replica; on {peer}: " + STATUS,
     # A split-brain between nodes that are no pair.
     "third-diverged": "{node} and {peer} have each acknowledged writes that the other lacks, and "
-    "both keep them → copy what you need from the side that is to lose, demote it, and then run on "
-    "each of its nodes (this gives up that side's writes): "
-    "replctl volume adopt {volume} --discard --lose-data --confirm {volume}",
+    "both keep them → copy what you need from the side that is to lose; on its primary: "
+    "replctl failover pause {volume} && replctl demote {volume}; "
+    "on each of its nodes (this gives up that side's writes): "
+    "replctl volume adopt {volume} --discard --lose-data --confirm {volume}; "
+    "at the end: replctl failover resume {volume}",
     "grow-on-primary": "only the primary reaches all three replicas of {volume}, and {node} is not "
     "primary. → run the command on the primary",
     # Exchanging the secondary and the follower.

@@ -97,3 +97,10 @@ def test_rebuild_is_shown_with_the_two_replicas_that_stay():
 
 def test_pair_has_no_object_for_three_replicas():
     assert volume_of(Cluster().create("ab"))["replicas"] is None
+
+
+def test_two_primaries_are_not_counted_as_copies_of_one_volume():
+    cluster = running("ab")
+    cluster.change_replica("c", is_serving=True, members=("c",), in_sync=("c",))
+    assert row_of(cluster)["STATE"] == "not in sync"
+    assert not volume_of(cluster)["is_redundant"]

@@ -14,7 +14,7 @@ from repl.api.commands import (
 )
 from repl.api.replicas import third_of
 from repl.api.splitbrain import no_pair_to_resolve
-from repl.api.status import is_connected
+from repl.api.status import has_diverged, is_connected
 from repl.core import actions, queries
 from repl.core.model.verdict import refused
 from repl.disk.replica.backing import write_out
@@ -39,8 +39,12 @@ async def dump_metadata(call: Call, _command: MetadataDump) -> JsonObject:
 @handles(SplitBrainShow)
 async def show_split_brain(call: Call, _command: SplitBrainShow) -> JsonObject:
     found = call.volume.query(queries.split_brain, call.served.cut_by)
-    if third := third_of(call.served.status()):
+    volume = call.served.status()
+    if third := third_of(volume):
         found["third"] = third["name"]
+        if has_diverged(volume) and not found["split_brain"]:
+            # The core describes only a split-brain with a peer that is connected.
+            found |= {"unresolved": True, "why": volume["why"], "next": volume["next"]}
     return found
 
 
