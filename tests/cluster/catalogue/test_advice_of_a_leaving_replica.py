@@ -6,10 +6,11 @@ from tests.api import three
 
 
 def test_a_replica_that_is_moving_away_advises_no_promotion():
-    status = three.cut_off()
+    status = three.cut_off() | {"disk_state": "outdated"}
     status["promotable"] = status["promotable"] | {"ok": False}
     advised = reporting.with_advice(
         read_volume(status), node="gamma", is_newcomer=False, successor="delta"
     )
+    assert "moving to delta" in advised["why"]
     assert "promote" not in advised["next"]
     assert "replctl list db" in advised["next"]

@@ -234,10 +234,10 @@ def with_advice(
     elif is_newcomer and problem is None and not status.get("volume_id"):
         advice = f"a move brings it here; its replicas are elsewhere:  replctl list {name}"
     elif successor and problem is None and _is_left_behind(status) and status.get("replicas"):
-        advice = (
-            f"this replica is moving to {successor}, and the others do not connect to it "
-            f"meanwhile. See how they are:  replctl list {name}"
-        )
+        advice = f"see the move and the other replicas:  replctl list {name}"
+        if status["disk_state"] == "outdated":  # the link's last error would only mislead
+            why = f"this replica is moving to {successor}, and gets no more writes"
+            status = status | {"why": why}
     elif successor and problem is None and _is_left_behind(status):
         advice = (
             f"it was moving to {successor}, which may have later writes. See which node to "
