@@ -53,6 +53,7 @@ class Scene:
         self.facts = {
             "link_load": self.load,
             "receiver_of_writes": "beta",
+            "follower_of_writes": "",
             "unsent_write_bytes": 0,
             "resync_weight": 1,
         }
