@@ -196,6 +196,14 @@ def test_mirrored_writes_do_not_starve_the_resync_of_a_newcomer(scene):
     assert scene.load.flooded == {"gamma"}
 
 
+def test_writes_wait_for_the_link_to_the_follower_if_that_is_the_slower_one(scene):
+    scene.facts["follower_of_writes"] = "gamma"
+    scene.links["gamma"].queued_bytes = WINDOW
+    scene.write(MIB)
+    assert scene.written_bytes == 0
+    assert scene.links["gamma"].is_polled
+
+
 def test_a_new_connection_gets_no_chunk_of_the_old_one(scene):
     scene.copy(4 * MIB)
     scene.links["beta"] = Link()
