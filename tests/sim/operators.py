@@ -94,6 +94,20 @@ class Operators:
             self._resolve()
         if self._world.excuses and self._world.trio is not None:
             self._discard_the_third()
+        if self._world.trio is not None and self._world.primary() is None:
+            self._promote_a_demoted_survivor()
+
+    def _promote_a_demoted_survivor(self) -> None:
+        """Undo the demotion of the last good replica, if its peer has another node as its own.
+
+        Only a primary resyncs a node that is not its partner in a pair.
+        """
+        world = self._world
+        for node in world.every.values():
+            if not (node.running and node.was_demoted and node.core.state.is_sole_survivor):
+                continue
+            if world.every[node.peer].peer != node.name:
+                world.promote(node)
 
     def _discard_the_third(self) -> None:
         """Overwrite a third replica that a primary with a secondary in sync does not take."""
