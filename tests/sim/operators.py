@@ -39,6 +39,7 @@ _DISCARD = frozenset(
 )
 #: Rules after which a copy has to be taken as it is.
 _AS_IT_IS = frozenset({"both-inconsistent", "fresh-meets-inconsistent"})
+_STANDING_STILL = (Phase.IDLE, Phase.REFUSED, Phase.SPLIT_BRAIN)
 #: No rule of the handshake: a new copy is filled from one that is known to lack something, and may
 #: not join it.
 _LACKING = "lacking source"
@@ -149,7 +150,10 @@ class Operators:
             if not node.running or node.stopping:
                 return ""
             session = node.core.state.peers[node.peer]
-            if session.phase not in (Phase.IDLE, Phase.REFUSED, Phase.SPLIT_BRAIN):
+            # Two of three nodes that are no pair end the connection after a refusal.
+            is_refused = session.decision is not None and session.decision.action is Action.REFUSE
+            is_declined = self._world.trio is not None and is_refused
+            if not is_declined and session.phase not in _STANDING_STILL:
                 return ""
             rules.append(session.decision.rule if session.decision is not None else "")
         return rules[0]
