@@ -169,6 +169,18 @@ def idle_replicas_keep_their_connections(three: Three) -> None:
         raise Violation(Rule.LIVENESS, "a connection has ended without a fault")
 
 
+@case
+def a_resync_of_the_third_replica_has_the_priority_of_the_volume(three: Three) -> None:
+    a, c = three.a, three.c
+    three.stop(c)
+    three.write(a)
+    c.start()
+    session = a.core.parts.sessions[c.name]
+    three.until(lambda: session.source)
+    if session.source.pace.priority is not a.core.state.throttle.own.priority:
+        raise Violation(Rule.LIVENESS, "the resync ignores resync_priority")
+
+
 # Who decides.
 
 
