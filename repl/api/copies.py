@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from enum import Enum
 
-from repl.api.replicas import third_of
+from repl.api.replicas import is_follower, third_of
 from repl.api.schema import UNKNOWN, PeerStatus, ReplicaChange, VolumeStatus
 from repl.api.status import is_connected, is_in_charge, is_in_sync, is_split_from_third
 
@@ -60,12 +60,6 @@ def of_volume(volume: VolumeStatus) -> Copies | None:
     if count >= wanted(volume):
         return Copies.ALL
     return Copies.ONE if count == 1 else Copies.TWO_OF_THREE
-
-
-def is_follower(volume: VolumeStatus) -> bool:
-    """Return whether this replica is the follower, or last was. No engine promotes it."""
-    replicas = volume.get("replicas")
-    return bool(replicas and replicas["is_follower"])
 
 
 def is_joining(volume: VolumeStatus) -> bool:

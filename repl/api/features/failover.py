@@ -8,6 +8,7 @@ from typing import Final
 from repl.api import copies
 from repl.api.features.integrity import describe_differences
 from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings, from_worker
+from repl.api.replicas import is_follower
 from repl.api.schema import VolumeStatus
 from repl.api.status import (
     failover_blockers,
@@ -33,7 +34,7 @@ def _failover(volume: VolumeStatus) -> Findings:
     blockers = failover_blockers(volume)
     if (failover := volume.get("failover")) and failover["stranded"]:
         reasons = [each["why"] for each in blockers if each["code"] != "PEER_NOT_IN_SYNC"]
-        if copies.is_follower(volume):
+        if is_follower(volume):
             reasons = ["it is the follower"]
         what, why = explained("stranded", reasons)
         told = from_worker(volume, CRITICAL, "stranded", what)
@@ -49,7 +50,7 @@ RULES: Final = (_failover,)
 
 def takes_part(volume: VolumeStatus) -> bool:
     """Return False on a third replica. Its blockers say nothing of the other two's failover."""
-    return not (copies.is_follower(volume) or copies.is_joining(volume))
+    return not (is_follower(volume) or copies.is_joining(volume))
 
 
 def line(volume: VolumeStatus, verdict: Finding) -> str:

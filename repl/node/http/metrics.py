@@ -31,6 +31,7 @@ from repl.api import copies
 from repl.api.activity import Kind
 from repl.api.blockers import blockers_of
 from repl.api.features.failover import takes_part
+from repl.api.replicas import is_follower
 from repl.api.schema import (
     BackupStatus,
     CertificateStatus,
@@ -339,7 +340,7 @@ METRICS: Final = (
     _OPEN_VOLUME.metric(
         "repl_volume_follower",
         "1 while this replica is the follower of three, or last was. Its role is `secondary`.",
-        copies.is_follower,
+        is_follower,
     ),
     _VOLUME.metric(
         "repl_volume_size_bytes", "Size of the volume.", lambda volume: volume["size_bytes"]
