@@ -179,4 +179,5 @@ fuzz: setup ## hostile bytes for every decoder: make fuzz DURATION=10m SEED=7 TA
 clean: ## remove everything that set-up and tests made here
 	@rm -rf .venv .cache build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis \
 	  .benchmarks .coverage .coverage.* htmlcov
+	@find repl nbdserver -name '*.so*' -delete
 	@find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +

@@ -14,6 +14,8 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import tomllib
+from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
@@ -110,8 +112,6 @@ COMPILED_FILES = (
     "repl/disk/replica/checks.py",
     "repl/disk/replica/truncation.py",
 )
-#: The mechanics that are written in C. Each has a Python version beside it.
-C_FILES = ("nbdserver/linux/_calls.c", "repl/core/_wire.c")
 #: Without these each call from one compiled function to another goes through the dynamic linker's
 #: table, and none is inlined.
 DIRECT_CALLS = ("-fvisibility=hidden", "-fno-plt")
@@ -140,7 +140,18 @@ def extensions() -> list[Extension]:
     found = mypycify([*flags, *COMPILED_FILES], opt_level=level, debug_level="0")
     for extension in found:
         extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALLS, QUICK_PARSING]
-    return found + [Extension(path[:-2].replace("/", "."), [path]) for path in C_FILES]
+    return found + c_modules()
+
+
+def c_modules() -> list[Extension]:
+    """Return the modules that are written in C, as pyproject.toml lists them."""
+    table = tomllib.loads(Path("pyproject.toml").read_text())["tool"]["repl"]
+    found = []
+    for name, pattern in table["c-modules"].items():
+        sources = sorted(str(source) for source in Path().glob(pattern))
+        if sources:
+            found.append(Extension(name, sources, extra_compile_args=table["c-flags"]))
+    return found
 
 
 class AllOrNothing(build_ext):

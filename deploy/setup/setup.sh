@@ -2,7 +2,7 @@
 # Installs what a make target needs. It costs a few milliseconds when everything is there.
 #
 #   setup.sh demo    the project (editable, in .venv), the Debian packages of the demo, etcd in .cache
-#   setup.sh         also the tests' packages; in .cache a kernel, NBD clients, Pacemaker and the recipes' servers
+#   setup.sh         also the tests' packages and the C modules; in .cache a kernel, NBD clients, Pacemaker and the recipes' servers
 #   setup.sh slow    also promtool, MinIO and SeaweedFS in .cache
 #   setup.sh release also those, Chromium, buildah, and in .cache Kubernetes and conda-forge's Python and etcd
 #   setup.sh bench   also the servers that the benchmarks compare with, and their plotting tools
@@ -14,7 +14,7 @@
 #
 # Packages of the benchmarks that cannot be installed are no failure: the benchmarks name them.
 #
-# Nothing outside .venv, .cache and the package manager is touched.
+# Nothing outside this tree and the package manager is touched.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 export PATH="$PATH:/usr/sbin:/sbin"
@@ -208,6 +208,7 @@ deploy/setup/fetch-clients.sh .cache/clients bookworm
 deploy/setup/fetch-clients.sh .cache/clients trixie
 make_venv
 add_extra test || fail "pip could not install the tests' packages (above)"
+.venv/bin/python deploy/setup/c_modules.py
 if [[ ${1-} == slow || ${1-} == release ]]; then
     deploy/setup/fetch-promtool.sh .cache/promtool
     deploy/setup/fetch-conda.sh .cache/minio minio-server minio

@@ -47,7 +47,7 @@ static int take_numbers(PyObject *const *args, Py_ssize_t count, Py_ssize_t want
     return 1;
 }
 
-static PyObject *boot_time_s(PyObject *module, PyObject *unused)
+static PyObject *boot_time_s(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(unused))
 {
     struct timespec now;
     if (clock_gettime(CLOCK_BOOTTIME, &now))
@@ -55,7 +55,7 @@ static PyObject *boot_time_s(PyObject *module, PyObject *unused)
     return PyFloat_FromDouble(now.tv_sec + now.tv_nsec * 1e-9);
 }
 
-static PyObject *sync_range(PyObject *module, PyObject *const *args, Py_ssize_t count)
+static PyObject *sync_range(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count)
 {
     uint64_t given[4];
     int error;
@@ -67,7 +67,8 @@ static PyObject *sync_range(PyObject *module, PyObject *const *args, Py_ssize_t 
     return PyLong_FromLong(error);
 }
 
-static PyObject *known_size_bytes(PyObject *module, PyObject *const *args, Py_ssize_t count)
+static PyObject *
+known_size_bytes(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count)
 {
     uint64_t fd;
     struct statx known;
@@ -90,7 +91,7 @@ static PyObject *count_or_error(ssize_t count)
     return count < 0 ? PyErr_SetFromErrno(PyExc_OSError) : PyLong_FromSsize_t(count);
 }
 
-static PyObject *send_pieces(PyObject *module, PyObject *const *args, Py_ssize_t count)
+static PyObject *send_pieces(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count)
 {
     uint64_t fd;
     if (count != 2 || !PyList_Check(args[1]))
@@ -131,7 +132,7 @@ static int take_part(PyObject *buffer, int flags, uint64_t start, uint64_t end, 
     return 0;
 }
 
-static PyObject *receive_into(PyObject *module, PyObject *const *args, Py_ssize_t count)
+static PyObject *receive_into(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count)
 {
     uint64_t given[3];
     Py_buffer view;
@@ -147,7 +148,7 @@ static PyObject *receive_into(PyObject *module, PyObject *const *args, Py_ssize_
     return result;
 }
 
-static PyObject *copy_into(PyObject *module, PyObject *const *args, Py_ssize_t count)
+static PyObject *copy_into(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count)
 {
     uint64_t start;
     Py_buffer source, target;
@@ -163,7 +164,7 @@ static PyObject *copy_into(PyObject *module, PyObject *const *args, Py_ssize_t c
     return fits ? PyLong_FromUnsignedLongLong(end) : NULL;
 }
 
-static PyObject *first_bytes(PyObject *module, PyObject *const *args, Py_ssize_t count)
+static PyObject *first_bytes(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count)
 {
     uint64_t length;
     Py_buffer view;
@@ -184,7 +185,7 @@ typedef struct {
     Cqe *cqes;
 } Queues;
 
-static PyObject *queues_close(Queues *self, PyObject *unused)
+static PyObject *queues_close(Queues *self, PyObject *Py_UNUSED(unused))
 {
     PyBuffer_Release(&self->sqes);
     PyBuffer_Release(&self->rings);
@@ -197,7 +198,7 @@ static void queues_dealloc(Queues *self)
     Py_TYPE(self)->tp_free(self);
 }
 
-static PyObject *queues_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
+static PyObject *queues_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords))
 {
     unsigned sq_tail, cq_head, cq_tail, cqes, cq_entries;
     Queues *self = (Queues *)type->tp_alloc(type, 0);
@@ -263,7 +264,7 @@ static PyObject *queues_enter(Queues *self, PyObject *const *args, Py_ssize_t co
     return PyLong_FromLong(taken);
 }
 
-static PyObject *queues_reap(Queues *self, PyObject *unused)
+static PyObject *queues_reap(Queues *self, PyObject *Py_UNUSED(unused))
 {
     if (!is_open(self))
         return NULL;
@@ -316,7 +317,12 @@ static PyMethodDef functions[] = {
     {NULL},
 };
 
-static PyModuleDef definition = {PyModuleDef_HEAD_INIT, "_calls", NULL, -1, functions};
+static PyModuleDef definition = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "_calls",
+    .m_size = -1,
+    .m_methods = functions,
+};
 
 PyMODINIT_FUNC PyInit__calls(void)
 {

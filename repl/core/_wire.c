@@ -58,7 +58,7 @@ static int checksum_of(const uint8_t *header, PyObject *payload, uint32_t *found
 }
 
 /* encode(kind, payload, seq, offset, length, generation, flags) -> bytes */
-static PyObject *encode(PyObject *module, PyObject *const *args, Py_ssize_t count)
+static PyObject *encode(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count)
 {
     uint8_t header[HEADER_BYTES];
     uint64_t given[7];
@@ -110,7 +110,7 @@ static int append_frame(PyObject *frames, PyObject *kind, const uint8_t *header,
  *
  * `buffer` is a memoryview of bytes. `types` and `rules` have an element for each of 256 numbers.
  */
-static PyObject *decode(PyObject *module, PyObject *const *args, Py_ssize_t count)
+static PyObject *decode(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count)
 {
     if (count != 7 || !PyMemoryView_Check(args[0]) || !PyTuple_Check(args[4]) ||
         PyTuple_GET_SIZE(args[4]) != 256 || !PyBytes_Check(args[5]) ||
@@ -153,7 +153,12 @@ static PyMethodDef functions[] = {
     {NULL},
 };
 
-static PyModuleDef definition = {PyModuleDef_HEAD_INIT, "_wire", NULL, -1, functions};
+static PyModuleDef definition = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "_wire",
+    .m_size = -1,
+    .m_methods = functions,
+};
 
 PyMODINIT_FUNC PyInit__wire(void)
 {
