@@ -19,7 +19,6 @@ from typing import Any
 import click
 
 from bench import (
-    builds,
     fio,
     machine,
     memory,
@@ -31,7 +30,7 @@ from bench import (
     runner,
     targets,
 )
-from bench.cells import GIB, SUITES, Row, Suite
+from bench.cells import GIB, MIB, SIZES, SUITES, Row, Stage, Suite
 from bench.contenders import CONTENDERS
 from bench.contenders.ours import commit_of
 from bench.failover import cluster
@@ -74,6 +73,13 @@ def chosen(
     )
 
 
+def with_contenders(suite: Suite, keys: tuple[str, ...]) -> Suite:
+    """Return the suite with these contenders in every row that fio measures, and no other rows."""
+    rows = [row for row in suite.rows if row.stage is not Stage.DATABASE]
+    changed = tuple(dataclasses.replace(row, contenders=keys) for row in rows)
+    return dataclasses.replace(suite, rows=changed)
+
+
 def row_facts(row: Row) -> RowFacts:
     return RowFacts(
         key=row.key,
@@ -94,10 +100,11 @@ def measured_memory() -> Memory | None:
         return None
 
 
-def measure(suite: Suite, folder: Path, path: Path, *, with_memory: bool) -> Run:
+def measure(suite: Suite, folder: Path, path: Path, *, with_memory: bool, disk_bytes: int) -> Run:
     """Run a suite on files in a new folder inside `folder`.
 
     `path` gets the results after each repetition: a run that is stopped loses its last one only.
+    `disk_bytes` is the size of the volumes in the rows on the disk.
     """
     taking_part = {
         key: contender
@@ -105,12 +112,15 @@ def measure(suite: Suite, folder: Path, path: Path, *, with_memory: bool) -> Run
         if any(key in row.contenders for row in suite.rows)
     }
     doubts: tuple[str, ...] = ()
-    require_room(runner.needed_bytes(suite, taking_part), folder)
+    if disk_bytes != SIZES[Stage.DISK]:
+        doubts += (f"the volumes on the disk had {disk_bytes // MIB} MiB, not the usual size",)
+    sizes = SIZES | {Stage.DISK: disk_bytes}
+    require_room(runner.needed_bytes(suite, taking_part, sizes), folder)
     begun_s = time.monotonic()
     facts, started, commit = machine.facts(folder), runner.now_text(), commit_of(ROOT)
     found_memory = measured_memory() if with_memory else None
     with tempfile.TemporaryDirectory(prefix="repl-bench-", dir=folder) as inner:
-        running = runner.Runner(suite, taking_part, Path(inner), say)
+        running = runner.Runner(suite, taking_part, Path(inner), say, sizes)
         if running.not_held:
             doubts += (f"the volumes were not locked into the page cache: {running.not_held}",)
         contenders = tuple(
@@ -172,11 +182,10 @@ def draw(answers: list[targets.Answer], path: Path) -> None:
 
 
 def prepare() -> None:
-    """Leave no server behind when stopped, and measure no stale build. Raises UsageError."""
+    """Leave no server behind when stopped. Raises UsageError if fio is missing."""
     unwind_on_signals()
     if reason := fio.missing():
         raise click.UsageError(f"fio with its nbd engine is what loads everybody: {reason}")
-    builds.refresh(ROOT)
 
 
 @click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"]})
@@ -203,7 +212,7 @@ def targets_command(full: Path, scale: Path) -> None:
 
 
 @main.command("publish")
-@click.argument("path", metavar="[RESULTS]", type=Path, default=options.results_path("quick", ""))
+@click.argument("path", metavar="[RESULTS]", type=Path, default=options.results_path("quick"))
 def publish_command(path: Path) -> None:
     """Put the table of `make bench-quick` into docs/performance.md, its plot and the README."""
     try:
@@ -228,6 +237,14 @@ def publish_command(path: Path) -> None:
     type=click.IntRange(0, 10),
     help="How often at most a sample is taken again that the machine's host disturbed.",
 )
+@options.CONTENDERS
+@click.option(
+    "--size-mib",
+    type=click.IntRange(runner.VERIFY_BYTES // MIB),
+    default=SIZES[Stage.DISK] // MIB,
+    show_default=True,
+    help="Size of the volumes in the rows on the disk. Smaller ones are filled sooner.",
+)
 @options.FOLDER
 @options.RESULTS
 def run_command(
@@ -236,11 +253,15 @@ def run_command(
     repetitions: int | None,
     runtime_s: float | None,
     retakes: int | None,
+    contenders: tuple[str, ...],
+    size_mib: int,
     folder: Path,
     output: Path | None,
 ) -> None:
     """Run a suite, and write JSON, a report and plots."""
     suite = chosen(SUITES[suite_name], only, repetitions, runtime_s, retakes)
+    if contenders:
+        suite = with_contenders(suite, contenders)
     if not suite.rows:
         raise click.UsageError(f"no row's key matches {only!r}")
     prepare()
@@ -248,10 +269,11 @@ def run_command(
         f"{suite.cells} cells, {suite.rounds or suite.repetitions} samples "
         f"of {suite.runtime_s:g} s: about {runner.estimate_s(suite) / 60:.0f} min"
     )
-    path = output or options.results_path(suite.name, only)
-    run = measure(suite, folder, path, with_memory=not only)
+    is_part = bool(only or contenders)
+    path = output or options.results_path(suite.name, is_part)
+    run = measure(suite, folder, path, with_memory=not is_part, disk_bytes=size_mib * MIB)
     write_report(run, path)
-    click.echo(report.brief(run))
+    click.echo(report.brief_of_part(run) if is_part else report.brief(run))
     sys.exit(0 if run.sound else 1)
 
 
@@ -273,7 +295,7 @@ def scale_command(
 ) -> None:
     """How costs grow with volumes, clients and dirty blocks; how long changes of state take."""
     prepare()
-    path = output or options.results_path("scale", only)
+    path = output or options.results_path("scale", bool(only))
     planned = measuring.plan(runtime_s)
     run = measuring.measure(planned, folder, only, repetitions, runtime_s, say, path)
     wanted = [*targets.markdown(targets.answers(scale=run)), "", *targets.unanswered(scale=run)]
@@ -305,7 +327,7 @@ def failover_command(only: str, repetitions: int, saturated_s: int, output: Path
     if reason := cluster.missing():
         raise click.UsageError(reason)
     prepare()
-    path = output or options.results_path("failover", only)
+    path = output or options.results_path("failover", bool(only))
     planned, folder = failover_plan.plan(saturated_s), Path(tempfile.gettempdir())
     run = measuring.measure(planned, folder, only, repetitions, 0, say, path)
     wanted = ["## Targets", "", *failover_targets.markdown(run), ""]

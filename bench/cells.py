@@ -107,7 +107,7 @@ class Suite:
         return sum(len(row.contenders) for row in self.rows)
 
 
-PAIRS = ("repl", "repl-interpreted", "limit", "mirror-tcp", "mirror-unix")
+PAIRS = ("repl", "repl-python", "limit", "mirror-tcp", "mirror-unix")
 SINGLES = ("repl-single", "nbdserver", "limit-single", "nbdkit", "qemu-nbd")
 #: What nearly every row of the full suite is measured against.
 NEAR_PAIRS = ("repl", "limit", "mirror-tcp", "mirror-unix")
@@ -163,8 +163,13 @@ def disk_rows(*ours: str) -> Iterator[Row]:
 def headline_rows() -> Iterator[Row]:
     """Yield the published table's rows with all its contenders. No read crosses the nodes' TLS."""
     for row in disk_rows("repl", "repl-twin"):
-        more = ("repl-tls",) * (row.stage is Stage.DISK and "write" in row.workload.pattern)
-        more += ("repl-fuse",) * (row.workload.pattern == "randread")
+        more = []
+        if row.stage is Stage.DISK:
+            more.append("limit-rules")
+        if row.stage is Stage.DISK and "write" in row.workload.pattern:
+            more.append("repl-tls")
+        if row.workload.pattern == "randread":
+            more.append("repl-fuse")
         # The disk stalls in some turns of a stream, so such a sample needs more of them.
         least_s = 1 if row.key == "disk-write-1m" else row.runtime_s_min
         yield replace(row, contenders=(*row.contenders, *more), runtime_s_min=least_s)

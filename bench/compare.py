@@ -1,23 +1,23 @@
 """`python -m bench.compare A [B]`: two commits beside each other, interleaved in one run.
 
 The daemons come from the commits, everything else (this harness, fio, Python packages) is the same.
-Without B, A is compared with the files as they are in this folder. Exit status: 0 no row became
-clearly slower from A to B, 1 one did, or something broke, 2 usage.
+In place of a commit, A and B may name a folder that is built already. Without B, A is compared with
+the files as they are in this folder. Exit status: 0 no row became clearly slower from A to B, 1 one
+did, or something broke, 2 usage.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
-import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 import click
 
-from bench import builds, fio, runner
+from bench import fio, runner, trees
 from bench.cells import FULL, Row, Suite
 from bench.contender import Contender
 from bench.contenders.ours import Repl
@@ -37,21 +37,6 @@ from tests.support.daemon import ROOT
 
 BEFORE, AFTER = "before", "after"
 DEFAULT_ROWS = "write-4k-1 write-4k-32 read-4k-32 write-128k write-1m read-1m flush-32"
-
-
-@contextlib.contextmanager
-def checkout(commit: str, folder: Path) -> Iterator[Path]:
-    """Yield a worktree of a commit. Raises click.UsageError if git does not know it."""
-    target = folder / commit.replace("/", "-")
-    add = ["git", "-C", str(ROOT), "worktree", "add", "--detach", str(target), commit]
-    done = subprocess.run(add, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise click.UsageError(f"git cannot check out {commit!r}: {done.stderr.strip()}")
-    try:
-        yield target
-    finally:
-        remove = ["git", "-C", str(ROOT), "worktree", "remove", "--force", str(target)]
-        subprocess.run(remove, capture_output=True, check=False)
 
 
 def suite_of(keys: str, repetitions: int, runtime_s: int) -> Suite:
@@ -117,10 +102,7 @@ def changes(suite: Suite, cells: tuple[Cell, ...]) -> list[Change]:
 @click.option("--rows", default=DEFAULT_ROWS, show_default=True, help="Keys of bench/cells.py.")
 @click.option("--repetitions", type=click.IntRange(1, 50), default=5, show_default=True)
 @click.option("--seconds", "runtime_s", type=click.IntRange(1, 300), default=2, show_default=True)
-@click.option("--interpreted", is_flag=True, help="Compile neither: starts minutes sooner.")
-def main(
-    before: str, after: str | None, rows: str, repetitions: int, runtime_s: int, interpreted: bool
-) -> None:
+def main(before: str, after: str | None, rows: str, repetitions: int, runtime_s: int) -> None:
     """Compare the speed of two commits: BEFORE, and AFTER (default: the files as they are)."""
     unwind_on_signals()
     if reason := fio.missing():
@@ -128,10 +110,8 @@ def main(
     suite = suite_of(rows, repetitions, runtime_s)
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-compare-")))
-        roots = {BEFORE: stack.enter_context(checkout(before, folder / BEFORE))}
-        roots[AFTER] = stack.enter_context(checkout(after, folder / AFTER)) if after else ROOT
-        if not interpreted:
-            roots = {key: builds.compiled(root) for key, root in roots.items()}
+        roots = {BEFORE: stack.enter_context(trees.runnable(before))}
+        roots[AFTER] = stack.enter_context(trees.runnable(after)) if after else ROOT
         contenders: dict[str, Contender] = {
             key: Repl(key, key, replicated=True, root=root) for key, root in roots.items()
         }

@@ -22,7 +22,10 @@ class Kind(enum.Enum):
     """What a contender's figure is compared as."""
 
     OURS = "ours"
+    #: The C baseline.
     LIMIT = "limit"
+    #: The C baseline with the costs of some of our safety rules.
+    LIMIT_WITH_COSTS = "limit-with-costs"
     PEER = "peer"
 
 

@@ -1,16 +1,26 @@
-/* The limit: the same I/O on two nodes, and nothing else.
+/* The C baseline: the same I/O on two nodes, and nothing else.
  *
- *   limit secondary --listen PORT --file FILE [--direct]
- *   limit primary --socket PATH --file FILE [--direct] [--peer PORT]
+ *   limit secondary --listen PORT --file FILE [--direct [COST...]]
+ *   limit primary --socket PATH --file FILE [--peer PORT] [--direct [COST...]]
  *
  * The primary is an NBD server on a Unix socket. It passes each WRITE and FLUSH on to the secondary
  * over TCP, as the same NBD request, and answers when both nodes have done it. With --direct, a node
  * uses O_DIRECT and io_uring. Without, it calls pread and pwrite on the page cache. While at most
  * one request is in flight, it polls for 300 us before it sleeps.
  *
- * It has no checksums, no metadata and no order between overlapping writes. It trusts its peer and
- * its clients, and ends at the first surprise. It must never grow a feature. It prints "ready" when
- * it can be used.
+ * Each COST adds the work of one of the product's safety rules, but not its safety. Give both nodes
+ * the same ones.
+ *
+ *   --receipts       The primary writes to its disk only after the secondary has received the write.
+ *   --checksums      Both nodes compute the CRC32C of each payload.
+ *   --kernel-thread  A kernel thread starts each disk operation.
+ *   --periodic-sync  The primary syncs after 4,096 writes without a flush.
+ *   --checks         A node looks for a writeback error and a truncation after each batch of reads,
+ *                    and after each sync.
+ *
+ * It has no metadata and no order between overlapping writes. It trusts its peer and its clients,
+ * and ends at the first surprise. It must never grow a feature. It prints "ready" when it can be
+ * used.
  */
 
 #define _GNU_SOURCE
@@ -40,13 +50,28 @@
 #include <time.h>
 #include <unistd.h>
 
+#if defined(__x86_64__)
+#include <nmmintrin.h>
+#define WITH_CRC32C __attribute__((target("sse4.2")))
+#define crc32c_word _mm_crc32_u64
+#else
+#include <arm_acle.h>
+#define WITH_CRC32C __attribute__((target("+crc")))
+#define crc32c_word __crc32cd
+#endif
+
 enum {
     REQUEST_BYTES_MAX = 1 << 20,
     RECEIVE_BYTES = 32 * (28 + 4096),  /* the rest of a larger payload goes straight to its slot */
     SOCKET_BUFFER_BYTES = 4 << 20,
     CLIENTS_MAX = 16,
     SLOTS = 256,
+    RING_ENTRIES = 2 * SLOTS,
     POLL_NS = 300000,
+    WRITES_PER_SYNC = 4096,
+    PERIODIC_SYNC_COOKIE = SLOTS,
+    RECEIPT_BIT = 1 << 16,  /* in the cookie of a reply that is only a receipt */
+    MARKER_BYTES = 16,
 };
 
 /* NBD, proto.md of the NBD project: newstyle fixed handshake, simple replies. */
@@ -88,11 +113,15 @@ struct slot {
     struct reply reply;
     int waits;
     unsigned char *data;
+    struct reply receipt;
 };
 
 static int file_fd;
 static uint64_t file_bytes;
-static bool is_direct;
+static bool is_direct, is_secondary;
+static struct {
+    bool receipts, checksums, kernel_thread, periodic_sync, checks;
+} costs;
 static struct connection clients[CLIENTS_MAX], peer = {.fd = -1};
 static struct slot slots[SLOTS];
 /* A slot is `answered` until its reply is sent, and only then `spare`. */
@@ -177,19 +206,30 @@ static void *map(size_t count, int fd, off_t offset)
 static void open_ring(void)
 {
     struct io_uring_params made = {.flags = IORING_SETUP_COOP_TASKRUN};
-    if ((ring.fd = (int)syscall(SYS_io_uring_setup, SLOTS, &made)) < 0)
+    if ((ring.fd = (int)syscall(SYS_io_uring_setup, RING_ENTRIES, &made)) < 0)
         err(1, "io_uring_setup");
-    char *sq = map(made.sq_off.array + SLOTS * sizeof(unsigned), ring.fd, IORING_OFF_SQ_RING);
+    char *sq = map(made.sq_off.array + RING_ENTRIES * sizeof(unsigned), ring.fd,
+                   IORING_OFF_SQ_RING);
     char *cq = map(made.cq_off.cqes + made.cq_entries * sizeof *ring.completions, ring.fd,
                    IORING_OFF_CQ_RING);
-    ring.entries = map(SLOTS * sizeof *ring.entries, ring.fd, IORING_OFF_SQES);
+    ring.entries = map(RING_ENTRIES * sizeof *ring.entries, ring.fd, IORING_OFF_SQES);
     ring.sq_tail = (unsigned *)(sq + made.sq_off.tail);
     ring.cq_head = (unsigned *)(cq + made.cq_off.head);
     ring.cq_tail = (unsigned *)(cq + made.cq_off.tail);
     ring.cq_mask = made.cq_entries - 1;
     ring.completions = (struct io_uring_cqe *)(cq + made.cq_off.cqes);
-    for (unsigned i = 0; i < SLOTS; i++)
+    for (unsigned i = 0; i < RING_ENTRIES; i++)
         ((unsigned *)(sq + made.sq_off.array))[i] = i;
+}
+
+/* Return the next entry of the ring, for an operation on the file. */
+static struct io_uring_sqe *queue_entry(uint8_t opcode, uint64_t cookie)
+{
+    struct io_uring_sqe *entry = &ring.entries[(*ring.sq_tail + ring.queued++) % RING_ENTRIES];
+    *entry = (struct io_uring_sqe){.opcode = opcode, .fd = file_fd, .user_data = cookie};
+    if (costs.kernel_thread)
+        entry->flags = IOSQE_ASYNC;
+    return entry;
 }
 
 static void submit(void)
@@ -200,6 +240,76 @@ static void submit(void)
     if (syscall(SYS_io_uring_enter, ring.fd, ring.queued, 0, 0, NULL, 0) != ring.queued)
         err(1, "io_uring_enter");
     ring.queued = 0;
+}
+
+/* The costs of the product's rules. */
+
+static int unsynced_writes;
+static struct {
+    int writeback_fd, memory_fd;
+    unsigned char *marker;
+} watch;
+
+/* Compute three interleaved CRCs, as the product's library does, and discard them. */
+WITH_CRC32C static void checksum(const unsigned char *payload, size_t count)
+{
+    const uint64_t *words = (const uint64_t *)payload;
+    size_t third = count / sizeof *words / 3;
+    uint64_t sums[3] = {0};
+    for (size_t i = 0; i < third; i++) {
+        sums[0] = crc32c_word(sums[0], words[i]);
+        sums[1] = crc32c_word(sums[1], words[third + i]);
+        sums[2] = crc32c_word(sums[2], words[2 * third + i]);
+    }
+    volatile uint64_t result = sums[0] ^ sums[1] ^ sums[2];
+    (void)result;
+}
+
+/* Queue an fdatasync of the file. */
+static void queue_sync(uint64_t cookie)
+{
+    queue_entry(IORING_OP_FSYNC, cookie)->fsync_flags = IORING_FSYNC_DATASYNC;
+    unsynced_writes = 0;
+}
+
+/* Count a queued write, and queue the periodic sync if that is due. */
+static void count_write(void)
+{
+    if (costs.periodic_sync && !is_secondary && ++unsynced_writes == WRITES_PER_SYNC)
+        queue_sync(PERIODIC_SYNC_COOKIE);
+}
+
+/* Prepare the checks. The marker is a private copy of the last page, which a truncation unmaps. */
+static void open_watch(const char *path)
+{
+    uint64_t page_bytes = (uint64_t)sysconf(_SC_PAGESIZE);
+    off_t last_page = (off_t)((file_bytes - 1) / page_bytes * page_bytes);
+    watch.writeback_fd = open(path, O_RDONLY);
+    watch.memory_fd = open("/proc/self/mem", O_RDONLY);
+    watch.marker = mmap(NULL, page_bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE, file_fd, last_page);
+    if (watch.writeback_fd < 0 || watch.memory_fd < 0 || watch.marker == MAP_FAILED)
+        err(1, "--checks");
+    memset(watch.marker, 1, MARKER_BYTES);
+}
+
+/* Look for a writeback error and for a truncation, with the product's system calls. */
+static void check_after_reads(void)
+{
+    const off_t past_the_end = INT64_C(1) << 62;
+    unsigned char marker[MARKER_BYTES];
+    if (sync_file_range(watch.writeback_fd, past_the_end, 1, SYNC_FILE_RANGE_WAIT_BEFORE))
+        err(1, "writeback");
+    if (pread(watch.memory_fd, marker, sizeof marker, (off_t)(uintptr_t)watch.marker) < 0)
+        err(1, "the marker");
+}
+
+/* Make the same checks, and also look at the file's size. */
+static void check_after_sync(void)
+{
+    struct stat status;
+    check_after_reads();
+    if (fstat(file_fd, &status) || (uint64_t)status.st_size < file_bytes)
+        errx(1, "the file was cut short");
 }
 
 /* Requests. */
@@ -222,6 +332,23 @@ static void done_here(struct slot *slot, ssize_t result)
     done(slot);
 }
 
+/* Queue a request's operation in the ring. */
+static void start_direct(struct slot *slot)
+{
+    uint16_t type = be16toh(slot->request.type);
+    if (type == NBD_CMD_FLUSH) {
+        queue_sync(slot->request.cookie);
+        return;
+    }
+    uint8_t opcode = type == NBD_CMD_READ ? IORING_OP_READ : IORING_OP_WRITE;
+    struct io_uring_sqe *entry = queue_entry(opcode, slot->request.cookie);
+    entry->addr = (uintptr_t)slot->data;
+    entry->len = be32toh(slot->request.length);
+    entry->off = be64toh(slot->request.offset);
+    if (type == NBD_CMD_WRITE)
+        count_write();
+}
+
 /* In the page cache, the flushes of one receive share a sync, as the product's do. */
 static void start_here(struct slot *slot, bool *has_synced)
 {
@@ -229,17 +356,9 @@ static void start_here(struct slot *slot, bool *has_synced)
     uint32_t length = be32toh(slot->request.length);
     uint64_t offset = be64toh(slot->request.offset);
     if (is_direct) {
-        struct io_uring_sqe *entry = &ring.entries[(*ring.sq_tail + ring.queued++) % SLOTS];
-        *entry = (struct io_uring_sqe){.fd = file_fd, .user_data = slot->request.cookie};
-        if (type == NBD_CMD_FLUSH) {
-            entry->opcode = IORING_OP_FSYNC;
-            entry->fsync_flags = IORING_FSYNC_DATASYNC;
-        } else {
-            entry->opcode = type == NBD_CMD_READ ? IORING_OP_READ : IORING_OP_WRITE;
-            entry->addr = (uintptr_t)slot->data;
-            entry->len = length;
-            entry->off = offset;
-        }
+        bool awaits_receipt = costs.receipts && type == NBD_CMD_WRITE && peer.fd >= 0;
+        if (!awaits_receipt)
+            start_direct(slot);
     } else if (type == NBD_CMD_READ) {
         done_here(slot, pread(file_fd, slot->data, length, (off_t)offset));
     } else if (type == NBD_CMD_WRITE) {
@@ -257,6 +376,18 @@ static void take(int fd, struct iovec *received, void *bytes, size_t count)
     memcpy(bytes, received->iov_base, have);
     *received = (struct iovec){(char *)received->iov_base + have, received->iov_len - have};
     receive_bytes(fd, (char *)bytes + have, count - have);
+}
+
+/* Pay for a write that has arrived: its checksum, and on the secondary its receipt. */
+static void on_payload(struct slot *slot)
+{
+    if (costs.checksums)
+        checksum(slot->data, be32toh(slot->request.length));
+    if (costs.receipts && is_secondary) {
+        slot->receipt = slot->reply;
+        slot->receipt.cookie |= RECEIPT_BIT;
+        add_piece(slot->client, &slot->receipt, sizeof slot->receipt);
+    }
 }
 
 /* One receive. Its requests go to the secondary first, and to the file while they travel. */
@@ -281,10 +412,12 @@ static void take_requests(struct connection *client)
         struct slot *slot = taken[count++] = &slots[spare[--spares]];
         struct reply reply = {.magic = htobe32(NBD_REPLY_MAGIC), .cookie = request.cookie};
         request.cookie = (uint64_t)(slot - slots);
-        *slot = (struct slot){client, request, reply, 1, slot->data};
+        *slot = (struct slot){client, request, reply, 1, slot->data, {0}};
         client->in_flight++;
-        if (type == NBD_CMD_WRITE)
+        if (type == NBD_CMD_WRITE) {
             take(client->fd, &received, slot->data, length);
+            on_payload(slot);
+        }
         if (type != NBD_CMD_READ && peer.fd >= 0) {
             slot->waits++;
             add_piece(&peer, &slot->request, sizeof request);
@@ -292,6 +425,7 @@ static void take_requests(struct connection *client)
         }
     }
     send_pieces(&peer);
+    send_pieces(client);  /* the secondary's receipts */
     for (int i = 0; i < count; i++)
         start_here(taken[i], &has_synced);
     submit();
@@ -308,17 +442,36 @@ static void take_acknowledgements(void)
     if (got <= 0)
         errx(1, "the secondary is gone");
     receive_bytes(peer.fd, (char *)replies + got, (size_t)-got % sizeof *replies);
-    for (size_t i = 0; i * sizeof *replies < (size_t)got; i++)
-        done(&slots[replies[i].cookie]);
+    for (size_t i = 0; i * sizeof *replies < (size_t)got; i++) {
+        uint64_t cookie = replies[i].cookie;
+        if (cookie & RECEIPT_BIT)
+            start_direct(&slots[cookie ^ RECEIPT_BIT]);
+        else
+            done(&slots[cookie]);
+    }
+    submit();
 }
 
 static void take_completions(void)
 {
     unsigned head = *ring.cq_head;
+    bool has_read = false;
     for (; head != __atomic_load_n(ring.cq_tail, __ATOMIC_ACQUIRE); head++) {
         struct io_uring_cqe *completion = &ring.completions[head & ring.cq_mask];
-        done_here(&slots[completion->user_data], completion->res);
+        struct slot *slot = NULL;
+        if (completion->user_data != PERIODIC_SYNC_COOKIE)
+            slot = &slots[completion->user_data];
+        uint16_t type = slot ? be16toh(slot->request.type) : NBD_CMD_FLUSH;
+        has_read |= type == NBD_CMD_READ;
+        if (costs.checks && type == NBD_CMD_FLUSH)
+            check_after_sync();
+        if (slot)
+            done_here(slot, completion->res);
+        else if (completion->res)
+            errx(1, "the periodic sync ended with %d", completion->res);
     }
+    if (costs.checks && has_read)
+        check_after_reads();
     __atomic_store_n(ring.cq_head, head, __ATOMIC_RELEASE);
 }
 
@@ -363,7 +516,7 @@ static bool shake_hands(int fd)
 }
 
 /* The secondary's only client is the primary, which needs no handshake. */
-static void accept_client(int listener, bool is_secondary)
+static void accept_client(int listener)
 {
     int fd = accept(listener, NULL, NULL);
     if (fd < 0)
@@ -409,7 +562,7 @@ static int64_t now_ns(void)
     return now.tv_sec * INT64_C(1000000000) + now.tv_nsec;
 }
 
-static void serve(int listener, bool is_secondary)
+static void serve(int listener)
 {
     for (int i = 0; i < CLIENTS_MAX; i++)
         clients[i].fd = -1;
@@ -441,9 +594,27 @@ static void serve(int listener, bool is_secondary)
         while (answers)
             spare[spares++] = answered[--answers];
         if (polled[0].revents)
-            accept_client(listener, is_secondary);
+            accept_client(listener);
         last_turn_ns = now_ns();
     }
+}
+
+/* Turn on the cost that an option names. Return false if it names none. */
+static bool add_cost(const char *option)
+{
+    if (!strcmp(option, "--receipts"))
+        costs.receipts = true;
+    else if (!strcmp(option, "--checksums"))
+        costs.checksums = true;
+    else if (!strcmp(option, "--kernel-thread"))
+        costs.kernel_thread = true;
+    else if (!strcmp(option, "--periodic-sync"))
+        costs.periodic_sync = true;
+    else if (!strcmp(option, "--checks"))
+        costs.checks = true;
+    else
+        return false;
+    return true;
 }
 
 int main(int count, char **arguments)
@@ -462,8 +633,10 @@ int main(int count, char **arguments)
             peer_port = (uint16_t)atoi(arguments[++i]);
         else if (!strcmp(arguments[i], "--direct"))
             is_direct = true;
-        else
+        else if (!add_cost(arguments[i]))
             errx(2, "what is %s?", arguments[i]);
+        else if (!is_direct)
+            errx(2, "%s needs --direct before it", arguments[i]);
     }
     struct stat status;
     if (!file || (file_fd = open(file, O_RDWR | (is_direct ? O_DIRECT : 0))) < 0 ||
@@ -473,17 +646,20 @@ int main(int count, char **arguments)
     prctl(PR_SET_PDEATHSIG, SIGKILL);  /* nothing outlives the benchmark */
     if (is_direct)
         open_ring();
+    if (costs.checks)
+        open_watch(file);
     if (peer_port)
         connect_peer(peer_port);
     if (!strcmp(arguments[1], "secondary") && listen_port) {
         struct sockaddr_in address = loopback(listen_port);
-        serve(listen_on(&address, sizeof address), true);
+        is_secondary = true;
+        serve(listen_on(&address, sizeof address));
     } else if (!strcmp(arguments[1], "primary") && socket_path) {
         struct sockaddr_un address = {.sun_family = AF_UNIX};
         if (strlen(socket_path) >= sizeof address.sun_path)
             errx(2, "the path of the socket is too long");
         strcpy(address.sun_path, socket_path);
-        serve(listen_on(&address, sizeof address), false);
+        serve(listen_on(&address, sizeof address));
     }
     errx(2, "say: secondary --listen PORT --file FILE, or primary --socket PATH --file FILE");
 }

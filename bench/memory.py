@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from bench.accounting import pss_bytes
-from bench.contenders.ours import product_root
 from bench.results import Memory
 from tests.support.daemon import Node, VolumeSpec, process_group_members
 from tests.support.pair import Pair
@@ -26,7 +25,5 @@ def node_memory(node: Node, volume_bytes: int) -> Memory:
 def measure() -> Memory:
     """Bring up a pair with a volume of 1 TiB and look at its primary."""
     with Pair.make((VolumeSpec("r0", VOLUME_BYTES),)) as pair:
-        for node in pair.nodes:
-            node.root = product_root()
         pair.start_in_sync(primary=pair.alpha)
         return node_memory(pair.alpha, VOLUME_BYTES)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from bench import contenders
 from tests.support.daemon import ROOT
 
 OUTPUT = ROOT / "build/bench"
@@ -19,6 +20,14 @@ def _pattern(_context: click.Context, _option: click.Parameter, text: str) -> st
     except re.error as error:
         raise click.BadParameter(f"{text!r} is no regular expression: {error}") from error
     return text
+
+
+def _contenders(_context: click.Context, _option: click.Parameter, text: str) -> tuple[str, ...]:
+    keys = tuple(dict.fromkeys(text.split()))
+    known = [key for key in contenders.CONTENDERS if key != "bare"]
+    if unknown := [key for key in keys if key not in known]:
+        raise click.BadParameter(f"no contender {unknown[0]}; contenders are: {' '.join(known)}")
+    return keys
 
 
 def _writable(context: click.Context, option: click.Parameter, folder: Path) -> Path:
@@ -39,9 +48,9 @@ def _results(context: click.Context, option: click.Parameter, path: Path | None)
     return path
 
 
-def results_path(suite_name: str, only: str) -> Path:
+def results_path(suite_name: str, is_part: bool = False) -> Path:
     """Return where results go by default; a part of a suite never replaces a whole one."""
-    return OUTPUT / f"{suite_name}{'-part' if only else ''}.json"
+    return OUTPUT / f"{suite_name}{'-part' if is_part else ''}.json"
 
 
 ONLY = click.option(
@@ -49,6 +58,12 @@ ONLY = click.option(
     default="",
     callback=_pattern,
     help="Only rows or tables whose key matches this regular expression.",
+)
+CONTENDERS = click.option(
+    "--contenders",
+    default="",
+    callback=_contenders,
+    help="Measure these in each row, in place of its own, as in 'repl limit'. Leaves out pgbench.",
 )
 FOLDER = click.option(
     "--folder",
@@ -62,10 +77,10 @@ RESULTS = click.option(
     "--output",
     type=click.Path(dir_okay=False, path_type=Path),
     callback=_results,
-    help="Results file; default: build/bench/SUITE.json, or SUITE-part.json with --only. Report "
+    help="Results file; default: build/bench/SUITE.json, or SUITE-part.json for a part. Report "
     "and plots lie beside it.",
 )
-_WHOLE = (results_path("full", ""), results_path("quick", ""))
+_WHOLE = (results_path("full"), results_path("quick"))
 FULL = click.option(
     "--full",
     type=click.Path(path_type=Path),
@@ -75,6 +90,6 @@ FULL = click.option(
 SCALE = click.option(
     "--scale",
     type=click.Path(path_type=Path),
-    default=results_path("scale", ""),
+    default=results_path("scale"),
     help="What `make bench-scale` left; default: build/bench/scale.json.",
 )

@@ -29,8 +29,10 @@ def draw(answers: Sequence[Answer], target: Path) -> None:
         ratio, colour = answer.value, REACHED_COLOUR if answer.reached else MISSED_COLOUR
         axes.barh(place, ratio.median, 0.6, color=colour)
         axes.hlines(place, ratio.low, ratio.high, color="#222222", linewidth=1)
-        axes.plot(answer.target.must, place, "D", color="white", markeredgecolor="black")
-        end = max(ratio.high, answer.target.must)
+        end = ratio.high
+        if answer.target.must is not None:
+            axes.plot(answer.target.must, place, "D", color="white", markeredgecolor="black")
+            end = max(end, answer.target.must)
         axes.text(end, place, f"   {ratio.median:.2f}", va="center", fontsize=8)
     labels = [f"{each.target.workload}\n{each.target.ratio}" for each in answers]
     axes.set_yticks(range(len(answers)), labels, fontsize=8)

@@ -81,7 +81,7 @@ def in_words(found: Comparison) -> str:
     """Return what a row comes to."""
     parts = []
     if found.limit is not None:
-        parts.append(f"{found.limit} of the C limit")
+        parts.append(f"{found.limit} of the C baseline")
     if found.peer is not None:
         word = verdict(found.peer).value
         parts.append(f"{found.peer} × the fastest other one, {found.peer_key} ({word})")
@@ -187,6 +187,12 @@ def markdown(run: Run) -> str:
     lines += ["", "## Who took part", ""]
     lines += [f"- `{c.key}`: {c.title}, {c.version or c.missing}" for c in run.contenders]
     return "\n".join(lines) + "\n"
+
+
+def brief_of_part(run: Run) -> str:
+    """Return what a terminal shows after a part of a suite: every figure of its rows."""
+    sections = [line for row in run.rows for line in row_section(run, row)]
+    return "\n".join([*sections, "", *targets.shown(run), "", checks_sentence(run), *trouble(run)])
 
 
 def brief(run: Run) -> str:

@@ -97,7 +97,7 @@ def ratio(ours: Cell, theirs: Cell, value: Callable[[Sample], float] = speed) ->
 
 @dataclass(frozen=True)
 class Comparison:
-    """One of ours in a row, over the limit and over the fastest of the others."""
+    """A contender in a row, over the C baseline and over the fastest of the other projects."""
 
     row: RowFacts
     contender: str
@@ -107,14 +107,14 @@ class Comparison:
 
 
 def row_comparisons(run: Run, row: RowFacts) -> list[Comparison]:
-    """Compare each of our contenders in a row."""
+    """Compare each of our contenders in a row, and the C baseline with our rules' costs."""
     cells = {cell.contender: cell for cell in run.cells if cell.row == row.key}
     present: dict[Kind, list[str]] = {kind: [] for kind in Kind}
     for contender in run.contenders:
         if contender.key in cells:
             present[contender.kind].append(contender.key)
     found = []
-    for key in present[Kind.OURS]:
+    for key in (*present[Kind.OURS], *present[Kind.LIMIT_WITH_COSTS]):
         limits = [ratio(cells[key], cells[limit]) for limit in present[Kind.LIMIT]]
         peers = {peer: ratio(cells[key], cells[peer]) for peer in present[Kind.PEER]}
         over = {peer: spread for peer, spread in peers.items() if spread is not None}

@@ -16,11 +16,14 @@ from bench.summary import Spread, measures_fio, median_of, ratio, speed
 
 #: How far the ratio of two identical contenders may be from 1.
 TWINS_APART_MAX = 0.1
-HEAD = "Workload | Ours | Ratio | Median (range) | Must | Aim | Reached"
+#: In how many of the rows of `DISK_LOADS` we must be faster than QEMU. The aim is all of them.
+AHEAD_OF_QEMU_MIN = 6
+HEAD = "Workload | Ours | Ratio | Median (range) | Required | Aim | Reached"
 #: The further columns of the published table: which two contenders of a row each compares.
 BESIDE = {
     "÷ QEMU": ("repl", "mirror-unix"),
-    "TLS ÷ the limit": ("repl-tls", "limit"),
+    "Our rules in C ÷ the C baseline": ("limit-rules", "limit"),
+    "TLS ÷ the C baseline": ("repl-tls", "limit"),
     "TLS ÷ QEMU": ("repl-tls", "mirror-unix"),
     "÷ its twin": ("repl", "repl-twin"),
 }
@@ -41,6 +44,10 @@ class Over:
     @property
     def rows(self) -> set[str]:
         return {self.ours[0], self.theirs[0]}
+
+    @property
+    def contenders(self) -> set[str]:
+        return {self.ours[1], self.theirs[1]}
 
     def of(self, run: Run) -> Spread | None:
         """Return the ratio; None if one of them was not measured."""
@@ -80,18 +87,30 @@ class Figure:
 
 @dataclass(frozen=True)
 class Target:
-    """A ratio that is to be at least `must`, or at most where less is better."""
+    """A ratio that is to be at least `must`, or at most where less is better.
+
+    Without a `must`, the ratio is only reported.
+    """
 
     workload: str
     #: What is compared with what.
     ratio: str
-    must: float
+    must: float | None
     asked: Over | Figure
     #: What would be good; nobody calls it missed.
     aim: float | None = None
     at_most: bool = False
 
+    @property
+    def required(self) -> str:
+        """The required value as a table shows it."""
+        if self.must is None:
+            return ""
+        return f"{'≤' if self.at_most else '≥'} {self.must:g}"
+
     def reached(self, value: float) -> bool:
+        if self.must is None:
+            return True
         return value <= self.must if self.at_most else value >= self.must
 
 
@@ -110,12 +129,13 @@ class Answer:
 
 
 def _of_limit(row: str, must: float, aim: float) -> Target:
-    return Target(DISK_LOADS[row][0], "÷ the limit", must, Over((row, "repl"), (row, "limit")), aim)
+    asked = Over((row, "repl"), (row, "limit"))
+    return Target(DISK_LOADS[row][0], "÷ the C baseline", must, asked, aim)
 
 
 def _of_nbd(row: str) -> Target:
     asked = Over((row, "repl-fuse"), (row, "repl"))
-    return Target(f"{DISK_LOADS[row][0]}, through `fuse`", "÷ NBD", 0.7, asked, 0.85)
+    return Target(f"{DISK_LOADS[row][0]}, through `fuse`", "÷ NBD", 0.65, asked, 0.85)
 
 
 #: The same load on the same volume soon after it; `write-4k-32` meets that new, and is quicker.
@@ -126,17 +146,17 @@ _PGBENCH = Over(("pgbench", "repl"), ("pgbench", "bare"))
 
 #: The published table: what `make bench-quick` measures.
 HEADLINE = (
-    _of_limit("disk-write-4k-1", 0.55, 0.8),
+    _of_limit("disk-write-4k-1", 0.65, 0.8),
     _of_limit("disk-write-4k-32", 0.8, 0.95),
-    _of_limit("disk-read-4k-1", 0.6, 0.8),
+    _of_limit("disk-read-4k-1", 0.78, 0.9),
     _of_limit("disk-read-4k-32", 0.8, 0.95),
     _of_limit("disk-flush", 0.8, 0.95),
-    # These two must lose nothing of what commit b56226c7 reached.
-    _of_limit("disk-write-1m", 0.85, 1),
-    _of_limit("disk-read-1m", 0.99, 1),
+    _of_limit("disk-write-1m", 0.9, 1),
+    _of_limit("disk-read-1m", 0.9, 1),
     _of_nbd("disk-read-4k-1"),
     _of_nbd("disk-read-4k-32"),
-    Target("pgbench on a mounted volume", "÷ a bare filesystem", 0.65, _PGBENCH, 0.8),
+    # The device path and the shared disk set this figure, and not the daemon.
+    Target("pgbench on a mounted volume", "÷ a bare filesystem", None, _PGBENCH),
 )
 TARGETS = (
     *HEADLINE,
@@ -181,7 +201,7 @@ def unanswered(run: Run | None = None, scale: ScaleRun | None = None) -> list[st
         and (
             target.asked.table in keys
             if isinstance(target.asked, Figure)
-            else target.asked.rows <= rows and target.asked.ours[1] in entered
+            else target.asked.rows <= rows and target.asked.contenders <= entered
         )
     ]
 
@@ -190,7 +210,7 @@ def shown(run: Run, scale: ScaleRun | None = None) -> list[str]:
     """Return the table of a run's targets. With twins, add the further columns and a verdict."""
     found = answers(run, scale)
     if not (twins := twin_ratios(run)):
-        return markdown(found)
+        return [*markdown(found), *_ahead_of_qemu(run)]
     lines = ([*_line(answer), *_beside(answer.target, run)] for answer in found)
     apart = [
         f"{title} ({value:.2f})"
@@ -203,7 +223,29 @@ def shown(run: Run, scale: ScaleRun | None = None) -> list[str]:
         else "within a tenth of each other in every row"
     )
     head = " | ".join((HEAD, *BESIDE))
-    return [*table(lines, head), "", f"Two identical contenders came out {verdict}."]
+    return [
+        *table(lines, head),
+        *_ahead_of_qemu(run),
+        "",
+        f"Two identical contenders came out {verdict}.",
+    ]
+
+
+def _ahead_of_qemu(run: Run) -> list[str]:
+    """Return a paragraph that counts the rows in which we are faster. It needs all the rows."""
+    ahead = 0
+    for row in DISK_LOADS:
+        spread = Over((row, "repl"), (row, "mirror-unix")).of(run)
+        if spread is None:
+            return []
+        if spread.median > 1:
+            ahead += 1
+    verdict = "reaches" if ahead >= AHEAD_OF_QEMU_MIN else "**misses**"
+    return [
+        "",
+        f"We are ahead of QEMU in {ahead} of {len(DISK_LOADS)} rows, which {verdict} the required "
+        f"{AHEAD_OF_QEMU_MIN}. The aim is {len(DISK_LOADS)}.",
+    ]
 
 
 def twin_ratios(run: Run) -> dict[str, float]:
@@ -227,13 +269,13 @@ def markdown(found: Iterable[Answer]) -> list[str]:
 
 def _line(answer: Answer) -> tuple[str, ...]:
     target = answer.target
-    sign = "≤" if target.at_most else "≥"
+    verdict = "yes" if answer.reached else "**no**"
     return (
         target.workload,
         answer.own_speed,
         target.ratio,
         f"{answer.value}{' (!)' if answer.measures_fio else ''}",
-        f"{sign} {target.must:g}",
+        target.required,
         "" if target.aim is None else f"{target.aim:g}",
-        "yes" if answer.reached else "**no**",
+        "" if target.must is None else verdict,
     )

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from bench.contender import Contender
-from bench.contenders.limit import Limit
-from bench.contenders.ours import WRITEBACK, NbdServer, Repl, ThroughFuse, Tls
+from bench.contenders.limit import COSTS, Limit
+from bench.contenders.ours import NO_LANE, WRITEBACK, NbdServer, Repl, ThroughFuse, Tls
 from bench.contenders.plain import Nbdkit, QemuNbd
 from bench.contenders.qemu import QemuPair
 from bench.database import BareFilesystem
-from tests.support.daemon import ROOT
 
 CONTENDERS: dict[str, Contender] = {
     contender.key: contender
@@ -16,7 +15,7 @@ CONTENDERS: dict[str, Contender] = {
         Repl("repl", "this project, two copies", replicated=True),
         Repl("repl-twin", "this project, a second time", replicated=True),
         ThroughFuse("repl-fuse", "this project, through the driver fuse", replicated=True),
-        Repl("repl-interpreted", "this project, not compiled", replicated=True, root=ROOT),
+        Repl("repl-python", "this project, without the lane", replicated=True, launcher=NO_LANE),
         Repl("repl-writeback", "this project, writeback", replicated=True, options=(WRITEBACK,)),
         Repl("repl-no-spin", "this project, no spin", replicated=True, options=("spin = false",)),
         Repl(
@@ -28,12 +27,17 @@ CONTENDERS: dict[str, Contender] = {
             replicated=True,
             tls=Tls.EVERYWHERE,
         ),
-        Limit("limit", "C limit, two copies", replicated=True),
+        Limit("limit", "C baseline, two copies", replicated=True),
+        Limit("limit-rules", "C baseline with all our rules' costs", replicated=True, costs=COSTS),
+        *(
+            Limit(f"limit-{cost}", f"C baseline with --{cost}", replicated=True, costs=(cost,))
+            for cost in COSTS
+        ),
         QemuPair("mirror-tcp", "qemu mirror over TCP"),
         QemuPair("mirror-unix", "qemu mirror over a Unix socket", unix=True),
         Repl("repl-single", "this project, one copy", replicated=False),
         NbdServer(),
-        Limit("limit-single", "C limit, one copy", replicated=False),
+        Limit("limit-single", "C baseline, one copy", replicated=False),
         Nbdkit(),
         QemuNbd(),
         BareFilesystem(),

@@ -1,4 +1,4 @@
-"""The C program that does the same I/O and does nothing else: `bench/limit.c`."""
+"""The C baseline, `bench/limit.c`: a program that does the same I/O and nothing else."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from tests.support.daemon import PORTS, ROOT
 SOURCE = ROOT / "bench/limit.c"
 BUILD_FOLDER = ROOT / "build/bench"
 COMPILE = ("gcc", "-O2", "-Wall", "-Wextra", "-Werror")
+#: The program's options that each add the cost of one of our safety rules.
+COSTS = ("receipts", "checksums", "kernel-thread", "periodic-sync", "checks")
 
 
 def compiled() -> Path:
@@ -38,11 +40,13 @@ def compiled() -> Path:
 
 
 class Limit(Contender):
-    """On one node, or with a second one that writes the same."""
+    """On one node, or with a second one that writes the same. `costs` are some of `COSTS`."""
 
-    kind = Kind.LIMIT
-
-    def __init__(self, key: str, title: str, *, replicated: bool) -> None:
+    def __init__(
+        self, key: str, title: str, *, replicated: bool, costs: tuple[str, ...] = ()
+    ) -> None:
+        self.kind = Kind.LIMIT_WITH_COSTS if costs else Kind.LIMIT
+        self._costs = costs
         self.key = key
         self.title = title
         self.replicated = replicated
@@ -72,4 +76,5 @@ class Limit(Contender):
     def _run(self, stack: contextlib.ExitStack, place: Place, command: list[str]) -> int:
         log = place.folder / f"{command[0]}.log"
         whole = [str(compiled()), *command, *([] if place.is_cached else ["--direct"])]
+        whole += [f"--{cost}" for cost in self._costs]
         return stack.enter_context(running(whole, log, lambda: "ready" in log.read_text()))

@@ -8,12 +8,11 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench.contender import Contender, Kind, Place, Served
 from bench.processes import ContenderBroke, accepts, running
-from repl.system.build import COMPILED, INTERPRETED
 from tests.support.daemon import PORTS, ROOT, DeadlineMissed, Node, VolumeSpec
 from tests.support.pair import is_in_sync
 
@@ -21,18 +20,8 @@ VOLUME = "r0"
 WRITEBACK = 'cache = "writeback"'
 #: What stands for a commit where files lie in no repository, or git does not answer.
 NO_COMMIT = "no commit"
-#: This tree with its hot path compiled, as an installation has it (deploy/setup/compile.sh).
-COMPILED_ROOT = ROOT / "build/compiled"
-
-
-def product_root() -> Path:
-    """Return the folder of what is measured: the compiled build, or without one the sources."""
-    return COMPILED_ROOT if (COMPILED_ROOT / "compiled-stamp").exists() else ROOT
-
-
-def build_of(root: Path) -> str:
-    """Return which build of the hot path a tree holds, as `repl.system.build` names it."""
-    return COMPILED if any((root / "repl/core").glob("*.so")) else INTERPRETED
+#: A launcher for a daemon whose workers stay on the Python path.
+NO_LANE = ("env", "REPL_LANE=off")
 
 
 def commit_of(root: Path) -> str:
@@ -56,6 +45,16 @@ class Tls(enum.Enum):
     EVERYWHERE = enum.auto()
 
 
+@dataclass
+class LaunchedNode(Node):
+    """A node whose daemon is executed by another command."""
+
+    launcher: tuple[str, ...] = ()
+
+    def repld_command(self) -> list[str]:
+        return [*self.launcher, *super().repld_command()]
+
+
 class Repl(Contender):
     """Two nodes that mirror, or one alone; from this checkout or from another one."""
 
@@ -68,21 +67,23 @@ class Repl(Contender):
         *,
         replicated: bool,
         tls: Tls = Tls.NOWHERE,
-        root: Path | None = None,
+        root: Path = ROOT,
         options: tuple[str, ...] = (),
+        launcher: tuple[str, ...] = (),
     ) -> None:
         self.key = key
         self.title = title
         self.replicated = replicated
         self._tls = tls
         self._options = options
-        self._root = root or product_root()
+        self._root = root
+        self._launcher = launcher
 
     def missing(self) -> str:
         return ""
 
     def version(self) -> str:
-        return f"{commit_of(self._root)}, {build_of(self._root)}"
+        return commit_of(self._root)
 
     @contextlib.contextmanager
     def serve(self, place: Place) -> Iterator[Served]:
@@ -92,7 +93,12 @@ class Repl(Contender):
             options.add(WRITEBACK)
         volumes = (VolumeSpec(VOLUME, place.size_bytes, tuple(options)),)
         names = ("alpha", "beta") if self.replicated else ("alpha",)
-        nodes = [Node(name, place.folder / name, volumes, root=self._root) for name in names]
+        nodes: list[Node] = [
+            LaunchedNode(
+                name, place.folder / name, volumes, root=self._root, launcher=self._launcher
+            )
+            for name in names
+        ]
         metrics_port = PORTS.take()
         with contextlib.ExitStack() as stack:
             if self.replicated:
@@ -185,11 +191,14 @@ class NbdServer(Contender):
     kind = Kind.OURS
     key, title, replicated = "nbdserver", "nbdserver (ours, plain file)", False
 
+    def __init__(self, root: Path = ROOT) -> None:
+        self._root = root
+
     def missing(self) -> str:
         return ""
 
     def version(self) -> str:
-        return f"{commit_of(ROOT)}, {build_of(product_root())}"
+        return commit_of(self._root)
 
     @contextlib.contextmanager
     def serve(self, place: Place) -> Iterator[Served]:
@@ -197,5 +206,5 @@ class NbdServer(Contender):
         command = [sys.executable, "-m", "nbdserver", str(backing), "--socket", str(socket)]
         uri = f"nbd+unix:///?socket={socket}"
         log = place.folder / "nbdserver.log"
-        with running(command, log, lambda: accepts(socket), cwd=product_root()) as group:
+        with running(command, log, lambda: accepts(socket), cwd=self._root) as group:
             yield Served(uri, (group,), (), (backing,))

@@ -6,7 +6,6 @@ import contextlib
 import os
 from collections.abc import Callable, Iterator
 
-from bench.contenders.ours import product_root
 from bench.processes import ContenderBroke, missing_command
 from repl.cluster.setup.voter import HEARTBEATS_PER_ELECTION, election_timeout_ms
 from tests.support.daemon import VolumeSpec
@@ -46,8 +45,6 @@ def serving_cluster(
         with Lab.make((volume,), timeouts, lease_s=lease_s) as lab, contextlib.ExitStack() as stack:
             if prepare is not None:
                 prepare(lab, stack)
-            for node in lab.nodes:
-                node.root = product_root()
             election_ms = election_timeout_ms(lease_s)
             for voter in lab.voters.values():
                 voter.options = [

@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.contenders.ours import product_root
 from bench.failover import saturation
 from bench.failover.clients import Writer
 from bench.failover.cluster import VOLUME
@@ -112,8 +111,6 @@ def monitor(folder: Path) -> Figures:
 def _cluster(token_s: float) -> Iterator[PacemakerLab]:
     try:
         with PacemakerLab.make((VOLUME,), token_s=token_s) as lab:
-            for node in lab.nodes:
-                node.root = product_root()
             yield lab
     except AssertionError as error:
         raise ContenderBroke(str(error)) from error

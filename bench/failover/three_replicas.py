@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from bench import cells, fio
-from bench.contenders.ours import product_root
 from bench.copies import first_difference
 from bench.failover.clients import BLOCK_BYTES, PART_BLOCKS, Writer
 from bench.processes import ContenderBroke, running
@@ -44,7 +43,7 @@ def power_cuts(folder: Path, *, is_heavy: bool) -> Figures:
 
 def _outage_s(folder: Path, replica_count: int, is_heavy: bool) -> float:
     """Return the time from alpha's last acknowledged write to beta's first, on a new cluster."""
-    with ClusterLab.make(lease_s=LEASE_DEFAULT_S, node_count=3, root=product_root()) as lab:
+    with ClusterLab.make(lease_s=LEASE_DEFAULT_S, node_count=3) as lab:
         alpha, beta, _gamma = lab.nodes
         _create(lab, replica_count)
         old = Writer(alpha, part=0, is_quiet=True)

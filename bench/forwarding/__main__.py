@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from bench import builds, fio
+from bench import fio
 from repl.api.client import Client
 from repl.api.commands import Switch
 from tests.support.daemon import MIB, ROOT, Node, VolumeSpec
@@ -66,13 +66,13 @@ def stall_s(pair: Pair, to: Node) -> float:
 @click.option(
     "--tree",
     type=click.Path(exists=True, path_type=Path),
-    help="Run the daemons from this folder instead of the compiled build of the checkout.",
+    help="Run the daemons from this folder instead of this checkout.",
 )
 def main(rounds: int, seconds: int, switches: int, cache: str, tree: Path | None) -> None:
     """Run the benchmark."""
     if reason := fio.missing():
         raise click.ClickException(reason)
-    root = (tree or builds.compiled(ROOT)).resolve()
+    root = (tree or ROOT).resolve()
     volumes = tuple(
         VolumeSpec(name, SIZE_BYTES, (f'export = "{export}"', f'cache = "{cache}"'))
         for name, export in (("plain", "primary"), ("any", "any"))

@@ -23,7 +23,6 @@ from typing import Any
 import click
 
 from bench import accounting, fio
-from bench.contenders.ours import product_root
 from bench.fio import MIB
 from bench.operations import many_chunks
 from bench.operations.figure import Figure
@@ -164,7 +163,7 @@ class _Ours:
         return list(map(str, words))
 
     def _run(self, verb: str, *more: object) -> Ran:
-        return _run(*self.command(verb, *more), cwd=product_root())
+        return _run(*self.command(verb, *more), cwd=ROOT)
 
     def back_up(self) -> Ran:
         ran = self._run("create")
@@ -280,9 +279,7 @@ def _snapshot(pair: Pair) -> Iterator[None]:
 def _backing_up(ours: _Ours) -> Iterator[None]:
     """Let a first backup store chunks throughout the block, and interrupt it afterwards."""
     quiet = subprocess.DEVNULL
-    with subprocess.Popen(
-        ours.command("create"), stdout=quiet, stderr=quiet, cwd=product_root()
-    ) as process:
+    with subprocess.Popen(ours.command("create"), stdout=quiet, stderr=quiet, cwd=ROOT) as process:
         try:
             wait_for((ours.folder / "store/chunks").exists, what="the backup stores chunks")
             yield

@@ -13,7 +13,6 @@ from pathlib import Path
 import click
 
 from bench import cells, fio, rounds
-from bench.contenders.ours import product_root
 from bench.operations.figure import Figure
 from bench.processes import ContenderBroke
 from bench.runner import DISK_DEADLINE_S
@@ -39,8 +38,6 @@ def measure(_directory: Path) -> list[Figure]:
     if os.geteuid() != 0:
         raise click.UsageError("the figures of holders need root, to attach devices")
     with attaching_nodes(3) as nodes:
-        for node in nodes:
-            node.root = product_root()
         nodes.start()
         wait_all_up(nodes.all)
         devices = {volume: _attach(nodes, volume) for volume in (PLAIN, *HOLDERS)}

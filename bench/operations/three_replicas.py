@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from bench import cells, fio, rounds
-from bench.contenders.ours import product_root
 from bench.copies import first_difference
 from bench.operations.figure import Figure
 from bench.processes import ContenderBroke
@@ -59,8 +58,6 @@ def measure(
 def _start(nodes: Nodes, size_bytes: int) -> dict[str, str]:
     """Start the nodes, create and fill both volumes on alpha, and return their URIs."""
     alpha = nodes["alpha"]
-    for node in nodes:
-        node.root = product_root()
     nodes.start()
     wait_all_up(nodes.all)
     alpha.ctl_ok("create", TWO, str(size_bytes), "--nodes=alpha,beta")

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from bench import accounting
-from bench.contenders.ours import product_root
 from bench.operations.figure import Figure
 from repl.api.client import Client
 from repl.core.rest import ROUND_S
@@ -35,7 +34,6 @@ def measure(_directory: Path) -> list[Figure]:
     specs = tuple(VolumeSpec(f"r{number}", 64 * MIB) for number in range(VOLUMES))
     with Voters.make() as voters, Pair.make(specs) as pair:
         for node in pair.nodes:
-            node.root = product_root()
             node.failover = voters.options(LEASE_S)
             node.write_config()
         began_s = time.monotonic()

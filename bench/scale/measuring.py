@@ -15,7 +15,7 @@ from pathlib import Path
 import click
 
 from bench import machine, runner
-from bench.contenders.ours import build_of, commit_of, product_root
+from bench.contenders.ours import commit_of
 from bench.processes import ContenderBroke
 from bench.scale.curves import CURVES, Figures
 from bench.scale.tables import Point, ScaleRun, Table, save
@@ -152,7 +152,6 @@ def measure(
         measured = measuring.repeat(folder, tables, repetition)
         run = ScaleRun(
             commit=commit,
-            build=build_of(product_root()),
             started=started,
             repetitions=repetition + 1,
             runtime_s=runtime_s,

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from bench import accounting, fio
-from bench.contenders.ours import product_root
 from bench.processes import ContenderBroke
 from bench.scale.gate import run_together
 from repl.api.client import Client
@@ -33,7 +32,6 @@ def two_nodes(folder: Path, volumes: Sequence[VolumeSpec]) -> Iterator[Pair]:
     try:
         with Pair.make(tuple(volumes)) as pair:
             for node in pair.nodes:
-                node.root = product_root()
                 node.disk_folder = folder / node.name
                 node.disk_folder.mkdir(exist_ok=True)
                 node.write_config()

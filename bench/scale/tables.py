@@ -32,7 +32,6 @@ class ScaleRun(Record):
     """Everything of one run."""
 
     commit: str
-    build: str
     started: str
     repetitions: int
     #: The length of a sample under load; 0 if each table has its own.
@@ -84,7 +83,7 @@ def markdown(run: ScaleRun, title: str = "Scale") -> str:
     length = f" of {run.runtime_s} s" if run.runtime_s else ""
     machine = run.machine
     lines = [
-        f"# {title}, commit {run.commit}, {run.build}",
+        f"# {title}, commit {run.commit}",
         "",
         f"{run.started}; {machine.cpus} × {machine.cpu_model}, Linux {machine.kernel}, Python "
         f"{machine.python}, {machine.fio}, {machine.filesystem}; processors busy "

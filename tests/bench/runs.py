@@ -84,7 +84,6 @@ def scale_run_of(*points: Point, key: str = "size", breakages: tuple[str, ...] =
     table = Table(key=key, title="Size", axis="size", method="How.", points=points)
     return ScaleRun(
         commit="abc1234",
-        build="compiled",
         started="2026-01-01T00:00:00+0000",
         repetitions=3,
         runtime_s=5,

@@ -1,18 +1,14 @@
-"""Comparing two commits: rows, verdicts, and what git does not know."""
+"""Comparing two commits: rows and verdicts."""
 
 from __future__ import annotations
-
-import subprocess
-from pathlib import Path
 
 import click
 import pytest
 
-from bench.compare import AFTER, BEFORE, changes, checkout, suite_of
+from bench.compare import AFTER, BEFORE, changes, suite_of
 from bench.results import Cell
 from bench.summary import Verdict
 from tests.bench.runs import sample
-from tests.support.daemon import ROOT
 
 
 def cell(row: str, contender: str, *speeds: float) -> Cell:
@@ -47,22 +43,3 @@ def test_change_is_judged_from_before_to_after() -> None:
         ("write-4k-32", Verdict.SAME),
     ]
     assert "110 (100 – 120) → 55 (50 – 60) IOPS  0.50 ×  slower" in str(found[0])
-
-
-def test_checkout_is_another_tree_and_goes_away(tmp_path: Path) -> None:
-    with checkout("HEAD", tmp_path) as root:
-        assert (root / "repl/node/main.py").exists()
-        assert root != ROOT
-    assert not root.exists()
-    listed = subprocess.run(
-        ["git", "-C", str(ROOT), "worktree", "list"], capture_output=True, text=True, check=True
-    )
-    assert str(root) not in listed.stdout
-
-
-def test_unknown_commit_is_a_usage_error(tmp_path: Path) -> None:
-    with (
-        pytest.raises(click.UsageError, match="no-such-commit"),
-        checkout("no-such-commit", tmp_path),
-    ):
-        pass

@@ -6,7 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from bench import options, profiling
-from bench.__main__ import main
+from bench.__main__ import main, with_contenders
+from bench.cells import DISK_LOADS, QUICK
 
 
 @pytest.mark.parametrize("command", ["run quick", "scale"])
@@ -26,8 +27,20 @@ def test_mistake_is_a_usage_error(command: str, mistake: str, said: str) -> None
     assert said in result.output
 
 
+def test_unknown_contender_is_refused_with_the_known_ones() -> None:
+    result = CliRunner().invoke(main, ["run", "quick", "--contenders", "repl nobody"])
+    assert result.exit_code == 2
+    assert "no contender nobody; contenders are: repl " in result.output
+
+
+def test_chosen_contenders_replace_those_of_each_row() -> None:
+    suite = with_contenders(QUICK, ("repl-python", "limit"))
+    assert [row.key for row in suite.rows] == list(DISK_LOADS)
+    assert {row.contenders for row in suite.rows} == {("repl-python", "limit")}
+
+
 def test_part_of_a_suite_does_not_replace_the_whole() -> None:
-    assert options.results_path("full", "^cold") != options.results_path("full", "")
+    assert options.results_path("full", is_part=True) != options.results_path("full")
 
 
 @pytest.mark.parametrize("row", ["busy", "one-read-1m"])

@@ -58,10 +58,7 @@ def published_rows():
 
 
 def test_committed_table_has_every_target_as_it_is_now():
-    wanted = [
-        (each.workload, f"{'≤' if each.at_most else '≥'} {each.must:g}")
-        for each in targets.HEADLINE
-    ]
+    wanted = [(each.workload, each.required) for each in targets.HEADLINE]
     assert [(row[0], row[4]) for row in published_rows()] == wanted
 
 

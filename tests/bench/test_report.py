@@ -16,7 +16,7 @@ def test_row_shows_median_range_and_ratios() -> None:
     text = report.markdown(RUN)
     assert "| title of repl | 110 | 100 – 120 |" in text
     limit, peer = "0.55 (0.50 – 0.60)", "5.50 (4.00 – 10.00)"
-    said = f"repl: {limit} of the C limit; {peer} × the fastest other one, mirror-tcp (faster)."
+    said = f"repl: {limit} of the C baseline; {peer} × the fastest other one, mirror-tcp (faster)."
     assert said in text
 
 

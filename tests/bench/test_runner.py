@@ -15,7 +15,7 @@ from bench import database, fio, resync, runner
 from bench.cells import FULL, QUICK, SIZES, STANDARD, Row, Stage, Suite
 from bench.contender import Contender, Kind, Place, Served
 from bench.contenders import CONTENDERS
-from bench.contenders.limit import Limit
+from bench.contenders.limit import COSTS, Limit
 from bench.copies import first_difference
 from bench.fio import Workload
 from bench.processes import ContenderBroke, running
@@ -115,7 +115,7 @@ def test_row_that_waits_for_a_feature_is_not_run(tmp_path: Path) -> None:
 
 
 def test_limit_keeps_two_equal_copies_and_yields_figures(tmp_path: Path) -> None:
-    done = ran(suite_of("limit"), tmp_path, limit=Limit("limit", "C limit", replicated=True))
+    done = ran(suite_of("limit"), tmp_path, limit=Limit("limit", "C baseline", replicated=True))
     assert done.breakages == []
     assert [(check.contender, check.difference_offset) for check in done.checks] == [
         ("limit", None)
@@ -131,7 +131,7 @@ def test_samples_on_the_disk_count_the_final_sync(tmp_path, monkeypatch):
     monkeypatch.setattr(runner, "write_out", lambda *_, **__: 1000.0)
     row = Row("w", "a write", Workload("write", MIB, 4, count=16, ramp_ms=0), ("l",), Stage.DISK)
     suite = Suite("tiny", (row,), repetitions=2, runtime_s=1)
-    done = ran(suite, tmp_path, l=Limit("l", "C limit", replicated=True))
+    done = ran(suite, tmp_path, l=Limit("l", "C baseline", replicated=True))
     (cell,) = done.cells
     assert [(sample.repetition, sample.operations) for sample in cell.samples] == [(0, 16), (1, 16)]
     assert all(sample.iops < 16 / 1000 for sample in cell.samples)
@@ -154,7 +154,7 @@ def test_contender_that_dies_in_the_rounds_costs_one_row(tmp_path):
     class Dead(Broken):
         @contextlib.contextmanager
         def serve(self, place):
-            with Limit("l", "C limit", replicated=False).serve(place) as served:
+            with Limit("l", "C baseline", replicated=False).serve(place) as served:
                 pass
             yield served
 
@@ -176,15 +176,15 @@ def test_copy_that_was_not_written_is_found(tmp_path: Path) -> None:
             with super().serve(place) as served:
                 yield replace(served, copies=(served.copies[0], untouched))
 
-    forgetful = Forgetful("limit", "C limit", replicated=False)
+    forgetful = Forgetful("limit", "C baseline", replicated=False)
     done = ran(suite_of("limit"), tmp_path, limit=forgetful)
     (check,) = done.checks
     assert check.difference_offset is not None
 
 
-@pytest.mark.parametrize("is_cached", [True, False])
+@pytest.mark.parametrize(("is_cached", "costs"), [(True, ()), (False, ()), (False, COSTS)])
 def test_limit_answers_flushes_mixes_and_large_blocks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cached: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cached: bool, costs: tuple[str, ...]
 ) -> None:
     started_in = tmp_path / "here"
     started_in.mkdir()
@@ -195,7 +195,7 @@ def test_limit_answers_flushes_mixes_and_large_blocks(
         Workload("read", MIB, 4),
         Workload("write", MIB, 4),
     ]
-    with Limit("limit", "C limit", replicated=True).serve(place) as served:
+    with Limit("limit", "C baseline", replicated=True, costs=costs).serve(place) as served:
         for load in loads:
             fio.parse(fio.run(fio.arguments(load, served.uri, place.size_bytes, 1)))
         fio.run(fio.verify_arguments(served.uri, place.size_bytes))
@@ -204,7 +204,8 @@ def test_limit_answers_flushes_mixes_and_large_blocks(
         held = [path for pid in served.groups for path in Path(f"/proc/{pid}/fd").iterdir()]
         infos = [p.parents[1] / "fdinfo" / p.name for p in held if p.resolve() in served.copies]
         flags = [int(info.read_text().split()[3], 8) for info in infos]
-        assert [not each & os.O_DIRECT for each in flags] == [is_cached] * 2
+        written = [each for each in flags if each & os.O_RDWR]
+        assert [not each & os.O_DIRECT for each in written] == [is_cached] * 2
     assert not runner.alive(served)
     assert not list(started_in.iterdir()), "fio leaves nothing where it was started"
 
@@ -224,7 +225,7 @@ def test_surprise_in_a_contender_costs_no_other_sample(tmp_path: Path) -> None:
             raise OSError(28, "No space left on device")
             yield
 
-    limit = Limit("limit", "C limit", replicated=False)
+    limit = Limit("limit", "C baseline", replicated=False)
     done = ran(suite_of("broken", "limit"), tmp_path, broken=Surprising(starts=True), limit=limit)
     assert [cell.contender for cell in done.cells] == ["limit"]
     assert ["No space left" in each.reason for each in done.breakages] == [True]
@@ -232,8 +233,8 @@ def test_surprise_in_a_contender_costs_no_other_sample(tmp_path: Path) -> None:
 
 def test_needed_room_counts_both_copies_of_the_largest_stage() -> None:
     contenders = {
-        "limit": Limit("limit", "C limit", replicated=True),
-        "limit-single": Limit("limit-single", "C limit", replicated=False),
+        "limit": Limit("limit", "C baseline", replicated=True),
+        "limit-single": Limit("limit-single", "C baseline", replicated=False),
     }
     suite = suite_of("limit", "limit-single")
     assert runner.needed_bytes(suite, contenders) == 3 * runner.SIZES[Stage.LOCAL]

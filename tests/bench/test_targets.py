@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bench import targets
-from bench.cells import FULL, QUICK
+from bench.cells import DISK_LOADS, FULL, QUICK
 from bench.scale.tables import Point, ScaleRun
 from bench.summary import Spread
 from bench.targets import TARGETS, Answer, Figure, Target
@@ -51,9 +51,10 @@ def test_speed_that_is_the_clients_own_is_marked() -> None:
 def test_table_has_the_medians_of_the_ratios_within_rounds() -> None:
     ours = [10, 200, 3000]
     others = {"limit": [20, 100, 6000], "mirror-unix": [5, 100, 9000], "repl-tls": [8, 40, 2400]}
+    others["limit-rules"] = [18, 90, 6000]
     line = targets.shown(run_of({"disk-flush": {"repl": ours, "repl-twin": ours, **others}}))[2]
     assert line.endswith(
-        "| 0.50 (0.50 – 2.00) | ≥ 0.8 | 0.95 | **no** | 2.00 | 0.40 | 0.40 | 1.00 |"
+        "| 0.50 (0.50 – 2.00) | ≥ 0.8 | 0.95 | **no** | 2.00 | 0.90 | 0.40 | 0.40 | 1.00 |"
     )
 
 
@@ -65,6 +66,25 @@ def test_row_whose_twins_are_more_than_a_tenth_apart_is_named(ours: int, agree: 
     assert "row b" not in verdict
 
 
+@pytest.mark.parametrize(("ahead", "verdict"), [(5, "**misses**"), (6, "reaches")])
+def test_rows_ahead_of_qemu_are_counted(ahead: int, verdict: str) -> None:
+    speeds = {
+        row: {"repl": [101 if number < ahead else 100], "mirror-unix": [100]}
+        for number, row in enumerate(DISK_LOADS)
+    }
+    assert f"in {ahead} of 7 rows, which {verdict} the" in targets.shown(run_of(speeds))[-1]
+
+
+def test_rows_ahead_of_qemu_are_not_counted_in_a_part_of_the_suite() -> None:
+    run = run_of({"disk-flush": {"repl": [2], "mirror-unix": [1]}})
+    assert "QEMU" not in "".join(targets.shown(run))
+
+
+def test_pgbench_is_reported_without_a_verdict() -> None:
+    (answer,) = targets.answers(run_of({"pgbench": {"repl": [10], "bare": [100]}}))
+    assert targets.markdown([answer])[2].endswith("| 0.10 (0.10 – 0.10) |  |  |  |")
+
+
 def test_what_was_not_measured_answers_nothing() -> None:
     assert targets.answers(run_of({"write-4k-1": {"repl": [99]}}), scale_run()) == []
 
@@ -72,6 +92,6 @@ def test_what_was_not_measured_answers_nothing() -> None:
 def test_target_whose_row_broke_is_named_and_one_of_another_suite_is_not() -> None:
     broken = run_of({"disk-write-1m": {"limit": [100], "mirror-tcp": [50]}})
     assert targets.unanswered(broken, scale_run(of_a_stream=1.0)) == [
-        "NOT MEASURED: 1 MiB sequential write, depth 4: ÷ the limit",
+        "NOT MEASURED: 1 MiB sequential write, depth 4: ÷ the C baseline",
         "NOT MEASURED: resync beside writes: rate of one without",
     ]
