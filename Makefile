@@ -37,6 +37,10 @@ HOT_TESTS := tests/link tests/node/worker/datapath/test_peer_writes.py \
 # What an event loop can make a difference to. It runs again on the standard library's.
 LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(wildcard $(patsubst %,tests/e2e/*/test_%.py, \
   bad_network crashes disk_errors first_sync frozen_nodes full_disk nbd_tls peer_tls switching wire workers))
+# A `python` whose C modules, and those of the daemons that it starts, are under ASan and UBSan.
+SANITIZED := REPL_TEST_PATIENCE=$${REPL_TEST_PATIENCE:-3} $(PYTHON) deploy/setup/sanitize.py
+# What `make test-sanitized` runs.
+TESTS ?= $(addprefix tests/e2e/replication/test_,crashes.py crash_keeps_good_data.py power_loss.py)
 # Seeds for `make sim`; none: new ones until it is stopped. How many processes it takes.
 SEEDS ?=
 JOBS ?= 2
@@ -54,7 +58,7 @@ REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 unexport PYTHONDONTWRITEBYTECODE
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
-.PHONY: help setup demo deb lint test test-guards test-all test-release durations bench-quick bench \
+.PHONY: help setup demo deb lint test test-guards test-all test-release test-sanitized durations bench-quick bench \
   bench-full bench-scale bench-failover bench-operations bench-micro sim sim-orders torture fuzz cases screenshot clean
 
 help: ## this list
@@ -76,9 +80,10 @@ TYPES := mypy && mypy --cache-dir=.mypy_cache/agents --scripts-are-modules \
   deploy/pacemaker/repl deploy/pacemaker/mount
 
 STATIC_STEPS := "format" "ruff format --check ." "lint" "ruff check ." \
-  "layers" "lint-imports --no-cache" "types" "$(TYPES)"
+  "layers" "lint-imports --no-cache" "C" "$(PYTHON) deploy/setup/check_c.py lint" \
+  "types" "$(TYPES)"
 
-lint: setup ## format, lint, import layers and types
+lint: setup ## format, lint, import layers, the C linter and types
 	@deploy/setup/run-steps.sh "make lint" $(STATIC_STEPS)
 
 # The core that mypy leaves idle compiles the tests. An error in them shows in the last step.
@@ -89,6 +94,7 @@ test: setup ## lint, types, the quick tests and a few of real daemons: under 5 m
 test-guards: setup ## what CI adds: the compiled build, other clients, and each feature under faults
 	@$(RUN_STEPS) \
 	  "beside: compile" "REPL_OPT_LEVEL=0 deploy/setup/compile.sh" \
+	  "arm64" "$(PYTHON) deploy/setup/check_c.py arm64" \
 	  "interpreted" "$(PYTEST) -m 'tier_ci and interpreted' $(FILES_WITH_INTERPRETED_MARK)" \
 	  "sources" "$(PYTEST) -m 'tier_ci and not interpreted' $(HOT_TESTS) $(COLD_TESTS)" \
 	  "wait for: compile" "" \
@@ -113,6 +119,9 @@ test-release: ## emulated machines, packages, pods, browser, benchmarks, second 
 	  "optimized" "$(IN_COMPILED)$(PYTEST) -m '(tier_quick or tier_ci) and not interpreted'" \
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
+
+test-sanitized: setup ## real crashes with the C modules under ASan and UBSan; TESTS=... picks others
+	@$(SANITIZED) -m pytest -q -n 2 $(TESTS)
 
 durations: setup ## record how long each test took in the last runs, which decides tiers and parts
 	@$(PYTHON) -m tests.tiers.durations '$(JOURNALS)'

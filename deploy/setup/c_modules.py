@@ -37,6 +37,20 @@ class Variant:
 
 
 ORDINARY = Variant(sysconfig.get_config_var("EXT_SUFFIX"), ("-O2",))
+#: For sanitize.py. It also turns `assert` on, and makes a signed overflow a finding.
+SANITIZED = Variant(
+    ".sanitized.so",
+    (
+        "-O1",
+        "-fsanitize=address,undefined",
+        "-fno-sanitize-recover=all",
+        "-fno-omit-frame-pointer",
+        "-fno-wrapv",
+        "-UNDEBUG",
+    ),
+)
+#: What this interpreter imports.
+RUNNING = SANITIZED if "sanitized_imports" in sys.modules else ORDINARY
 
 
 def settings(root: Path) -> tuple[dict[str, str], list[str]]:
@@ -50,7 +64,7 @@ def include_flags() -> list[str]:
     return ["-I" + sysconfig.get_path("include")]
 
 
-def build(root: Path = ROOT, variant: Variant = ORDINARY) -> list[str]:
+def build(root: Path = ROOT, variant: Variant = RUNNING) -> list[str]:
     """Bring the modules of a tree up to date, and return the names of those that were compiled.
 
     Raises BuildFailed, after it has removed the outdated module.
@@ -81,7 +95,7 @@ def _update(
 ) -> bool:
     """Compile one module unless it was made of these very inputs. Return whether it compiled."""
     stamp = module.with_name(module.name + ".stamp")
-    wanted = _digest(command, sources + headers)
+    wanted = digest(command, sources + headers)
     if _is_current(module, stamp, wanted):
         return False
     # Test processes start side by side, and only one of them shall compile.
@@ -95,13 +109,13 @@ def _update(
     return True
 
 
-def _digest(command: list[str], files: list[Path]) -> str:
+def digest(command: list[str], files: list[Path]) -> str:
     """Return a checksum of the command, the interpreter's version and the files' contents."""
-    digest = hashlib.sha256(repr((command, sys.version)).encode())
+    checksum = hashlib.sha256(repr((command, sys.version)).encode())
     for file in files:
-        digest.update(file.name.encode())
-        digest.update(hashlib.sha256(file.read_bytes()).digest())
-    return digest.hexdigest()
+        checksum.update(file.name.encode())
+        checksum.update(hashlib.sha256(file.read_bytes()).digest())
+    return checksum.hexdigest()
 
 
 def _is_current(module: Path, stamp: Path, wanted: str) -> bool:

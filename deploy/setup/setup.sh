@@ -58,6 +58,9 @@ xz-utils        unxz
 procps          ps
 groff-base      groff
 gcc             gcc
+cppcheck        cppcheck
+gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc
+libc6-dev-arm64-cross /usr/aarch64-linux-gnu/include/stdlib.h
 libc6-dev       /usr/include/stdlib.h
 python3-dev     /usr/include/python3*/Python.h
 "

@@ -29,6 +29,7 @@ NEVER_QUICK = (
     "e2e/",
     "interop/",
     "orders/",
+    "deploy/test_c_modules.py",
     "deploy/test_compile.py",
     "node/worker/datapath/test_budgets.py",
 )
