@@ -72,6 +72,17 @@ class Reservation:
         self.granted = granted
         self.epoch = -1
 
+    @property
+    def is_granted(self) -> bool:
+        """Whether `granted` has been called."""
+        return self.epoch >= 0
+
+    def overlaps(self, other: Write | Reservation) -> bool:
+        """Return whether the two ranges share a byte."""
+        return (
+            other.offset < self.offset + self.length and self.offset < other.offset + other.length
+        )
+
 
 class IntentSlots:
     """The queue of writes that wait for intent slots, in arrival order.
@@ -159,6 +170,9 @@ class ClientWrites:
         self._awaiting_lease: list[tuple[Callable[[Op], None], Op]] = []
         #: Writes and reservations that overlap one in flight, or an earlier entry of this list.
         self._blocked: list[Write | Reservation] = []
+        #: The reservations of `overtake`, and the writes whose admission waits for one of them.
+        self._overtaking: list[Reservation] = []
+        self._overtaken: list[Write] = []
         self.slots = IntentSlots(volume.intents)
         self._unacknowledged: list[Op] = []
         #: A peer disconnected that may hold the only durable copy of the writes in
@@ -208,7 +222,7 @@ class ClientWrites:
     @property
     def has_blocked_write(self) -> bool:
         """Whether a write waits for an overlapping write or reservation."""
-        return any(isinstance(entry, Write) for entry in self._blocked)
+        return bool(self._overtaken) or any(isinstance(entry, Write) for entry in self._blocked)
 
     def has_client_waiting(self, peer: Peer, *waiters: Waiter) -> bool:
         """Return whether a reply waits for this absent member; see `Peer.awaited_by`."""
@@ -256,12 +270,18 @@ class ClientWrites:
         """The number of requests that are held, queued, in flight or waiting for the mark."""
         held = len(self._held) + len(self._awaiting_lease) + len(self.slots.waiting)
         begun = len(self.in_flight) + len(self._surveyed) + len(self._zeroings.waiting)
-        return begun + len(self._blocked) + len(self._unacknowledged) + held
+        blocked = len(self._blocked) + len(self._overtaken)
+        return begun + blocked + len(self._unacknowledged) + held
 
     def unsent_bytes(self) -> int:
         """Return the payload of the writes that are held or queued, or wait for their intents."""
         size_bytes = 0
-        for entry in (*self.in_flight.values(), *self.slots.waiting, *self._blocked):
+        for entry in (
+            *self.in_flight.values(),
+            *self.slots.waiting,
+            *self._blocked,
+            *self._overtaken,
+        ):
             if isinstance(entry, Write) and entry.kind is _WRITE and not entry.launched:
                 size_bytes += entry.length
         for _method, arguments in self._held:
@@ -434,7 +454,7 @@ class ClientWrites:
         )
         volume.abandoned_writes.update(self._surveyed)
         elsewhere = [op for op in self.in_flight if op not in volume.abandoned_writes]
-        waiting = (*self.slots.waiting, *self._blocked, *self._zeroings.waiting)
+        waiting = (*self.slots.waiting, *self._blocked, *self._overtaken, *self._zeroings.waiting)
         blocked = [entry.op for entry in waiting if isinstance(entry, Write)]
         volume.outbox.forget += [*elsewhere, *blocked, *self._unacknowledged, *self._flushes]
         self.drop_held()
@@ -444,6 +464,8 @@ class ClientWrites:
         self._zeroings = Zeroings()
         self.ranges = Ranges()
         self._blocked.clear()
+        self._overtaking.clear()
+        self._overtaken.clear()
         self.slots.clear()
         self._unacknowledged.clear()
         self._flushes.clear()
@@ -457,12 +479,28 @@ class ClientWrites:
         else:
             self._blocked.append(reservation)
 
+    def overtake(self, reservation: Reservation) -> None:
+        """Grant a queued reservation now. `verify/overtaking.py` decides when that is safe."""
+        is_surveyed = any(reservation.overlaps(trim) for trim in self._surveyed.values())
+        if is_surveyed or reservation not in self._blocked:
+            return
+        # At the head of the queue, it holds back all that has yet to claim its range.
+        self._blocked.remove(reservation)
+        self._blocked.insert(0, reservation)
+        self._overtaking.append(reservation)
+        self._grant(reservation)
+
     def release(self, reservation: Reservation) -> None:
         """Unlock a reserved range, or cancel a reservation that has not been granted yet."""
         if reservation in self._blocked:
             self._blocked.remove(reservation)
         elif reservation.epoch == self._epoch:
             self.ranges.remove(reservation.offset)
+        if reservation in self._overtaking:
+            self._overtaking.remove(reservation)
+            overtaken, self._overtaken = self._overtaken, []
+            for write in overtaken:
+                self._admit(write)
         self._admit_blocked()
 
     def _grant(self, reservation: Reservation) -> None:
@@ -672,7 +710,13 @@ class ClientWrites:
         """Admit writes that wait for intent slots. Call once cleared intents are durable."""
         self.slots.made(self._admit_now)
 
+    def _is_overtaken(self, write: Write) -> bool:
+        return any(reservation.overlaps(write) for reservation in self._overtaking)
+
     def _admit_now(self, write: Write) -> None:
+        if self._overtaking and self._is_overtaken(write):
+            self._overtaken.append(write)
+            return
         self.in_flight[write.op] = write
         self.number += 1
         write.number = self.number
@@ -793,7 +837,7 @@ class ClientWrites:
                 self._blocked.append(entry)
             elif isinstance(entry, Write):
                 self._begin(entry)
-            else:
+            elif not entry.is_granted:
                 self._grant(entry)
 
     def _flush(self, op: Op, waiter: Waiter) -> None:

@@ -456,8 +456,9 @@ class Source:
             return
         is_queued = bool(self._peer.waiting_writes or self._writes.slots.waiting)
         # A write that waits for a member may keep the heal from its blocks until the resync ends.
-        # A member has had their content, which is older than any write in flight.
-        is_postponed = self._peer.is_named and is_queued
+        # A member has had their content, unless such a write has changed it.
+        is_changed = any(self._has_waiting_write(span) for span in spans)
+        is_postponed = self._peer.is_named and is_queued and not is_changed
         if is_postponed or self._lost.issuperset(_blocks_of(spans)):
             chunk.parts = _parts_around(chunk.offset, data, spans)
             if self._is_newcomer:
@@ -493,6 +494,23 @@ class Source:
             seq = self._peer.send_numbered(Type.RESYNC_WRITE, offset, len(data), 0, data)
         self._sent(seq, chunk.length, sum([len(data) for _offset, data in parts]))
         self._equal.append((seq, chunk.offset, chunk.length))
+
+    def target_can_take_over(self, span: Span) -> bool:
+        """Return whether a write to a range still waits for the target, which is a valid replica.
+
+        The target cannot supply such a range. But the write is not acknowledged, so the range is
+        not lost either: the client repeats the write on the node that takes over.
+        """
+        is_valid = self._peer.is_member and self.action is Action.SETTLE_SOURCE
+        return is_valid and self._has_waiting_write(span)
+
+    def _has_waiting_write(self, span: Span) -> bool:
+        """Return whether a write to a range waits for the end of this resync."""
+        offset, length = span
+        return any(
+            write.offset < offset + length and offset < write.offset + write.length
+            for write in self._peer.waiting_writes
+        )
 
     def may_have_sent(self, span: Span) -> bool:
         """Return False if the resync has yet to read all of a range."""

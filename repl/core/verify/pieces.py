@@ -2,7 +2,8 @@
 
 A piece is reserved first. The reservation is granted when all earlier writes to it are applied on
 both replicas, and later writes wait for it. So both replicas stand still there: a block that
-differs is a real difference, and a copy holds every acknowledged write.
+differs is a real difference, and a copy holds every acknowledged write. `overtaking.py` has the
+rule for writes that wait for a resync.
 """
 
 from __future__ import annotations
@@ -73,6 +74,11 @@ class Pieces:
 
     def __len__(self) -> int:
         return len(self._checks)
+
+    @property
+    def reservations(self) -> list[Reservation]:
+        """The reservations of the checks, oldest first, whether granted or not."""
+        return [check.reservation for check in self._checks]
 
     def check(self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None]) -> None:
         """Compare a piece, and call `then` when the aim is reached or the check is interrupted."""
@@ -205,6 +211,9 @@ class _Check(Check):
             self._note_lost(proof, proof.damaged_here | unsupplied)
             self._complete(proof)
             return
+        if self._aim.heals and (kept := self._kept_there(unsupplied)):
+            self._fail_replica(f"read at {kept[0][0]}: the peer lacks a write that waits for it")
+            return
         if self._is_leaving_out and (unproven := unsupplied & ~proof.knows(here)):
             self._prove_loss(proof, unproven)
             return
@@ -221,6 +230,17 @@ class _Check(Check):
         """Return the blocks that this replica cannot read, and that the peer cannot supply."""
         supplied = proof.unreadable_here & ~proof.unreadable_there & ~proof.damaged_there
         return proof.unreadable_here & ~(self._current_there(supplied) | proof.good_there)
+
+    def _kept_there(self, mask: int) -> list[Span]:
+        """Return those of the blocks that the peer cannot supply, but could serve as primary."""
+        source = None if self._peer is None else self._peer.source
+        if source is None:
+            return []
+        return [span for span in self._spans(mask) if source.target_can_take_over(span)]
+
+    def _fail_replica(self, why: str) -> None:
+        self._replicas.volume.outbox.add_verify_job(Fail(why))
+        self._finish()
 
     @property
     def _is_leaving_out(self) -> bool:
@@ -239,8 +259,7 @@ class _Check(Check):
         """
         if (VerifyStep.ADOPT, False) in self._tried:
             why = f"read at {self._spans(lost)[0][0]}: no replica has it, and it can get no digest"
-            self._replicas.volume.outbox.add_verify_job(Fail(why))
-            self._finish()
+            self._fail_replica(why)
             return
         self._tried.add((VerifyStep.ADOPT, False))
         self._have_adopted(lost, proof.expected, self._compare, is_remote=False)

@@ -63,6 +63,7 @@ class Urgent:
         """List as lost the blocks of a range that no replica can supply. `then` may run at once.
 
         Nothing is listed of a piece without any readable block, because the whole disk may be gone.
+        Nor is a block that a member can still serve, if it takes over.
         """
         start, end = offset - offset % pieces.PIECE_BYTES, offset + length
         left = self._pieces_of([(start, end + -end % pieces.PIECE_BYTES - start)])
@@ -74,7 +75,8 @@ class Urgent:
             else:
                 # During a resync, the check says nothing of the other blocks' differences.
                 for span in outcome.lost:
-                    self._on_seen(seen.within(span))
+                    if not self._can_member_take_over(span):
+                        self._on_seen(seen.within(span))
             check_next()
 
         def check_next() -> None:
@@ -84,6 +86,10 @@ class Urgent:
                 then()
 
         check_next()
+
+    def _can_member_take_over(self, span: Span) -> bool:
+        sources = [peer.source for peer in self._volume.members()]
+        return any(source is not None and source.target_can_take_over(span) for source in sources)
 
     def fetch(self, spans: list[Span], then: Callable[[Fetched], None]) -> None:
         """Get the current content of blocks that may be damaged here. `then` may run at once."""

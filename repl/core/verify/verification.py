@@ -28,7 +28,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.state.feature import Feature, Opening, PollTime
 from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.verify import orders, partial_writes, report
+from repl.core.verify import orders, overtaking, partial_writes, report
 from repl.core.verify.background import Background
 from repl.core.verify.failed_reads import FailedReads
 from repl.core.verify.links import Link, Links
@@ -56,6 +56,7 @@ class Verification(Feature):
 
     def __init__(self, volume: VolumeState, writes: ClientWrites) -> None:
         self._volume = volume
+        self._writes = writes
         self._writes = writes
         self.state = VerifyState(Sectors(volume))
         self.findings = Findings()
@@ -292,6 +293,7 @@ class Verification(Feature):
         """End the term as soon as its conditions change. Called in each turn while `is_active`."""
         for checks in self._all_checks:
             checks.replicas.check_term()
+        overtaking.begin_checks(self._volume, self._writes, self._links.checks, self._alone)
         is_checking = any(checks or checks.replicas.is_busy for checks in self._all_checks)
         self.is_active = is_checking or bool(self._sweep) or self._background.checks is not None
 

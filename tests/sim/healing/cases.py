@@ -12,16 +12,20 @@ from collections.abc import Iterator
 from dataclasses import replace
 from unittest import mock
 
+from repl.core.model.pins import Trust
+from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verify_jobs import Fetched, VerifyOrder
 from repl.core.verify import background
-from tests.sim.disk import BLOCK_BYTES
+from tests.sim import node as nodes
+from tests.sim.client import Client
+from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.features import plan_of
 from tests.sim.geometry import MIB, Geometry, applied
 from tests.sim.healing import seeds
 from tests.sim.healing.checker import work_of
 from tests.sim.healing.work import FILE_NAME, KEEPS
-from tests.sim.ledger import OpKind
+from tests.sim.ledger import Op, OpKind
 from tests.sim.network import Link
 from tests.sim.scenario import Scenario
 from tests.sim.verifying.seeds import run_order
@@ -87,6 +91,27 @@ def paired() -> Iterator[Pair]:
         yield Pair(Scenario(plan))
 
 
+def write_without_secondary(pair: Pair, spans: list[tuple[int, int]]) -> list[Op]:
+    """Crash the secondary, and submit writes that then wait for it."""
+    world = pair.world
+    client = Client(world, pair.scenario.plan.load)
+    client.attach_to(pair.primary)
+    pair.secondary.crash()
+    pair.until(lambda: pair.primary.core.state.peers[pair.secondary.name].phase is Phase.DOWN)
+    writes = [Op(world.next_version(), OpKind.WRITE, *span, False) for span in spans]
+    for write in writes:
+        client.submit(write)
+    pair.scenario.run(0.1)
+    return writes
+
+
+def recover_with_bad_sector(pair: Pair) -> None:
+    """Make the primary's sector at `AT` unreadable, and begin a resync that compares it."""
+    pair.checker.spoil(pair.primary, AT)
+    with mock.patch.object(nodes, "judge_backing", return_value=Trust.UNPROVEN):
+        pair.secondary.start()
+
+
 def leave_out_a_block(pair: Pair) -> None:
     pair.lose_secondary()
     pair.write(AT)
@@ -143,6 +168,12 @@ def scan_under_a_waiting_write(pair: Pair) -> None:
     pair.scenario.run(3.0)
 
 
+def repair_a_sector_under_a_waiting_write(pair: Pair) -> None:
+    (write,) = write_without_secondary(pair, [(AT + SECTOR_BYTES, SECTOR_BYTES)])
+    recover_with_bad_sector(pair)
+    pair.until(lambda: write.acked and pair.world.established())
+
+
 CASES = {
     case.__name__: case
     for case in (
@@ -152,6 +183,7 @@ CASES = {
         crash_after_the_intent_is_cleared,
         crash_after_a_write_to_listed_damage,
         scan_under_a_waiting_write,
+        repair_a_sector_under_a_waiting_write,
     )
 }
 

@@ -1467,6 +1467,15 @@ MUTANTS: tuple[Mutant, ...] = (
         features="digests",
     ),
     mutant(
+        "take-a-block-from-a-target-that-lacks-a-waiting-write",
+        "_Check._current_there",
+        "if source is None:",
+        "if source is None or self._peer.waiting_writes:",
+        Rule.REPAIR,
+        *DATA,
+        case="repair_a_sector_under_a_waiting_write",
+    ),
+    mutant(
         "watch-without-the-changes-in-flight",
         "Coverage.watch",
         "watches[-1].touched.mark(offset, length)",
