@@ -17,30 +17,30 @@ JOURNALS := $(CURDIR)/.cache/journals
 JOURNAL = $(JOURNALS)/$@$(if $(PART),-$(subst /,-of-,$(PART)))
 RUN_STEPS = $(if $(filter 1,$(RESUME)),,rm -rf '$(JOURNAL)';) deploy/setup/run-steps.sh "make $@"
 # run-steps.sh sets STEP. tests/tiers/rules.py gives each test its tier.
-ONE_PYTEST = $(PYTHON) -m pytest -q --journal='$(JOURNAL)'/\$$STEP.jsonl$(if $(PART), --part $(PART))
+PYTEST_ARGUMENTS = -m pytest -q --journal='$(JOURNAL)'/\$$STEP.jsonl$(if $(PART), --part $(PART))
+ONE_PYTEST = $(PYTHON) $(PYTEST_ARGUMENTS)
 PYTEST = $(ONE_PYTEST) -n $(TEST_WORKERS) --dist worksteal
 # In the first two tiers no file takes long, and a file's tests may share their daemons.
 PYTEST_BY_FILE = $(ONE_PYTEST) -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder
-# The later tiers meet the hot path compiled, as an installation has it. What a compiled build does
-# not allow (the marker `interpreted`) meets the sources as they are.
-IN_COMPILED := cd build/compiled && test -e compiled-stamp && ../../
-# Collecting only these files takes a fraction of the time.
-FILES_WITH_INTERPRETED_MARK = $(shell grep -rlw --include='test_*.py' interpreted tests | sort)
-# These meet little of the hot path, so CI runs them only on the sources, beside the compiler.
-COLD_TESTS := tests/api tests/attach tests/backup tests/bench tests/cli tests/cluster tests/config \
-  tests/csi tests/deploy tests/disk/replica tests/disk/undo tests/messages tests/meta tests/node/http \
-  tests/node/supervisor/pacemaker tests/sim/test_mutants.py tests/tiers
-# These run on both builds.
-HOT_TESTS := tests/link tests/node/worker/datapath/test_peer_writes.py \
-  tests/node/worker/datapath/test_client_writes.py \
-  tests/e2e/replication/test_crashes.py::test_secondary_killed_during_its_resync_continues_it
+# With the lane, real daemons send few requests through Python. These run again without it.
+PYTHON_PATH_TESTS := $(addprefix tests/e2e/,replication/test_crashes.py replication/test_first_sync.py \
+  replication/test_frozen_nodes.py replication/test_power_loss.py::test_lone_power_cut \
+  disks/test_disk_errors.py disks/test_full_disk.py mounts/test_attachments.py \
+  network/test_nbd_late_writes.py network/test_peer_tls.py network/test_wire.py) \
+  $(addprefix tests/interop/,test_libnbd_async.py test_libnbd_binding.py test_over_tls.py)
+WITHOUT_LANE := export REPL_LANE=off;
 # What an event loop can make a difference to. It runs again on the standard library's.
 LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(wildcard $(patsubst %,tests/e2e/*/test_%.py, \
   bad_network crashes disk_errors first_sync frozen_nodes full_disk nbd_tls peer_tls switching wire workers))
-# A `python` whose C modules, and those of the daemons that it starts, are under ASan and UBSan.
-SANITIZED := REPL_TEST_PATIENCE=$${REPL_TEST_PATIENCE:-3} $(PYTHON) deploy/setup/sanitize.py
-# What `make test-sanitized` runs.
-TESTS ?= $(addprefix tests/e2e/replication/test_,crashes.py crash_keeps_good_data.py power_loss.py)
+# The C modules, also those of the daemons, run under ASan and UBSan, which makes all of it slower.
+SANITIZED_PYTEST = REPL_TEST_PATIENCE=$(or $(REPL_TEST_PATIENCE),3) \
+  $(PYTHON) deploy/setup/sanitize.py $(PYTEST_ARGUMENTS) -n 2
+# What `make test-sanitized` runs, and the part of it that CI runs.
+SANITIZED_UNIT_TESTS := tests/core/test_wire_in_c.py tests/nbdserver/linux/test_calls.py
+TESTS ?= $(SANITIZED_UNIT_TESTS) \
+  $(addprefix tests/e2e/replication/test_,crashes.py crash_keeps_good_data.py power_loss.py)
+SANITIZED_GUARDS := $(SANITIZED_UNIT_TESTS) \
+  tests/e2e/replication/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing
 # Seeds for `make sim`; none: new ones until it is stopped. How many processes it takes.
 SEEDS ?=
 JOBS ?= 2
@@ -91,37 +91,30 @@ test: setup ## lint, types, the quick tests and a few of real daemons: under 5 m
 	@$(RUN_STEPS) "beside: bytecode" "$(PYTHON) -m pytest --collect-only >/dev/null || true" \
 	  $(STATIC_STEPS) "wait for: bytecode" "" "tests" "$(PYTEST_BY_FILE) -m tier_quick"
 
-test-guards: setup ## what CI adds: the compiled build, other clients, and each feature under faults
+test-guards: setup ## what CI adds: other clients, each feature under faults, arm64 and the sanitizers
 	@$(RUN_STEPS) \
-	  "beside: compile" "REPL_OPT_LEVEL=0 deploy/setup/compile.sh" \
 	  "arm64" "$(PYTHON) deploy/setup/check_c.py arm64" \
-	  "interpreted" "$(PYTEST) -m 'tier_ci and interpreted' $(FILES_WITH_INTERPRETED_MARK)" \
-	  "sources" "$(PYTEST) -m 'tier_ci and not interpreted' $(HOT_TESTS) $(COLD_TESTS)" \
-	  "wait for: compile" "" \
-	  "compiled" "$(IN_COMPILED)$(PYTEST_BY_FILE) -m '(tier_quick or tier_ci) and not interpreted' \
-	    $(COLD_TESTS:%=--ignore %)"
+	  "tests" "$(PYTEST_BY_FILE) -m tier_ci" \
+	  "python-path" "$(WITHOUT_LANE) $(PYTEST_BY_FILE) -m 'tier_quick or tier_ci' $(PYTHON_PATH_TESTS)" \
+	  "sanitized" "$(SANITIZED_PYTEST) $(SANITIZED_GUARDS)"
 
 test-all: ## the slow tests that CI leaves out; in parts with PART=1/4, and what is left with RESUME=1
 	@deploy/setup/setup.sh slow
 	@$(RUN_STEPS) \
-	  "beside: compile" "deploy/setup/compile.sh" \
-	  "interpreted" "$(PYTEST) -m 'tier_all and interpreted' $(FILES_WITH_INTERPRETED_MARK)" \
-	  "wait for: compile" "" \
-	  "simulator" "$(IN_COMPILED)$(PYTEST) -n 2 -o timeout=3600 -m 'tier_all and not interpreted' tests/sim" \
-	  "compiled" "$(IN_COMPILED)$(PYTEST) -m 'tier_all and not interpreted' --ignore tests/sim"
+	  "simulator" "$(PYTEST) -n 2 -o timeout=3600 -m tier_all tests/sim" \
+	  "tests" "$(PYTEST) -m tier_all --ignore tests/sim"
 
 test-release: ## emulated machines, packages, pods, browser, benchmarks, second event loop; PART, RESUME
 	@deploy/setup/setup.sh release
 	@$(RUN_STEPS) \
-	  "compile" "deploy/setup/compile.sh" \
-	  "alone" "$(ONE_PYTEST) -m 'tier_release and (alone or interpreted)'" \
-	  "compiled" "$(IN_COMPILED)$(PYTEST) -n 2 -m 'tier_release and not alone and not interpreted'" \
-	  "optimized" "$(IN_COMPILED)$(PYTEST) -m '(tier_quick or tier_ci) and not interpreted'" \
-	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
-	    'not slow and not interpreted' $(LOOP_TESTS)"
+	  "alone" "$(ONE_PYTEST) -m 'tier_release and alone'" \
+	  "tests" "$(PYTEST) -n 2 -m 'tier_release and not alone'" \
+	  "python-path" "$(WITHOUT_LANE) $(PYTEST) -m 'tier_quick or tier_ci' -k 'not lane' tests/e2e tests/interop" \
+	  "sanitized" "$(SANITIZED_PYTEST) $(TESTS)" \
+	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(PYTEST) -m 'not slow' $(LOOP_TESTS)"
 
 test-sanitized: setup ## real crashes with the C modules under ASan and UBSan; TESTS=... picks others
-	@$(SANITIZED) -m pytest -q -n 2 $(TESTS)
+	@$(RUN_STEPS) "sanitized" "$(SANITIZED_PYTEST) $(TESTS)"
 
 durations: setup ## record how long each test took in the last runs, which decides tiers and parts
 	@$(PYTHON) -m tests.tiers.durations '$(JOURNALS)'
@@ -135,48 +128,39 @@ screenshot: ## the README's picture of the web page, from real nodes: docs/web.p
 
 bench-quick: ## the published table: the disk and PostgreSQL, beside the limit and QEMU; as root, 6 minutes
 	@deploy/setup/setup.sh bench
-	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench run quick $(REPEATED)
 
 bench: ## about 70 cells in 15 minutes: build/bench/standard.{json,md,svg} (bench/README.md)
 	@deploy/setup/setup.sh bench
-	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench run standard $(REPEATED)
 
 bench-full: ## every row, in samples of 5 s, under two hours: build/bench/full.{json,md,svg}
 	@deploy/setup/setup.sh bench
-	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench run full $(REPEATED)
 
 bench-scale: ## what grows with volumes, clients, dirty blocks; how long changes of state take
 	@deploy/setup/setup.sh bench
-	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench scale $(REPEATED)
 
 bench-failover: ## power cuts, switches, crashes, sick nodes and a saturated machine; as root, an hour
 	@deploy/setup/setup.sh bench
-	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench failover $(REPEATED)
 
 bench-operations: setup ## what a reload, a grow, a verify, the histograms and replctl status cost; 3 minutes
-	@deploy/setup/compile.sh
-	@$(IN_COMPILED)$(PYTHON) -m bench.operations
+	@$(PYTHON) -m bench.operations
 
 bench-micro: setup ## what the Python between two system calls costs (bench/README.md)
-	@deploy/setup/compile.sh
-	@$(IN_COMPILED)$(PYTHON) -m pytest -q bench/micro*.py --benchmark-only \
+	@$(PYTHON) -m pytest -q bench/micro*.py --benchmark-only \
 	  --benchmark-columns=min,median,ops
 
 sim: setup ## simulated faults until stopped, or make sim SEEDS=1..1000
-	@deploy/setup/compile.sh
-	@$(IN_COMPILED)$(PYTHON) -m tests.sim --jobs $(JOBS) $(if $(SEEDS),--seeds $(SEEDS))
+	@$(PYTHON) -m tests.sim --jobs $(JOBS) $(if $(SEEDS),--seeds $(SEEDS))
 
 sim-orders: setup ## simulated orders on the catalogue until stopped, or make sim-orders SEEDS=1..100
 	@$(PYTHON) -m tests.orders $(if $(SEEDS),--seeds $(SEEDS))
 
 torture: setup ## real nodes under random kills, stops, cuts and full disks until stopped, or ROUNDS=200, DURATION=2h, ENGINE=etcd
-	@deploy/setup/compile.sh
-	@$(IN_COMPILED)$(PYTHON) -m tests.torture $(if $(DURATION),--duration $(DURATION)) \
+	@$(PYTHON) -m tests.torture $(if $(DURATION),--duration $(DURATION)) \
 	  $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SEED),--seed $(SEED)) $(if $(ENGINE),--engine $(ENGINE))
 
 # An hour for each target would be most of a night.

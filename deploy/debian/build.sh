@@ -5,7 +5,7 @@
 #
 # REVISION (default 1) is the Debian revision. Raise it to replace a package of the same version.
 # DEBFULLNAME and DEBEMAIL name the maintainer. By default they are git's user, or else this account.
-# REPL_COMPILE=no leaves the hot path interpreted. pip fetches the Python libraries, and follows its
+# REPL_COMPILE=no leaves out the C modules. pip fetches the Python libraries, and follows its
 # usual variables, such as PIP_CONSTRAINT and PIP_FIND_LINKS.
 set -euo pipefail
 # The package is for the system's Python, whatever else is on the caller's PATH.

@@ -1,6 +1,6 @@
 """Print the package's copyright file: the project's licence, and that of everything it bundles.
 
-    licences.py BUNDLED-SITE-PACKAGES TOOLS-SITE-PACKAGES
+    licences.py BUNDLED-SITE-PACKAGES
     licences.py --check
 
 It fails if a bundled library, or a part of one, has a licence whose text would be missing.
@@ -20,8 +20,7 @@ OWN_NAME = "repl-nbd"
 DOCUMENTS = Path("/usr/share/doc")
 INTRODUCTION = """\
 The Python libraries below are in /usr/lib/repl, as their authors publish them. The source of each
-is in the Python Package Index under that name and version. The compiled modules of repl also
-contain the runtime of mypyc, which is a part of mypy.
+is in the Python Package Index under that name and version.
 
 On Debian, /usr/share/common-licenses has these licences in full: Apache-2.0, CC0-1.0, GPL-2, GPL-3
 and LGPL-2.1. The texts of the others that a part of a library names are in this file."""
@@ -109,9 +108,8 @@ def has_texts(expression: str) -> bool:
     return any({*choice.split()} - {"AND"} <= KNOWN for choice in text.split(" OR "))
 
 
-def main(bundled: str, tools: str) -> None:
+def main(bundled: str) -> None:
     libraries = [each for each in distributions(path=[bundled]) if each.name != OWN_NAME]
-    libraries += distributions(name="mypy", path=[tools])
     libraries.sort(key=lambda library: library.name.lower())
     paragraphs = [Path("LICENSE").read_text().strip(), INTRODUCTION]
     paragraphs.append("\n".join(f"  {each.name} {each.version}" for each in libraries))

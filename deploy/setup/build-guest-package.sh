@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the Debian package for the machine of build-systemd-guest.sh, in a chroot of a copy of that
-# machine's root. The machine itself gets no compiler. Needs root and five minutes. Does nothing if
+# machine's root. The machine itself gets no compiler. Needs root and a few minutes. Does nothing if
 # the package is up to date.
 #
 #   build-guest-package.sh FOLDER

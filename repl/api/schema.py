@@ -1083,7 +1083,7 @@ class NodeStatus(TypedDict):
 
     node: Annotated[Word, "The node's name."]
     version: Annotated[Word, "The daemon's version."]
-    build: Annotated[Word, "The build of the hot path: `compiled` or `interpreted`."]
+    build: Annotated[Word, "`compiled` with the C modules, or `interpreted` without them."]
     nbd: Annotated[NodeNbdStatus, "The NBD listener."]
     listeners: Annotated[list[ListenerStatus], "The TCP listeners."]
     config: NotRequired[Annotated[ConfigStatus, "The configuration in use."]]

@@ -1,6 +1,7 @@
 """The frames' codec gives the same results in C as in Python, also for damaged input."""
 
 import functools
+import importlib.util
 import sys
 from unittest import mock
 
@@ -9,21 +10,22 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import repl.core
+from repl.core import _wire
 from repl.core.wire import HEADER_BYTES, Type
-from tests.support.in_c import ROOT, built, load
 
-SOURCE = "repl/core/_wire.c"
 NUMBERS = st.integers(0, 9) | st.integers(0, (1 << 64) - 1)
 
 
 @functools.cache
 def wire(*, in_c):
-    module = built(SOURCE) if in_c else None
+    module = _wire if in_c else None
     with (
         mock.patch.dict(sys.modules, {"repl.core._wire": module}),
         mock.patch.object(repl.core, "_wire", module, create=True),
     ):
-        made = load("wire", ROOT / "repl/core/wire.py")
+        spec = importlib.util.spec_from_file_location("wire", repl.core.wire.__file__)
+        made = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(made)
     assert (made._decode_in_c is not None) == in_c
     made.PAYLOAD_BYTES_MAX = 60
     return made
@@ -64,11 +66,11 @@ def test_the_decoder_in_c_takes_every_valid_frame_and_no_bit_may_differ():
     frame = c.encode_header(Type.WRITE, b"data", 1, 2, 4, 5, 6) + b"data"
     arguments = 60, c._TYPE_TABLE, c._RULE_TABLE
     stream = memoryview(frame + c.encode_header(Type.SYNC, b"") + c.encode_control(Type.HELLO, {}))
-    assert built(SOURCE).decode(stream, 0, len(stream), *arguments, []) == len(stream)
+    assert _wire.decode(stream, 0, len(stream), *arguments, []) == len(stream)
     for bit in range(8 * len(frame)):
         damaged = bytearray(frame)
         damaged[bit // 8] ^= 1 << bit % 8
-        assert not built(SOURCE).decode(memoryview(damaged), 0, len(frame), *arguments, [])
+        assert not _wire.decode(memoryview(damaged), 0, len(frame), *arguments, [])
 
 
 @pytest.mark.parametrize(("start", "end"), [(-1, 0), (0, -1), (0, HEADER_BYTES + 1)])

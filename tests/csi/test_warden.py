@@ -23,7 +23,6 @@ def test_pods_move_and_no_rule_breaks_under_random_faults(count):
     assert sum(World(seed).play().removed for seed in range(count)) > count
 
 
-@pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("owner", "name", "old", "new", "rule"),
     [

@@ -1,7 +1,6 @@
 """pip installs a working product from a checkout, a wheel and a git URL, on old and new Pythons.
 
-Only the newest Python's wheel is compiled, because that takes minutes. The other two ways build a
-wheel too, and the rest of the tests meet the compiled code on the oldest.
+The installation from a git URL is made without the C modules.
 
 The newest Python also runs a whole cluster, with conda-forge's etcd if the set-up has fetched it.
 """
@@ -26,8 +25,6 @@ from tests.support.tour import take_tour
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 OLDEST = (3, 11)
-#: The checkout, also for a test that runs in its copy in build/compiled.
-SOURCE = ROOT.parents[1] if ROOT.parts[-2:] == ("build", "compiled") else ROOT
 
 
 def run(*command, cwd, **variables):
@@ -68,11 +65,11 @@ class InstalledNode(Node):
 def checkout(tmp_path):
     """A repository with the files that git would keep, as they are now."""
     folder = tmp_path / "checkout"
-    listed = run("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=SOURCE)
+    listed = run("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=ROOT)
     for name in filter(None, listed.split("\0")):
-        if os.path.lexists(SOURCE / name):
+        if os.path.lexists(ROOT / name):
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(SOURCE / name, folder / name, follow_symlinks=False)
+            shutil.copy(ROOT / name, folder / name, follow_symlinks=False)
     run("git", "init", "-q", cwd=folder)
     run("git", "add", ".", cwd=folder)
     run("git", "-c", "user.name=t", "-c", "user.email=t@localhost", "commit", "-qmt", cwd=folder)
@@ -87,27 +84,17 @@ def test_installation_serves_a_volume_without_the_checkout(
     run(found[choose(found)], "-m", "venv", "venv", cwd=tmp_path)
     pip, replctl = (tmp_path / "venv/bin" / name for name in ("pip", "replctl"))
     source = f"git+{checkout.as_uri()}" if way == "git" else checkout
-    is_compiled = way == "wheel"
-    if is_compiled:
-        run(
-            pip,
-            "wheel",
-            "--no-deps",
-            checkout,
-            cwd=tmp_path,
-            REPL_COMPILE="yes",
-            REPL_OPT_LEVEL="0",
-        )
+    is_compiled = way != "git"
+    if way == "wheel":
+        run(pip, "wheel", "--no-deps", checkout, cwd=tmp_path, REPL_COMPILE="yes")
         (source,) = tmp_path.glob("*.whl")
-    run(pip, "install", source, cwd=tmp_path, REPL_COMPILE="no")
+    run(pip, "install", source, cwd=tmp_path, REPL_COMPILE="auto" if is_compiled else "no")
     shutil.rmtree(checkout)
 
     (site,) = tmp_path.glob("venv/lib/python*/site-packages")
-    data = [
-        path for path in (SOURCE / "repl").rglob("*") if path.suffix in (".js", ".css", ".html")
-    ]
-    data += (SOURCE / "repl/cluster/setup/units").glob("repl*")
-    assert not [path for path in data if not (site / path.relative_to(SOURCE)).is_file()]
+    data = [path for path in (ROOT / "repl").rglob("*") if path.suffix in (".js", ".css", ".html")]
+    data += (ROOT / "repl/cluster/setup/units").glob("repl*")
+    assert not [path for path in data if not (site / path.relative_to(ROOT)).is_file()]
 
     node = InstalledNode("alpha", tmp_path / "n", (VolumeSpec("r0", MIB),), root=tmp_path)
     try:
@@ -135,7 +122,7 @@ def test_installation_serves_a_volume_without_the_checkout(
         assert node.stop() == 0
     finally:
         node.clean_up()
-    if is_compiled:
+    if way == "wheel":
         if (other_etcd := ROOT / ".cache/conda-etcd/bin/etcd").exists():
             monkeypatch.setattr(etcd, "ETCD", other_etcd)
         with Nodes.make(3, tls=True, lease_s=2) as nodes:

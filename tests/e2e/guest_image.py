@@ -174,15 +174,13 @@ def _add_python(archive: Archive, interpreter: Path) -> list[Path]:
         name, file = line.split("\t")
         path = Path(file)
         ours = path.is_relative_to(ROOT)
-        if ours and path.suffix != ".py":
-            # The guest is slow for other reasons: it takes the sources of what is compiled here.
-            path = path.with_name(path.name.partition(".")[0] + ".py")
-            if not path.exists():
-                continue  # what the compiled modules have in common
-        if path.suffix != ".py":
-            extensions.append(path)
-            continue
         target = Path(PROJECT) / path.relative_to(ROOT) if ours else path
+        if path.suffix != ".py":
+            if ours:  # these need no library but libc
+                archive.add_file(str(target), path.read_bytes(), 0o755)
+            else:
+                extensions.append(path)
+            continue
         archive.add_file(str(target.with_suffix(".pyc")), _compiled(path, name))
     # By these the interpreter finds its library.
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"

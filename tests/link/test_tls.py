@@ -307,7 +307,6 @@ def test_a_server_that_gets_anything_but_tls_says_so(folder: Path) -> None:
     play(script)
 
 
-@pytest.mark.interpreted
 def test_peer_that_asks_for_new_keys_without_end_is_dropped(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -58,7 +58,6 @@ def run(folder: Path, proofs: Iterable[str]) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.interpreted
 def test_the_proofs_hold_while_every_sync_is_there(copy: Path) -> None:
     proofs = sorted(set(PROOFS.values()))
     said = run(copy, proofs)
@@ -66,7 +65,6 @@ def test_the_proofs_hold_while_every_sync_is_there(copy: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.interpreted
 @pytest.mark.parametrize("place", places(), ids=lambda place: place.name)
 def test_the_proof_of_a_sync_fails_without_it(copy: Path, place: Place) -> None:
     source = copy / place.path

@@ -21,7 +21,6 @@ from tests.nbdserver.raw_client import disc, eventually, read, request, write
 
 
 @pytest.mark.covers("nbd/server-bug")
-@pytest.mark.interpreted
 def test_error_of_ours_ends_the_client_that_met_it_and_no_other(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -24,7 +24,6 @@ def test_duration_counts_in_the_first_bucket_whose_bound_it_does_not_exceed(adde
     assert histogram.sum_s == pytest.approx(sum(each * count for each, count in added))
 
 
-@pytest.mark.interpreted
 def test_requests_are_timed_by_command_with_one_reading_for_each_batch(monkeypatch):
     readings = [1.0, 1.5, 4.0]
     monkeypatch.setattr(latency, "_monotonic", lambda: readings.pop(0))

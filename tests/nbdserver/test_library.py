@@ -47,7 +47,6 @@ def test_every_released_name_still_exists(released):
     assert not missing
 
 
-@pytest.mark.interpreted  # a compiled function has no Python signature
 def test_every_released_call_is_still_valid(released):
     for path, old in released.items():
         if old is not None:

@@ -16,7 +16,6 @@ SEEDS = (1, 4, *range(2, 12))
 
 
 @pytest.mark.slow
-@pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("owner", "name", "broken"),
     [

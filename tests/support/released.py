@@ -28,9 +28,7 @@ def released_tree(release: str = RELEASE_0_1) -> Path:
     tree = cache / f"release-{release}"
     if tree.exists():
         return tree
-    # `build/compiled` is a copy of the tree inside the checkout; `archive` needs the top folder.
-    top = _git(ROOT, "rev-parse", "--show-toplevel").decode().strip()
-    archive = _git(top, "archive", release, "repl", "nbdserver", "deploy/systemd")
+    archive = _git(ROOT, "archive", release, "repl", "nbdserver", "deploy/systemd")
     cache.mkdir(exist_ok=True)
     unpacked = tempfile.mkdtemp(prefix="unpacking-", dir=cache)
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:

@@ -16,7 +16,7 @@ from repl.system import build as installed
 def version(session: Session) -> None:
     """Print the versions of replctl and repld.
 
-    Also show whether the hot path is compiled, in this installation and in the running daemon.
+    Also show whether this installation and the running daemon have the C modules (`compiled`).
     """
     daemon: str | None = None
     build = why = ""

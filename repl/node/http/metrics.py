@@ -293,7 +293,7 @@ def _clients_by_route(volume: VolumeStatus) -> dict[str, float]:
 METRICS: Final = (
     _BUILD.metric(
         "repl_build_info",
-        "Always 1. `build` is that of the hot path: `compiled` or `interpreted`.",
+        "Always 1. `build` is `compiled` with the C modules, or `interpreted` without them.",
         lambda _: 1,
     ),
     _NODE.metric("repl_health", "The verdict of `replctl status`.", _health, by="level"),

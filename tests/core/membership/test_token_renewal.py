@@ -50,7 +50,6 @@ def test_both_crash_at_a_step_of_the_renewal_and_meet_again(node, held):
     assert pair.alpha.peer_state.is_established and pair.beta.peer_state.is_established
 
 
-@pytest.mark.interpreted
 def test_peer_that_ignores_renewals_is_still_recognised(monkeypatch):
     monkeypatch.setattr(TokenRenewal, "on_status", lambda self, fields: None)
     pair = established_pair()

@@ -34,7 +34,6 @@ FIELDS = attributes_of("self", method("repl/core/model/outbox.py", "__init__"))
 CARRY_OUT = method("repl/node/worker/datapath/loop.py", "_carry_out")
 
 
-@pytest.mark.interpreted
 @pytest.mark.parametrize("field", FIELDS)
 def test_any_one_effect_is_enough_for_an_outbox_to_be_taken(field: str) -> None:
     box = Outbox()

@@ -7,8 +7,6 @@ import pytest
 from repl.core.model.snapshot_index import BACKUP, OPERATOR, Snapshot
 from repl.core.snapshots.lacks import PATIENCE_S, Lacks
 
-pytestmark = pytest.mark.interpreted
-
 
 class Scene:
     """Alpha's view of a pair in sync, in which `lacking` does not hold the snapshot monday."""

@@ -12,9 +12,6 @@ from repl.core.model.record import VolumeRecord
 from tests.core.every_phase import at
 from tests.core.pair_of_cores import ALPHA_ID, BETA_ID, Pair, data, established_pair
 
-#: What keeps a law is put out of action by name, which compiled code does not look up.
-pytestmark = pytest.mark.interpreted
-
 
 def write(pair: Pair, fill: int = 1) -> None:
     pair.alpha.write(0, data(fill))

@@ -226,7 +226,6 @@ def test_a_failed_sync_is_told_from_a_lack_of_space():
     assert blocks_in(stored.delta) == set()
 
 
-@pytest.mark.interpreted
 def test_a_file_that_entries_cannot_address_counts_as_full(monkeypatch):
     monkeypatch.setattr(deltas, "FILE_BYTES_MAX", LAYOUT.log_offset + 2 * BLOCK_BYTES)
     delta = Stored().delta

@@ -21,8 +21,6 @@ def upgrade_files(installed):
     for package in ("repl", "nbdserver"):
         shutil.rmtree(installed / package)
         (installed / package).symlink_to(ROOT / package)
-    for library in ROOT.glob("*__mypyc.*.so"):
-        (installed / library.name).symlink_to(library)
 
 
 @pytest.mark.slow

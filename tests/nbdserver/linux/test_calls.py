@@ -11,14 +11,13 @@ import types
 import pytest
 
 from nbdserver.disk import ring as rings
-from nbdserver.linux import calls
-from tests.support.in_c import built
+from nbdserver.linux import _calls, calls
 
 
 @pytest.fixture(params=["c", "python"])
 def version(request):
     if request.param == "c":
-        return built("nbdserver/linux/_calls.c")
+        return _calls
     twins = {k.removeprefix("python_"): v for k, v in vars(calls).items() if "python_" in k}
     return types.SimpleNamespace(Queues=calls.PythonQueues, **twins)
 
@@ -104,7 +103,7 @@ def test_operations_pass_the_queues_for_several_laps(version, descriptor, monkey
 
 
 def test_queues_in_c_refuse_a_layout_beyond_their_mapping():
-    queues, page = built("nbdserver/linux/_calls.c").Queues, mmap.mmap(-1, 4096)
+    queues, page = _calls.Queues, mmap.mmap(-1, 4096)
     for layout in ((4096, 0, 0, 0, 1), (0, 0, 0, 4000, 16), (0, 0, 0, 0, 0)):
         with pytest.raises(ValueError, match="layout"):
             queues(0, 0, page, page, calls.Layout(*layout))

@@ -65,7 +65,6 @@ class Relayed:
         self.server.close()
 
 
-@pytest.mark.interpreted
 @pytest.mark.covers("nbd/tls-unread")
 def test_client_that_reads_nothing_after_the_server_closed_is_disconnected(
     folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -113,7 +112,6 @@ def test_bytes_changed_on_the_way_end_the_connection_and_are_not_passed_on(folde
     play(script)
 
 
-@pytest.mark.interpreted
 @pytest.mark.covers("nbd/key-updates")
 def test_client_that_asks_for_new_keys_without_end_and_reads_nothing_is_not_read_on(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -155,7 +153,6 @@ async def _read_all(sock: socket.socket) -> None:
         pass
 
 
-@pytest.mark.interpreted
 @pytest.mark.covers("nbd/proxy-bug")
 def test_error_of_ours_ends_one_client_and_is_loud(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

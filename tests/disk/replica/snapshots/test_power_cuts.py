@@ -206,7 +206,6 @@ def test_the_snapshot_of_a_backup_is_dropped_or_whole_after_a_power_cut(is_follo
         go_on(node, ())
 
 
-@pytest.mark.interpreted
 def test_a_delta_that_makes_room_for_the_index_never_returns_shorter(monkeypatch):
     monkeypatch.setattr(delta, "DISCARD_BYTES", SECTOR_BYTES + BLOCK_BYTES)
     for seed in range(4):

@@ -337,7 +337,6 @@ def test_cache_that_finds_old_data_on_the_disk_fails_the_replica(
 
 
 @pytest.mark.parametrize("length", [4 * KIB, MIB])
-@pytest.mark.interpreted
 def test_read_from_the_cache_meets_a_write_that_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, length: int
 ) -> None:

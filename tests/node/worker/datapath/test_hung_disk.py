@@ -12,9 +12,6 @@ import pytest
 from repl.core.model.timeouts import PAUSE_S
 from tests.node.recorded_pair import RecordedPair, Tape
 
-#: The recorder stands between an engine and its connections as a class of its own.
-pytestmark = pytest.mark.interpreted
-
 
 def test_an_answer_behind_a_hung_write_is_decided_after_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

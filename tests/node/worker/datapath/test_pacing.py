@@ -12,7 +12,6 @@ from repl.link.send_window import SendWindow
 from repl.node.worker.datapath.own_writes import OwnWrites
 from repl.node.worker.datapath.pacing import ABSENT_WINDOW_BYTES, Pacer
 
-pytestmark = pytest.mark.interpreted
 KIB = 1 << 10
 MIB = 1 << 20
 WINDOW = 128 * KIB

@@ -23,9 +23,6 @@ from tests.node.recorded_pair import NODES, SIZE_BYTES, RecordedPair, Tape
 from tests.sim.violation import Violation
 from tests.syncs import PROOFS, RECORDED
 
-#: The recorder stands between an engine and its connections as a class of its own.
-pytestmark = pytest.mark.interpreted
-
 #: So many writes are asked for at once, of which a part overlaps another one.
 DEPTH = 96
 HOT_BLOCKS = 64

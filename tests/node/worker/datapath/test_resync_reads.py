@@ -155,7 +155,6 @@ def test_new_hole_is_told_as_one_and_not_sent_as_zeroes(bench: Bench) -> None:
     assert bench.core.holes == {2: 256 * KIB}
 
 
-@pytest.mark.interpreted
 def test_nothing_is_sent_that_a_lost_write_may_have_left(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,9 +14,6 @@ from nbdserver.linux import fallocate
 from repl.node.worker.datapath import peer_writes
 from tests.node.recorded_pair import RecordedPair, Tape
 
-#: The recorder stands between an engine and its connections as a class of its own.
-pytestmark = pytest.mark.interpreted
-
 #: So many writes are in flight at any time, of which the disk takes one: there is always a rest.
 DEPTH = 24
 FLUSH_S_MAX = 5.0

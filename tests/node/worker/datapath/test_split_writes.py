@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,7 +13,6 @@ from repl.core.model.link_load import PIECE_BYTES_MIN
 from repl.node.worker.datapath.own_writes import OwnWrites
 from repl.node.worker.datapath.split_writes import WaitingWrites, payload_bytes
 
-pytestmark = pytest.mark.interpreted
 PIECE = PIECE_BYTES_MIN
 
 
