@@ -17,7 +17,6 @@ from __future__ import annotations
 import errno
 import stat
 import struct
-from collections.abc import Callable
 from typing import Final
 
 from nbdserver.protocol import (
@@ -30,7 +29,7 @@ from nbdserver.protocol import (
     REQUEST,
     REQUEST_BYTES,
 )
-from repl.attach.client.replay_buffer import Kept
+from repl.attach.client.replay_buffer import COOKIE
 
 WRITE_BYTES_MAX: Final = 1 << 20
 #: The kernel refuses to read a request into a buffer that could not hold the largest one.
@@ -93,15 +92,11 @@ _STATFS_OUT: Final = struct.Struct("=40x3I28x")
 #: fuse_notify_store_out: inode, offset, length.
 _STORE_OUT: Final = struct.Struct("=QQI4x")
 _NOTIFY_STORE: Final = 4
-#: The number of a request is its cookie, so these leave it as bytes. The first one takes a
-#: fuse_in_header together with a fuse_read_in or fuse_write_in: opcode, number, offset, length.
-_unpack_transfer: Final[Callable[[memoryview], tuple[int, bytes, int, int]]] = struct.Struct(
-    "=4xI8s32xQI"
-).unpack_from
-_pack_out: Final[Callable[..., bytes]] = struct.Struct("=Ii8s").pack
-_pack_request: Final[Callable[..., bytes]] = REQUEST.pack
-_OUT_BYTES: Final = 16
-_DATA_AT: Final = 80
+#: A fuse_in_header together with a fuse_read_in or fuse_write_in: opcode, number, offset, length.
+#: The number stays in bytes, because it becomes the cookie.
+_TRANSFER: Final = struct.Struct("=4xI8s32xQI20x")
+#: `OUT_HEADER`, with the number in bytes.
+_COOKIE_OUT: Final = struct.Struct("=Ii8s")
 
 #: The buffers of one write to /dev/fuse.
 Reply = list[bytes | memoryview]
@@ -113,37 +108,37 @@ class FuseFile:
     def __init__(self, size_bytes: int) -> None:
         self._size_bytes = size_bytes
 
-    def request_in(self, message: memoryview, end: int) -> Kept | Reply:
+    def request_in(self, message: memoryview, end: int) -> bytes | Reply:
         """Return the NBD request for the kernel's message, or the reply to it, which may be empty.
 
         The message is the first `end` bytes of a buffer of `REQUEST_BYTES_MAX`.
         """
-        opcode, cookie, offset, length = _unpack_transfer(message)
+        opcode, cookie, offset, length = _TRANSFER.unpack_from(message)
         if opcode == READ:
-            return Kept(cookie, _request(0, NBD_CMD_READ, cookie, offset, length), length)
+            return _request(0, NBD_CMD_READ, cookie, offset, length)
         if opcode == WRITE:
             header = _request(0, NBD_CMD_WRITE, cookie, offset, length)
-            return Kept(cookie, header + message[_DATA_AT:end], 0)
+            return header + message[_TRANSFER.size : end]
         if opcode == FSYNC:
-            return Kept(cookie, _request(0, NBD_CMD_FLUSH, cookie, 0, 0), 0)
+            return _request(0, NBD_CMD_FLUSH, cookie, 0, 0)
         if opcode == FALLOCATE:
             offset, length, mode = FALLOCATE_IN.unpack_from(message[:end], IN_HEADER.size)
             if mode not in _ZEROING_FLAGS or length >> 32:
                 return _reply(cookie, errno.EOPNOTSUPP)
-            flags = _ZEROING_FLAGS[mode]
-            return Kept(cookie, _request(flags, NBD_CMD_WRITE_ZEROES, cookie, offset, length), 0)
+            return _request(_ZEROING_FLAGS[mode], NBD_CMD_WRITE_ZEROES, cookie, offset, length)
         if opcode in (FORGET, BATCH_FORGET):
             return []
         body = self._describe(opcode, message[:end])
         return _reply(cookie, errno.ENOSYS) if body is None else _reply(cookie, 0, body)
 
-    def reply_to(self, kept: Kept) -> Reply:
+    def reply_to(self, request: bytes, error: int, data: bytes | memoryview) -> Reply:
         """Return the reply to the kernel for a request that the server has answered."""
-        if kept.error:
-            return _reply(kept.cookie, kept.error if kept.error in _ERRORS else errno.EIO)
-        if written_bytes := len(kept.request) - REQUEST_BYTES:
-            return _reply(kept.cookie, 0, _WRITE_OUT.pack(written_bytes))
-        return _reply(kept.cookie, 0, kept.data)
+        cookie = request[COOKIE]
+        if error:
+            return _reply(cookie, error if error in _ERRORS else errno.EIO)
+        if written_bytes := len(request) - REQUEST_BYTES:
+            return _reply(cookie, 0, _WRITE_OUT.pack(written_bytes))
+        return _reply(cookie, 0, data)
 
     def enlarge(self, size_bytes: int) -> Reply:
         """Take a larger size, and return the notification that gives it to the kernel.
@@ -178,8 +173,8 @@ class FuseFile:
 
 
 def _request(flags: int, command: int, cookie: bytes, offset: int, length: int) -> bytes:
-    return _pack_request(NBD_REQUEST_MAGIC, flags, command, cookie, offset, length)
+    return REQUEST.pack(NBD_REQUEST_MAGIC, flags, command, cookie, offset, length)
 
 
 def _reply(number: bytes, error: int, body: bytes | memoryview = b"") -> Reply:
-    return [_pack_out(_OUT_BYTES + len(body), -error, number), body]
+    return [_COOKIE_OUT.pack(_COOKIE_OUT.size + len(body), -error, number), body]

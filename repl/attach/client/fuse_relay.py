@@ -6,8 +6,6 @@ connection and passes it through `RelayLink`.
 The relay must not share a process with the monitor. The monitor holds the loop device, and closing
 that may wait for /dev/fuse. A killed process that held both could never end.
 
-`Relay` is in a module of its own, because `python -m` cannot run a compiled one.
-
     python -m repl.attach.client.fuse_relay FUSE_FD LINK_FD SIZE_BYTES
 """
 

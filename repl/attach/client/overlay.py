@@ -23,7 +23,6 @@ from nbdserver.protocol import (
 )
 from repl.attach.client.fuse_file import REQUEST_BYTES_MAX, FuseFile
 from repl.attach.client.relay_loop import Ended, end_unless_passing
-from repl.attach.client.replay_buffer import Kept
 from repl.system.images import Image
 
 BLOCK_BYTES: Final = 4096
@@ -86,23 +85,25 @@ def serve(fuse: int, overlay: Overlay) -> None:
                 continue
             try:
                 found = file.request_in(message, os.readv(fuse, [message]))
-                reply = file.reply_to(_answer(overlay, found)) if isinstance(found, Kept) else found
-                if reply:
-                    os.writev(fuse, reply)
+                if isinstance(found, bytes):
+                    error_number, data = _carry_out(overlay, found)
+                    os.writev(fuse, file.reply_to(found, error_number, memoryview(data)))
+                elif found:
+                    os.writev(fuse, found)
             except OSError as error:
                 end_unless_passing(error)
 
 
-def _answer(overlay: Overlay, kept: Kept) -> Kept:
-    """Carry out an NBD request, and return it with its answer."""
-    _, _, command, _, offset, length = REQUEST.unpack_from(kept.request)
+def _carry_out(overlay: Overlay, request: bytes) -> tuple[int, bytes | bytearray]:
+    """Carry out an NBD request. Return the error and the data of its reply."""
+    _, _, command, _, offset, length = REQUEST.unpack_from(request)
     try:
         if command == NBD_CMD_READ:
-            kept.data = memoryview(overlay.read(offset, length))
-        elif command == NBD_CMD_WRITE:
-            overlay.write(offset, kept.request[REQUEST.size :])
+            return 0, overlay.read(offset, length)
+        if command == NBD_CMD_WRITE:
+            overlay.write(offset, request[REQUEST.size :])
         elif command != NBD_CMD_FLUSH:
-            kept.error = NBD_ENOTSUP  # the kernel then writes the zeroes itself
+            return NBD_ENOTSUP, b""  # the kernel then writes the zeroes itself
     except OSError:
-        kept.error = NBD_EIO
-    return kept
+        return NBD_EIO, b""
+    return 0, b""

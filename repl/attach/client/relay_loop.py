@@ -2,23 +2,29 @@
 
 The data of a write is copied once, into the request that is kept. The data of a read goes to the
 kernel from the buffer that received it.
+
+The Python code here is complete. If there is a native loop, that takes all turns in which nothing
+but ordinary requests and replies occur.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import select
 import socket
 import ssl
+from collections.abc import Callable
 from typing import Final
 
 from nbdserver.linux import calls
 from nbdserver.linux.transfers import Buffer
 from repl.attach.client.fuse_file import REQUEST_BYTES_MAX, FuseFile, Reply
+from repl.attach.client.native import NativeLoop, Stop, native_loop
 from repl.attach.client.read_polling import READ_BYTES_MAX, Events, ReadPolling
-from repl.attach.client.replay_buffer import Kept, ReplayBuffer, ServerViolation
+from repl.attach.client.replay_buffer import ReplayBuffer, ServerViolation, read_bytes_of
 from repl.attach.client.tls_opening import SECURE, TlsOpening
 from repl.system.tls.stream import TlsSocket
 
@@ -34,15 +40,45 @@ SIZE: Final = b"size "
 SERVE: Final = b"serve"
 SPIN: Final = b"spin"
 
-_readv: Final = os.readv
-_writev: Final = os.writev
-_send_pieces: Final = calls.send_pieces
-_receive_into: Final = calls.receive_into
-_POLLOUT: Final = select.POLLOUT
-
 
 class Ended(Exception):
     """The filesystem is gone, or the monitor has closed the link."""
+
+
+class Connection:
+    """A validated connection to the daemon. `tls` is its session, if the relay itself encrypts."""
+
+    def __init__(self, sock: socket.socket, tls: TlsSocket | None, *, may_spin: bool) -> None:
+        self.sock = sock
+        self.descriptor = sock.fileno()
+        self.tls = tls
+        self.may_spin = may_spin
+        #: What the socket has not accepted yet.
+        self.unsent: list[Buffer] = []
+        self.send: Callable[[list[Buffer]], int]
+        self.receive: Callable[[memoryview], int]
+        if tls is None:
+            self.send = functools.partial(calls.send_pieces, self.descriptor)
+            self.receive = sock.recv_into
+        else:
+            self.send = tls.sendmsg
+            self.receive = tls.recv_into
+        sock.setblocking(False)
+        if sock.family == socket.AF_UNIX:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
+
+    def has_unsent(self) -> bool:
+        """Return whether any bytes wait for the socket, encrypted or not."""
+        return len(self.unsent) > 0 or (self.tls is not None and self.tls.backlog)
+
+    def on_sent(self, count: int) -> None:
+        """Remove this many bytes from the front of `unsent`."""
+        for index, piece in enumerate(self.unsent):
+            if count < len(piece):
+                self.unsent[: index + 1] = [memoryview(piece)[count:]]
+                return
+            count -= len(piece)
+        self.unsent.clear()
 
 
 class Relay:
@@ -53,95 +89,137 @@ class Relay:
         self._link = link
         self._file = FuseFile(size_bytes)
         self._replay = ReplayBuffer()
-        self._server: socket.socket | None = None
-        self._server_fd = -1
-        #: The session on `_server`, if the relay itself encrypts.
-        self._tls: TlsSocket | None = None
+        self._server: Connection | None = None
         self._opening: TlsOpening | None = None
-        #: What the server's socket has not accepted yet.
-        self._unsent: list[Buffer] = []
-        self._request = memoryview(bytearray(REQUEST_BYTES_MAX))
+        self._message = memoryview(bytearray(REQUEST_BYTES_MAX))
+        self._native = native_loop()
         self._poll = select.poll()
         self._polling = ReadPolling(self._poll.poll)
-        self._may_spin = False
         #: This turn has taken a small read, and no other request is outstanding.
         self._has_lone_read = False
-        #: What `_watch` has last registered for: a full `_replay`, and unsent bytes.
+        #: What `_end_turn` has last registered for: a full `_replay`, and unsent bytes.
         self._was_full = False
         self._had_unsent = False
+        self._poll.register(fuse, select.POLLIN)
         self._poll.register(link, select.POLLIN)
         os.set_blocking(fuse, False)
 
     def run(self) -> None:
         """Serve until the filesystem is gone or the monitor closes the link."""
-        poll, fuse, link = self._poll.poll, self._fuse, self._link.fileno()
-        self._watch()
         with contextlib.suppress(Ended):
             while True:
-                if self._replay.full != self._was_full or self._has_unsent() != self._had_unsent:
-                    self._watch()
-                ready: Events = []
-                if self._has_lone_read and self._may_spin:
-                    ready = self._polling.after_read()
-                self._has_lone_read = False
-                for descriptor, events in ready or poll():
-                    if descriptor == fuse:
-                        self._on_requests()
-                    elif descriptor == link:
-                        self._on_link()
-                    elif descriptor != self._server_fd:
-                        self._advance_opening()
-                    elif events != _POLLOUT:
-                        self._on_replies()
-                        while self._tls is not None and self._tls.pending:
-                            self._on_replies()
-                if self._has_unsent():
-                    self._send()
+                self._take_turn()
+                if self._native is not None and self._server is not None and self._is_ordinary():
+                    self._run_native(self._native, self._server)
 
     def close(self) -> None:
         """Close the connection to the daemon, if there is one."""
         self._end_opening(None)
         if self._server is not None:
-            self._server.close()
+            self._server.sock.close()
 
-    def _has_unsent(self) -> bool:
-        return len(self._unsent) > 0 or (self._tls is not None and self._tls.backlog)
+    def _take_turn(self) -> None:
+        """Wait for the kernel, the daemon or the monitor, and serve what is ready."""
+        ready: Events = []
+        if self._has_lone_read:
+            self._has_lone_read = False
+            ready = self._polling.after_read()
+        for descriptor, events in ready or self._poll.poll():
+            if descriptor == self._fuse:
+                self._on_requests()
+            elif self._server is not None and descriptor == self._server.descriptor:
+                if events != select.POLLOUT:
+                    self._receive(self._server)
+            elif descriptor == self._link.fileno():
+                self._on_link()
+            else:
+                self._advance_opening()
+        self._end_turn()
 
-    def _watch(self) -> None:
-        self._was_full, self._had_unsent = self._replay.full, self._has_unsent()
-        self._poll.register(self._fuse, 0 if self._replay.full else select.POLLIN)
-        if self._server is not None:
-            events = select.POLLIN | (select.POLLOUT if self._had_unsent else 0)
-            self._poll.register(self._server, events)
+    def _end_turn(self) -> None:
+        """Finish what no event will announce, and prepare the next wait."""
+        while (server := self._server) and server.tls is not None and server.tls.pending:
+            self._receive(server)
+        has_unsent = False
+        if server is not None and server.has_unsent():
+            self._send(server)
+            has_unsent = server is self._server and server.has_unsent()
+        if self._replay.full != self._was_full:
+            self._was_full = self._replay.full
+            self._poll.modify(self._fuse, 0 if self._was_full else select.POLLIN)
+        if has_unsent != self._had_unsent and self._server is not None:
+            self._had_unsent = has_unsent
+            events = select.POLLIN | (select.POLLOUT if has_unsent else 0)
+            self._poll.modify(self._server.descriptor, events)
+
+    # The native loop.
+
+    def _is_ordinary(self) -> bool:
+        """Return whether the last turn has left nothing that only the Python code can finish."""
+        return not (self._was_full or self._had_unsent or self._replay.has_partial_reply)
+
+    def _run_native(self, run: NativeLoop, server: Connection) -> None:
+        """Let the native loop serve, and then take up whatever has stopped it."""
+        self._has_lone_read = False
+        try:
+            stop, stop_bytes, failure, held_bytes, self._replay.free_bytes = run(
+                (self._fuse, self._link.fileno(), server.descriptor),
+                server.send,
+                server.receive,
+                server.tls,
+                self._polling.after_read if server.may_spin else None,
+                self._replay.requests,
+                self._replay.free_bytes,
+                server.unsent,
+                self._message,
+                self._replay.space(),
+            )
+        except OSError as error:
+            end_unless_passing(error)
+            raise
+        if stop == Stop.OTHER_REQUEST:
+            self._on_request(stop_bytes)
+        elif stop == Stop.PARTLY_SENT:
+            server.on_sent(stop_bytes)
+        if stop == Stop.SERVER_FAILED:
+            self._drop_server(failure)
+        elif held_bytes:
+            self._on_received(held_bytes)
+        self._end_turn()
 
     # The kernel.
 
     def _on_requests(self) -> None:
         """Take the waiting requests. The kernel gives one for each read."""
-        replay, buffers, taken_bytes = self._replay, [self._request], 0
+        taken_bytes = 0
         while taken_bytes < _TURN_BYTES:
             try:
-                length = _readv(self._fuse, buffers)
+                length = os.readv(self._fuse, [self._message])
             except OSError as error:
                 end_unless_passing(error)
                 return
             taken_bytes += length
-            found = self._file.request_in(self._request, length)
-            if isinstance(found, Kept):
-                replay.keep(found)
-                if self._server is not None:
-                    self._unsent.append(found.request)
-                    is_small_read = 0 < found.read_bytes <= READ_BYTES_MAX
-                    self._has_lone_read = is_small_read and replay.outstanding == 1
-            elif found:
-                self._reply(found)
+            self._on_request(length)
             # A lone request rarely has another behind it, and would wait for a read that fails.
-            if replay.outstanding <= 1 or replay.full:
+            if len(self._replay.requests) <= 1 or self._replay.full:
                 return
+
+    def _on_request(self, length: int) -> None:
+        """Answer the request in `_message`, or keep it for the daemon."""
+        found = self._file.request_in(self._message, length)
+        if not isinstance(found, bytes):
+            if found:
+                self._reply(found)
+            return
+        self._replay.keep(found)
+        if self._server is not None:
+            self._server.unsent.append(found)
+            may_poll = self._server.may_spin and len(self._replay.requests) == 1
+            self._has_lone_read = may_poll and 0 < read_bytes_of(found) <= READ_BYTES_MAX
 
     def _reply(self, reply: Reply) -> None:
         try:
-            _writev(self._fuse, reply)
+            os.writev(self._fuse, reply)
         except OSError as error:
             end_unless_passing(error)
 
@@ -166,8 +244,7 @@ class Relay:
                 self._poll.register(descriptor, select.POLLIN)
             self._advance_opening()
         else:
-            self._may_spin = message == SPIN
-            self._take_server(socket.socket(fileno=descriptors[0]))
+            self._take_server(socket.socket(fileno=descriptors[0]), may_spin=message == SPIN)
 
     def _advance_opening(self) -> None:
         if self._opening is not None and not self._opening.advance():
@@ -181,65 +258,55 @@ class Relay:
             self._poll.unregister(descriptor)
         return opening.end(validated)
 
-    def _take_server(self, server: socket.socket) -> None:
-        # If its opening has failed meanwhile, `server` is at its end, like any lost connection.
-        self._tls = self._end_opening(server)
-        if self._tls is not None:
-            server.close()
-            server = self._tls.raw
-        self._server, self._server_fd = server, server.fileno()
-        server.setblocking(False)
-        if server.family == socket.AF_UNIX:
-            server.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
-        self._unsent.extend(self._replay.unanswered())
-        self._watch()
+    def _take_server(self, sock: socket.socket, *, may_spin: bool) -> None:
+        # If its opening has failed meanwhile, `sock` is at its end, like any lost connection.
+        tls = self._end_opening(sock)
+        if tls is not None:
+            sock.close()
+            sock = tls.raw
+        self._server = Connection(sock, tls, may_spin=may_spin)
+        self._server.unsent.extend(self._replay.unanswered())
+        self._poll.register(sock, select.POLLIN)
+        self._had_unsent = False
 
-    def _send(self) -> None:
-        assert self._server is not None
-        unsent, tls = self._unsent, self._tls
+    def _send(self, server: Connection) -> None:
         try:
-            sent = _send_pieces(self._server_fd, unsent) if tls is None else tls.sendmsg(unsent)
+            server.on_sent(server.send(server.unsent))
+        except BlockingIOError:
+            pass
+        except OSError as error:
+            self._drop_server(error)
+
+    def _receive(self, server: Connection) -> None:
+        try:
+            count = server.receive(self._replay.space())
         except BlockingIOError:
             return
-        except OSError:
-            self._drop_server()
+        except OSError as error:
+            self._drop_server(error)
             return
-        for index, piece in enumerate(unsent):
-            if sent < len(piece):
-                unsent[: index + 1] = [memoryview(piece)[sent:]]
-                return
-            sent -= len(piece)
-        self._unsent = []
+        if count:
+            self._on_received(count)
+        else:
+            self._drop_server(None)
 
-    def _on_replies(self) -> None:
-        assert self._server is not None
+    def _on_received(self, count: int) -> None:
         try:
-            room = self._replay.room()
-            if self._tls is None:
-                length = _receive_into(self._server_fd, 0, len(room), room)
-            else:
-                length = self._tls.recv_into(room)
-            answered = self._replay.replies_in_room(length)
-        except BlockingIOError:
+            answers = self._replay.on_received(count)
+        except ServerViolation as violation:
+            self._drop_server(violation)
             return
-        except (ServerViolation, ssl.SSLError) as violation:
-            self._drop_server(str(violation))
-            return
-        except OSError:
-            length = 0
-        if not length:
-            self._drop_server()
-            return
-        for kept in answered:
-            self._reply(self._file.reply_to(kept))
+        for request, error, data in answers:
+            self._reply(self._file.reply_to(request, error, data))
 
-    def _drop_server(self, why: str = "") -> None:
+    def _drop_server(self, failure: Exception | None) -> None:
         assert self._server is not None
-        self._poll.unregister(self._server)
-        self._server.close()
-        self._server, self._server_fd, self._tls = None, -1, None
-        self._unsent.clear()
+        self._poll.unregister(self._server.sock)
+        self._server.sock.close()
+        self._server = None
         self._replay.on_server_lost()
+        # A reset is how a daemon's restart looks, so it needs no line in the log.
+        why = str(failure) if isinstance(failure, ServerViolation | ssl.SSLError) else ""
         self._tell_monitor(LOST + why.encode())
 
     def _tell_monitor(self, message: bytes) -> None:

@@ -16,10 +16,12 @@ Spec: proto.md, "Transmission phase", simple replies only.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import struct
+from collections.abc import Iterable
 from typing import Final
 
 from nbdserver.protocol import (
+    NBD_CMD_READ,
     NBD_ESHUTDOWN,
     NBD_SIMPLE_REPLY_MAGIC,
     SIMPLE_REPLY,
@@ -31,38 +33,39 @@ PENDING_BYTES_MAX: Final = 64 << 20
 #: The most that is received from the server at once, unless one reply is larger.
 RECEIVE_BYTES: Final = 256 << 10
 
-_unpack_reply: Final[Callable[[memoryview, int], tuple[int, int, bytes]]] = SIMPLE_REPLY.unpack_from
+#: Where a request has its cookie.
+COOKIE: Final = slice(8, 16)
+#: The command and the length in a request's header.
+_COMMAND_AND_LENGTH: Final = struct.Struct(">6xH16xI")
+
+#: A request, the error in its reply, and the data in its reply.
+Answer = tuple[bytes, int, memoryview]
 
 
 class ServerViolation(Exception):
     """The server sent something that requires dropping its connection."""
 
 
-class Kept:
-    """A request, the length of the data in its reply, and later that reply."""
-
-    def __init__(self, cookie: bytes, request: bytes, read_bytes: int) -> None:
-        self.cookie = cookie
-        self.request = request
-        self.read_bytes = read_bytes
-        self.error = 0
-        self.data: bytes | memoryview = b""
-        #: The number of the receive that completed the reply.
-        self.answered_in = 0
+def read_bytes_of(request: bytes) -> int:
+    """Return the length of the data in the successful reply to a request."""
+    command, length = _COMMAND_AND_LENGTH.unpack_from(request)
+    return length if command == NBD_CMD_READ else 0
 
 
 class ReplayBuffer:
-    """One client's outstanding requests, and the partly received reply."""
+    """One client's outstanding requests, and the partly received reply.
+
+    The native loop adds to `requests`, removes from it and counts `free_bytes`, by the same rules.
+    """
 
     def __init__(self) -> None:
         #: Complete requests by cookie, in order of arrival.
-        self._pending: dict[bytes, Kept] = {}
-        #: The memory that they and their replies need.
-        self._pending_bytes = 0
+        self.requests: dict[bytes, bytes] = {}
+        #: `PENDING_BYTES_MAX`, less the memory that those requests and their replies need.
+        self.free_bytes = PENDING_BYTES_MAX
         #: Its bytes from `_start` to `_end` are the beginning of a reply.
         self._from_server = memoryview(bytearray(RECEIVE_BYTES))
-        self._usual_room = self._from_server
-        self._receives = 0
+        self._usual_space = self._from_server
         self._start = 0
         self._end = 0
         #: The length of that reply, or 0 until its header is complete.
@@ -71,77 +74,77 @@ class ReplayBuffer:
     @property
     def full(self) -> bool:
         """Whether reading from the client must pause until a reply arrives."""
-        return self._pending_bytes >= PENDING_BYTES_MAX
+        return self.free_bytes <= 0
 
     @property
-    def outstanding(self) -> int:
-        """The number of requests without a reply."""
-        return len(self._pending)
+    def has_partial_reply(self) -> bool:
+        """Whether the beginning of a reply has been received, and its end has not."""
+        return self._end > self._start
 
-    def keep(self, kept: Kept) -> None:
+    def keep(self, request: bytes) -> None:
         """Keep a complete and valid request, with an unused cookie, until its reply arrives."""
-        self._pending[kept.cookie] = kept
-        self._pending_bytes += len(kept.request) + kept.read_bytes
+        self.requests[request[COOKIE]] = request
+        self.free_bytes -= len(request) + read_bytes_of(request)
 
-    def room(self) -> memoryview:
+    def space(self) -> memoryview:
         """Return the place for the server's next bytes. It reuses that of the former replies.
 
-        The room for a large reply ends after the next header, so little has to move afterwards.
+        The space for a large reply ends after the next header, so little has to move afterwards.
         """
-        former, held = self._from_server, self._end - self._start
+        former = self._from_server
+        held = self._end - self._start
         if not held:
             self._start = self._end = 0
-            return self._usual_room
+            return self._usual_space
         end = max(RECEIVE_BYTES, self._awaited_bytes + SIMPLE_REPLY_BYTES)
         if end > len(former):
             self._from_server = memoryview(bytearray(end))
-            self._usual_room = self._from_server[:RECEIVE_BYTES]
-        if held and (self._start or self._from_server is not former):
+            self._usual_space = self._from_server[:RECEIVE_BYTES]
+        if self._start or self._from_server is not former:
             self._from_server[:held] = former[self._start : self._end]
-        self._start, self._end = 0, held
+        self._start = 0
+        self._end = held
         return self._from_server[held:end]
 
-    def replies_in_room(self, count: int) -> list[Kept]:
-        """Consume `count` bytes in `room`. Return the answered requests, valid until its next call.
+    def on_received(self, count: int) -> Iterable[Answer]:
+        """Consume `count` bytes in `space`. Return the answers, valid until its next call.
 
         Raises ServerViolation. The caller must then drop the connection and call `on_server_lost`.
         """
-        buffer, position, filled = self._from_server, self._start, self._end + count
-        whole: list[Kept] = []
+        buffer = self._from_server
+        position = self._start
+        filled = self._end + count
+        answers: dict[bytes, Answer] = {}
+        freed_bytes = 0
         self._awaited_bytes = 0
-        self._receives += 1
         while filled - position >= SIMPLE_REPLY_BYTES:
-            magic, error, cookie = _unpack_reply(buffer, position)
-            kept = self._request_of(magic, error, cookie)
+            magic, error, cookie = SIMPLE_REPLY.unpack_from(buffer, position)
+            if magic != NBD_SIMPLE_REPLY_MAGIC:
+                raise ServerViolation(f"reply magic 0x{magic:08x}")
+            request = self.requests.get(cookie)
+            if request is None:
+                raise ServerViolation(f"a reply to the unknown cookie {cookie.hex()}")
+            if cookie in answers:
+                raise ServerViolation(f"two replies to cookie {cookie.hex()}")
+            if error == NBD_ESHUTDOWN:
+                # Not an I/O error: the request is resent on the next connection.
+                raise ServerViolation("the server is shutting down")
+            read_bytes = read_bytes_of(request)
             start = position + SIMPLE_REPLY_BYTES
-            end = start if error else start + kept.read_bytes
+            end = start if error else start + read_bytes
             if filled < end:
                 self._awaited_bytes = end - position
                 break
-            kept.answered_in, kept.error = self._receives, error
-            kept.data = buffer[start:end] if end > start else b""
-            whole.append(kept)
+            answers[cookie] = (request, error, buffer[start:end])
+            freed_bytes += len(request) + read_bytes
             position = end
         # Retire requests only now: after a violation no reply is forwarded, so all are resent.
-        for kept in whole:
-            del self._pending[kept.cookie]
-            self._pending_bytes -= len(kept.request) + kept.read_bytes
-        self._start, self._end = position, filled
-        return whole
-
-    def _request_of(self, magic: int, error: int, cookie: bytes) -> Kept:
-        """Return the request that a reply header answers. Raises ServerViolation."""
-        if magic != NBD_SIMPLE_REPLY_MAGIC:
-            raise ServerViolation(f"reply magic 0x{magic:08x}")
-        kept = self._pending.get(cookie)
-        if kept is None:
-            raise ServerViolation(f"a reply to the unknown cookie {cookie.hex()}")
-        if kept.answered_in == self._receives:
-            raise ServerViolation(f"two replies to cookie {cookie.hex()}")
-        if error == NBD_ESHUTDOWN:
-            # Not an I/O error: the request is resent on the next connection.
-            raise ServerViolation("the server is shutting down")
-        return kept
+        for cookie in answers:
+            del self.requests[cookie]
+        self.free_bytes += freed_bytes
+        self._start = position
+        self._end = filled
+        return answers.values()
 
     def on_server_lost(self) -> None:
         """Discard the partial reply of a closed connection."""
@@ -149,4 +152,4 @@ class ReplayBuffer:
 
     def unanswered(self) -> list[bytes]:
         """Return the requests to resend first on a new connection, in their original order."""
-        return [kept.request for kept in self._pending.values()]
+        return list(self.requests.values())

@@ -1,4 +1,4 @@
-"""The relay between a stand-in for /dev/fuse and a scripted server."""
+"""The relay between a stand-in for /dev/fuse and a scripted server, with either loop."""
 
 from __future__ import annotations
 
@@ -7,106 +7,23 @@ import errno
 import os
 import random
 import socket
-import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from nbdserver import protocol as nbd
-from nbdserver.net.listeners import grow_send_buffer
 from repl.attach.client import fuse_file
-from repl.attach.client.fuse_file import FALLOCATE_IN, IN_HEADER, OUT_HEADER, TRANSFER_IN
-from repl.attach.client.relay_loop import SERVE, SPIN, Relay
+from repl.attach.client.fuse_file import FALLOCATE_IN, TRANSFER_IN
+from repl.attach.client.relay_loop import SERVE
 from repl.attach.client.replay_buffer import PENDING_BYTES_MAX, RECEIVE_BYTES
-from repl.attach.client.tls_opening import secure_order
-from repl.system.tls.files import TlsFiles, make_context
-from tests.support.certificates import make_certificates
-from tests.support.patience import PATIENCE
-
-DEADLINE_S = 20.0 * PATIENCE
+from repl.system.tls.files import TlsFiles
+from tests.attach.client.relay_rig import Rig, pair
 
 
-def pair(kind: socket.SocketKind) -> tuple[socket.socket, socket.socket]:
-    ours, theirs = socket.socketpair(socket.AF_UNIX, kind)
-    ours.settimeout(DEADLINE_S)
-    return ours, theirs
-
-
-class Rig:
-    def __init__(self, tls: TlsFiles | None) -> None:
-        self._tls = tls
-        self.kernel, self._fuse = pair(socket.SOCK_SEQPACKET)
-        grow_send_buffer(self._fuse, 8 << 20)
-        self.link, self._link = pair(socket.SOCK_SEQPACKET)
-        self.relay = Relay(self._fuse.fileno(), self._link, 1 << 30)
-        self.thread = threading.Thread(target=self.relay.run, daemon=True)
-        self.thread.start()
-        self.server: socket.socket
-        self.connect()
-
-    def dial(self) -> socket.socket:
-        """Make a new `server`, and return the socket that a monitor would validate."""
-        self.server, theirs = pair(socket.SOCK_STREAM)
-        if self._tls is not None:
-            far, near = pair(socket.SOCK_STREAM)
-            with theirs, near:
-                order = secure_order(self._tls, "alpha", "", far)
-                socket.send_fds(self.link, [order], [theirs.fileno(), near.fileno()])
-            context = make_context(self._tls, server=True)
-            self.server, theirs = context.wrap_socket(self.server, server_side=True), far
-            assert far.recv(99) == b"\n"
-        self._stream = self.server.makefile("rb")
-        return theirs
-
-    def connect(self) -> None:
-        with self.dial() as theirs:
-            socket.send_fds(self.link, [SPIN], [theirs.fileno()])
-
-    def hang_up(self) -> None:
-        self._stream.close()
-        self.server.close()
-
-    def close(self) -> None:
-        self.link.close()
-        self.thread.join(DEADLINE_S)
-        assert not self.thread.is_alive()
-        self.relay.close()
-        self.hang_up()
-        for sock in (self.kernel, self._fuse, self._link):
-            sock.close()
-
-    def ask(self, opcode: int, number: int, body: bytes = b"") -> None:
-        self.kernel.send(IN_HEADER.pack(IN_HEADER.size + len(body), opcode, number) + body)
-
-    def answer(self) -> tuple[int, int, bytes]:
-        message = self.kernel.recv(1 << 20)
-        length, error, number = OUT_HEADER.unpack_from(message)
-        assert length == len(message)
-        return number, -error, message[OUT_HEADER.size :]
-
-    def request(self) -> tuple[bytes, tuple[int, int, int, int, bytes]]:
-        """Return the next request's cookie, and its command, flags, offset, length and data."""
-        header = self._stream.read(nbd.REQUEST_BYTES)
-        _, flags, command, cookie, offset, length = nbd.REQUEST.unpack(header)
-        data = self._stream.read(length) if command == nbd.NBD_CMD_WRITE else b""
-        return cookie, (command, flags, offset, length, data)
-
-    def reply(self, cookie: bytes, error: int = 0, data: bytes = b"") -> None:
-        self.server.sendall(nbd.SIMPLE_REPLY.pack(nbd.NBD_SIMPLE_REPLY_MAGIC, error, cookie) + data)
-
-
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return make_certificates(tmp_path_factory.mktemp("tls"), "alpha")
-
-
-@pytest.fixture(params=["plain", "tls"])
-def rig(request: pytest.FixtureRequest, folder: Path) -> Iterator[Rig]:
-    files = TlsFiles(*(str(folder / name) for name in ("alpha.crt", "alpha.key", "ca.crt")))
-    made = Rig(files if request.param == "tls" else None)
-    yield made
-    made.close()
+@pytest.fixture(params=["python", "native"])
+def rig(request: pytest.FixtureRequest, tls: TlsFiles | None) -> Iterator[Rig]:
+    with contextlib.closing(Rig(tls, is_native=request.param == "native")) as made:
+        yield made
 
 
 ZEROES, NO_HOLE = nbd.NBD_CMD_WRITE_ZEROES, nbd.NBD_CMD_FLAG_NO_HOLE
@@ -183,7 +100,7 @@ def test_writes_arrive_whole_at_a_server_that_reads_late(rig: Rig) -> None:
     assert [rig.request()[1][4] for _ in data] == data
 
 
-@pytest.mark.parametrize("rig", ["tls"], indirect=True)
+@pytest.mark.parametrize("tls", ["tls"], indirect=True)
 def test_altered_record_drops_the_connection_and_the_read_is_sent_again(rig: Rig) -> None:
     rig.ask(fuse_file.READ, 2, TRANSFER_IN.pack(0, 4))
     read = rig.request()
@@ -194,7 +111,7 @@ def test_altered_record_drops_the_connection_and_the_read_is_sent_again(rig: Rig
     assert rig.request() == read
 
 
-@pytest.mark.parametrize("rig", ["tls"], indirect=True)
+@pytest.mark.parametrize("tls", ["tls"], indirect=True)
 @pytest.mark.parametrize("end", ["rejected", "another is validated"])
 def test_no_request_takes_a_connection_that_is_not_validated(rig: Rig, end: str) -> None:
     rig.hang_up()

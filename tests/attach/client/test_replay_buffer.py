@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from nbdserver import protocol as nbd
 from repl.attach.client.replay_buffer import (
+    COOKIE,
     PENDING_BYTES_MAX,
-    Kept,
     ReplayBuffer,
     ServerViolation,
 )
@@ -25,16 +25,17 @@ def reply(cookie: int, error: int = 0, payload: bytes = b"") -> bytes:
 
 def keep(replay: ReplayBuffer, *requests: bytes) -> tuple[bytes, ...]:
     for each in requests:
-        _, _, command, cookie, _, length = nbd.REQUEST.unpack_from(each)
-        replay.keep(Kept(cookie, each, length if command == nbd.NBD_CMD_READ else 0))
+        replay.keep(each)
     return requests
 
 
 def receive(replay: ReplayBuffer, data: bytes) -> list[bytes]:
     """Return the replies that these bytes from the server complete."""
-    replay.room()[: len(data)] = data
-    answered = replay.replies_in_room(len(data))
-    return [reply(int.from_bytes(each.cookie), each.error, each.data) for each in answered]
+    replay.space()[: len(data)] = data
+    return [
+        reply(int.from_bytes(request[COOKIE]), error, bytes(payload))
+        for request, error, payload in replay.on_received(len(data))
+    ]
 
 
 def test_requests_and_replies_pass_unchanged() -> None:
