@@ -6,7 +6,8 @@ request.
 
 from __future__ import annotations
 
-import time
+from bisect import bisect_left
+from time import monotonic
 from typing import Final
 
 from nbdserver.protocol import NBD_CMD_FLUSH, NBD_CMD_READ, NBD_CMD_WRITE
@@ -17,44 +18,25 @@ BOUNDS_S: Final[list[float]] = [
     *(0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005),
     *(0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
 ]
-_LAST_BUCKET: Final = len(BOUNDS_S)
-_monotonic: Final = time.monotonic
 
 
 class Histogram:
     """How many durations fell into each bucket, and their sum."""
 
-    __slots__ = ("_above_s", "_bucket", "_counts", "_repeats", "_up_to_s", "sum_s")
+    __slots__ = ("_counts", "sum_s")
 
     def __init__(self) -> None:
-        self._counts = [0] * (_LAST_BUCKET + 1)
+        self._counts = [0] * (len(BOUNDS_S) + 1)
         self.sum_s = 0.0
-        # Most durations fall into the same bucket as the one before. `_repeats` counts them without
-        # a search, and is added to `_counts` when the bucket changes.
-        self._bucket = self._repeats = 0
-        self._above_s = self._up_to_s = 0.0
 
     def add(self, duration_s: float, count: int = 1) -> None:
         """Count `count` operations that each took `duration_s`."""
-        if not self._above_s < duration_s <= self._up_to_s:
-            self._select_bucket(duration_s)
-        self._repeats += count
+        self._counts[bisect_left(BOUNDS_S, duration_s)] += count
         self.sum_s += duration_s * count
 
     def counts(self) -> list[int]:
         """Return the count of each bucket. The counts are not cumulative."""
-        counts = self._counts.copy()
-        counts[self._bucket] += self._repeats
-        return counts
-
-    def _select_bucket(self, duration_s: float) -> None:
-        self._counts[self._bucket] += self._repeats
-        bucket = 0
-        while bucket < _LAST_BUCKET and duration_s > BOUNDS_S[bucket]:
-            bucket += 1
-        self._bucket, self._repeats = bucket, 0
-        self._above_s = BOUNDS_S[bucket - 1] if bucket else -1.0
-        self._up_to_s = BOUNDS_S[bucket] if bucket < _LAST_BUCKET else 1e300
+        return self._counts.copy()
 
 
 class RequestLatency:
@@ -75,7 +57,7 @@ class RequestLatency:
 
     def on_arrived(self, requests: list[Request]) -> None:
         """Stamp a batch of requests."""
-        now_s = _monotonic()
+        now_s = monotonic()
         self._replied_s = 0.0
         for request in requests:
             request.arrived_s = now_s
@@ -83,7 +65,7 @@ class RequestLatency:
     def on_replied(self, request: Request) -> None:
         """Count a request of the current batch of replies."""
         if self._replied_s == 0.0:
-            self._replied_s = _monotonic()
+            self._replied_s = monotonic()
         duration_s, command = self._replied_s - request.arrived_s, request.command
         if command == NBD_CMD_WRITE:
             self.write.add(duration_s, 1)

@@ -29,7 +29,6 @@ class Responder(ABC):
     and so whether the backend should look for them.
     """
 
-    # This is a base class and not a Protocol, so that compiled code calls its methods natively.
     __slots__ = ("peer_name", "tells_holes")
 
     def __init__(self, peer_name: str, tells_holes: bool) -> None:

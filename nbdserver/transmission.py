@@ -17,7 +17,6 @@ extension-ext-header, "Extended request message".
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 from nbdserver.buffers import CHUNK_BYTES, Chunk, ChunkPool
@@ -240,15 +239,6 @@ class ReceiveWindow:
         return not self._skip_bytes
 
 
-#: The annotated return types let the compiled build use native arithmetic on the fields.
-_unpack: Final[Callable[[memoryview, int], tuple[int, int, int, bytes, int, int]]] = (
-    REQUEST.unpack_from
-)
-_unpack_extended: Final[Callable[[memoryview, int], tuple[int, int, int, bytes, int, int]]] = (
-    EXTENDED_REQUEST.unpack_from
-)
-
-
 class RequestReader(ReceiveWindow):
     """The parser for one connection's requests with compact headers.
 
@@ -331,7 +321,7 @@ class RequestReader(ReceiveWindow):
         bytes_left, read_bytes_left = bytes_max, read_bytes_max
         wanted = self._wanted_bytes if position == end else REQUEST_BYTES
         while end - position >= REQUEST_BYTES:
-            magic, flags, command, cookie, offset, length = _unpack(view, position)
+            magic, flags, command, cookie, offset, length = REQUEST.unpack_from(view, position)
             if not (
                 command <= fast_command_max
                 and flags <= NBD_CMD_FLAG_FUA
@@ -493,7 +483,8 @@ class ExtendedRequestReader(RequestReader):
         view, position, end = chunk.view, self._start, self._end
         wanted = self._wanted_bytes if position == end else EXTENDED_REQUEST_BYTES
         while end - position >= EXTENDED_REQUEST_BYTES:
-            magic, flags, command, cookie, offset, length = _unpack_extended(view, position)
+            header = EXTENDED_REQUEST.unpack_from(view, position)
+            magic, flags, command, cookie, offset, length = header
             if magic != NBD_EXTENDED_REQUEST_MAGIC:
                 self._reject(f"request magic 0x{magic:08x} is wrong", bool(requests))
                 break

@@ -15,9 +15,7 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 Result = TypeVar("Result")
-#: A completion callback: `done(result, None)` on success, `done(None, error)` on failure. A
-#: callback must declare that the result may be None. Code compiled by mypyc checks argument types,
-#: and a mismatch would crash the worker.
+#: A completion callback: `done(result, None)` on success, `done(None, error)` on failure.
 Done = Callable[[Result | None, Exception | None], None]
 
 _Call = tuple[Callable[..., Any], tuple[Any, ...], Done[Any]]

@@ -1,7 +1,7 @@
 """The system calls of the hot path that Python reaches only at a high cost.
 
-A compiled installation takes the names at the end of this file from `_calls.c`. Any other takes the
-Python versions here, which behave alike.
+An installation with the C modules takes the names at the end of this file from `_calls.c`. Any
+other takes the Python versions here, which behave alike.
 """
 
 from __future__ import annotations

@@ -16,12 +16,10 @@ import errno
 import mmap
 import os
 import threading
-from collections.abc import Callable
 from typing import Final
 
 from nbdserver.linux import calls
 
-_sync_range: Final = calls.sync_range
 _WAIT_BEFORE: Final = 0x01
 _WRITE_AND_WAIT = 0x01 | 0x02 | 0x04
 #: An offset beyond the end of any file, so that `sync_file_range` has nothing to wait for.
@@ -32,7 +30,7 @@ UNAVAILABLE_ERRORS = frozenset({errno.ENOSYS, errno.EINVAL, errno.ESPIPE, errno.
 
 def write_range_out(descriptor: int, offset: int, length: int) -> None:
     """Write a range back and wait until the disk or its cache has it. Raises OSError."""
-    if error := _sync_range(descriptor, offset, length, _WRITE_AND_WAIT):
+    if error := calls.sync_range(descriptor, offset, length, _WRITE_AND_WAIT):
         raise OSError(error, os.strerror(error))
 
 
@@ -46,10 +44,7 @@ class LostWrites:
         """
         self._fd = fd
         self.block_bytes = max(mmap.PAGESIZE, os.fstat(self._fd).st_blksize)
-        # Compiled, these two cost a fraction of a `with`.
-        lock = threading.Lock()
-        self._acquire: Callable[[], object] = lock.acquire
-        self._release: Callable[[], None] = lock.release
+        self._lock = threading.Lock()
         self.found = False
 
     @classmethod
@@ -64,14 +59,10 @@ class LostWrites:
         """
         # The kernel reports the error to only one caller. Without the lock, another thread could
         # return False before that caller has set `found`.
-        self._acquire()
-        try:
-            if not self.found and (
-                error := _sync_range(self._fd, _PAST_END_OFFSET, 1, _WAIT_BEFORE)
-            ):
-                self.found = error not in UNAVAILABLE_ERRORS
-        finally:
-            self._release()
+        with self._lock:
+            if not self.found:
+                error = calls.sync_range(self._fd, _PAST_END_OFFSET, 1, _WAIT_BEFORE)
+                self.found = error != 0 and error not in UNAVAILABLE_ERRORS
         return self.found
 
     def look_before_write(self, offset: int, length: int) -> bool:

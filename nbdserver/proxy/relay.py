@@ -48,7 +48,6 @@ STALL_S: Final = 5.0
 _received: Final = memoryview(bytearray(RECEIVE_BYTES))
 _plaintext: Final = memoryview(bytearray(RECEIVE_BYTES + _RECORD_BYTES))
 _NOTHING: Final = memoryview(b"")
-_receive_into: Final = calls.receive_into
 
 
 class Relay:
@@ -136,7 +135,7 @@ class Relay:
 
     def _client_readable(self) -> None:
         try:
-            count = _receive_into(self._client_fd, 0, RECEIVE_BYTES, _received)
+            count = calls.receive_into(self._client_fd, 0, RECEIVE_BYTES, _received)
         except (BlockingIOError, InterruptedError):
             return
         except OSError as error:
@@ -225,7 +224,7 @@ class Relay:
     def _server_readable(self) -> None:
         assert self._server is not None
         try:
-            count = _receive_into(self._server_fd, 0, RECEIVE_BYTES, _received)
+            count = calls.receive_into(self._server_fd, 0, RECEIVE_BYTES, _received)
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
@@ -339,7 +338,7 @@ class Relay:
 
     def _discard(self) -> None:
         try:
-            count = _receive_into(self._client_fd, 0, RECEIVE_BYTES, _received)
+            count = calls.receive_into(self._client_fd, 0, RECEIVE_BYTES, _received)
         except (BlockingIOError, InterruptedError):
             return
         except OSError:

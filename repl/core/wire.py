@@ -17,10 +17,9 @@ from crc32c import crc32c
 
 try:
     import repl.core._wire as _in_c
-except ImportError:  # only a compiled installation has it
+except ImportError:  # an installation without the C modules
     _in_c = None
 
-#: In the compiled build, `Final` saves a lookup by name. Each frame needs several of these values.
 MAGIC: Final = b"RF"
 VERSION: Final = 1
 #: The payload limit, for both sender and receiver.
@@ -41,8 +40,6 @@ assert HEADER.size == HEADER_BYTES
 _UNCHECKED_BYTES = HEADER_BYTES - 4
 _pack_checksum: Final = struct.Struct(">I").pack
 _pack_header_body: Final = struct.Struct(">2sBBIQQQQI").pack
-_unpack_header: Final = HEADER.unpack_from
-_crc32c: Final = crc32c
 DIGEST_BYTES = 16
 #: A verified frame: (type, seq, offset, length, generation, flags, payload).
 Frame = tuple["Type", int, int, int, int, int, object]
@@ -203,9 +200,9 @@ def encode_header(
     body = _pack_header_body(
         MAGIC, VERSION, kind, len(payload), seq, offset, length, generation, flags
     )
-    checksum = _crc32c(body)
+    checksum = crc32c(body)
     if payload:
-        checksum = _crc32c(payload, checksum)
+        checksum = crc32c(payload, checksum)
     return body + _pack_checksum(checksum)
 
 
@@ -243,9 +240,9 @@ def verify(
     start: int = 0,
 ) -> None:
     """Raise `PeerError` unless the checksum matches the header (at `start`) and the payload."""
-    checksum = _crc32c(memoryview(buffer)[start : start + _UNCHECKED_BYTES])
+    checksum = crc32c(memoryview(buffer)[start : start + _UNCHECKED_BYTES])
     if header.payload_bytes:
-        checksum = _crc32c(payload, checksum)
+        checksum = crc32c(payload, checksum)
     if checksum != header.checksum:
         raise PeerError(f"a {header.type.name} frame's checksum is wrong")
 
@@ -264,7 +261,7 @@ def decode_frames(buffer: memoryview, start: int, end: int) -> tuple[list[Frame]
     write, ack = _WRITE, _ACK
     while end - start >= HEADER_BYTES:
         magic, version, kind, payload_bytes, seq, offset, length, generation, flags, checksum = (
-            _unpack_header(buffer, start)
+            HEADER.unpack_from(buffer, start)
         )
         known = write
         # Fast path for WRITE and ACK, which every write needs. `decode_header` checks the rest.
@@ -279,9 +276,9 @@ def decode_frames(buffer: memoryview, start: int, end: int) -> tuple[list[Frame]
         if stop > end:
             break
         payload = buffer[body:stop]
-        found = _crc32c(buffer[start : body - 4])
+        found = crc32c(buffer[start : body - 4])
         if payload_bytes:
-            found = _crc32c(payload, found)
+            found = crc32c(payload, found)
         if found != checksum:
             raise PeerError(f"a {known.name} frame's checksum is wrong")
         frames.append((known, seq, offset, length, generation, flags, payload))

@@ -8,8 +8,7 @@
 | `dict[str, X]`, `Mapping[str, X]` | An object with any keys |
 | A dataclass or a `TypedDict` | An object with the names of its fields as keys |
 
-`X | None` also takes null, and `Any` takes every value. The annotations are read at run time, so
-their classes must not be compiled.
+`X | None` also takes null, and `Any` takes every value.
 """
 
 from __future__ import annotations

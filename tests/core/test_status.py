@@ -100,8 +100,7 @@ def test_a_volume_that_is_not_in_sync_says_why(stage: str) -> None:
         assert shown["next"], shown
 
 
-#: A compiled class has no `__slots__`, so the fields are found by their type.
-_OUTBOX_FIELDS = [n for n in dir(Outbox) if n[0] != "_" and not callable(getattr(Outbox(), n))]
+_OUTBOX_FIELDS = Outbox.__slots__
 
 
 def effects_of(outbox: Outbox) -> dict[str, object]:

@@ -26,7 +26,7 @@ def test_duration_counts_in_the_first_bucket_whose_bound_it_does_not_exceed(adde
 
 def test_requests_are_timed_by_command_with_one_reading_for_each_batch(monkeypatch):
     readings = [1.0, 1.5, 4.0]
-    monkeypatch.setattr(latency, "_monotonic", lambda: readings.pop(0))
+    monkeypatch.setattr(latency, "monotonic", lambda: readings.pop(0))
     commands = (NBD_CMD_READ, NBD_CMD_WRITE, NBD_CMD_WRITE, NBD_CMD_FLUSH, NBD_CMD_TRIM)
     requests = [Request(None, command, 0, b"", 0, 0) for command in commands]
     timed = RequestLatency()

@@ -116,39 +116,33 @@ class Ping:
     clients: int
 
 
-# The next three are made for each request or batch. A generated `__init__` would not be compiled.
+# The next three are made for each request or batch, and a frozen class is slow to create.
 
 
+@dataclass(slots=True, eq=False)
 class Forward:
     """A request of the guest. `writes` says whether it changes the given range."""
 
-    __slots__ = ("length", "number", "offset", "op", "writes")
-
-    def __init__(self, number: int, op: object, writes: bool, offset: int, length: int) -> None:
-        self.number = number
-        self.op = op
-        self.writes = writes
-        self.offset = offset
-        self.length = length
+    number: int
+    op: object
+    writes: bool
+    offset: int
+    length: int
 
 
+@dataclass(slots=True, eq=False)
 class Reply:
     """The host's reply to the request `number`."""
 
-    __slots__ = ("number", "result")
-
-    def __init__(self, number: int, result: object) -> None:
-        self.number = number
-        self.result = result
+    number: int
+    result: object
 
 
+@dataclass(slots=True, eq=False)
 class Heard:
     """The guest has received the first `count` replies to writes in this session."""
 
-    __slots__ = ("count",)
-
-    def __init__(self, count: int) -> None:
-        self.count = count
+    count: int
 
 
 Control = (

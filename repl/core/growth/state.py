@@ -1,4 +1,4 @@
-"""The fields of growth. A gateway reads them in each turn, so this module is compiled."""
+"""The fields of growth, which other parts of the core read too."""
 
 from __future__ import annotations
 

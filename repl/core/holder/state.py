@@ -1,4 +1,4 @@
-"""The holder's fields. The data path reads them, so this module is compiled."""
+"""The holder's fields, which the data path and other features read too."""
 
 from __future__ import annotations
 

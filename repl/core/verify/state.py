@@ -1,4 +1,4 @@
-"""The fields of verify. Each read checks `damaged`, so this module is compiled."""
+"""The fields of verify. Each read checks `damaged`."""
 
 from __future__ import annotations
 

@@ -104,7 +104,7 @@ class Backing:
         self._layers = layers_of(path)
         checks = self._checks = Checks(path, fd, is_device, size_bytes, self.lost)
         self.written_offsets = checks.written_offsets
-        # A method in between would put an interpreted call into each request.
+        # A method in between would add a call to each request.
         self.begin_write, self.end_reads = checks.begin_write, checks.end_reads
         self.begin_sync, self.end_sync = checks.begin_sync, checks.end_sync
         self.was_truncated = checks.was_truncated

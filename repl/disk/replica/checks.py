@@ -1,6 +1,6 @@
 """The checks around a backing's reads, writes and syncs, for writeback errors and truncation.
 
-Every request passes them, so they are compiled, and apart from the blocking calls of `Backing`.
+Every request passes them on the event loop, so they are apart from the blocking calls of `Backing`.
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 import os
 from collections import deque
-from collections.abc import Callable
 from typing import Final, NoReturn, Protocol
 
 from nbdserver.linux import calls
@@ -18,8 +17,6 @@ from repl.disk.replica.truncation import TruncationMarker
 
 #: How many recent write offsets are kept for `Sampler`.
 WRITTEN_OFFSETS_MAX: Final = 32
-
-_known_size_bytes: Final = calls.known_size_bytes
 
 
 class Saver(Protocol):
@@ -48,7 +45,6 @@ class Checks:
         self.saver: Saver | None = None
         #: The start offsets of recent writes, oldest first. `Sampler` consumes them.
         self.written_offsets: deque[int] = deque(maxlen=WRITTEN_OFFSETS_MAX)
-        self._note_written: Callable[[int], None] = self.written_offsets.append
         #: The ranges, as (offset, length), that the next sync reads back from the disk.
         self.to_read_back: deque[tuple[int, int]] = deque()
         self._marker: TruncationMarker | None = None
@@ -110,7 +106,7 @@ class Checks:
         if self._is_device:
             end = os.lseek(self._fd, 0, os.SEEK_END)
         else:
-            end = os.fstat(self._fd).st_size if blocking else _known_size_bytes(self._fd)
+            end = os.fstat(self._fd).st_size if blocking else calls.known_size_bytes(self._fd)
         if end < self.size_bytes:
             raise DataGone(errno.EIO, f"{self._path} ends at {end}: it was cut short")
         if self.was_truncated():
@@ -132,7 +128,7 @@ class Checks:
             return False
         if (saver := self.saver) is not None and saver.expect(offset, length):
             return False
-        self._note_written(offset)
+        self.written_offsets.append(offset)
         return True
 
     def begin_sync(self) -> bool:

@@ -12,9 +12,6 @@ import ctypes
 import mmap
 import os
 import secrets
-from typing import Final
-
-_pread: Final = os.pread
 
 
 class TruncationMarker:
@@ -48,7 +45,7 @@ class TruncationMarker:
     def is_intact(self) -> bool:
         """Return whether the file was never truncated below the marked page. Thread-safe."""
         try:
-            return _pread(self._memory_fd, len(self._marker), self._address) == self._marker
+            return os.pread(self._memory_fd, len(self._marker), self._address) == self._marker
         except OSError:
             return False
 

@@ -5,7 +5,6 @@ A frame is a 40-byte header and a payload. docs/internals/forwarding.md specifie
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from struct import Struct
 from typing import Final
 
@@ -47,14 +46,9 @@ ERROR: Final = 8
 #: In the table of a PARTS frame: the part is a hole.
 _HOLE: Final = 1 << 31
 _U32: Final = Struct(">I")
-_pack_checksum: Final[Callable[[int], bytes]] = _U32.pack
-_pack_header: Final[Callable[[int, int, int, int, int, int, int, int], bytes]] = Struct(
-    ">BBHIQQQI"
-).pack
-_unpack_header: Final[
-    Callable[[memoryview, int], tuple[int, int, int, int, int, int, int, int, int]]
-] = Struct(">BBHIQQQII").unpack_from
-_crc32c: Final = crc32c
+_HEADER_BODY: Final = Struct(">BBHIQQQI")
+#: The body, and its checksum.
+_HEADER: Final = Struct(">BBHIQQQII")
 
 
 def changes_data(command: int) -> bool:
@@ -107,14 +101,14 @@ def _encode_result(
         _add(pieces, STATUS, control.encode_statuses(result.statuses), number)
     else:
         sizes = [part | _HOLE if isinstance(part, int) else len(part) for part in parts]
-        payload: list[Data] = [b"".join([_pack_checksum(size) for size in sizes])]
+        payload: list[Data] = [b"".join([_U32.pack(size) for size in sizes])]
         payload += [part for part in parts if not isinstance(part, int)]
         checksum = size_bytes = 0
         for piece in payload:
-            checksum = _crc32c(piece, checksum)
+            checksum = crc32c(piece, checksum)
             size_bytes += len(piece)
-        header = _pack_header(PARTS, 0, 0, size_bytes, number, 0, len(parts), checksum)
-        pieces.append(header + _pack_checksum(_crc32c(header)))
+        header = _HEADER_BODY.pack(PARTS, 0, 0, size_bytes, number, 0, len(parts), checksum)
+        pieces.append(header + _U32.pack(crc32c(header)))
         pieces += payload
 
 
@@ -129,9 +123,9 @@ def _add(
     flags: int = 0,
 ) -> None:
     size_bytes = len(payload)
-    checksum = _crc32c(payload) if size_bytes else 0
-    header = _pack_header(kind, command, flags, size_bytes, number, offset, length, checksum)
-    pieces.append(header + _pack_checksum(_crc32c(header)))
+    checksum = crc32c(payload) if size_bytes else 0
+    header = _HEADER_BODY.pack(kind, command, flags, size_bytes, number, offset, length, checksum)
+    pieces.append(header + _U32.pack(crc32c(header)))
     if size_bytes:
         pieces.append(payload)
 
@@ -161,10 +155,10 @@ class Decoder:
         self.wanted_bytes = HEADER_BYTES
         while end - start >= HEADER_BYTES:
             kind, command, flags, size_bytes, number, offset, length, checksum, own_checksum = (
-                _unpack_header(buffer, start)
+                _HEADER.unpack_from(buffer, start)
             )
             body = start + HEADER_BYTES
-            if _crc32c(buffer[start : body - 4]) != own_checksum:
+            if crc32c(buffer[start : body - 4]) != own_checksum:
                 raise PeerError("a frame's header has a wrong checksum")
             if size_bytes > FRAME_PAYLOAD_BYTES_MAX:
                 raise PeerError(f"a frame announces {size_bytes} bytes")
@@ -176,7 +170,7 @@ class Decoder:
                 found.append(Reply(number, None))
                 continue
             payload = buffer[body:start]
-            if size_bytes and _crc32c(payload) != checksum:
+            if size_bytes and crc32c(payload) != checksum:
                 raise PeerError("a frame's payload has a wrong checksum")
             if kind == REQUEST:
                 request = self._request(command, flags, offset, length, payload)
