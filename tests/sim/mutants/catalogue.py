@@ -424,7 +424,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "let-the-disk-reorder-overlapping-operations",
         "Order.add",
-        "if claim.changes or self.changing:",
+        "if has_neighbours and (claim.changes or self.changing):",
         "if False:",
         *DATA,
     ),
