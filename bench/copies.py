@@ -7,9 +7,11 @@ import errno
 import fcntl
 import mmap
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+
+from bench.processes import ContenderBroke
 
 CHUNK_BYTES = 1 << 20
 #: Scattered blocks take minutes when they are read one by one.
@@ -28,6 +30,14 @@ def data_ranges(fd: int) -> Iterator[tuple[int, int]]:
             raise
         offset = os.lseek(fd, start, os.SEEK_HOLE)
         yield start, offset
+
+
+def require_equal(backings: Iterable[Path]) -> None:
+    """Raise ContenderBroke unless all these files have the same content."""
+    first, *others = backings
+    for other in others:
+        if (offset := first_difference(first, other)) is not None:
+            raise ContenderBroke(f"{first} and {other} differ at offset {offset}")
 
 
 def first_difference(one: Path, other: Path) -> int | None:

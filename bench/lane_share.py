@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tests.support.daemon import CommandFailed, Json, Node
@@ -50,3 +51,27 @@ class Counts:
     def __str__(self) -> str:
         reason = f" (declined most for `{self.main_reason}`)" if self.declined else ""
         return f"{self.percent:.1f} %{reason}"
+
+
+class Watch:
+    """The lanes of one volume on several nodes, from the last call of `begin` on."""
+
+    def __init__(self, nodes: Sequence[Node], volume: str) -> None:
+        self._nodes = nodes
+        self._volume = volume
+        self._before = self._look()
+
+    def begin(self) -> None:
+        """Leave out all requests so far."""
+        self._before = self._look()
+
+    def counts(self) -> list[Counts]:
+        """Return what each node has counted."""
+        return [now.since(then) for then, now in zip(self._before, self._look(), strict=True)]
+
+    def in_words(self) -> str:
+        """Return the share on each node that has counted a request, or nothing."""
+        return " and ".join(str(each) for each in self.counts() if each.total)
+
+    def _look(self) -> list[Counts]:
+        return [Counts.of(node, self._volume) for node in self._nodes]

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 
 from bench import fio
 from bench.contender import Served
 from bench.processes import ContenderBroke
+from repl.api.client import Client
+from repl.api.commands import Reload
 from tests.support.daemon import DeadlineMissed, Json, Node
 from tests.support.pair import is_in_sync
 
@@ -29,7 +32,7 @@ def begin(served: Served, size_bytes: int) -> None:
     primary = served.nodes[0]
     try:
         primary.wait_volume(is_in_sync, "is in sync", VOLUME)
-        _prefer_clients(primary)
+        set_priority(primary, "clients")  # these rows show the least that a resync can cost
         primary.ctl_ok("disconnect", VOLUME)
         fio.run(fio.fill_arguments(served.uri, size_bytes))
         os.sync()
@@ -39,15 +42,15 @@ def begin(served: Served, size_bytes: int) -> None:
         raise ContenderBroke(str(error)) from error
 
 
-def _prefer_clients(node: Node) -> None:
-    """These rows show the least that a resync can cost. Older commits know no other priority."""
-    text = node.config_path.read_text()
-    has_key = "resync_priority" in (node.root / "repl/config/settings.py").read_text()
-    if has_key and "resync_priority" not in text:
-        table = f"[volumes.{VOLUME}]\n"
-        assert table in text, text
-        node.write_config(text.replace(table, f'{table}resync_priority = "clients"\n'))
-        node.ctl_ok("config", "reload")
+def set_priority(node: Node, priority: str) -> None:
+    """Set `resync_priority` on a running node. Up to release 0.4, a resync always has `clients`."""
+    if "resync_priority" not in (node.root / "repl/config/settings.py").read_text():
+        return
+    text = re.sub(r"resync_priority = .*\n", "", node.config_path.read_text())
+    table = f"[volumes.{VOLUME}]\n"
+    assert table in text, text
+    node.write_config(text.replace(table, f'{table}resync_priority = "{priority}"\n'))
+    Client(str(node.control)).run(Reload())
 
 
 def end(served: Served) -> tuple[int, float]:

@@ -56,17 +56,25 @@ def take(
     rounds: int,
     sample_s: float,
     on_warm: Callable[[], object] = lambda: None,
+    *,
+    warm_up_s: float = 0.0,
+    turn_s: float = 0.0,
+    around_turn: Callable[
+        [str], contextlib.AbstractContextManager[object]
+    ] = contextlib.nullcontext,
 ) -> dict[str, list[fio.Measured]]:
     """Return the samples of NBD URIs or block devices, by round. Raises ContenderBroke.
 
-    `on_warm` is called between the warm-up and the first turn.
+    `on_warm` is called between the warm-up and the first turn. Each turn runs inside the context
+    that `around_turn` returns for its contender. `warm_up_s` and `turn_s` replace the usual times.
     """
-    per_sample = max(1, round(sample_s / (TURN_S if load.block_bytes < fio.MIB else LARGE_TURN_S)))
+    turn_s = turn_s or (TURN_S if load.block_bytes < fio.MIB else LARGE_TURN_S)
+    per_sample = max(1, round(sample_s / turn_s))
     with contextlib.ExitStack() as stack:
         clients = {key: _Client(stack, load, uri, size_bytes) for key, uri in uris.items()}
         for client in clients.values():
             client.await_start()
-        time.sleep(WARM_UP_SAMPLES * sample_s)
+        time.sleep(warm_up_s or WARM_UP_SAMPLES * sample_s)
         for client in clients.values():
             client.stop()
         on_warm()
@@ -75,8 +83,14 @@ def take(
             if "write" in load.pattern:
                 # A flush empties the disk's whole cache, so a turn would pay for the earlier ones.
                 os.sync()
-            clients[key].run_turn(sample_s / per_sample)
+            with around_turn(key):
+                clients[key].run_turn(sample_s / per_sample)
         return {key: client.finish(per_sample) for key, client in clients.items()}
+
+
+def ratios(ours: list[fio.Measured], theirs: list[fio.Measured]) -> list[float]:
+    """Return the ratio of two contenders' rates in each round."""
+    return [one.iops / other.iops for one, other in zip(ours, theirs, strict=True)]
 
 
 def latencies_by_turn(log: Iterable[str], turns: list[Turn]) -> list[list[float]]:

@@ -234,10 +234,11 @@ class Runner:
         for served in present.values():
             accounting.reset_peaks(served.groups)
         before_s: dict[str, float] = {}
-        lanes_before: dict[str, list[lane_share.Counts]] = {}
+        lanes = {key: lane_share.Watch(served.nodes, VOLUME) for key, served in present.items()}
 
         def on_warm() -> None:
-            lanes_before.update({key: _lane_counts(each) for key, each in present.items()})
+            for lane in lanes.values():
+                lane.begin()
             before_s.update({key: accounting.cpu_s(each.groups) for key, each in present.items()})
 
         ticks, taken = machine.processor_ticks(), {}
@@ -252,7 +253,8 @@ class Runner:
                 used_s = accounting.cpu_s(served.groups) - before_s[key]
                 cpu_us = used_s / sum(each.operations for each in its) * 1e6
                 peak_bytes = accounting.peak_bytes(served.groups)
-                note = _lane_note(key, lanes_before[key], _lane_counts(served))
+                shares = lanes[key].in_words()
+                note = f"the lane of {key} carried {shares}" if shares else ""
                 self._samples[row.key, key] = samples = [
                     _sample_of(each, number, cpu_us, peak_bytes, stolen_share, note)
                     for number, each in enumerate(its)
@@ -380,17 +382,6 @@ class Runner:
             Breakage(contender=key, where=where, repetition=repetition, reason=reason)
         )
         self._say(f"{key} BROKE ({where}): {reason}")
-
-
-def _lane_counts(served: Served) -> list[lane_share.Counts]:
-    return [lane_share.Counts.of(node, VOLUME) for node in served.nodes]
-
-
-def _lane_note(key: str, before: list[lane_share.Counts], after: list[lane_share.Counts]) -> str:
-    """Return what the lane has carried on each of a contender's nodes, if any has a lane."""
-    during = [late.since(early) for early, late in zip(before, after, strict=True)]
-    shares = [str(each) for each in during if each.total]
-    return f"the lane of {key} carried {' and '.join(shares)}" if shares else ""
 
 
 def _sample_of(

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
-import statistics
+import sys
 import tempfile
 from pathlib import Path
 
 import click
 
-from bench import markdown
-from bench.operations.figure import Figure
+from bench.operations.figure import Figure, table
 from bench.processes import unwind_on_signals
 
 NAMES = ("reload", "grow", "verify", "histograms", "status", "store_requests")
@@ -28,22 +28,8 @@ LONG_NAMES = (
     "resync_priority",
     "rebuild",
     "three_replicas",
+    "deployed",
 )
-
-
-def row(figure: Figure) -> list[str]:
-    """Return a figure's name, target, median, range, and whether the median reaches the target."""
-    median, unit = statistics.median(figure.samples), f" {figure.unit}".rstrip()
-    target, reached = "", None
-    if figure.at_least is not None:
-        target, reached = f"≥ {figure.at_least:g}{unit}", median >= figure.at_least
-    if figure.at_most is not None:
-        target, reached = f"≤ {figure.at_most:g}{unit}", median <= figure.at_most
-    if figure.aim is not None:
-        target += f", aim {figure.aim:g}{unit}"
-    spread = f"{min(figure.samples):.3g} – {max(figure.samples):.3g}{unit}"
-    word = {True: "yes", False: "**no**", None: ""}[reached]
-    return [figure.name, target, f"{median:.3g}{unit}", spread, word]
 
 
 @click.command(help=__doc__)
@@ -53,10 +39,12 @@ def main(names: tuple[str, ...]) -> None:
     unwind_on_signals()
     figures: list[Figure] = []
     for name in names or NAMES:
-        with tempfile.TemporaryDirectory(prefix="repl-bench-") as folder:
+        with (
+            tempfile.TemporaryDirectory(prefix="repl-bench-") as folder,
+            contextlib.redirect_stdout(sys.stderr),
+        ):
             figures += importlib.import_module(f"bench.operations.{name}").measure(Path(folder))
-    head = "Figure | Target | Median | Range | Reached"
-    click.echo("\n".join(markdown.table(map(row, figures), head)))
+    click.echo(table(figures))
 
 
 if __name__ == "__main__":

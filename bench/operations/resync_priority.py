@@ -17,9 +17,10 @@ from pathlib import Path
 from bench import fio
 from bench.operations.figure import Figure
 from bench.processes import ContenderBroke, running
+from bench.resync import set_priority
 from bench.scale.pairs import start_serving, two_nodes, until
 from repl.api.client import Client
-from repl.api.commands import Connect, Disconnect, Reload, ResyncPause, ResyncResume
+from repl.api.commands import Connect, Disconnect, ResyncPause, ResyncResume
 from repl.core.resync.pace import UNPACED_BYTES
 from tests.support.daemon import Node, VolumeSpec
 from tests.support.pair import is_in_sync
@@ -76,20 +77,20 @@ def _round(node: Node, directory: Path) -> list[Figure]:
     alone = {}
     for name, workload in WORKLOADS.items():
         with _client(node, workload, directory):
-            first = _counts(node)
+            first = counts_of(node)
             time.sleep(ALONE_S)
-            alone[name] = _rates(first, _counts(node)).client
+            alone[name] = rates_between(first, counts_of(node)).client
 
-    _begin_resync(node)
-    idle_before = _sample(node, SAMPLE_BYTES).resync
+    begin_resync(node, CLIENT_BYTES, MISSED_BYTES)
+    idle_before = let_copy(node, SAMPLE_BYTES).resync
     beside = {}
     for priority in TARGETS:
-        _set_priority(node, priority)
+        set_priority(node, priority)
         for name, workload in WORKLOADS.items():
             with _client(node, workload, directory):
-                beside[priority, name] = _sample(node, SAMPLE_BYTES)
+                beside[priority, name] = let_copy(node, SAMPLE_BYTES)
     time.sleep(1.0)  # until the budget has noticed that the client has left
-    idle = (idle_before + _sample(node, SAMPLE_BYTES).resync) / 2
+    idle = (idle_before + let_copy(node, SAMPLE_BYTES).resync) / 2
     control.run(ResyncResume(), "r0")
     until(node, is_in_sync, pause_s=POLL_S)
 
@@ -103,56 +104,49 @@ def _round(node: Node, directory: Path) -> list[Figure]:
     return figures
 
 
-def _begin_resync(node: Node) -> None:
-    """Let the peer miss writes. Leave its resync paused, past the part that is never paced."""
+def begin_resync(node: Node, offset: int, length: int) -> None:
+    """Let the peer miss a range. Leave its resync paused, past the part that is never paced."""
     control = Client(str(node.control))
     control.run(Disconnect(), "r0")
-    fio.run([*fio.fill_arguments(node.uri(), MISSED_BYTES), f"--offset={CLIENT_BYTES}"])
+    fio.run([*fio.fill_arguments(node.uri(), length), f"--offset={offset}"])
     os.sync()
     control.run(ResyncPause(), "r0")
     control.run(Connect(), "r0")
     until(node, lambda volume: volume["peers"][0]["resync"], pause_s=POLL_S)
-    _sample(node, UNPACED_BYTES)
-
-
-def _set_priority(node: Node, priority: str) -> None:
-    options = (f'resync_priority = "{priority}"',)
-    node.volumes = tuple(replace(each, options=options) for each in node.volumes)
-    node.write_config()
-    Client(str(node.control)).run(Reload())
+    let_copy(node, UNPACED_BYTES)
 
 
 @contextmanager
 def _client(node: Node, workload: fio.Workload, directory: Path) -> Iterator[None]:
     """Run a client throughout the block. It has reached its steady rate when the block begins."""
-    before = _counts(node).client_bytes
+    before = counts_of(node).client_bytes
     command = fio.arguments(workload, node.uri(), CLIENT_BYTES, 2 * SAMPLE_S_MAX)
-    with running(command, directory / "fio.log", lambda: _counts(node).client_bytes > before):
+    with running(command, directory / "fio.log", lambda: counts_of(node).client_bytes > before):
         time.sleep(fio.RAMP_MS / 1000)
         yield
 
 
-def _sample(node: Node, count_bytes: int) -> Rates:
+def let_copy(node: Node, count_bytes: int) -> Rates:
     """Let the paused resync send so many bytes. Raises ContenderBroke if it is too slow."""
     control = Client(str(node.control))
     control.run(ResyncResume(), "r0")
-    first = last = _counts(node)
+    first = last = counts_of(node)
     while last.resync_bytes - first.resync_bytes < count_bytes:
         if last.at_s - first.at_s > SAMPLE_S_MAX:
             raise ContenderBroke(f"a sample of the resync did not end in {SAMPLE_S_MAX:g} s")
         time.sleep(POLL_S)
-        last = _counts(node)
+        last = counts_of(node)
     control.run(ResyncPause(), "r0")
-    return _rates(first, last)
+    return rates_between(first, last)
 
 
-def _counts(node: Node) -> Counts:
+def counts_of(node: Node) -> Counts:
     volume = Client(str(node.control)).volume("r0")
     sent_bytes = volume["peers"][0]["resync_sent_bytes_total"]
     return Counts(time.monotonic(), sent_bytes, volume["nbd"]["bytes_written"])
 
 
-def _rates(first: Counts, last: Counts) -> Rates:
+def rates_between(first: Counts, last: Counts) -> Rates:
     took_s = last.at_s - first.at_s
     resync = (last.resync_bytes - first.resync_bytes) / took_s
     return Rates(resync, (last.client_bytes - first.client_bytes) / took_s)

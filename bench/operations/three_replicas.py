@@ -6,11 +6,10 @@ of the published table in the same shuffled rounds. The writes run again with TL
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 
 from bench import cells, fio, rounds
-from bench.copies import first_difference
+from bench.copies import require_equal
 from bench.operations.figure import Figure
 from bench.processes import ContenderBroke
 from bench.runner import DISK_DEADLINE_S
@@ -37,25 +36,22 @@ def measure(
     figures = []
     for has_tls in (False, True):
         with Nodes.make(3, tls=has_tls, lease_s=3) as nodes:
-            uris = _start(nodes, size_bytes)
-            generations = _generations(nodes, uris)
+            uris = start_filled(nodes, size_bytes)
+            generations = generations_of(nodes)
             for title, load in cells.DISK_LOADS.values():
                 is_write = "write" in load.pattern
                 if has_tls and not is_write:
                     continue  # no read crosses a link
                 factor = STREAM_SAMPLE_FACTOR if load is cells.WRITE_1M else 1
                 taken = rounds.take(load, uris, size_bytes, round_count, factor * sample_s)
-                ratios = [a.iops / b.iops for a, b in zip(taken[THREE], taken[TWO], strict=True)]
+                ratios = rounds.ratios(taken[THREE], taken[TWO])
                 name = f"Three replicas ÷ two: {title}{', with TLS' if has_tls else ''}"
                 figures.append(Figure(name, ratios, at_least=WRITES_MIN if is_write else READS_MIN))
-            if _generations(nodes, uris) != generations:
-                raise ContenderBroke("a replica was left behind, so it did not get every write")
-            for volume in uris:
-                _compare_backings(nodes, volume)
+            require_mirrored(nodes, generations)
     return figures
 
 
-def _start(nodes: Nodes, size_bytes: int) -> dict[str, str]:
+def start_filled(nodes: Nodes, size_bytes: int) -> dict[str, str]:
     """Start the nodes, create and fill both volumes on alpha, and return their URIs."""
     alpha = nodes["alpha"]
     nodes.start()
@@ -69,13 +65,14 @@ def _start(nodes: Nodes, size_bytes: int) -> dict[str, str]:
     return {volume: alpha.uri(volume) for volume in (TWO, THREE)}
 
 
-def _generations(nodes: Nodes, volumes: Iterable[str]) -> list[str]:
+def generations_of(nodes: Nodes) -> list[str]:
     """Return each volume's generation, which changes whenever a replica leaves or joins."""
-    return [nodes["alpha"].volume(volume)["generation"]["id"] for volume in volumes]
+    return [nodes["alpha"].volume(volume)["generation"]["id"] for volume in (TWO, THREE)]
 
 
-def _compare_backings(nodes: Nodes, volume: str) -> None:
-    first, *others = backings_of(nodes, volume).values()
-    for other in others:
-        if (offset := first_difference(first, other)) is not None:
-            raise ContenderBroke(f"{first} and {other} differ at offset {offset}")
+def require_mirrored(nodes: Nodes, generations: list[str]) -> None:
+    """Raise ContenderBroke unless every replica got every write since `generations_of`."""
+    if generations_of(nodes) != generations:
+        raise ContenderBroke("a replica was left behind, so it did not get every write")
+    for volume in (TWO, THREE):
+        require_equal(backings_of(nodes, volume).values())

@@ -64,12 +64,13 @@ def _disk_rate(pair: Pair) -> float:
     return float(min(job["read"]["bw_bytes"] for job in json.loads(fio.run(command))["jobs"]))
 
 
-def verify_rate(node: Node) -> float:
-    """Verify the whole volume r0, and return the bytes per second."""
-    client, size_bytes = Client(str(node.control)), int(node.volume()["size_bytes"])
-    client.run(VerifyStart(), "r0")
+def verify_rate(node: Node, volume: str = "r0") -> float:
+    """Verify the whole volume, and return the bytes per second."""
+    client = Client(str(node.control))
+    size_bytes = int(node.volume(volume)["size_bytes"])
+    client.run(VerifyStart(), volume)
     begun_s = time.monotonic()
-    while (found := client.run(VerifyShow(), "r0")["verify"])["run"]["state"] == "running":
+    while (found := client.run(VerifyShow(), volume)["verify"])["run"]["state"] == "running":
         time.sleep(POLL_S)
     assert (found["run"]["done_bytes"], found["differing_bytes"]) == (size_bytes, 0), found
     return size_bytes / (time.monotonic() - begun_s)

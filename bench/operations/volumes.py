@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from bench import accounting
 from bench.operations.figure import Figure
 from repl.api.client import Client
 from repl.core.rest import ROUND_S
-from tests.support.daemon import MIB, Node, VolumeSpec, wait_for
+from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, wait_for
 from tests.support.etcd import Voters
 from tests.support.pair import Pair
 
@@ -29,38 +30,56 @@ DEADLINE_S = 300
 PAUSE_S = 0.1
 
 
+@dataclass(frozen=True)
+class Costs:
+    """What the volumes have cost. The lists have a value for each node."""
+
+    idle_percents: list[float]
+    idle_mib: list[float]
+    start_s: float
+    failover_s: float
+
+
 def measure(_directory: Path) -> list[Figure]:
     """Return the four figures. The idle ones have a sample for each node."""
+    costs = costs_of(ROOT)
+    idle = f"{VOLUMES} idle volumes: share of a processor"
+    return [
+        Figure(idle, costs.idle_percents, "%", at_most=8, aim=2),
+        Figure("Their memory (PSS)", costs.idle_mib, "MiB", at_most=1024, aim=512),
+        Figure(
+            "From both daemons' start until all could fail over", [costs.start_s], "s", at_most=30
+        ),
+        Figure("From a node's death until all are served", [costs.failover_s], "s", at_most=4.5),
+    ]
+
+
+def costs_of(root: Path) -> Costs:
+    """Start the volumes with the daemons of a tree, leave them idle, and kill their primary."""
     specs = tuple(VolumeSpec(f"r{number}", 64 * MIB) for number in range(VOLUMES))
     with Voters.make() as voters, Pair.make(specs) as pair:
         for node in pair.nodes:
+            node.root = root
             node.failover = voters.options(LEASE_S)
             node.write_config()
         began_s = time.monotonic()
         for node in pair.nodes:
             node.start(wait=False)
-        started_s = _reached_s(pair.beta, _could_fail_over) - began_s
-        time.sleep(SETTLED_S)
-        before = [accounting.cpu_s(node.groups) for node in pair.nodes]
-        time.sleep(IDLE_S)
-        after = [accounting.cpu_s(node.groups) for node in pair.nodes]
-        shares = [100 * (new - old) / IDLE_S for old, new in zip(before, after, strict=True)]
-        memory = [_pss_mib(node) for node in pair.nodes]
+        start_s = _reached_s(pair.beta, _could_fail_over) - began_s
         for volume in pair.beta.status()["volumes"]:
-            assert _could_fail_over(volume), volume
             if volume["serving"]:
                 pair.beta.ctl_ok("switch", volume["name"], "--to", "alpha")
         _reached_s(pair.beta, _could_fail_over)
         time.sleep(SETTLED_S)
+        before = [accounting.cpu_s(node.groups) for node in pair.nodes]
+        time.sleep(IDLE_S)
+        after = [accounting.cpu_s(node.groups) for node in pair.nodes]
+        percents = [100 * (new - old) / IDLE_S for old, new in zip(before, after, strict=True)]
+        memory = [_pss_mib(node) for node in pair.nodes]
         began_s = time.monotonic()
         pair.alpha.begin_kill()
-        served_s = _reached_s(pair.beta, lambda volume: volume["serving"]) - began_s
-    return [
-        Figure(f"{VOLUMES} idle volumes: share of a processor", shares, "%", at_most=8, aim=2),
-        Figure("Their memory (PSS)", memory, "MiB", at_most=1024, aim=512),
-        Figure("From both daemons' start until all could fail over", [started_s], "s", at_most=30),
-        Figure("From a node's death until all are served", [served_s], "s", at_most=4.5),
-    ]
+        failover_s = _reached_s(pair.beta, lambda volume: volume["serving"]) - began_s
+    return Costs(percents, memory, start_s, failover_s)
 
 
 def _could_fail_over(volume: dict[str, Any]) -> bool:

@@ -7,7 +7,7 @@ import pytest
 from bench import fio
 from bench.cells import MIB, Stage
 from bench.operations import digests, verify
-from bench.operations.__main__ import row
+from bench.operations.figure import row
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(fio.missing()), reason="needs fio")]
 

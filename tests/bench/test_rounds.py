@@ -7,7 +7,7 @@ import pytest
 from bench import fio, rounds
 from bench.fio import MIB
 from bench.operations import holders
-from bench.operations.__main__ import row
+from bench.operations.figure import row
 from tests.support.small_disk import needs_loop
 
 

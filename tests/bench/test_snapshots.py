@@ -5,7 +5,7 @@ import pytest
 from bench import fio
 from bench.fio import MIB
 from bench.operations import snapshots
-from bench.operations.__main__ import row
+from bench.operations.figure import row
 from bench.processes import ContenderBroke
 from tests.support.small_disk import needs_loop
 
