@@ -37,9 +37,9 @@ SANITIZED_PYTEST = REPL_TEST_PATIENCE=$(or $(REPL_TEST_PATIENCE),3) \
   $(PYTHON) deploy/setup/sanitize.py $(PYTEST_ARGUMENTS) -n 2
 # What `make test-sanitized` runs, and the part of it that CI runs.
 SANITIZED_UNIT_TESTS := tests/core/test_wire_in_c.py tests/nbdserver/linux/test_calls.py
-TESTS ?= $(SANITIZED_UNIT_TESTS) \
+TESTS ?= $(SANITIZED_UNIT_TESTS) tests/attach/client/test_native_loop.py \
   $(addprefix tests/e2e/replication/test_,crashes.py crash_keeps_good_data.py power_loss.py)
-SANITIZED_GUARDS := $(SANITIZED_UNIT_TESTS) \
+SANITIZED_GUARDS := $(SANITIZED_UNIT_TESTS) tests/attach/client/test_fuse_relay.py \
   tests/e2e/replication/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing
 # Seeds for `make sim`; none: new ones until it is stopped. How many processes it takes.
 SEEDS ?=

@@ -302,6 +302,24 @@ def test_native_loop_resumes_while_requests_are_outstanding(script: Script) -> N
     assert not script.open
 
 
+def test_write_that_overfills_the_socket_is_sent_to_its_end(script: Script) -> None:
+    assert script.rig.relay._server is not None
+    script.rig.relay._server.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    data = script.chance.randbytes(100_000)
+    script.rig.ask(fuse_file.WRITE, 99, TRANSFER_IN.pack(0, len(data)) + data)
+    _cookie, fields = script.rig.request()
+    assert fields == (nbd.NBD_CMD_WRITE, 0, 0, len(data), data)
+
+
+def test_replies_behind_one_that_fills_the_buffer_need_no_further_bytes(script: Script) -> None:
+    script.ask([(fuse_file.READ, TRANSFER_IN.pack(0, RECEIVE_BYTES - 32)), READ, WRITE])
+    stream = b"".join(map(script.reply_to, script.open))
+    script.send(stream[:-100])
+    script.send(stream[-100:])
+    script.take_all_answers()
+    assert not script.open
+
+
 def test_more_replies_than_one_batch_holds_are_all_passed_on(script: Script) -> None:
     for _ in range(3):
         script.ask([FSYNC] * 100)
