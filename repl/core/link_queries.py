@@ -37,6 +37,14 @@ def follower_of_writes(parts: Parts) -> str:
     return third.name if third.is_named or third.phase is Phase.JOINING else ""
 
 
+def newcomer_of_writes(parts: Parts) -> str:
+    """Return the guest if it is being filled, and is sent client writes meanwhile; otherwise ""."""
+    guest = parts.state.guest
+    if guest is None or guest.source is None or not guest.mirroring:
+        return ""
+    return guest.name if guest.source.is_keeping_up else ""
+
+
 def may_outrun_receiver(parts: Parts) -> bool:
     """Return whether writes would be answered now without the peer, as the target of a resync.
 

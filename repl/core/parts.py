@@ -154,6 +154,7 @@ class Parts:
 
     def _changes_in_flight(self) -> list[tuple[int, int]]:
         spans = [(write.offset, write.length) for write in self.writes.in_flight.values()]
+        spans += self.state.lane.spans()
         for session in self.sessions.values():
             if session.peer.connected:
                 spans += session.receiver.unapplied()

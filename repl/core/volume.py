@@ -18,6 +18,7 @@ from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
 from repl.core.forwarding.view import GatewayView
 from repl.core.handshake.hello import Hello
+from repl.core.lane.access import LaneAccess
 from repl.core.membership.connect import Introduction
 from repl.core.membership.permits import AskOperator, Manual, Provider
 from repl.core.membership.placement import create_if_alone
@@ -31,6 +32,7 @@ from repl.core.model.failover import (
     PacemakerView,
     RegisterResult,
 )
+from repl.core.model.lane import Carrier, Decline, Journal
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.pins import PinTable, Trust
@@ -115,6 +117,7 @@ class Volume:
         )
         self._timers = Timers(self.parts)
         self.rest = Rest(self.parts, lambda: self.requests)
+        self.lane = LaneAccess(self.parts)
         self._writes = self.parts.writes
         self._sessions = self.parts.sessions
         self._is_closing = False  # a clean stop waits for its sync
@@ -202,6 +205,28 @@ class Volume:
         if pause_s > PAUSE_S:
             self.parts.process_pause.on_pause_ended(pause_s)
 
+    def catch_up(self, journal: Journal) -> Decline | None:
+        """Take what the lane has done in its run. Call it before anything else, even `turn`.
+
+        A result says why Python must take the requests that wait in the lane.
+        """
+        state = self.state
+        # The lane has seen no pause up to this time. The next `turn` judges the time since.
+        self.now = state.now = journal.now_s
+        self._client_reads += journal.reads
+        if journal.syncs_ended > state.syncs.ended:
+            self._timers.on_synced()
+        self.lane.fold(journal)
+        refusal = self.lane.prepare(journal)
+        if journal.now_s > state.lease.ends_s:
+            self.parts.lease.update()
+        self.lane.act_on(journal)
+        return refusal
+
+    def set_lane(self, lane: Carrier) -> None:
+        """Tell the core how to reach the writes that are in flight in the lane."""
+        self.state.lane = lane
+
     def take(self) -> Outbox:
         """End the turn: run the steps that waited for its inputs, and return all effects.
 
@@ -222,6 +247,8 @@ class Volume:
                 session.receiver.acknowledge()
         if self.parts.has_rare_work:
             self._poll_after_peers()
+        if self._writes.adopted:
+            self._writes.resume_adopted()
         if state.gate.is_wanted:
             self.snapshots.keeper.start_save()
         if self._writes.slots.waiting:

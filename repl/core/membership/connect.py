@@ -155,6 +155,7 @@ class Session:
         if peer.phase is Phase.DOWN:
             return
         volume = self._volume
+        volume.lane.recall()
         was, progress = peer.phase, peer.progress
         has_newer_generation = identity.has_newer_generation(peer)
         if has_newer_generation:

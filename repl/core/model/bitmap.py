@@ -13,6 +13,11 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator
 
+try:
+    import repl.core._bits as _in_c
+except ImportError:  # an installation without a compiler
+    _in_c = None
+
 #: Bitmap bytes in one page of a dirty bitmap. With its 64-byte header, a page is 4 KiB on disk.
 DIRTY_PAGE_BYTES = 4032
 #: Bitmap bytes in one page of the intent bitmap. With its header, a page is one 512-byte sector.
@@ -81,6 +86,41 @@ class Bitmap:
         return self.mark_blocks(
             offset >> self.block_shift, (offset + length - 1 >> self.block_shift) + 1
         )
+
+    def mark_spans(self, spans: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Call `mark` for each (offset, length). Return the blocks that were clear, as ranges."""
+        if _in_c is None:
+            return self._mark_spans_slowly(spans)
+        shift = self.block_shift
+        pages_before = len(self._pages)
+        added: list[tuple[int, int]] = []
+        for page_no, first, end in _in_c.mark(
+            self._pages, self.page_bytes, shift, self.bits, spans
+        ):
+            self.count += end - first
+            self._in_page[page_no] = self._in_page.get(page_no, 0) + end - first
+            self._changed.add(page_no)
+            added.append((first << shift, min(end << shift, self.size_bytes) - (first << shift)))
+        if len(self._pages) != pages_before:
+            self._order = None
+        return added
+
+    def _mark_spans_slowly(self, spans: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        mask = (1 << self.block_shift) - 1
+        added: list[tuple[int, int]] = []
+        for offset, length in spans:
+            start = offset & ~mask
+            end = min((offset + length + mask) & ~mask, self.size_bytes)
+            for piece_bytes, is_set in self.extents(start, end - start):
+                if not is_set:
+                    added.append((start, piece_bytes))
+                start += piece_bytes
+            self.mark(offset, length)
+        return added
+
+    def view(self) -> tuple[dict[int, bytearray], int, int]:
+        """Return the pages, their size and the block shift, for the lane, which only reads them."""
+        return self._pages, self.page_bytes, self.block_shift
 
     def clear(self, offset: int, length: int) -> int:
         """Clear the blocks wholly inside the byte range; return how many bits were cleared.

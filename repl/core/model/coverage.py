@@ -87,6 +87,18 @@ class Coverage:
         for watch in self._watches:
             watch.touched.mark(offset, length)
 
+    def on_changes(self, spans: list[Span]) -> None:
+        """Like `on_change`, for many ranges at once."""
+        were_covered = self.uncovered.mark_spans(spans)
+        if self._outgoing is not None:
+            self._outgoing.mark_spans(were_covered)
+        if self._untabled_bytes >= 0:
+            shift = self.uncovered.block_shift
+            for offset, length in were_covered:
+                self._count(offset, length, -(-length >> shift))
+        for watch in self._watches:
+            watch.touched.mark_spans(spans)
+
     def _mark_outgoing(self, outgoing: Bitmap, offset: int, length: int) -> None:
         uncovered = self.uncovered
         if length > EXTENT_BYTES:

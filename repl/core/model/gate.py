@@ -45,6 +45,15 @@ class Gate:
             return 0
         return self._enqueue(self._zeroings if is_zeroing else self._writes, offset, length)
 
+    def on_carried(self, spans: list[Span]) -> None:
+        """Mark the changes that the lane has begun. It has looked at `saved_view` itself."""
+        if self.is_on:
+            self._changed.mark_spans(spans)
+
+    def saved_view(self) -> tuple[dict[int, bytearray], int, int] | None:
+        """Return the blocks that may change without a save, or None if all may."""
+        return None if self._saved is None else self._saved.view()
+
     def request_hole(self, offset: int, length: int) -> int:
         """Like `request`, for zeroing what is a hole on the primary. It is no change to mark.
 

@@ -137,6 +137,20 @@ class Intents:
             self._scatters = True
         return ready
 
+    def on_carried(self, spans: list[tuple[int, int]], first_number: int) -> None:
+        """Like `touch`, for the consecutive writes that the lane has begun in hot regions."""
+        if self.coverage is not None and self.coverage.is_on:
+            self.coverage.on_changes(spans)
+        hot, shift = self.hot, self.shift
+        regions_before = len(hot)
+        for number, (offset, length) in enumerate(spans, first_number):
+            first = offset >> shift
+            last = (offset + length - 1) >> shift
+            hot[first] = number
+            if last > first:
+                hot.update(dict.fromkeys(range(first, last + 1), number))
+        assert len(hot) == regions_before, "data before its intent"
+
     def _ahead_regions(self, first: int, extents: int) -> int:
         """Return how far to mark ahead of a stream: about as far as it is hot behind `first`."""
         doublings = self.doublings

@@ -74,6 +74,8 @@ class Pins:
         self._candidates: list[int] = []
         #: The offsets in all four, ascending. It may lag behind a removal.
         self._guarded: list[int] = []
+        #: The last result of `ranges`, or None after a change.
+        self._ranges: list[tuple[int, int, bool]] | None = None
         #: A ring of the offsets of the last writes, and the writes since the last round began.
         self._noted = [0] * _NOTED_MAX
         self.writes = 0
@@ -106,6 +108,7 @@ class Pins:
 
     def _release(self, block: int, is_zeroing: bool) -> bool:
         """Give up a block for a write. Return whether no stored pin holds that write back."""
+        self._ranges = None
         if block in self._candidates:
             self._candidates.remove(block)
         pin = self._wanted.get(block)
@@ -121,6 +124,28 @@ class Pins:
         """Record a write that the next sync covers."""
         self._noted[self.writes % _NOTED_MAX] = offset
         self.writes += 1
+
+    def note_all(self, spans: list[tuple[int, int]]) -> None:
+        """Call `note` for each (offset, length). Only the last ones are kept anyway."""
+        kept = spans[-_NOTED_MAX:]
+        self.writes += len(spans) - len(kept)
+        for offset, _length in kept:
+            self.note(offset)
+
+    def ranges(self) -> list[tuple[int, int, bool]]:
+        """Return (start, end, is_strict) of where a write must ask `admits`.
+
+        That is any write to a strict range, and a write of zeroes to another one.
+        """
+        if self._ranges is None:
+            self._ranges = []
+            for block in self._guarded:
+                pins = {table.get(block) for table in (self._wanted, self._stored, self._storing)}
+                if block in self._candidates or not pins <= {None, Pin.SPENT}:
+                    self._ranges.append((block, block + PIN_BYTES, True))
+                elif Pin.SPENT in pins:
+                    self._ranges.append((block, block + SPENT_BYTES, False))
+        return self._ranges
 
     # A round.
 
@@ -180,6 +205,7 @@ class Pins:
         self._index()
 
     def _index(self) -> None:
+        self._ranges = None
         self._guarded = sorted({*self._wanted, *self._stored, *self._storing, *self._candidates})
 
 

@@ -44,6 +44,10 @@ class Ranges:
     def __len__(self) -> int:
         return len(self._sorted)
 
+    def all(self) -> list[tuple[int, int]]:
+        """Return (start, end) of each range."""
+        return [(each.start, each.end) for each in self._sorted]
+
     def claim(self, start: i64, end: i64) -> bool:
         """Add a range unless it overlaps an existing one. Return whether it was added."""
         ranges, index = self._sorted, self._count_begun(start)

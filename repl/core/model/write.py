@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import insort
+from collections import deque
+
 from repl.core.model.outbox import Op, WriteKind
 
 
@@ -65,54 +68,38 @@ class Write:
         self.intent_bytes = parts[-1][0] + parts[-1][1] - self.intent_offset if parts else 0
 
 
-class _Waiting:
-    __slots__ = ("later", "seq", "write")
-
-    def __init__(self, seq: int, write: Write) -> None:
-        self.seq = seq
-        self.write = write
-        self.later: _Waiting | None = None
-
-
 class WriteQueue:
-    """Writes that each wait for a peer's word on one frame, in the order of those frames.
+    """Writes that each wait for a peer's word on one frame, in the order of those frames."""
 
-    Compiled code handles a linked list natively, but not a deque.
-    """
-
-    __slots__ = ("_newest", "_oldest")
+    __slots__ = ("_entries",)
 
     def __init__(self) -> None:
-        self._oldest: _Waiting | None = None
-        self._newest: _Waiting | None = None
+        self._entries: deque[tuple[int, Write]] = deque()
+
+    @property
+    def first_seq(self) -> int:
+        """The frame that the oldest write waits for, or 0."""
+        return self._entries[0][0] if self._entries else 0
 
     def append(self, seq: int, write: Write) -> None:
         """Let a write wait for frame `seq`, which is not below that of an earlier write."""
-        entry = _Waiting(seq, write)
-        if self._newest is None:
-            self._oldest = entry
-        else:
-            self._newest.later = entry
-        self._newest = entry
+        self._entries.append((seq, write))
+
+    def insert(self, seq: int, write: Write) -> None:
+        """Let a write wait for any frame."""
+        insort(self._entries, (seq, write), key=lambda entry: entry[0])
 
     def pop(self, seq: int) -> Write | None:
         """Remove and return the oldest write, if it waits for a frame up to `seq`."""
-        entry = self._oldest
-        if entry is None or entry.seq > seq:
+        entries = self._entries
+        if not entries or entries[0][0] > seq:
             return None
-        self._oldest = entry.later
-        if entry.later is None:
-            self._newest = None
-        return entry.write
+        return entries.popleft()[1]
 
     def writes(self) -> list[Write]:
         """Return the writes, oldest first."""
-        found, entry = [], self._oldest
-        while entry is not None:
-            found.append(entry.write)
-            entry = entry.later
-        return found
+        return [write for _seq, write in self._entries]
 
     def clear(self) -> None:
         """Remove all writes."""
-        self._oldest = self._newest = None
+        self._entries.clear()

@@ -29,11 +29,13 @@ class WriteLog:
     def bound(self) -> None:
         """Fold the entries beyond `ENTRIES_MAX` into the bitmap. Call it after appending."""
         entries, folded, like = self.entries, self._folded, self._like
-        while len(entries) > ENTRIES_MAX:
-            if folded.size_bytes != like.size_bytes:
-                folded.resize(like.size_bytes, like.block_shift)
-            self._folded_seq, offset, length = entries.popleft()
-            folded.mark(offset, length)
+        if len(entries) <= ENTRIES_MAX:
+            return
+        if folded.size_bytes != like.size_bytes:
+            folded.resize(like.size_bytes, like.block_shift)
+        oldest = [entries.popleft() for _ in range(len(entries) - ENTRIES_MAX)]
+        self._folded_seq = oldest[-1][0]
+        folded.mark_spans([entry[1:] for entry in oldest])
 
     def forget(self, seq: int) -> None:
         """Forget the writes up to frame `seq`. Folded writes go only all at once."""

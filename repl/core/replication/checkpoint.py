@@ -76,6 +76,7 @@ class Checkpoints:
         if not self._no_resync_runs():
             return
         if intents.doublings and not intents.may_widen:
+            volume.lane.recall()
             writes = self._writes.in_flight.values()
             intents.reset_width(
                 [(w.number, w.intent_offset, w.intent_bytes) for w in writes if w.intent_bytes]

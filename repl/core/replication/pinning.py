@@ -47,7 +47,11 @@ class Pinning:
         if volume.commits.pins.writes != self._seen:
             self._seen, self._seen_s = volume.commits.pins.writes, volume.now
         is_quiet = volume.now - self._seen_s >= ROUND_INTERVAL_S / 2
-        if self._is_due() and (is_quiet or self._has_many_writes()) and not volume.syncs.is_running:
+        if (
+            self.is_round_due()
+            and (is_quiet or self._has_many_writes())
+            and not volume.syncs.is_running
+        ):
             volume.syncs.request_background()
             for receiver in map(self._receiver_of, volume.peers.values()):
                 if receiver.unsynced:
@@ -58,7 +62,8 @@ class Pinning:
         is_wide = intents.doublings > 0 or len(intents.hot) << intents.shift > SPREAD_BYTES
         return is_wide and volume.is_primary and volume.commits.pins.writes >= ROUND_WRITES
 
-    def _is_due(self) -> bool:
+    def is_round_due(self) -> bool:
+        """Return whether the next sync would begin a round."""
         volume, pins = self._volume, self._volume.commits.pins
         if not pins.writes or volume.abandoned_writes or volume.record.clean:
             return False
@@ -69,7 +74,7 @@ class Pinning:
 
     def on_sync_begins(self) -> None:
         """Begin a round with the sync that is being issued, if one is due."""
-        if self._is_due():
+        if self.is_round_due():
             self._begin()
 
     def _begin(self) -> None:

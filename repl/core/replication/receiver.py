@@ -22,6 +22,7 @@ from itertools import islice
 from typing import Final
 
 from repl.core.model.intents import AHEAD_EXTENTS, RESYNC_AHEAD_EXTENTS
+from repl.core.model.lane import FrameGrant, FrameNews
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.states import Phase
 from repl.core.model.write_log import WriteLog
@@ -76,6 +77,8 @@ class Receiver:
         self.queued_seq = 0
         #: The sequence number that the most recently requested sync covers.
         self._sync_seq = 0
+        #: The frame up to which the sender has asked the lane for a sync.
+        self._lane_sync_seq = 0
         self.applied_seq = 0
         self._durable_seq = 0
         #: The last frame that has asked for a receipt. The ACK carries it.
@@ -257,6 +260,69 @@ class Receiver:
     def backlog(self) -> int:
         """The number of frames whose payloads are still needed: a held frame and all later ones."""
         return len(self._inbox) + self._held
+
+    # The lane.
+
+    def grant(self, link: int, has_waiting_frames: bool) -> FrameGrant:
+        """Return the place in the stream at which the lane may go on."""
+        return FrameGrant(
+            link,
+            has_waiting_frames or self.backlog > 0,
+            self._generation(),
+            self._last_seq,
+            self.applied_seq,
+            self._durable_seq,
+            self._received_seq,
+            self._sync_seq,
+            self._lane_sync_seq,
+        )
+
+    def on_carried(self, news: FrameNews, spans: list[tuple[int, int]]) -> None:
+        """Record the frames that the lane has sent to the disk, as `writes` would have."""
+        volume = self._volume
+        if news.heard_s:
+            self._peer.live.on_received(news.heard_s)
+        if spans:
+            volume.intents.on_carried(spans, self._last_seq + 1)
+            volume.gate.on_carried(spans)
+            volume.commits.pins.note_all(spans)
+            volume.received_writes += len(spans)
+            self._last_seq = self.queued_seq = news.entries[-1][0]
+            self._log.entries.extend(news.entries)
+            self._unsynced.add_all(spans)
+            if volume.third is not None:
+                self._second_log.entries.extend(news.entries)
+            elif volume.guest is not None:
+                for offset, length in spans:
+                    volume.guest.mark_unsent(offset, length)
+        self.applied_seq = news.applied_seq
+        self._received_seq = news.received_seq
+        self._lane_sync_seq = news.sync_wanted_seq
+        if news.is_acknowledged:
+            self._acked = (news.applied_seq, news.durable_seq, news.received_seq)
+
+    def on_carried_syncs(self, news: FrameNews) -> None:
+        """Record what the lane's syncs have made durable, and what its running one covers."""
+        if news.sync_seq > self._sync_seq:
+            self._sync_seq = news.sync_seq
+            self._unsynced.clear()
+            if news.sync_seq > news.durable_seq:
+                # The lane may have lost its grant by the time at which that sync ends.
+                self._volume.syncs.join(lambda: self._synced(news.sync_seq))
+        self._synced(news.durable_seq)
+
+    def sync_if_lane_owes(self) -> bool:
+        """Request the sync that the lane was asked for and has not begun. Return whether it did."""
+        is_owed = self.is_alive and self._lane_sync_seq > self._sync_seq
+        if is_owed:
+            self.sync()
+        return is_owed
+
+    def prepare_intents(self, spans: list[tuple[int, int]]) -> None:
+        """Store the intents for the frames that wait in the lane, with one commit."""
+        for offset, length in spans:
+            if not self._volume.intents.touch(offset, length, self._last_seq + 1):
+                self._volume.commits.request()
 
     # Output at the end of a turn.
 

@@ -15,6 +15,9 @@ A write passes through four stages:
 The `answered` mark records that writes may have been acknowledged under a generation. If the
 replicas diverge, generations without the mark can be discarded without an operator.
 
+The lane carries ordinary writes past this module, which enters them in bulk (`on_carried`). It
+takes over those in flight (`adopt`) before it looks at its tables as a whole.
+
 While the volume is frozen, requests wait here in arrival order. This module does no I/O and never
 sees data. The rules that comments name are defined in `docs/internals/replication.md`.
 """
@@ -27,6 +30,7 @@ from typing import Final, cast
 
 from repl.core.model.differences import overlapping
 from repl.core.model.intents import Intents
+from repl.core.model.lane import Journal, Range
 from repl.core.model.outbox import DiskJob, Op, WriteKind
 from repl.core.model.ranges import Ranges
 from repl.core.model.record import VolumeRecord
@@ -148,6 +152,10 @@ class ClientWrites:
         self.in_flight: dict[Op, Write] = {}
         #: Writes that are launched but have not reached the local backing yet.
         self._applying: dict[Op, Write] = {}
+        #: The number of writes that are in flight in the lane, and so in neither table.
+        self._carried = 0
+        #: Adopted writes whose local part has not begun. The end of the turn lets them go on.
+        self.adopted: list[Write] = []
         #: Trims that have claimed their range, and wait to learn where it has holes.
         self._surveyed: dict[Op, Write] = {}
         self._zeroings = Zeroings()
@@ -211,7 +219,7 @@ class ClientWrites:
     def drained(self) -> bool:
         """Whether no request is in flight. Requests held by a freeze have not begun."""
         waiting = self.slots.waiting or self.has_blocked_write
-        begun = self.in_flight or self._surveyed
+        begun = self.in_flight or self._surveyed or self._carried
         return not (begun or waiting or self._unacknowledged or self._flushes)
 
     @property
@@ -230,17 +238,15 @@ class ClientWrites:
 
     def applying(self, start: int, end: int) -> bool:
         """Return whether a launched write into start..end has yet to reach the local backing."""
-        return any(
-            write.offset < end and start < write.offset + write.length
-            for write in self._applying.values()
-        )
+        return any(offset < end and start < offset + length for offset, length in self._unwritten())
 
     def applying_from(self, start: int, end: int) -> int:
         """Return the lowest offset in start..end where a pending local write begins, or `end`."""
-        return min(
-            (write.offset for write in self._applying.values() if start <= write.offset < end),
-            default=end,
-        )
+        return min((at for at, _length in self._unwritten() if start <= at < end), default=end)
+
+    def _unwritten(self) -> list[tuple[int, int]]:
+        spans = [(write.offset, write.length) for write in self._applying.values()]
+        return spans + self._volume.lane.spans() if self._carried else spans
 
     @property
     def written_number(self) -> int:
@@ -249,6 +255,7 @@ class ClientWrites:
         A write that waits for an intent commit or for free space has already touched its extents.
         This number stays below it, so that a checkpoint keeps those intents.
         """
+        self._volume.lane.recall()
         waiting = [
             write.number
             for write in self.in_flight.values()
@@ -263,6 +270,7 @@ class ClientWrites:
 
     def written_seq(self, peer: Peer) -> int:
         """Return the frame up to which all writes sent to the peer are in the local backing."""
+        self._volume.lane.recall()
         return min((write.after_seq for write in self._applying.values()), default=peer.sent_seq)
 
     @property
@@ -271,7 +279,7 @@ class ClientWrites:
         held = len(self._held) + len(self._awaiting_lease) + len(self.slots.waiting)
         begun = len(self.in_flight) + len(self._surveyed) + len(self._zeroings.waiting)
         blocked = len(self._blocked) + len(self._overtaken)
-        return begun + blocked + len(self._unacknowledged) + held
+        return begun + self._carried + blocked + len(self._unacknowledged) + held
 
     def unsent_bytes(self) -> int:
         """Return the payload of the writes that are held or queued, or wait for their intents."""
@@ -433,6 +441,7 @@ class ClientWrites:
 
         A peer may have reported them already, so no log has them.
         """
+        self._volume.lane.recall()
         guest = self._volume.guest
         for write in self._applying.values():
             for peer in self._volume.peers.values():
@@ -443,6 +452,7 @@ class ClientWrites:
     def abandon(self) -> None:
         """Drop all requests without a reply, after a forced step-down or a disk failure."""
         volume = self._volume
+        volume.lane.recall()
         for peer in volume.others():
             peer.forget_waiters()
             peer.awaiting.clear()
@@ -460,6 +470,7 @@ class ClientWrites:
         self.drop_held()
         self.in_flight.clear()
         self._applying.clear()
+        self.adopted.clear()
         self._surveyed.clear()
         self._zeroings = Zeroings()
         self.ranges = Ranges()
@@ -537,6 +548,7 @@ class ClientWrites:
             raise PeerError(f"ACK: {applied}/{durable} does not follow from what was sent")
         if received > peer.sent_seq:
             raise PeerError(f"ACK: frame {received} was not sent")
+        peer.on_receipt(received)
         unreceived, known_seq = peer.unreceived, max(received, applied)
         while (write := unreceived.pop(known_seq)) is not None:
             self._on_known(write)
@@ -619,6 +631,9 @@ class ClientWrites:
         It fails if the range overlaps one in flight, or a blocked entry, which must go first.
         """
         start, end = entry.offset, entry.offset + entry.length
+        lane = self._volume.lane
+        if self._carried and any(at < end and start < at + size for at, size in lane.spans()):
+            lane.recall()
         if self._blocked and any(
             other.offset < end and start < other.offset + other.length for other in self._blocked
         ):
@@ -959,6 +974,85 @@ class ClientWrites:
                 self._reply_synced(op)
         else:
             self._volume.outbox.replies += unanswered
+
+    # The lane.
+
+    @property
+    def takes_requests(self) -> bool:
+        """Whether a new request would begin at once, and behind no held one."""
+        return not (self._freezes or self._held or self._awaiting_lease or self.replies_suppressed)
+
+    @property
+    def replies_at_once(self) -> bool:
+        """Whether a complete write is acknowledged without any further step."""
+        return self._may_acknowledge() and not (self.marked_ahead or self._unacknowledged)
+
+    @property
+    def has_recovering_member(self) -> bool:
+        """Whether each write must be synced locally before it is acknowledged."""
+        return bool(self._recovering_members)
+
+    def claimed_ranges(self) -> list[Range]:
+        """Return the ranges that a new write would have to wait for."""
+        claimed = [(start, end, False) for start, end in self.ranges.all()]
+        return claimed + [(each.offset, each.offset + each.length, False) for each in self._blocked]
+
+    def on_carried(self, journal: Journal) -> None:
+        """Record the writes that the lane has launched, and those that it has written locally."""
+        volume = self._volume
+        self._carried = journal.writes_in_flight
+        if journal.begun:
+            volume.intents.on_carried(journal.begun, self.number + 1)
+            volume.gate.on_carried(journal.begun)
+            self.number += len(journal.begun)
+        if journal.written:
+            volume.commits.pins.note_all(journal.written)
+
+    def prepare_intents(self, spans: list[tuple[int, int]]) -> bool:
+        """Store the intents for writes that wait in the lane. Return False if slots are short."""
+        intents = self._volume.intents
+        # The regions need a number above those that a running checkpoint may clear.
+        self.number += 1
+        for offset, length in spans:
+            if not intents.has_free_slots(intents.missing(offset, length)):
+                return False
+            if not intents.touch(offset, length, self.number):
+                self._volume.commits.request()
+        return True
+
+    def adopt(self, write: Write) -> None:
+        """Enter a write that the lane has launched. It waits only for the local disk so far."""
+        is_claimed = self.ranges.claim(write.offset, write.offset + write.length)
+        assert is_claimed, "two writes to one range are in flight"
+        self._carried -= 1
+        self.in_flight[write.op] = self._applying[write.op] = write
+        write.launched = True
+        write.waiting = 1
+        if not write.is_issued:
+            # The caller may be halfway through a change of state, so nothing may start now.
+            write.holds = 1
+            self.adopted.append(write)
+
+    def await_ack(self, write: Write, peer: Peer, seq: int) -> None:
+        """Let an adopted write wait until the peer has applied frame `seq`."""
+        if seq > peer.acked_seq:
+            write.waiting += 1
+            peer.awaiting.insert(seq, write)
+
+    def await_receipt(self, write: Write, peer: Peer, seq: int) -> None:
+        """Keep an adopted write from the local disk until the peer has received frame `seq`."""
+        if seq > max(peer.acked_seq, peer.received_seq):
+            assert not write.is_issued, "receipt rule: a member does not know of this write"
+            write.holds += 1
+            peer.unreceived.insert(seq, write)
+
+    def resume_adopted(self) -> None:
+        """Let the adopted writes go on to the local disk."""
+        adopted, self.adopted = self.adopted, []
+        for write in adopted:
+            if self._volume.gate.is_on:
+                self._pass_gate(write)
+            self._on_known(write)
 
 
 def is_announced(record: VolumeRecord) -> bool:

@@ -36,12 +36,12 @@ class Backlog:
         self._limit_bytes: int | None = None
         self.holds_clients = False
 
-    def on_write(self, length: int) -> None:
-        """Count a write that has just been sent. At the limit, hold the requests that follow."""
+    def on_write(self, seq: int, length: int) -> None:
+        """Count a write whose last frame is `seq`. At the limit, hold the requests that follow."""
         if self._limit_bytes is None:
             return
         cost_bytes = min(length, LENGTH_BYTES_MAX) + WRITE_COST_BYTES
-        self._unapplied.append((self._peer.sent_seq, cost_bytes))
+        self._unapplied.append((seq, cost_bytes))
         self._bytes += cost_bytes
         if self._bytes >= self._limit_bytes:
             self.holds_clients = True

@@ -349,7 +349,27 @@ class Source:
     def write_launched(self, offset: int, length: int) -> None:
         """Invalidate the chunks being read that a newly launched client write overlaps."""
         self._written_s = self._volume.now
-        self.pace.backlog.on_write(length)
+        self.pace.backlog.on_write(self._peer.sent_seq, length)
+        self._invalidate_chunks(offset, length)
+
+    def on_carried(self, entries: list[tuple[int, int, int]], acked_seq: int) -> None:
+        """Take the writes (seq, offset, length) that the lane has sent, as if each was launched."""
+        self._written_s = self._volume.now
+        is_newcomer = self._peer.is_guest and not self._peer.is_named
+        for seq, offset, length in entries:
+            if self._chunks:
+                self._invalidate_chunks(offset, length)
+            if seq > acked_seq:
+                self.pace.backlog.on_write(seq, length)
+                if is_newcomer:
+                    self._add_to_lag(seq, length)
+
+    @property
+    def awaited_seq(self) -> int:
+        """The oldest frame of the resync that the target has not applied, or 0."""
+        return self._window[0][0] if self._window else 0
+
+    def _invalidate_chunks(self, offset: int, length: int) -> None:
         end = offset + length
         for chunk in self._chunks.values():
             if chunk.offset < end and offset < chunk.offset + chunk.length:
@@ -359,12 +379,21 @@ class Source:
 
     def takes_write(self, offset: int, length: int, payload_bytes: int) -> bool:
         """Return whether a newcomer is sent this write. Otherwise the next pass copies it."""
-        if self._lag_bytes >= LAG_BYTES_MAX or self._peer.name in self._volume.link_load.flooded:
+        if not self.is_keeping_up:
             self.skip(offset, length)
             return False
-        self._lag.append((self._peer.sent_seq + 1, payload_bytes + FRAME_COST_BYTES))
-        self._lag_bytes += payload_bytes + FRAME_COST_BYTES
+        self._add_to_lag(self._peer.sent_seq + 1, payload_bytes)
         return True
+
+    @property
+    def is_keeping_up(self) -> bool:
+        """Whether a newcomer applies the clients' writes quickly enough to be sent more."""
+        is_flooded = self._peer.name in self._volume.link_load.flooded
+        return self._lag_bytes < LAG_BYTES_MAX and not is_flooded
+
+    def _add_to_lag(self, seq: int, payload_bytes: int) -> None:
+        self._lag.append((seq, payload_bytes + FRAME_COST_BYTES))
+        self._lag_bytes += payload_bytes + FRAME_COST_BYTES
 
     def skip(self, offset: int, length: int) -> None:
         """Leave a change that the target is not sent to the next pass."""

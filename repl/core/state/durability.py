@@ -17,6 +17,7 @@ from typing import Final
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.intents import Intents
+from repl.core.model.lane import Journal
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.pins import Pins, PinTable
 from repl.core.model.record import (
@@ -229,6 +230,40 @@ class Syncs:
         """Whether a sync has been issued and has not ended."""
         return self._running
 
+    @property
+    def begun(self) -> int:
+        """The number of the last sync that has begun."""
+        return self._number
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether a sync is requested, and has not begun."""
+        return bool(self._waiting)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether anything is to happen when the running sync ends."""
+        return bool(self._waiting or self._carried)
+
+    def on_carried(self, journal: Journal) -> list[Then]:
+        """Record the lane's syncs, and its writes. Return the callbacks that are due."""
+        begun, ended = journal.syncs_begun, journal.syncs_ended
+        assert self.ended <= ended <= begun <= ended + 1, "syncs end in their order"
+        written = journal.written
+        if begun > self._number:
+            self.unsynced.add_all(written[: journal.covered])
+            self.covered_bytes = self.unsynced.written_bytes
+            self.unsynced.clear()
+            written = written[journal.covered :]
+        self.unsynced.add_all(written)
+        due: list[Then] = []
+        if ended > self.ended:
+            due, self._carried = self._carried, []
+        self._number = begun
+        self.ended = ended
+        self._running = begun > ended
+        return due
+
     def join(self, then: Then) -> None:
         """Call `then` when the running sync has ended, before all that requested that sync."""
         assert self._running
@@ -300,6 +335,11 @@ class Unsynced:
             # A zeroing may cover terabytes. Record only enough extents to make a sync due.
             last = min(last, first + (BACKGROUND_SYNC_BYTES >> _EXTENT_SHIFT))
             self._extents.update(range(first + 1, last + 1))
+
+    def add_all(self, spans: list[tuple[int, int]]) -> None:
+        """Like `add`, for writes of at most one extent's length each."""
+        self.written_bytes += sum([length for _offset, length in spans])
+        self._extents.update([offset >> _EXTENT_SHIFT for offset, _length in spans])
 
     def add_unknown(self) -> None:
         """Record that the backing may hold unsynced data which this count has not seen."""

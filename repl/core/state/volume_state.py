@@ -31,6 +31,7 @@ from repl.core.model.differences import Differences
 from repl.core.model.fitness import FitnessReport
 from repl.core.model.gate import Gate
 from repl.core.model.intents import Intents
+from repl.core.model.lane import Carrier, LinkNews, LogEntry, NoLane
 from repl.core.model.lineage import sole_and_answered
 from repl.core.model.link_load import LinkLoad
 from repl.core.model.liveness import Liveness, RejoinBackoff
@@ -168,7 +169,12 @@ class ResyncObserver(Protocol):
     def waits_for_writes(self) -> bool: ...
     @property
     def waits_for_own_sync(self) -> bool: ...
+    @property
+    def is_keeping_up(self) -> bool: ...
+    @property
+    def awaited_seq(self) -> int: ...
     def write_launched(self, offset: int, length: int) -> None: ...
+    def on_carried(self, entries: list[LogEntry], acked_seq: int) -> None: ...
     def acked(self, applied: int, durable: int) -> None: ...
     def keep_marked(self) -> None: ...
     def skip(self, offset: int, length: int) -> None: ...
@@ -236,6 +242,8 @@ class VolumeState:
         #: The effects of the current turn. Every part adds to it.
         self.outbox = Outbox()
         self.timeouts = timeouts
+        #: The clients' writes that are in flight in the lane, and so in no table of the core.
+        self.lane: Carrier = NoLane()
 
         # Owner: state/volume_state.py
         #: The volume record in memory. `commits.stored` is the durable one.
@@ -653,7 +661,10 @@ class Peer:
         self.sent_seq = 0
         self.acked_seq = 0
         self.durable_seq = 0
-        self._sync_asked_seq = 0
+        #: The last frame that the peer is known to have received.
+        self.received_seq = 0
+        #: The last frame that the peer has been asked to sync.
+        self.sync_asked_seq = 0
         #: The ranges sent beyond the peer's durable watermark.
         self.recent: deque[tuple[int, int, int]] = deque()
         #: The writes that have left `recent`, until the peer reports evidence of them.
@@ -783,6 +794,12 @@ class Peer:
         self.volume.maps.dirty[self.name].mark(offset, length)
         if self.missed.blocks is not None:
             self.missed.blocks.mark(offset, length)
+
+    def mark_all_dirty(self, spans: list[tuple[int, int]]) -> None:
+        """Like `mark_dirty`, for many (offset, length) at once."""
+        self.volume.maps.dirty[self.name].mark_spans(spans)
+        if self.missed.blocks is not None:
+            self.missed.blocks.mark_spans(spans)
 
     def mark_unsent(self, offset: int, length: int) -> None:
         """Record a change that the peer is not sent, although a resync to it may be running."""
@@ -957,6 +974,28 @@ class Peer:
         if self.source is not None:
             self.source.write_launched(offset, length)
 
+    def on_carried(self, news: LinkNews) -> None:
+        """Record the WRITE and SYNC frames that the lane has sent, and when it heard the peer."""
+        live, now_s = self.live, self.volume.now
+        if news.heard_s:
+            live.on_received(news.heard_s)
+        self.on_receipt(max(news.received_seq, news.acked_seq))
+        if news.entries:
+            self.sent_seq = news.entries[-1][0]
+            self.recent.extend(news.entries)
+            if live.unapplied_since_s is None:
+                live.unapplied_since_s = now_s
+            if self.source is not None:
+                self.source.on_carried(news.entries, news.acked_seq)
+        if news.sync_asked_seq > self.sync_asked_seq:
+            self.sync_asked_seq = news.sync_asked_seq
+            if live.unsynced_since_s is None and self.durable_seq < self.sync_asked_seq:
+                live.unsynced_since_s = now_s
+
+    def on_receipt(self, received: int) -> None:
+        """Record that the peer has received the frames up to this one."""
+        self.received_seq = max(received, self.received_seq)
+
     def on_applied(self, applied: int) -> None:
         """Advance the peer's applied watermark."""
         self.acked_seq = applied
@@ -988,9 +1027,14 @@ class Peer:
             is_for_client = barrier.waiter is Waiter.FLUSH or barrier.waiter is Waiter.WRITE
             seq = self.acked_seq if is_for_client else self.sent_seq
             self._barriers.append((seq, barrier))
-            if seq > self._sync_asked_seq and seq > self.durable_seq:
+            if seq > self.sync_asked_seq and seq > self.durable_seq:
                 self.ask_sync()
             self._release_durable()
+
+    @property
+    def has_barriers(self) -> bool:
+        """Whether a barrier waits for the peer's durable watermark."""
+        return bool(self._barriers)
 
     def _release_durable(self) -> None:
         """Complete the barriers that the peer's durable watermark has passed.
@@ -1023,8 +1067,8 @@ class Peer:
 
     def ask_sync(self) -> None:
         """Ask the peer to make everything sent until now durable."""
-        if self._sync_asked_seq < self.sent_seq:
-            self._sync_asked_seq = self.sent_seq
+        if self.sync_asked_seq < self.sent_seq:
+            self.sync_asked_seq = self.sent_seq
             # A peer that has already synced all this by itself sends no further ACK.
             if self.live.unsynced_since_s is None and self.durable_seq < self.sent_seq:
                 self.live.unsynced_since_s = self.volume.now
@@ -1034,7 +1078,7 @@ class Peer:
         """Advance the peer's durable watermark, and complete the barriers that it has passed."""
         self.durable_seq = durable
         # Under load a newer sync is always outstanding, so each finished one resets the timer.
-        ended = durable >= self._sync_asked_seq
+        ended = durable >= self.sync_asked_seq
         self.live.unsynced_since_s = None if ended else self.volume.now
         while self.recent and self.recent[0][0] <= durable:
             entry = self.recent.popleft()

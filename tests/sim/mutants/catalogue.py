@@ -176,7 +176,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "forget-folded-writes",
         "WriteLog.bound",
-        "folded.mark(offset, length)",
+        "folded.mark_spans([entry[1:] for entry in oldest])",
         "pass",
         *DATA,
         script="rolled-back-behind-a-folded-log",
@@ -402,7 +402,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     mutant(
         "send-a-chunk-after-the-write-that-made-it-stale",
-        "Source.write_launched",
+        "Source._invalidate_chunks",
         "chunk.stale = True",
         "chunk.stale = False",
         *DATA,

@@ -1,0 +1,231 @@
+"""What the core and the lane tell each other (docs/internals/lane.md).
+
+The lane is native code that carries ordinary requests. Before each run it gets a `Grant`, and after
+it the core catches up from a `Journal`. The C code reads and builds these tuples by position.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple, Protocol
+
+from repl.core.model.differences import Span
+
+#: (start, end, is_strict). `Grant` and `Blocks` say what strict means for their lists.
+Range = tuple[int, int, bool]
+#: (number of its last frame, offset, length) of a write.
+LogEntry = tuple[int, int, int]
+
+
+class Decline(enum.Enum):
+    """Why a request takes the Python path. The status shows these values."""
+
+    OFF = "off"
+    NOT_BUILT = "not_built"
+    WRITEBACK = "writeback"
+    NO_IO_URING = "no_io_uring"
+    FORWARDING = "forwarding"
+    ROLE = "role"
+    FROZEN = "frozen"
+    RESTING = "resting"
+    LEASE = "lease"
+    DAMAGE = "damage"
+    GENERATION = "generation"
+    MEMBER = "member"
+    GROWTH = "growth"
+    INTENT_SLOTS = "intent_slots"
+    SNAPSHOT = "snapshot"
+    UNDO = "undo"
+    DISK_FULL = "disk_full"
+    DISK_ERROR = "disk_error"
+    COMMAND = "command"
+    SIZE = "size"
+    PIN = "pin"
+    LINK = "link"
+    LIMIT = "limit"
+    NEW_WRITER = "new_writer"
+    CONTROL_FRAME = "control_frame"
+    CLOSED = "closed"
+    SLOW = "slow"
+    RECALLED = "recalled"
+
+
+class SyncBy(enum.IntEnum):
+    """Who starts the next sync."""
+
+    LANE = 0
+    #: The core already wants one.
+    CORE = 1
+    #: The core does, when the lane asks. It has more to do at that sync, such as a round of pins.
+    ON_REQUEST = 2
+
+
+class Conditions(NamedTuple):
+    """What only the data path knows, and a grant depends on."""
+
+    #: Why no write may pass the lane, or None.
+    obstacle: Decline | None = None
+    #: The payload that the send windows take now.
+    credit_bytes: int = 1 << 50
+    #: Whether a plain fdatasync may be the next sync.
+    may_sync: bool = True
+    #: Frames of the core have yet to reach the disk's queue.
+    has_waiting_frames: bool = False
+    #: The operations in the disk's queue. A change is strict.
+    on_disk: tuple[Range, ...] = ()
+
+
+class LinkGrant(NamedTuple):
+    """A connection over which the lane sends the clients' writes."""
+
+    is_awaited: bool
+    asks_for_receipts: bool
+    waits_for_receipts: bool
+    sent_seq: int
+    acked_seq: int
+    durable_seq: int
+    received_seq: int
+    sync_asked_seq: int
+    #: The lane returns when a watermark reaches one of these. 0 stands for never.
+    wake_acked_seq: int
+    wake_durable_seq: int
+    wake_received_seq: int
+
+
+class WriteGrant(NamedTuple):
+    """The permission to carry clients' writes and flushes."""
+
+    #: The number of the last write.
+    number: int
+    credit_bytes: int
+    #: None for a node that is sent nothing. The core marks the writes dirty for it afterwards.
+    peer: LinkGrant | None
+    guest: LinkGrant | None
+
+
+class FrameGrant(NamedTuple):
+    """The permission to apply, sync and acknowledge the primary's WRITE frames."""
+
+    #: 0 for the peer's connection, and 1 for the guest's.
+    link: int
+    #: The core still holds earlier frames back, so none may begin.
+    must_wait: bool
+    generation: int
+    last_seq: int
+    applied_seq: int
+    durable_seq: int
+    received_seq: int
+    #: What the last sync covers, and what the primary has asked the lane to sync.
+    sync_seq: int
+    sync_wanted_seq: int
+
+
+class Blocks(NamedTuple):
+    """The core's tables that decide whether a block may change. The lane only reads them."""
+
+    hot: dict[int, int]
+    coming: set[int]
+    region_shift: int
+    #: `Bitmap.view` of the blocks that the live delta has. None if no snapshot saves blocks.
+    saved: tuple[dict[int, bytearray], int, int] | None
+    #: A strict pin stops every write, and another one only a write of zeroes.
+    pins: list[Range]
+
+
+class SyncGrant(NamedTuple):
+    """The syncs, which the core and the lane number together."""
+
+    begun: int
+    ended: int
+    #: A client's write has ended since the last sync began.
+    is_unsynced: bool
+    by: SyncBy
+    #: The core waits for the end of the running sync.
+    wakes_core: bool
+
+
+class Grant(NamedTuple):
+    """All that the lane may do in one run."""
+
+    now_s: float
+    size_bytes: int
+    #: The stored generation, which each frame carries.
+    generation: int
+    may_read: bool
+    lease_ends_s: float
+    writes: WriteGrant | None
+    frames: FrameGrant | None
+    blocks: Blocks | None
+    syncs: SyncGrant
+    #: Python works on these ranges. A write waits for all of them, and a read for strict ones.
+    busy: list[Range]
+
+
+class LinkNews(NamedTuple):
+    """What has happened on the connection of a `LinkGrant`."""
+
+    entries: list[LogEntry]
+    #: When a frame last arrived, or 0.
+    heard_s: float
+    acked_seq: int
+    durable_seq: int
+    received_seq: int
+    sync_asked_seq: int
+
+
+class FrameNews(NamedTuple):
+    """What has happened on the connection of a `FrameGrant`."""
+
+    entries: list[LogEntry]
+    heard_s: float
+    applied_seq: int
+    durable_seq: int
+    received_seq: int
+    sync_seq: int
+    sync_wanted_seq: int
+    #: The primary has been sent the three watermarks.
+    is_acknowledged: bool
+
+
+class Journal(NamedTuple):
+    """What the lane has done in one run."""
+
+    #: Its last reading of the clock that followed no pause.
+    now_s: float
+    reads: int
+    #: The writes or frames that have begun, in order, and those that the local disk has ended.
+    begun: list[Span]
+    written: list[Span]
+    #: How many of `written` had ended when the last sync of this run began.
+    covered: int
+    syncs_begun: int
+    syncs_ended: int
+    #: The fields of a `LinkNews` for the peer and for the guest, and those of a `FrameNews`.
+    links: tuple[tuple[object, ...] | None, tuple[object, ...] | None]
+    frames: tuple[object, ...] | None
+    #: The writes that wait for their intents, and for a save. The core prepares both.
+    unmarked: list[Span]
+    unsaved: list[Span]
+    wants_sync: bool
+    #: The clients' writes that have begun in the lane, and are still there.
+    writes_in_flight: int
+
+
+class Carrier(Protocol):
+    """The clients' writes in the lane, as the core reaches them in the middle of a turn."""
+
+    def spans(self) -> list[Span]:
+        """Return their ranges."""
+
+    def recall(self) -> None:
+        """Move all of them into the core's tables, through `LaneAccess.adopt`."""
+
+
+class NoLane:
+    """The `Carrier` of a volume whose requests all take the Python path."""
+
+    def spans(self) -> list[Span]:
+        return []
+
+    def recall(self) -> None:
+        """There is nothing to recall."""
