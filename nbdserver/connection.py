@@ -21,6 +21,7 @@ import dataclasses
 import errno
 import select
 import socket
+import time
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from struct import Struct
@@ -125,11 +126,13 @@ class Connection(Responder):
         "bytes_read",
         "bytes_received",
         "bytes_written",
+        "divert",
         "errors",
         "export",
         "latency",
         "limit_waits",
         "on_idle",
+        "reply_style",
         "requests",
         "requests_in_flight",
         "write_gate",
@@ -174,6 +177,9 @@ class Connection(Responder):
         self.on_idle: Callable[[Connection], None] | None = None
         self.write_gate: Callable[[Connection], bool] | None = None
         self.latency: RequestLatency | None = None
+        #: Called when the socket is readable. True means that a carrier looks after it.
+        self.divert: Callable[[Connection], bool] | None = None
+        self.reply_style = terms.style
         self._held: list[Request] = []
         self.requests = 0
         self.bytes_read = self.bytes_written = 0
@@ -342,6 +348,103 @@ class Connection(Responder):
             self._on_socket_error("sending", error)
             return False
 
+    # For a carrier: other code that serves requests between the turns, and sends whole replies.
+
+    def fileno(self) -> int:
+        """Return the socket's descriptor."""
+        return self._descriptor
+
+    @property
+    def takes_whole_replies(self) -> bool:
+        """Whether a carrier's replies can still reach the client."""
+        return not (self._closed or self._replies.has_early_bytes)
+
+    @property
+    def sends_directly(self) -> bool:
+        """Whether nothing is queued that a carrier's replies would run into."""
+        return not self._replies.pieces
+
+    @property
+    def free_requests(self) -> int:
+        """How many more requests may be in flight."""
+        return self._in_flight_requests_max - self.requests_in_flight
+
+    @property
+    def may_lend_input(self) -> bool:
+        """Whether a carrier may read the socket: a request begins next, and no limit is near."""
+        if not self._reading or self._bare_fd < 0 or self.divert is None:
+            return False
+        if self._leftover or self._reader.in_mid_request or self._held:
+            return False
+        return not (self._replies.pieces or self._replies.has_early_bytes)
+
+    def lend_input(self) -> bytes:
+        """Return what is received and not parsed, which is nothing at the start of a request."""
+        return b""
+
+    def return_input(self, received: bytes) -> None:
+        """Serve the requests in what a carrier has received and left."""
+        if not received or self._state is not State.OPEN:
+            return
+        self.bytes_received -= len(received)  # they are counted again
+        self._leftover = received
+        if self._reading:
+            self._on_readable()
+        else:
+            self._schedule_continue()
+
+    def on_carried(
+        self,
+        in_flight: int,
+        requests: int,
+        read_bytes: int,
+        written_bytes: int,
+        received_bytes: int,
+    ) -> None:
+        """Add to the counters. `in_flight` is the change of the requests that a carrier holds."""
+        self.requests += requests
+        self.requests_in_flight += in_flight
+        self.bytes_read += read_bytes
+        self.bytes_written += written_bytes
+        self.bytes_received += received_bytes
+
+    def queue_carried(self, replies: bytearray) -> None:
+        """Queue what the socket has not accepted from a carrier."""
+        if not self._closed:
+            self._replies.add_encoded(replies)
+
+    def after_carrier(self) -> None:
+        """Do what may follow from the two calls above: send, read again, or end."""
+        if not self._closed:
+            if self._replies.pieces or not self._reading:
+                self.send_replies()
+        elif not self.requests_in_flight:
+            self._notify_idle()
+
+    def on_carrier_error(self, error: OSError) -> None:
+        """Close for an error of the socket that a carrier has met."""
+        self._on_socket_error("serving", error)
+
+    def adopt(self, request: Request, age_s: float) -> None:
+        """Take over a request that a carrier has counted. It needs a reply like any other."""
+        request.arrived_s = time.monotonic() - age_s
+        if request.command == NBD_CMD_WRITE:
+            self.bytes_in_flight += request.length
+        elif request.command == NBD_CMD_READ:
+            self.bytes_in_flight += request.length
+            self._read_bytes_in_flight += request.length
+            if not self._closed:
+                self._update_charge()
+
+    def resubmit(self, requests: list[Request]) -> None:
+        """Serve adopted requests that have had no effect yet, as if they had just arrived."""
+        if self._closed:
+            for request in requests:
+                self._complete(request)
+        elif requests:
+            self._pass_gate(requests)
+            self.send_replies()
+
     # The `Responder` interface, which is documented there.
 
     @property
@@ -446,10 +549,10 @@ class Connection(Responder):
         self.requests_in_flight -= 1
         if self.latency is not None and not self._closed:
             self.latency.on_replied(request)
-        chunk = request.chunk
-        if chunk is not None:
+        if request.payload is not None:
             self.bytes_in_flight -= request.length
-            chunk.release()
+            if request.chunk is not None:
+                request.chunk.release()
         elif request.command == NBD_CMD_READ:
             self.bytes_in_flight -= request.length
             self._read_bytes_in_flight -= request.length
@@ -479,6 +582,8 @@ class Connection(Responder):
 
     def _on_readable(self) -> None:
         """Run one turn. The event loop calls this when the socket is readable."""
+        if self.divert is not None and not self._leftover and self.divert(self):
+            return
         try:
             self._receive()
         except Exception as bug:  # a server bug: close only this client
@@ -583,6 +688,9 @@ class Connection(Responder):
         if read_bytes:
             self._read_bytes_in_flight += read_bytes
             self._update_charge()
+        self._pass_gate(requests)
+
+    def _pass_gate(self, requests: list[Request]) -> None:
         gate = self.write_gate
         if gate is None:
             self._submit_to_backend(requests)

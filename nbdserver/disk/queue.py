@@ -45,6 +45,7 @@ CACHED_PIECE_BYTES: Final = 256 << 10
 RETRY_S: Final = 0.01
 
 _CALL: Final = -1
+_END_OF_ANY_FILE: Final = 1 << 63
 #: Compiled code looks a global up by its name, unless it is final.
 _copy_into: Final = calls.copy_into
 _first_bytes: Final = calls.first_bytes
@@ -55,6 +56,11 @@ _pack_iovec: Final = struct.Struct("=QQ").pack_into
 _TRY_BLOCKING: Final = frozenset(
     (errno.EAGAIN, errno.EINTR, errno.ECANCELED, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOMEM)
 )
+
+
+def may_repeat_blocking(error: int | None) -> bool:
+    """Return whether a ring's errno means only that a blocking call must do the operation."""
+    return error in _TRY_BLOCKING
 
 
 class Withdrawn(Exception):
@@ -190,9 +196,17 @@ class DiskQueue:
         self.pending = 0
         #: The number of operations that have ended.
         self.ended = 0
+        #: Set if something else does I/O on the file too. It is called with (start, end, changes)
+        #: before an operation is queued, and must `adopt` its writes that come first.
+        self.make_way: Callable[[int, int, bool], None] | None = None
         self._reap_all = self._reap
         if ring is not None:
             loop.add_reader(ring.fileno(), self._on_readable)
+
+    @property
+    def ring(self) -> Ring | None:
+        """The ring, for queries."""
+        return self._ring
 
     @property
     def engine(self) -> str:
@@ -290,10 +304,39 @@ class DiskQueue:
 
     def sync(self, done: Callable[[Io], None], context: object) -> None:
         """Queue a sync. It begins when the changes queued before it have been reported."""
+        if self.make_way is not None:
+            self.make_way(0, _END_OF_ANY_FILE, False)
         io = Io(SYNC, 0, 0, 1, done, context)
         self.pending += 1
         if self.order.add_sync(io):
             self._begin(io)
+
+    def adopt(
+        self,
+        offset: int,
+        length: int,
+        buffer: Buffer,
+        done: Callable[[Io], None],
+        context: object,
+    ) -> Io:
+        """Queue a write that another ring has begun. Its result must go to `end_adopted`."""
+        io = Io(WRITE, offset, length, self._sector_bytes, done, context)
+        io.buffers = [buffer]
+        io.step_bytes = length
+        self.pending += 1
+        has_begun = self.order.add(io)
+        assert has_begun, "a write has overtaken an operation that it overlaps"
+        return io
+
+    def end_adopted(self, results: list[tuple[Io, int]]) -> None:
+        """Take the other ring's byte counts or negative errnos, and judge them like this one's."""
+
+        def deliver() -> None:
+            for io, result in results:
+                if self._end_step(io, result):
+                    self._end(io)
+
+        self._in_turn(deliver)
 
     def submit(self) -> None:
         """Hand the queued operations to the kernel. Call it at the end of each turn."""
@@ -339,6 +382,8 @@ class DiskQueue:
     # Beginning.
 
     def _add(self, io: Io) -> None:
+        if self.make_way is not None:
+            self.make_way(io.start, io.end, io.changes)
         self.pending += 1
         if self.order.add(io):
             self._begin(io)

@@ -161,6 +161,11 @@ class IoUring(Ring):
     def always_use_threads(self) -> None:
         self._sqe_flags = _SQE_ASYNC
 
+    @property
+    def uses_threads(self) -> bool:
+        """Whether the kernel hands each operation to a thread without trying it first."""
+        return bool(self._sqe_flags)
+
     def fileno(self) -> int:
         return self._fd
 

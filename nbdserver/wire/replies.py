@@ -137,6 +137,18 @@ class ReplyQueue:
         """The number of queued bytes that the socket has not accepted yet."""
         return self._queued_bytes - self.sent_bytes
 
+    @property
+    def has_early_bytes(self) -> bool:
+        """Whether the first bytes of the next reply have been sent already."""
+        return self._early_bytes > 0
+
+    def add_encoded(self, replies: bytearray) -> None:
+        """Queue replies that other code has encoded, and may have begun to send."""
+        assert not self._early_bytes
+        self.pieces.append(replies)
+        self._has_data = True
+        self._queued_bytes += len(replies)
+
     def add_success(self, request: Request) -> None:
         """Queue a successful reply without data."""
         self.pieces.append(_SUCCESS + request.cookie)

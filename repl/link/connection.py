@@ -58,15 +58,42 @@ class PeerConnection(FramedSocket):
         self._kept = False
         #: The data path sets this if the core has ended the connection.
         self.ending = Ending.CLOSED
+        #: Called when the socket is readable. True means that a carrier looks after it.
+        self.divert: Callable[[PeerConnection], bool] | None = None
 
     def keep_received(self) -> None:
         """Keep the receive buffer intact after this turn: the caller still uses slices of it."""
         self._kept = True
 
+    @property
+    def may_lend_input(self) -> bool:
+        """Whether a carrier may read the socket."""
+        if self.closed or self._paused or self.divert is None:
+            return False
+        return not (self._returned or self._ending or self.error is not None)
+
+    def lend_input(self) -> bytes:
+        """Remove and return the start of the next frame. Only a carrier reads from here on."""
+        received = bytes(self._buffer[self._start : self._end])
+        self._end = self._start
+        return received
+
+    def return_input(self, received: bytes) -> None:
+        """End `lend_input`, and deliver the frames in what the carrier has left."""
+        self._returned = memoryview(received)
+        if self.closed or self._paused:
+            return
+        if received:
+            self._readable()
+        else:
+            self._read_again_if_pending()
+
     def _report_lost(self, reason: str) -> None:
         self._on_lost(self, reason)
 
     def _readable(self) -> None:
+        if self.divert is not None and not self._returned and self.divert(self):
+            return
         frames: list[Frame] = []
         while True:
             limit = self._place_large_frame() if self._large_bytes else RECEIVE_BUFFER_BYTES

@@ -77,6 +77,9 @@ class FramedSocket(ABC):
         self._end = 0
         #: Why nothing more can be received; empty until then.
         self._ending = ""
+        #: What a carrier has received and not used, and the error that it met behind that.
+        self._returned = memoryview(b"")
+        self._returned_error: OSError | None = None
         self._paused = False
         self._outgoing: list[Piece] = []
         #: Pairs of (byte count, owners). The owners are released when `sent_bytes` reaches the
@@ -125,8 +128,7 @@ class FramedSocket(ABC):
     def _polled(self) -> bool:
         """Run a turn. Return False if the next one needs the event loop."""
         self._readable_still()
-        has_pending = self._tls is not None and self._tls.pending
-        return not (self.closed or self._paused or self._writing or has_pending)
+        return not (self.closed or self._paused or self._writing or self.has_hidden_input)
 
     @property
     def unsent_bytes(self) -> int:
@@ -245,11 +247,60 @@ class FramedSocket(ABC):
             for owner in self._owners.popleft()[1]:
                 owner.release()
 
+    # For a carrier: other code that uses the socket between the turns, and sends whole frames.
+
+    def fileno(self) -> int:
+        """Return the socket's descriptor."""
+        return self._fd
+
+    def tls_objects(self) -> tuple[object, ...] | None:
+        """Return `TlsSocket.session_objects`, or None without TLS."""
+        return None if self._tls is None else self._tls.session_objects()
+
+    @property
+    def has_hidden_input(self) -> bool:
+        """Whether bytes have arrived for which the socket will not become readable."""
+        if self._returned or self._returned_error is not None:
+            return True
+        return self._tls is not None and self._tls.pending
+
+    @property
+    def sends_directly(self) -> bool:
+        """Whether nothing is queued that a carrier's frames would overtake."""
+        return not (self._outgoing or self._writing or self.error is not None)
+
+    def on_carried(self, received_bytes: int, sent_bytes: int) -> None:
+        """Count what a carrier has received and sent."""
+        self.received_bytes += received_bytes
+        self.sent_bytes += sent_bytes
+        self._queued_bytes += sent_bytes
+        if self._tls is not None:
+            self._tls.on_used()
+
+    def send_carried(self, ciphertext: bytearray | None, plaintext: bytearray | None) -> None:
+        """Send what the kernel has not accepted from a carrier."""
+        if self._tls is not None:
+            self._tls.on_used(ciphertext)
+        self.send([] if plaintext is None else [plaintext])
+
+    def on_carrier_error(self, error: OSError) -> None:
+        """End the connection for an error that a carrier has met, after the input before it."""
+        self.error = self._returned_error = error
+        self._loop.call_soon(self._readable_still)
+
     # Receiving.
 
     def _receive(self, limit: int) -> bool:
         """Receive into the buffer, up to `limit`. Return False if nothing came; see `_ending`."""
+        if self._returned:
+            count = min(len(self._returned), limit - self._end)
+            self._buffer[self._end : self._end + count] = self._returned[:count]
+            self._returned = self._returned[count:]
+            self._end += count
+            return True
         try:
+            if self._returned_error is not None:
+                raise self._returned_error
             if self._is_bare:
                 count = _receive_into(self._fd, self._end, limit, self._buffer)
             else:
@@ -269,7 +320,7 @@ class FramedSocket(ABC):
         return True
 
     def _read_again_if_pending(self) -> None:
-        if self._tls is not None and self._tls.pending:
+        if self.has_hidden_input:
             self._loop.call_soon(self._readable_still)
 
     def _readable_still(self) -> None:
@@ -279,6 +330,8 @@ class FramedSocket(ABC):
     # Sending.
 
     def _send(self) -> None:
+        if self._returned_error is not None:
+            return  # a frame of the carrier may be cut short, so nothing must follow it
         outgoing = self._outgoing
         while outgoing:
             pieces = outgoing if self._queued_bytes <= self._limit_bytes else self._allowed_pieces()

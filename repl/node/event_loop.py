@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from importlib.util import find_spec
 
 from nbdserver.net.event_loop import new_event_loop as preferred_event_loop
 from repl.messages.errors import UsageError
@@ -17,6 +18,11 @@ VARIABLE = "REPL_EVENT_LOOP"
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a new event loop. Raises UsageError if `REPL_EVENT_LOOP` has an unknown value."""
+    return preferred_event_loop() if uses_uvloop() else asyncio.new_event_loop()
+
+
+def uses_uvloop() -> bool:
+    """Return whether uvloop is chosen and installed. Raises like `new_event_loop`."""
     choice = os.environ.get(VARIABLE, "uvloop") or "uvloop"
     if choice not in ("uvloop", "asyncio"):
         raise UsageError(
@@ -24,4 +30,4 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
             "it selects the event loop and is 'uvloop' (the default) or 'asyncio'",
             f"unset {VARIABLE}",
         )
-    return preferred_event_loop() if choice == "uvloop" else asyncio.new_event_loop()
+    return choice == "uvloop" and find_spec("uvloop") is not None

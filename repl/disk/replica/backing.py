@@ -333,6 +333,10 @@ class Backing:
             self._checks.sync_failed = True
             raise
 
+    def on_sync_failed(self) -> None:
+        """Make every later sync fail, because one on this descriptor has failed."""
+        self._checks.sync_failed = True
+
     def read_back_at_sync(self, offset: int, length: int) -> None:
         """Make the next sync fail unless the disk can read this range, which was just written."""
         self._checks.to_read_back.append((offset, length))

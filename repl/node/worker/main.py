@@ -38,11 +38,11 @@ from repl.messages.events import ERROR, INFO, WARNING, Note
 from repl.messages.sanitize import escaped, printable
 from repl.node import signals
 from repl.node.caller import Caller
-from repl.node.event_loop import new_event_loop
 from repl.node.ipc import Channel, Message, MessageTooBig
 from repl.node.tasks import Tasks
 from repl.node.worker import commands, forker
 from repl.node.worker.clients import NegotiatedClient
+from repl.node.worker.datapath.lane.event_loop import new_watched_loop
 from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
@@ -316,7 +316,7 @@ def main(argv: list[str] | None = None) -> int:
     # Only the supervisor acts on a signal to the process group. It then stops the worker itself.
     ignored = signals.IGNORED | signals.STOP
     signals.block(ignored)
-    loop = new_event_loop()
+    loop = new_watched_loop()
     asyncio.set_event_loop(loop)
     loop.set_exception_handler(_loop_exception)
     threading.excepthook = lambda failure: exit_on_bug(failure.exc_value or failure.exc_type())

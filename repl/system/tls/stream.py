@@ -67,6 +67,21 @@ class TlsSocket:
         """The TCP socket, for queries."""
         return self._sock
 
+    def session_objects(self) -> tuple[object, ...]:
+        """Return the calls that decrypt and encrypt, and the two buffers of ciphertext.
+
+        Native code may use them between the calls of this class. It must then call `on_used`.
+        """
+        # Each method of an `SSLObject` only passes the call on to this object.
+        session = getattr(self._session, "_sslobj", self._session)
+        return session.read, session.write, self._received, self._to_send
+
+    def on_used(self, unsent: bytearray | None = None) -> None:
+        """Record that other code has used the session, and take its unsent ciphertext."""
+        self._was_filled = True
+        if unsent is not None:
+            self._unsent = memoryview(bytes(self._unsent) + unsent)
+
     def fileno(self) -> int:
         return self._sock.fileno()
 

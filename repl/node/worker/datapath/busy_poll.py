@@ -123,10 +123,15 @@ class BusyPoll:
     def _wanted(self, now_s: float) -> bool:
         if self._streak < STREAK_TURNS or not self._rest_until_s <= now_s < self._until_s:
             return False
-        for threads in self._threads:  # noqa: SIM110 (a generator costs more than the rest)
+        return self.is_allowed
+
+    @property
+    def is_allowed(self) -> bool:
+        """Whether the setting allows spinning, and no thread needs the processor."""
+        for threads in self._threads:
             if threads.pending:
                 return False
-        return True
+        return self._enabled
 
     def _look(self) -> None:
         """Poll for a while, and reschedule: with a callback ready, the loop does not sleep."""

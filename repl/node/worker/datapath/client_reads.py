@@ -9,12 +9,13 @@ decisions.
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
-from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, DiskQueue, Io
+from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, DiskQueue, Io, may_repeat_blocking
 from nbdserver.disk.threads import IoThreads
 from nbdserver.files.allocation import zeroes_in
 from nbdserver.files.blocking_io import CACHE_BYTES_MAX
@@ -280,6 +281,18 @@ class ClientReader:
         if not self._volume.is_revalidating and volume_now_s() - self._volume.now <= PAUSE_S:
             return False
         self.run_turn(lambda: self._volume.client_read(request))
+        return True
+
+    def on_failed_elsewhere(self, request: Request, error: int) -> bool:
+        """Take a read that the lane's ring has failed. Return False if it must be repeated."""
+        if may_repeat_blocking(error):
+            return False
+        try:
+            self._backing.end_reads()
+            failure = OSError(error, os.strerror(error))
+        except OSError as data_gone:
+            failure = data_gone
+        self.run_turn(lambda: self._could_not(request, failure))
         return True
 
     def _could_not(self, request: Request, error: Exception) -> None:

@@ -95,6 +95,10 @@ class ClientWriter:
                     return
             cached.end()
 
+    def adopt(self, job: DiskJob) -> Io:
+        """Take over a write that the lane has sent to the disk."""
+        return self._disk.adopt(job.offset, job.length, _payload(job), self._written, [job])
+
     def retry(self) -> None:
         """Retry the writes that are waiting for free space, until one finds none again."""
         if self._retried is not None or self._volume.failed:

@@ -75,6 +75,10 @@ class ReplicaLatency:
         for frame in frames:
             if frame[0] is _ACK:
                 applied = frame[1]
+        self.on_applied(applied, now_s)
+
+    def on_applied(self, applied: int, now_s: float) -> None:
+        """Count the batches of writes up to frame `applied`."""
         while (batch := self._oldest) is not None and batch.seq <= applied:
             self.peer.add(now_s - batch.sent_s, batch.count)
             self._oldest = batch.later

@@ -62,6 +62,7 @@ from repl.node.worker.datapath.busy_poll import BusyPoll, Sources
 from repl.node.worker.datapath.client_reads import ClientReader, add_once
 from repl.node.worker.datapath.client_writes import ClientWriter
 from repl.node.worker.datapath.growth import Grower
+from repl.node.worker.datapath.lane.driver import Host, LaneDriver
 from repl.node.worker.datapath.latency import ReplicaLatency
 from repl.node.worker.datapath.own_writes import OwnWrites
 from repl.node.worker.datapath.pacing import Pacer
@@ -201,6 +202,9 @@ class DataPath:
         #: When the last turn that is counted as slow began. The first takes the time of a start.
         self._slow_at_s = volume.now
         self.latency = ReplicaLatency()
+        #: The undo versions that are being begun in a thread.
+        self._undos_beginning = 0
+        self.lane = LaneDriver(self._lane_host())
         self.closed = False
 
     # Lifecycle.
@@ -221,6 +225,25 @@ class DataPath:
         sector_bytes = 1 if backing.direct is None else backing.direct.sector_bytes
         return DiskQueue(
             self._loop, backing, sector_bytes, ring, self._disk_threads, self._run_for_disk
+        )
+
+    def _lane_host(self) -> Host:
+        return Host(
+            loop=self._loop,
+            volume=self.volume,
+            backing=self._backing,
+            disk=self.disk,
+            reader=self._reader,
+            writer=self._writer,
+            applier=self._applier,
+            pacer=self._pacer,
+            spin=self.spin,
+            latency=self.latency,
+            peers=self._peers,
+            run_turn=self.run_turn,
+            deliver_frames=self.frames_received,
+            queue_sync=self._sync,
+            keeps_undo=lambda: self._undos_beginning > 0 or self._backing.saver is not None,
         )
 
     @property
@@ -282,6 +305,10 @@ class DataPath:
             self._last_timed = timed
             volume.budget.on_clients(volume.now, span_s, timed[0] - before[0], timed[1] - before[1])
 
+    def _on_undo_begun(self, result: object, error: Exception | None) -> None:
+        self._undos_beginning -= 1
+        self._on_undo_changed(result, error)
+
     def _on_undo_changed(self, _result: object, error: Exception | None) -> None:
         """Keep writes off the event loop while they may have to save blocks first."""
         assert error is None, error
@@ -331,6 +358,7 @@ class DataPath:
         self._prober.close()
         self.snapshot_jobs.close()
         self.grower.close()
+        self.lane.close()
         self.disk.close()
         self._reader.close()
         self.verify_host.close()
@@ -365,6 +393,7 @@ class DataPath:
             connection.abandon("this node is not primary any more")
             return
         self.clients.add(connection)
+        self.lane.watch(connection)
         self._reconnect_barrier.begin(connection)
         self._on_change()
 
@@ -375,6 +404,7 @@ class DataPath:
     def execute(self, requests: Sequence[Request], in_flight: int, size_bytes: int) -> None:
         """Like `submit`, for requests of any `Responder`. The numbers describe its load."""
         self._now()
+        self.lane.on_python_requests(len(requests))
         self._feed(self._pacer.admit(requests, not self._running))
         count = max(in_flight, len(self.volume.writes_in_flight))
         self.run()
@@ -452,6 +482,7 @@ class DataPath:
             name, peer = self._arrived.popitem()
             self._peers[name] = peer
             peer.on_window = partial(self._on_window, name)
+            self.lane.watch(peer)
             self._pacer.on_connected(name)
             if name != self.volume.guest_name:
                 self.latency.on_connected()
@@ -482,6 +513,7 @@ class DataPath:
         volume = self.volume
         if name != volume.guest_name:
             self.latency.on_received(frames, volume.now)
+        self.lane.on_python_frames(frames)
         try:
             volume.peer_frames(name, frames)
         except PeerError as error:
@@ -586,7 +618,8 @@ class DataPath:
         if box.keep is not None:
             # The single commit thread puts this before every later commit.
             begin = self.files.undo.begin
-            self._commit_threads.run(begin, box.keep.value, done=self._on_undo_changed)
+            self._undos_beginning += 1
+            self._commit_threads.run(begin, box.keep.value, done=self._on_undo_begun)
         if box.commit is not None:
             self._commit(box.commit)
         if box.send:

@@ -32,6 +32,8 @@ _CHANGES: Final = (NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES, NBD_CMD_TRIM)
 PIECES_PER_WINDOW: Final = 4
 #: The window for a member without a connection. What the core holds back is sent when it returns.
 ABSENT_WINDOW_BYTES: Final = ALLOWANCE_BYTES_MAX
+#: With less credit than this, the links are measured before the lane runs.
+LANE_CREDIT_BYTES_MIN: Final = 1 << 20
 
 
 class Pacer:
@@ -125,6 +127,21 @@ class Pacer:
             else:
                 others.append(request)
         return others
+
+    def lane_credit(self) -> int:
+        """Return the payload that the lane may send now. The core's outbox must be empty."""
+        if not self._writes.is_empty:
+            return 0
+        if self._load.credit_bytes < LANE_CREDIT_BYTES_MIN:
+            self._measure()
+        credit_bytes = self._load.credit_bytes
+        # Python can queue a newcomer's writes beyond its window, but the lane has no queue.
+        newcomer = self._peers.get(self._volume.query(link_queries.newcomer_of_writes))
+        return credit_bytes if newcomer is None else min(credit_bytes, newcomer.free_bytes)
+
+    def on_carried(self, size_bytes: int) -> None:
+        """Record the payload of the writes that the lane has sent."""
+        self._load.credit_bytes -= size_bytes
 
     def read(self, jobs: list[CopyJob]) -> None:
         """Begin the reads whose digests are sent. Keep those whose data is sent, for `release`."""

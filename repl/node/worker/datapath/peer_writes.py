@@ -89,6 +89,8 @@ class Applier:
         #: are read back at the next sync.
         self._unreadable: Bitmap | None = None
         self._ended: Callable[[Io], None] = self._on_ended
+        #: Makes the lane give up its frames, through `adopt`. They follow all that are here.
+        self.recall: Callable[[], None] = lambda: None
 
     @property
     def busy(self) -> bool:
@@ -112,8 +114,27 @@ class Applier:
         """Whether the last frame found no free space."""
         return self._wanted is not None
 
+    @property
+    def has_waiting(self) -> bool:
+        """Whether a job has yet to reach the disk's queue."""
+        return self._waiting.count > 0
+
+    @property
+    def has_unreadable_blocks(self) -> bool:
+        """Whether a write may have to be read back."""
+        return self._unreadable is not None and self._unreadable.count > 0
+
+    def adopt(self, job: ApplyJob) -> Io:
+        """Take over a frame that the lane has sent to the disk."""
+        assert not self.has_waiting, "a frame has overtaken an earlier one"
+        payload = cast(Buffer, job.payload)
+        io = self._disk.adopt(job.offset, job.length, payload, self._ended, [job])
+        self._note(io)
+        return io
+
     def apply(self, jobs: list[ApplyJob]) -> None:
         """Apply a turn's jobs in order, after those that are already queued."""
+        self.recall()
         for job in jobs:
             self._waiting.append(job)
             self._waiting_bytes += _payload_bytes(job)
@@ -128,6 +149,7 @@ class Applier:
 
     def discard(self, peer: str) -> None:
         """Drop the jobs of a peer whose connection has ended. Those in flight become orphans."""
+        self.recall()
         jobs = self._waiting.take_all()
         self._before_sync = sum(job.peer != peer for job in jobs[: self._before_sync])
         for job in jobs:
@@ -244,6 +266,7 @@ class Applier:
             self._start_waiting()
 
     def _on_error(self, job: ApplyJob, length: int, error: Exception) -> None:
+        self.recall()
         self._waiting.take_all()
         self._waiting_bytes = self._before_sync = 0
         while self._started.count:

@@ -1,0 +1,115 @@
+from collections.abc import Callable
+from typing import Any
+
+from repl.core.model.lane import Grant
+from repl.lane.types import Geometry
+
+#: Streams below `LINKS` go to the peer and to the guest. The others, up to `STREAMS`, are clients.
+LINKS: int
+STREAMS: int
+RANGES_MAX: int
+TRANSFER_BYTES_MAX: int
+
+class Rules:
+    """The deciding part. Tuples come back plain, with the fields of the class that is named."""
+
+    def begin(self, grant: Grant, /) -> None:
+        """Take the grant for the next run, and start an empty journal."""
+    def set_client(
+        self, stream: int, size_bytes: int, may_write: bool, requests_max: int, /
+    ) -> None:
+        """Set what one client may ask of the lane."""
+    def journal(self) -> tuple[Any, ...]:
+        """Return the run's `Journal`. The core must take it once, before anything else."""
+    def outcome(self) -> tuple[Any, ...]:
+        """Return the run's `Outcome`."""
+    def spans(self) -> list[tuple[int, int]]:
+        """Return (offset, length) of the clients' writes that have begun."""
+    def is_on_disk(self, start: int, end: int, changes: bool, /) -> bool:
+        """Return whether a disk operation of Python's would have to follow one of the lane's."""
+    def recall(self) -> list[tuple[Any, ...]]:
+        """Give up the writes and frames that have begun. Return a `Handed` for each."""
+    def withdraw(self, stream: int, /) -> list[tuple[Any, ...]]:
+        """Give up a stream's failed reads, and its requests that have not begun."""
+    def withdraw_all(self) -> list[tuple[Any, ...]]:
+        """Give up all that `recall` does not. Python does each of these anew."""
+    def end_epoch(self) -> None:
+        """Forget the syncs that were needed for the requests that have been given up."""
+    def take_results(self) -> list[tuple[int, int]]:
+        """Return (slot, byte count or -errno) of the recalled writes that have ended."""
+
+class Stepper(Rules):
+    """The rules with events as calls. An effect is one of these tuples:
+
+    ("send", link, type, seq, offset, length, generation, flags, payload), ("read", slot),
+    ("write", slot), ("sync",) and ("reply", slot).
+    """
+
+    def __init__(self, geometry: Geometry, /) -> None: ...
+    def tick(self, now_s: float, /) -> bool:
+        """Take a reading of the clock. False means a pause, after which the run must end."""
+    def offer(
+        self,
+        stream: int,
+        kind: int,
+        flags: int,
+        id: int,
+        offset: int,
+        length: int,
+        generation: int,
+        payload: bytes,
+        /,
+    ) -> int | None:
+        """Return the slot of a request or a frame. None: it is declined, or no slot is free."""
+    def ack(self, link: int, applied: int, durable: int, received: int, /) -> bool:
+        """Take an ACK. False means that it is declined."""
+    def transfer_ended(self, slot: int, result: int, /) -> None: ...
+    def sync_ended(self, has_succeeded: bool, /) -> None: ...
+    def advance(self) -> list[tuple[Any, ...]]:
+        """Start all that can start, and return the effects."""
+    def answer(self) -> list[tuple[Any, ...]]:
+        """Return the replies that may leave at the time of the last `tick`."""
+    def needs_core(self) -> bool:
+        """Return whether the run must end."""
+
+class Lane(Rules):
+    """The rules with real sockets, a ring on `file_fd`, and the clock.
+
+    `loop_fd` is the event loop's epoll descriptor, and a non-zero `loop_news[0]` says that the loop
+    has new work. `judge_reads` is called after each batch of reads, and `judge_sync` with the
+    result of each sync. Each returns whether the operation counts.
+    """
+
+    def __init__(
+        self,
+        geometry: Geometry,
+        file_fd: int,
+        uses_threads: bool,
+        loop_fd: int,
+        loop_news: bytearray,
+        judge_reads: Callable[[], bool],
+        judge_sync: Callable[[int], bool],
+        /,
+    ) -> None: ...
+    def fileno(self) -> int:
+        """Return the ring's descriptor, which is readable while a result waits."""
+    def close(self) -> None:
+        """Wait until the kernel has ended all operations, and release everything."""
+    def open_stream(
+        self, stream: int, fd: int, speaks: int, tls: tuple[Any, ...] | None, /
+    ) -> None:
+        """Let the lane send on a socket. `tls` is from `TlsSocket.session_objects`."""
+    def close_stream(self, stream: int, /) -> None:
+        """Forget a socket, which stays open. None of its requests may be left."""
+    def give_input(self, stream: int, received: bytes, /) -> None:
+        """Let the lane receive on a stream. It parses `received` first."""
+    def take_input(self, stream: int, /) -> bytes:
+        """End that, and return the bytes that have not become a whole request."""
+    def run(
+        self, duration_s: float, may_spin: bool, may_send: int, /
+    ) -> tuple[list[tuple[Any, ...]], float, int]:
+        """Carry requests under the last grant. `may_send` has a bit for each stream with no queue.
+
+        Return a `Traffic` for each stream, the time spent spinning, and how many operations the
+        kernel has yet to take.
+        """

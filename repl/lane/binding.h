@@ -1,0 +1,51 @@
+/* The rules as a Python object. _native.pyi describes its methods. */
+
+#ifndef LANE_BINDING_H
+#define LANE_BINDING_H
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include "rules.h"
+
+/* The pages of a `Bitmap`. */
+typedef struct {
+    PyObject *pages;
+    unsigned long long page_bytes;
+    int block_shift;
+} BitmapView;
+
+typedef struct {
+    PyObject_HEAD
+    Rules rules;
+    /* The last grant. It keeps the core's tables below alive, which the lane only reads. */
+    PyObject *grant;
+    PyObject *hot;
+    PyObject *coming;
+    int region_shift;
+    /* `pages` is NULL while no snapshot saves blocks. */
+    BitmapView saved;
+} RulesObject;
+
+#define OBJECT_OF(type, member, pointer) ((type *)((char *)(pointer) - offsetof(type, member)))
+#define METHOD(function) (PyCFunction)(void (*)(void))(function)
+
+extern PyTypeObject rules_type;
+extern PyTypeObject stepper_type;
+extern PyTypeObject lane_type;
+
+/* Set up a new object from a `Geometry`. Return false with an exception set if that fails. */
+bool binding_open(RulesObject *self, PyObject *geometry, const Effects *effects);
+/* Return false with an exception set if the object is closed, or `stream` is no stream. */
+bool binding_check(const RulesObject *self, int stream);
+/* Append `item`, whose reference is consumed. Return false with an exception set on failure. */
+bool append_new(PyObject *list, PyObject *item);
+
+PyObject *grant_begin(RulesObject *self, PyObject *grant);
+PyObject *grant_set_client(RulesObject *self, PyObject *args);
+extern const Facts grant_facts;
+
+PyObject *journal_take(RulesObject *self, PyObject *unused);
+PyObject *journal_outcome(RulesObject *self, PyObject *unused);
+
+#endif

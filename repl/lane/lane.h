@@ -1,0 +1,54 @@
+/* The rules together with real sockets, a ring and the clock. */
+
+#ifndef LANE_LANE_H
+#define LANE_LANE_H
+
+#include "ring.h"
+#include "stream.h"
+
+/* The state of busy polling. repl/node/worker/datapath/busy_poll.py explains the policy. */
+typedef struct {
+    bool is_allowed;
+    int streak;
+    /* Polling goes on until the first time, and does not begin again before the second. */
+    double until_s;
+    double rest_until_s;
+    double rest_s;
+    /* The time spent on it since the start of the run. */
+    double spun_s;
+} Spin;
+
+typedef struct {
+    RulesObject base;
+    Ring ring;
+    Stream *streams[STREAMS];
+    /* The streams that are open, without gaps. */
+    Stream *open[STREAMS];
+    int open_count;
+    Spin spin;
+
+    /* The event loop's epoll descriptor, and a byte that is set when the loop has new work. */
+    int loop_fd;
+    Py_buffer loop_news;
+    /* The backing's checks after a batch of reads, and after a sync. */
+    PyObject *judge_reads;
+    PyObject *judge_sync;
+} Lane;
+
+/* Return the clock of repl/node/clock.py. */
+double clock_now_s(void);
+
+/* Wait until a stream or the ring is ready, or until `until_s`. Set `is_readable` of the streams.
+ * Return false if only the event loop has something to do.
+ */
+bool poller_wait(Lane *lane, double until_s);
+/* Record that a round has received requests or frames, or only results of the disk. */
+void poller_note_round(Lane *lane, bool has_received);
+
+/* Carry requests until the core or the event loop is needed, at most for `duration_s`.
+ * Return false with an exception set if the ring fails.
+ */
+bool lane_run(Lane *lane, double duration_s);
+extern const Effects lane_effects;
+
+#endif

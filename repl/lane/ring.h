@@ -1,0 +1,51 @@
+/* The lane's own io_uring, on the descriptor that holds the backing's lock. */
+
+#ifndef LANE_RING_H
+#define LANE_RING_H
+
+#include "slots.h"
+
+#include <linux/io_uring.h>
+#include <sys/uio.h>
+
+typedef struct {
+    int fd;
+    int file_fd;
+    /* Whether the kernel hands each operation to a thread without trying it first. */
+    bool uses_threads;
+
+    void *queues;
+    size_t queues_bytes;
+    struct io_uring_sqe *entries;
+    struct io_uring_cqe *completions;
+    uint32_t *shared_tail;
+    uint32_t *completion_head;
+    uint32_t *completion_tail;
+    uint32_t completion_mask;
+    uint32_t tail;
+
+    /* The entries that the kernel has not taken yet, and those that have not ended. */
+    unsigned unsubmitted;
+    unsigned in_flight;
+    /* The last of the adjacent writes that the newest entry carries, or NULL. */
+    Slot *run_end;
+    size_t run_bytes;
+    /* The buffers of such runs. The kernel copies them when it takes an entry. */
+    struct iovec vectors[SLOTS];
+    int vectors_used;
+} Ring;
+
+/* These two return false and set errno on failure. */
+bool ring_open(Ring *ring, int file_fd, bool uses_threads);
+/* Start the prepared operations. After a passing shortage, some are left in `unsubmitted`. */
+bool ring_submit(Ring *ring);
+/* No operation may be in flight. */
+void ring_close(Ring *ring);
+
+void ring_add_transfer(Ring *ring, Slot *slot);
+void ring_add_sync(Ring *ring);
+bool ring_has_result(const Ring *ring);
+/* Take the next result. `slot` becomes the first of the operation's slots, or NULL for a sync. */
+int32_t ring_take_result(Ring *ring, Slot **slot);
+
+#endif

@@ -1,0 +1,259 @@
+/* The requests of clients on a primary. repl/core/replication/writes.py is the reference. */
+
+#include "rules.h"
+
+enum { LOCKSTEP_FLUSHES = 2 };
+
+/* Return whether the read lease holds. If not, the core must look at it. */
+static bool has_lease(Rules *rules)
+{
+    if (rules->now_s <= rules->grant.lease_ends_s)
+        return true;
+    rules->needs_core = true;
+    return false;
+}
+
+static void begin_read(Rules *rules, Slot *slot)
+{
+    if (!has_lease(rules) || blocks_are_busy(rules, slot) || blocks_are_taken(rules, slot))
+        return;
+    rules->journal.reads++;
+    slot->stage = STAGE_ON_DISK;
+    rules->effects->start_transfer(rules, slot);
+}
+
+/* Notice a client that flushes after each write, so that its next write is synced at once. */
+static void expect_flush(Rules *rules)
+{
+    uint64_t writes = rules->grant.number - rules->flushed_number;
+    rules->flushed_number = rules->grant.number;
+    if (writes > 1)
+        rules->lockstep_flushes = 0;
+    else if (writes == 1 && rules->lockstep_flushes < LOCKSTEP_FLUSHES)
+        rules->lockstep_flushes++;
+    if (rules->lockstep_flushes == LOCKSTEP_FLUSHES)
+        rules->expected_number = rules->grant.number + 1;
+}
+
+static void begin_flush(Rules *rules, Slot *slot)
+{
+    /* A flush with nothing to sync asks no member. It would not cover a successor's writes. */
+    if (!has_lease(rules))
+        return;
+    expect_flush(rules);
+    syncs_require(rules, slot);
+}
+
+/* Send a write over one link, in as many frames as it needs. */
+static void replicate(Rules *rules, Slot *slot, int index)
+{
+    Link *link = &rules->grant.links[index];
+    for (uint64_t sent = 0; sent < slot->header.length;) {
+        uint64_t rest = slot->header.length - sent;
+        bool is_last = rest <= rules->frame_bytes_max;
+        uint64_t length = is_last ? rest : rules->frame_bytes_max;
+        link->sent_seq++;
+        Frame frame = {
+            .type = FRAME_WRITE,
+            .flags = is_last && link->asks_for_receipts ? FRAME_FLAG_RECEIPT : 0,
+            .seq = link->sent_seq,
+            .offset = slot->header.offset + sent,
+            .length = length,
+            .generation = rules->grant.generation,
+            .payload = slot->data + sent,
+            .payload_bytes = (uint32_t)length,
+        };
+        rules->effects->send(rules, index, &frame);
+        sent += length;
+    }
+    slot->seqs[index] = link->sent_seq;
+    slot->needs_receipt[index] = link->waits_for_receipts;
+    if (slot->syncs_early && link->is_awaited)
+        syncs_ask_peer(rules, index);
+}
+
+/* Return whether the send window takes a write. */
+static bool has_credit(Rules *rules, const Slot *slot)
+{
+    if ((int64_t)slot->header.length <= rules->grant.credit_bytes)
+        return true;
+    /* If this run has used the credit up, a new measurement will probably find more. */
+    if (rules->journal.begun.count)
+        rules->needs_core = true;
+    else
+        rules_decline(rules, slot->header.stream, DECLINE_LINK);
+    return false;
+}
+
+static bool may_begin_write(Rules *rules, Slot *slot)
+{
+    /* The write barrier may have closed while this write waited. */
+    if (!rules->clients[slot->header.stream].may_write) {
+        rules_decline(rules, slot->header.stream, DECLINE_NEW_WRITER);
+        return false;
+    }
+    if (blocks_are_pinned(rules, slot)) {
+        rules_decline(rules, slot->header.stream, DECLINE_PIN);
+        return false;
+    }
+    if (!blocks_are_marked(rules, slot))
+        return false;
+    if (blocks_are_busy(rules, slot) || blocks_are_taken(rules, slot))
+        return false;
+    return journal_has_space(rules) && has_credit(rules, slot);
+}
+
+static void begin_write(Rules *rules, Slot *slot)
+{
+    if (!may_begin_write(rules, slot))
+        return;
+    Grant *grant = &rules->grant;
+    grant->number++;
+    grant->credit_bytes -= (int64_t)slot->header.length;
+    journal_add(&rules->journal.begun, slot);
+
+    bool is_fua = slot->header.flags & REQUEST_FLAG_FUA;
+    slot->stage = STAGE_HELD;
+    slot->number = grant->number;
+    slot->begun_s = rules->now_s;
+    slot->syncs_early = is_fua || slot->number == rules->expected_number;
+    for (int link = 0; link < LINKS; link++) {
+        if (grant->links[link].is_open)
+            replicate(rules, slot, link);
+    }
+}
+
+static bool has_receipts(const Rules *rules, const Slot *slot)
+{
+    for (int index = 0; index < LINKS; index++) {
+        const Link *link = &rules->grant.links[index];
+        uint64_t seq = slot->seqs[index];
+        if (slot->needs_receipt[index] && link->received_seq < seq && link->acked_seq < seq)
+            return false;
+    }
+    return true;
+}
+
+/* Start the local write, once the members know of it and the snapshots have its old content. */
+static void issue_write(Rules *rules, Slot *slot)
+{
+    if (!blocks_are_saved(rules, slot) || !has_receipts(rules, slot))
+        return;
+    if (blocks_are_busy(rules, slot))
+        return;
+    if (blocks_are_pinned(rules, slot)) {
+        rules->journal.wants_recall = true;
+        rules->needs_core = true;
+        return;
+    }
+    slot->stage = STAGE_ON_DISK;
+    rules->effects->start_transfer(rules, slot);
+}
+
+/* Return whether this node and every replica that writes wait for have applied a write. */
+static bool is_applied(const Rules *rules, const Slot *slot)
+{
+    if (slot->stage != STAGE_ENDED)
+        return false;
+    for (int index = 0; index < LINKS; index++) {
+        const Link *link = &rules->grant.links[index];
+        if (link->is_awaited && link->acked_seq < slot->seqs[index])
+            return false;
+    }
+    return true;
+}
+
+static void advance_write(Rules *rules, Slot *slot)
+{
+    if (slot->stage == STAGE_HELD)
+        issue_write(rules, slot);
+    else if (slot->header.flags & REQUEST_FLAG_FUA && is_applied(rules, slot))
+        syncs_require(rules, slot);
+}
+
+static void begin_request(Rules *rules, Slot *slot)
+{
+    /* The requests behind a declined one go to Python with it, so that they keep their order. */
+    if (rules->declined[slot->header.stream] != DECLINE_NONE)
+        return;
+    if (slot->header.kind == KIND_READ)
+        begin_read(rules, slot);
+    else if (slot->header.kind == KIND_WRITE)
+        begin_write(rules, slot);
+    else
+        begin_flush(rules, slot);
+}
+
+void clients_advance(Rules *rules)
+{
+    for (Slot *slot = rules->slots.oldest; slot; slot = slot->newer) {
+        if (slot->stage == STAGE_WAITING)
+            begin_request(rules, slot);
+        if (slot->header.kind == KIND_WRITE)
+            advance_write(rules, slot);
+    }
+}
+
+static bool is_finished(Rules *rules, const Slot *slot)
+{
+    if (slot->stage == STAGE_SYNCING)
+        return syncs_are_done(rules, slot);
+    if (slot->header.kind == KIND_READ)
+        return slot->stage == STAGE_ENDED && has_lease(rules);
+    if (slot->header.kind != KIND_WRITE || slot->header.flags & REQUEST_FLAG_FUA)
+        return false;
+    return is_applied(rules, slot);
+}
+
+void rules_answer(Rules *rules)
+{
+    if (rules->failed_slots)
+        return;
+    for (Slot *slot = rules->slots.oldest, *next; slot; slot = next) {
+        next = slot->newer;
+        if (!is_finished(rules, slot))
+            continue;
+        latency_add(&rules->latency, (Timed)slot->header.kind, rules->now_s - slot->arrived_s);
+        rules->effects->reply(rules, slot);
+        rules_finish(rules, slot);
+    }
+}
+
+static bool reaches(uint64_t seq, uint64_t wanted_seq)
+{
+    return wanted_seq && seq >= wanted_seq;
+}
+
+/* Count the time that the peer has taken for the writes that an ACK covers. */
+static void time_peer(Rules *rules, uint64_t before, uint64_t applied)
+{
+    for (const Slot *slot = rules->slots.oldest; slot; slot = slot->newer) {
+        if (is_begun(slot) && before < slot->seqs[0] && slot->seqs[0] <= applied)
+            latency_add(&rules->latency, TIMED_PEER, rules->now_s - slot->begun_s);
+    }
+}
+
+bool rules_on_ack(Rules *rules, int index, uint64_t applied, uint64_t durable, uint64_t received)
+{
+    Link *link = &rules->grant.links[index];
+    bool is_valid = link->acked_seq <= applied && applied <= link->sent_seq &&
+                    link->durable_seq <= durable && durable <= applied &&
+                    received <= link->sent_seq;
+    if (!link->is_open || !is_valid) {
+        rules_decline(rules, index, DECLINE_CONTROL_FRAME);
+        return false;
+    }
+    if (index == 0 && applied > link->acked_seq)
+        time_peer(rules, link->acked_seq, applied);
+    rules->journal.heard_s[index] = rules->now_s;
+    link->acked_seq = applied;
+    link->durable_seq = durable;
+    if (received > link->received_seq)
+        link->received_seq = received;
+
+    if (reaches(applied, link->wake_acked_seq) || reaches(durable, link->wake_durable_seq))
+        rules->needs_core = true;
+    if (reaches(received, link->wake_received_seq) || reaches(applied, link->wake_received_seq))
+        rules->needs_core = true;
+    return true;
+}

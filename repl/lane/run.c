@@ -1,0 +1,189 @@
+/* One run of the lane: rounds of receiving, deciding, starting and replying. */
+
+#include "lane.h"
+
+static Lane *lane_of(Rules *rules)
+{
+    return OBJECT_OF(Lane, base.rules, rules);
+}
+
+static void send_frame(Rules *rules, int link, const Frame *frame)
+{
+    frames_send(lane_of(rules)->streams[link], frame);
+}
+
+static void start_transfer(Rules *rules, Slot *slot)
+{
+    ring_add_transfer(&lane_of(rules)->ring, slot);
+}
+
+static void start_sync(Rules *rules)
+{
+    ring_add_sync(&lane_of(rules)->ring);
+}
+
+static void reply(Rules *rules, const Slot *slot)
+{
+    nbd_reply(lane_of(rules)->streams[slot->header.stream], slot);
+}
+
+const Effects lane_effects = {send_frame, start_transfer, start_sync, reply};
+
+static bool receive(Lane *lane)
+{
+    bool has_received = false;
+    for (int index = 0; index < lane->open_count; index++) {
+        Stream *stream = lane->open[index];
+        /* Input that Python has passed on may still hold whole requests. */
+        bool is_parsed = stream->end - stream->start < stream_header_bytes(stream);
+        if (stream->is_readable && is_parsed && !(stream->filling && stream->end > stream->start)) {
+            stream_receive(stream);
+            has_received = true;
+        }
+    }
+    return has_received;
+}
+
+/* Tell the rules of each write that one operation has carried. */
+static void end_transfer(Rules *rules, Slot *first, int32_t result)
+{
+    int64_t length = 0;
+    for (const Slot *slot = first; slot; slot = slot->merged)
+        length += (int64_t)slot->header.length;
+    for (Slot *slot = first, *next; slot; slot = next) {
+        next = slot->merged;
+        /* After a short count, each of them counts as not begun, and Python repeats it. */
+        int32_t own_result = result == length ? (int32_t)slot->header.length : Py_MIN(result, 0);
+        rules_transfer_ended(rules, slot, own_result);
+    }
+}
+
+/* Call one of the backing's checks. Return -1 with an exception set if the call itself fails. */
+static int passes(PyObject *verdict)
+{
+    int has_passed = verdict ? verdict == Py_True : -1;
+    Py_XDECREF(verdict);
+    return has_passed;
+}
+
+static bool end_reads(Lane *lane, Slot **reads, int count)
+{
+    int are_sound = passes(PyObject_CallNoArgs(lane->judge_reads));
+    for (int index = 0; index < count; index++) {
+        /* Python reads again, and meets the same failed check. */
+        int32_t result = are_sound == 1 ? reads[index]->result : 0;
+        end_transfer(&lane->base.rules, reads[index], result);
+    }
+    return are_sound >= 0;
+}
+
+static bool end_sync(Lane *lane, int32_t result)
+{
+    int is_sound = passes(PyObject_CallFunction(lane->judge_sync, "i", result));
+    rules_sync_ended(&lane->base.rules, is_sound == 1);
+    return is_sound >= 0;
+}
+
+static bool reap(Lane *lane)
+{
+    Slot *reads[SLOTS];
+    int read_count = 0;
+    while (ring_has_result(&lane->ring)) {
+        Slot *slot;
+        int32_t result = ring_take_result(&lane->ring, &slot);
+        if (!slot) {
+            if (!end_sync(lane, result))
+                return false;
+        } else if (is_change(slot)) {
+            end_transfer(&lane->base.rules, slot, result);
+        } else {
+            slot->result = result;
+            reads[read_count++] = slot;
+        }
+    }
+    return !read_count || end_reads(lane, reads, read_count);
+}
+
+static void parse(Lane *lane)
+{
+    Rules *rules = &lane->base.rules;
+    for (int index = 0; index < lane->open_count; index++) {
+        Stream *stream = lane->open[index];
+        if (!stream->may_receive)
+            continue;
+        if (stream->speaks == SPEAKS_FRAMES)
+            frames_parse(rules, stream);
+        else
+            nbd_parse(rules, stream);
+    }
+}
+
+/* Send the output of all streams, and note those that need Python now. */
+static void flush(Lane *lane)
+{
+    Rules *rules = &lane->base.rules;
+    for (int index = 0; index < lane->open_count; index++) {
+        Stream *stream = lane->open[index];
+        stream_flush(stream);
+        if (stream->has_ended)
+            rules_decline(rules, stream->index, DECLINE_END);
+        if (stream->unsent || stream->unsent_ciphertext)
+            rules->needs_core = true;
+    }
+}
+
+/* Run one round. Return false with an exception set if it fails. */
+static bool run_round(Lane *lane)
+{
+    Rules *rules = &lane->base.rules;
+    bool has_work = ring_has_result(&lane->ring);
+    bool has_received = receive(lane);
+
+    /* What was received counts only if the clock shows no pause after that. */
+    bool is_awake = rules_tick(rules, clock_now_s());
+    if (!reap(lane))
+        return false;
+    if (!is_awake)
+        return true;
+    parse(lane);
+    rules_advance(rules);
+    flush(lane);
+    if (!ring_submit(&lane->ring)) {
+        PyErr_SetFromErrno(PyExc_OSError);
+        return false;
+    }
+    if (has_received || has_work)
+        poller_note_round(lane, has_received);
+
+    if (rules_tick(rules, clock_now_s())) {
+        rules_answer(rules);
+        flush(lane);
+    }
+    return true;
+}
+
+static bool has_loop_news(const Lane *lane)
+{
+    return *(const uint8_t *)lane->loop_news.buf != 0;
+}
+
+bool lane_run(Lane *lane, double duration_s)
+{
+    Rules *rules = &lane->base.rules;
+    double until_s = rules->now_s + duration_s;
+    poller_wait(lane, 0);
+    for (;;) {
+        int carried = rules->journal.carried;
+        if (!run_round(lane))
+            return false;
+        if (rules->needs_core || rules->now_s >= until_s || has_loop_news(lane))
+            return true;
+        /* A request may have waited for the slot or the blocks of one that has just ended. */
+        bool has_ended_some = rules->journal.carried != carried;
+        bool may_go_on = has_ended_some && rules_has_waiting(rules);
+        for (int index = 0; index < lane->open_count; index++)
+            may_go_on |= has_ended_some && lane->open[index]->is_starved;
+        if (!poller_wait(lane, may_go_on ? 0 : until_s) && !may_go_on)
+            return true;
+    }
+}

@@ -1,0 +1,171 @@
+/* The rules without sockets, ring or clock. Each event is a call, and effects come back as a list.
+ *
+ * The simulator and the tests use it. `Lane` gives the same rules their real events.
+ */
+
+#include "binding.h"
+
+#include <string.h>
+
+typedef struct {
+    RulesObject base;
+    /* The effects of the running call. NULL once one of them could not be added. */
+    PyObject *effects;
+} Stepper;
+
+static void add_effect(Rules *rules, PyObject *effect)
+{
+    Stepper *self = OBJECT_OF(Stepper, base.rules, rules);
+    if (!self->effects)
+        Py_XDECREF(effect);
+    else if (!append_new(self->effects, effect))
+        Py_CLEAR(self->effects);
+}
+
+static void note_send(Rules *rules, int link, const Frame *frame)
+{
+    const char *payload = frame->payload ? (const char *)frame->payload : "";
+    add_effect(rules, Py_BuildValue("siiKKKKIy#", "send", link, frame->type, frame->seq,
+                                    frame->offset, frame->length, frame->generation, frame->flags,
+                                    payload, (Py_ssize_t)frame->payload_bytes));
+}
+
+static void note_transfer(Rules *rules, Slot *slot)
+{
+    add_effect(rules, Py_BuildValue("si", is_change(slot) ? "write" : "read", slot->index));
+}
+
+static void note_sync(Rules *rules)
+{
+    add_effect(rules, Py_BuildValue("(s)", "sync"));
+}
+
+static void note_reply(Rules *rules, const Slot *slot)
+{
+    add_effect(rules, Py_BuildValue("si", "reply", slot->index));
+}
+
+static const Effects NOTED_EFFECTS = {note_send, note_transfer, note_sync, note_reply};
+
+static PyObject *stepper_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords))
+{
+    PyObject *geometry;
+    if (!PyArg_ParseTuple(args, "O", &geometry))
+        return NULL;
+    PyObject *self = type->tp_alloc(type, 0);
+    if (self && !binding_open((RulesObject *)self, geometry, &NOTED_EFFECTS))
+        Py_CLEAR(self);
+    return self;
+}
+
+static PyObject *tick(Stepper *self, PyObject *args)
+{
+    double now_s;
+    if (!PyArg_ParseTuple(args, "d", &now_s))
+        return NULL;
+    return PyBool_FromLong(rules_tick(&self->base.rules, now_s));
+}
+
+static PyObject *offer(Stepper *self, PyObject *args)
+{
+    Header header;
+    int kind;
+    const char *payload;
+    Py_ssize_t payload_bytes;
+    if (!PyArg_ParseTuple(args, "iiIKKKKy#", &header.stream, &kind, &header.flags, &header.id,
+                          &header.offset, &header.length, &header.generation, &payload,
+                          &payload_bytes) ||
+        !binding_check(&self->base, header.stream))
+        return NULL;
+    header.kind = (Kind)kind;
+    bool is_frame = kind == KIND_WRITE_FRAME || kind == KIND_SYNC_FRAME;
+    if (kind < KIND_READ || kind > KIND_SYNC_FRAME || is_frame != (header.stream < LINKS) ||
+        (uint64_t)payload_bytes > header.length)
+        return PyErr_Format(PyExc_ValueError, "the stream cannot carry this");
+
+    Slot *slot = rules_admit(&self->base.rules, &header);
+    if (!slot)
+        Py_RETURN_NONE;
+    memcpy(slot->data, payload, (size_t)payload_bytes);
+    rules_arrived(&self->base.rules, slot);
+    return PyLong_FromLong(slot->index);
+}
+
+static PyObject *ack(Stepper *self, PyObject *args)
+{
+    int link;
+    unsigned long long applied, durable, received;
+    if (!PyArg_ParseTuple(args, "iKKK", &link, &applied, &durable, &received))
+        return NULL;
+    if (link < 0 || link >= LINKS)
+        return PyErr_Format(PyExc_ValueError, "there is no such link");
+    return PyBool_FromLong(rules_on_ack(&self->base.rules, link, applied, durable, received));
+}
+
+static PyObject *transfer_ended(Stepper *self, PyObject *args)
+{
+    int index, result;
+    if (!PyArg_ParseTuple(args, "ii", &index, &result))
+        return NULL;
+    Slot *slot = index >= 0 && index < SLOTS ? &self->base.rules.slots.all[index] : NULL;
+    Stage stage = slot ? slot->stage : STAGE_FILLING;
+    if (stage != STAGE_ON_DISK && stage != STAGE_RECALLED && stage != STAGE_DROPPED)
+        return PyErr_Format(PyExc_ValueError, "this slot is not on the disk");
+    rules_transfer_ended(&self->base.rules, slot, result);
+    Py_RETURN_NONE;
+}
+
+static PyObject *sync_ended(Stepper *self, PyObject *has_succeeded)
+{
+    if (!self->base.rules.owns_sync)
+        return PyErr_Format(PyExc_ValueError, "the lane runs no sync");
+    rules_sync_ended(&self->base.rules, has_succeeded == Py_True);
+    Py_RETURN_NONE;
+}
+
+static PyObject *effects_of(Stepper *self, void (*step)(Rules *rules))
+{
+    self->effects = PyList_New(0);
+    if (self->effects)
+        step(&self->base.rules);
+    PyObject *effects = self->effects;
+    self->effects = NULL;
+    return effects;
+}
+
+static PyObject *advance(Stepper *self, PyObject *Py_UNUSED(unused))
+{
+    return effects_of(self, rules_advance);
+}
+
+static PyObject *answer(Stepper *self, PyObject *Py_UNUSED(unused))
+{
+    return effects_of(self, rules_answer);
+}
+
+static PyObject *needs_core(Stepper *self, PyObject *Py_UNUSED(unused))
+{
+    return PyBool_FromLong(self->base.rules.needs_core);
+}
+
+static PyMethodDef methods[] = {
+    {"tick", METHOD(tick), METH_VARARGS, NULL},
+    {"offer", METHOD(offer), METH_VARARGS, NULL},
+    {"ack", METHOD(ack), METH_VARARGS, NULL},
+    {"transfer_ended", METHOD(transfer_ended), METH_VARARGS, NULL},
+    {"sync_ended", METHOD(sync_ended), METH_O, NULL},
+    {"advance", METHOD(advance), METH_NOARGS, NULL},
+    {"answer", METHOD(answer), METH_NOARGS, NULL},
+    {"needs_core", METHOD(needs_core), METH_NOARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+PyTypeObject stepper_type = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "repl.lane._native.Stepper",
+    .tp_base = &rules_type,
+    .tp_basicsize = sizeof(Stepper),
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_new = stepper_new,
+    .tp_methods = methods,
+};

@@ -1,0 +1,122 @@
+"""What the worker and the native lane exchange. The C code reads and builds these by position."""
+
+from __future__ import annotations
+
+import enum
+from typing import Final, NamedTuple
+
+from repl.core.model.lane import Decline
+
+
+class Kind(enum.IntEnum):
+    """What the lane can carry. The last two are a primary's frames."""
+
+    READ = 0
+    WRITE = 1
+    FLUSH = 2
+    WRITE_FRAME = 3
+    SYNC_FRAME = 4
+
+
+class Speaks(enum.IntEnum):
+    """The protocol of a stream: NBD with one of its three reply styles, or the peer protocol."""
+
+    SIMPLE = 0
+    STRUCTURED = 1
+    EXTENDED = 2
+    FRAMES = 3
+
+
+class Timed(enum.IntEnum):
+    """The histogram that a duration belongs to."""
+
+    READ = 0
+    WRITE = 1
+    FLUSH = 2
+    PEER = 3
+    SYNC = 4
+
+
+#: By the number of a `Decline` of rules.h. None means that the grant did not permit the request.
+REASONS: Final = {
+    1: None,
+    2: Decline.COMMAND,
+    3: Decline.SIZE,
+    4: Decline.PIN,
+    5: Decline.LINK,
+    6: Decline.LIMIT,
+    7: Decline.NEW_WRITER,
+    8: Decline.DISK_ERROR,
+    9: Decline.CONTROL_FRAME,
+    10: Decline.CLOSED,
+}
+
+
+class Geometry(NamedTuple):
+    """What stays the same for the life of a lane."""
+
+    sector_bytes: int
+    #: The largest payload of a frame.
+    frame_bytes_max: int
+    #: A longer time between two readings of the clock is a process pause.
+    pause_s: float
+    #: The upper bounds of the histograms' buckets.
+    bounds_s: tuple[float, ...]
+
+
+class Handed(NamedTuple):
+    """A request or a frame that the lane has given up."""
+
+    #: If its local write has begun, the result comes later under this number.
+    slot: int
+    stream: int
+    kind: int
+    flags: int
+    #: A client's cookie, or the sequence number of a frame.
+    id: int
+    offset: int
+    length: int
+    generation: int
+    payload: bytes
+    age_s: float
+    #: The errno with which the disk has failed it, or 0.
+    error: int
+    #: The rest are the fields of `Progress`.
+    number: int
+    is_issued: bool
+    seqs: tuple[int, int]
+    needs_receipts: tuple[bool, bool]
+    syncs_early: bool
+
+
+class Outcome(NamedTuple):
+    """What the data path must know after a run."""
+
+    #: The requests that were answered, and the WRITE frames that were applied.
+    carried: int
+    #: (stream, key of `REASONS`) for each stream whose next request Python must take.
+    declines: list[tuple[int, int]]
+    #: A write that has begun cannot go on in the lane.
+    wants_recall: bool
+    #: How long the oldest request has been in the lane. Negative if there is none.
+    oldest_age_s: float
+    #: (`Timed`, count, mean in seconds) for each bucket of a histogram.
+    durations: list[tuple[int, int, float]]
+
+
+class Traffic(NamedTuple):
+    """What has passed over one stream in a run."""
+
+    stream: int
+    #: Its requests that are in the lane now.
+    in_flight: int
+    requests: int
+    read_bytes: int
+    written_bytes: int
+    received_bytes: int
+    sent_bytes: int
+    #: What the socket has refused. With TLS, the ciphertext goes first.
+    unsent: bytearray | None
+    unsent_ciphertext: bytearray | None
+    #: What has ended the connection. The kernel and TLS report that only once.
+    error: BaseException | None

@@ -1,0 +1,187 @@
+"""Moving requests from the lane to the Python path. It uses no socket, so the simulator runs it.
+
+A write or a frame that has begun is **recalled**: the core and the disk's queue take it over where
+it stands, and the lane only passes the disk's result on. Anything else is **withdrawn**, and begins
+anew in Python as if it had just arrived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from nbdserver.disk.queue import DiskQueue, Io
+from nbdserver.protocol import NBD_CMD_FLAG_FUA
+from repl.core.lane.access import Permit, Progress
+from repl.core.model.lane import Conditions, Decline, Journal
+from repl.core.model.outbox import ApplyJob, DiskJob, Op, WriteKind
+from repl.core.volume import Volume
+from repl.core.wire import Type
+from repl.lane.types import Handed, Kind, Outcome
+from repl.node.worker.datapath.client_writes import ClientWriter
+from repl.node.worker.datapath.peer_writes import Applier
+
+if TYPE_CHECKING:
+    from repl.lane._native import Rules
+
+#: A request that has been in the lane for this long goes to Python, which has the timeouts.
+AGE_S_MAX = 0.1
+
+
+class Handover:
+    """The requests in one volume's lane, as the core and the disk's queue reach them.
+
+    `op_of` returns the request object, with its `payload`, for a client's write that is recalled.
+    """
+
+    def __init__(
+        self,
+        rules: Rules,
+        volume: Volume,
+        disk: DiskQueue,
+        writer: ClientWriter,
+        applier: Applier,
+        op_of: Callable[[Handed], Op],
+    ) -> None:
+        self._rules = rules
+        self._volume = volume
+        self._disk = disk
+        self._writer = writer
+        self._applier = applier
+        self._op_of = op_of
+        self._epoch: tuple[object, ...] = ()
+        self._link_names = ("", "")
+        #: False only if the lane is known to hold no request.
+        self.may_hold_requests = False
+        #: The disk operations of the recalled writes, by slot.
+        self._recalled: dict[int, Io] = {}
+        #: A write may have ended before its recall. Nothing will wake the lane for that result.
+        self.has_results = False
+        self._withdrawn: list[Handed] = []
+        #: The number of writes and frames that have been recalled.
+        self.recalls = 0
+        volume.set_lane(self)
+        disk.make_way = self._make_way
+        applier.recall = self.recall
+
+    # Around a run.
+
+    def conditions(self, obstacle: Decline | None, credit_bytes: int, may_sync: bool) -> Conditions:
+        """Complete the data path's conditions with what the disk's queue is doing."""
+        if self._writer.starved or self._applier.starved:
+            obstacle = Decline.DISK_FULL
+        elif self._applier.has_unreadable_blocks:
+            obstacle = Decline.DISK_ERROR
+        on_disk = tuple(
+            [(each.start, each.end, each.changes) for each in self._disk.order.claims()]
+        )
+        return Conditions(obstacle, credit_bytes, may_sync, self._applier.has_waiting, on_disk)
+
+    def enter(self, permit: Permit) -> bool:
+        """Prepare a run under `permit`.
+
+        If that hands requests to Python, return False. The caller must then run a turn, take the
+        withdrawn requests, and ask the core again.
+        """
+        if permit.epoch != self._epoch:
+            if self.empty_lane():
+                return False
+            self._epoch = permit.epoch
+            self._link_names = permit.link_names
+            self._volume.lane.begin_epoch(permit)
+        return True
+
+    def catch_up(self) -> tuple[Journal, Outcome, Decline | None]:
+        """Let the core catch up after a run. If requests had to leave the lane, also say why."""
+        journal = Journal._make(self._rules.journal())
+        outcome = Outcome._make(self._rules.outcome())
+        self.may_hold_requests = outcome.oldest_age_s >= 0
+        self._disk.ended += journal.reads + len(journal.written)
+        why = self._volume.catch_up(journal)
+        if outcome.oldest_age_s > AGE_S_MAX:
+            why = Decline.SLOW
+        if why is not None:
+            self.empty_lane()
+        elif outcome.wants_recall:
+            self.recall()
+        for stream, _reason in outcome.declines:
+            self.withdraw(stream)
+        return journal, outcome, why
+
+    def pass_results_on(self) -> None:
+        """End the recalled writes that the disk has ended. Each batch is a turn."""
+        self.has_results = False
+        if self._recalled and (results := self._rules.take_results()):
+            self._disk.end_adopted([(self._recalled.pop(slot), result) for slot, result in results])
+
+    def take_withdrawn(self) -> list[Handed]:
+        """Return the requests that must begin anew, each stream's in their order."""
+        withdrawn, self._withdrawn = self._withdrawn, []
+        return withdrawn
+
+    @property
+    def has_withdrawn(self) -> bool:
+        """Whether `take_withdrawn` has anything."""
+        return bool(self._withdrawn)
+
+    # Handing over.
+
+    def withdraw(self, stream: int) -> None:
+        """Take a stream's requests that have not begun, so that Python can take its later ones."""
+        if self.may_hold_requests:
+            self._withdrawn += map(Handed._make, self._rules.withdraw(stream))
+
+    def empty_lane(self) -> bool:
+        """Hand everything to Python. Return whether there was anything."""
+        before = self.recalls + len(self._withdrawn)
+        if self.may_hold_requests:
+            self.recall()
+            self._withdrawn += map(Handed._make, self._rules.withdraw_all())
+            self.may_hold_requests = False
+        self._rules.end_epoch()
+        owes_sync = self._volume.lane.hand_back_sync()
+        return owes_sync or self.recalls + len(self._withdrawn) != before
+
+    def spans(self) -> list[tuple[int, int]]:
+        """Return the ranges of the clients' writes that have begun in the lane."""
+        return self._rules.spans()
+
+    def recall(self) -> None:
+        """Take over all writes and frames that have begun. It starts nothing, and runs no turn."""
+        if not self.may_hold_requests:
+            return
+        recalled = [Handed._make(fields) for fields in self._rules.recall()]
+        self.recalls += len(recalled)
+        self.has_results = self.has_results or bool(recalled)
+        # Frames have no number, and are in their order already.
+        for handed in sorted(recalled, key=attrgetter("number")):
+            if handed.kind == Kind.WRITE:
+                self._adopt_write(handed)
+            else:
+                self._adopt_frame(handed)
+
+    def _adopt_write(self, handed: Handed) -> None:
+        op = self._op_of(handed)
+        progress = Progress(
+            handed.number, handed.is_issued, handed.seqs, handed.needs_receipts, handed.syncs_early
+        )
+        is_fua = bool(handed.flags & NBD_CMD_FLAG_FUA)
+        self._volume.lane.adopt(op, (handed.offset, handed.length), is_fua, progress)
+        if handed.is_issued:
+            job = DiskJob(op, WriteKind.WRITE, handed.offset, handed.length)
+            self._recalled[handed.slot] = self._writer.adopt(job)
+
+    def _adopt_frame(self, handed: Handed) -> None:
+        peer = self._link_names[handed.stream]
+        job = ApplyJob(
+            peer, Type.WRITE, handed.id, handed.offset, handed.length, handed.flags, handed.payload
+        )
+        self._recalled[handed.slot] = self._applier.adopt(job)
+
+    def _make_way(self, start: int, end: int, changes: bool) -> None:
+        """Put the lane's disk operations before one that Python is about to queue."""
+        if self.may_hold_requests and self._rules.is_on_disk(start, end, changes):
+            self.recall()
+            if self._rules.is_on_disk(start, end, changes):
+                self._withdrawn += map(Handed._make, self._rules.withdraw_all())

@@ -1,0 +1,61 @@
+"""How many of a volume's requests take the lane, and why the others do not."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from repl.core.model.lane import Decline
+
+#: If Python had to take over half of so many requests, the lane rests. Each costs more then.
+SAMPLE_REQUESTS: Final = 64
+REST_S: Final = 0.05
+#: While the core permits nothing, it is asked again after this time.
+REFUSED_REST_S: Final = 0.005
+
+
+class LaneShare:
+    """The counts since the worker's start. A secondary counts the primary's WRITE frames."""
+
+    def __init__(self, reason: Decline) -> None:
+        self.carried = 0
+        self.declined: Counter[Decline] = Counter()
+        #: Why the lane last gave way. The requests that Python takes next are put down to that.
+        self.reason = reason
+        #: Until this time, the lane is given no input.
+        self.rests_until_s = 0.0
+        self._sample_carried = 0
+        self._sample_declined = 0
+
+    def on_carried(self, requests: int) -> None:
+        """Count requests that the lane has carried to their end."""
+        self.carried += requests
+        self._sample_carried += requests
+        if self._sample_carried >= SAMPLE_REQUESTS:
+            self._begin_sample()
+
+    def on_python(self, requests: int, other_frames: int, now_s: float) -> None:
+        """Count requests that Python takes. A resync's frames count only towards a rest."""
+        if requests:
+            self.declined[self.reason] += requests
+        if now_s < self.rests_until_s:
+            return
+        self._sample_declined += requests + other_frames
+        if self._sample_carried + self._sample_declined >= SAMPLE_REQUESTS:
+            if self._sample_declined > self._sample_carried:
+                self.rests_until_s = now_s + REST_S
+            self._begin_sample()
+
+    def on_recalled(self, requests: int) -> None:
+        """Count writes that have begun in the lane, and end in Python."""
+        if requests:
+            self.declined[Decline.RECALLED] += requests
+
+    def on_refused(self, reason: Decline, now_s: float) -> None:
+        """Record that the core permits nothing."""
+        self.reason = reason
+        self.rests_until_s = max(self.rests_until_s, now_s + REFUSED_REST_S)
+
+    def _begin_sample(self) -> None:
+        self._sample_carried = 0
+        self._sample_declined = 0
