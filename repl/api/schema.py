@@ -304,6 +304,19 @@ class DiskIoStatus(TypedDict):
     fallback: Annotated[str, "Why direct I/O or io_uring was refused; empty if neither was."]
 
 
+class LaneStatus(TypedDict):
+    """How many requests take the lane. A secondary counts writes only."""
+
+    state: Annotated[Word, "`on`, `off` with `lane = false`, or `unavailable`."]
+    why_unavailable: Annotated[str, "The reason why this worker cannot use it; empty if it can."]
+    carried: Annotated[int, "The requests that it has carried since the worker's start."]
+    declined: Annotated[dict[str, int], "The requests that took the Python path, by reason."]
+    recent_share: Annotated[
+        float | None, "Its share in the minute before the last request, 0 to 1; null before any."
+    ]
+    recent_reason: Annotated[str, "The most frequent reason in that minute; empty for none."]
+
+
 class SpaceStatus(TypedDict):
     """The free space under a backing file."""
 
@@ -777,6 +790,7 @@ class VolumeStatus(TypedDict):
     holder: NotRequired[Annotated[HolderStatus | None, "Null unless a node has acquired it."]]
     undo: NotRequired[Annotated[UndoStatus, "Its discarded versions."]]
     disk_io: NotRequired[Annotated[DiskIoStatus, "How the worker reads and writes the backing."]]
+    lane: NotRequired[Annotated[LaneStatus, "Its native path for ordinary requests."]]
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]
     spin: NotRequired[Annotated[bool, "Whether its worker and its devices may busy-poll."]]
     spun_s: NotRequired[Annotated[float, "The total time spent busy-polling."]]

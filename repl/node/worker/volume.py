@@ -49,6 +49,7 @@ from repl.node.clock import volume_now_s
 from repl.node.worker import restore_export, tickets
 from repl.node.worker.client_sizes import ClientSizes
 from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
+from repl.node.worker.datapath.lane.report import LaneReport
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.live_timeouts import LiveTimeouts
@@ -96,6 +97,7 @@ class ServedVolume:
         self._links = PeerLinks(loop, settings, on_change=on_change, on_event=on_event)
         self._engine: DataPath | None = None
         self._exports: SnapshotExports | None = None
+        self._lane_report: LaneReport
         #: Set once a volume with `export = "any"` has been opened. It then has all clients.
         self.forwarding: Forwarding | None = None
         self._problem: ReplError | None = None
@@ -197,6 +199,7 @@ class ServedVolume:
             snapshot_dir=self.settings.volume.snapshot_dir,
             timed=self._clients.timed,
         )
+        self._lane_report = LaneReport(self._engine.lane.share)
         self._exports = SnapshotExports(self._engine)
         self._limit_snapshots(core)
         self._engine.grower.run_dir = self.settings.run_dir
@@ -555,6 +558,7 @@ class ServedVolume:
         names, forwarding = self.client_names(), self.forwarding
         followed = standby.decode(core.snapshots.standby)
         stored = core.stored_record
+        lane = self._engine.lane
         is_awaited = core.is_primary and not core.serving and followed is None
         return status | {
             "clients": len(names),
@@ -579,6 +583,7 @@ class ServedVolume:
                 "engine": self._engine.disk.engine,
                 "fallback": self._engine.fallback,
             },
+            "lane": self._lane_report.status(core.now, lane.unavailable, lane.is_enabled),
             "slow_turns": self._engine.slow_turns,
             "spin": self.settings.volume.spin,
             "spun_s": self._engine.spin.spun_s,
