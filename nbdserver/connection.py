@@ -45,7 +45,6 @@ from nbdserver.terms import ReplyStyle, Terms
 from nbdserver.transmission import ExtendedRequestReader, RequestReader
 from nbdserver.wire.replies import ExtendedReplies, ReplyQueue, StructuredReplies
 
-_receive_into: Final = calls.receive_into
 _WRITING: Final = frozenset((NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES, NBD_CMD_TRIM))
 _READERS: Final[Mapping[ReplyStyle, type[RequestReader]]] = {
     ReplyStyle.SIMPLE: RequestReader,
@@ -185,10 +184,6 @@ class Connection(Responder):
         self.bytes_read = self.bytes_written = 0
         self._backend = backend
         self._limits = limits or Limits()
-        # Each turn reads these three, and `Limits` is not compiled.
-        self._in_flight_requests_max = self._limits.in_flight_requests
-        self._in_flight_bytes_max = self._limits.in_flight_bytes
-        self._unsent_bytes_max = self._limits.unsent_bytes
         self._pool = ChunkPool(
             self._budget, self._limits.buffer_bytes, self._limits.spare_buffer_bytes
         )
@@ -367,7 +362,7 @@ class Connection(Responder):
     @property
     def free_requests(self) -> int:
         """How many more requests may be in flight."""
-        return self._in_flight_requests_max - self.requests_in_flight
+        return self._limits.in_flight_requests - self.requests_in_flight
 
     @property
     def may_lend_input(self) -> bool:
@@ -605,7 +600,7 @@ class Connection(Responder):
             return
         try:
             if self._bare_fd >= 0 and not self._leftover:
-                count = _receive_into(self._bare_fd, start, end, buffer)
+                count = calls.receive_into(self._bare_fd, start, end, buffer)
             else:
                 count = self._receive_into(buffer[start:end])
         except (BlockingIOError, InterruptedError):
@@ -639,8 +634,8 @@ class Connection(Responder):
         read_bytes_max = max(self._budget.free_bytes(self._pool), CHUNK_BYTES - self._charged_bytes)
         try:
             requests = reader.take_requests(
-                self._in_flight_requests_max - self.requests_in_flight,
-                self._in_flight_bytes_max - self.bytes_in_flight,
+                self._limits.in_flight_requests - self.requests_in_flight,
+                self._limits.in_flight_bytes - self.bytes_in_flight,
                 read_bytes_max,
             )
         except ClientError as error:
@@ -729,9 +724,9 @@ class Connection(Responder):
             # Replies to BLOCK_STATUS and to refused requests were not charged in advance.
             self._update_charge()
         blocked = (
-            (self.requests_in_flight >= self._in_flight_requests_max and "in_flight_requests")
-            or (self.bytes_in_flight >= self._in_flight_bytes_max and "in_flight_bytes")
-            or (self._replies.unsent_bytes > self._unsent_bytes_max and "unsent_bytes")
+            (self.requests_in_flight >= self._limits.in_flight_requests and "in_flight_requests")
+            or (self.bytes_in_flight >= self._limits.in_flight_bytes and "in_flight_bytes")
+            or (self._replies.unsent_bytes > self._limits.unsent_bytes and "unsent_bytes")
             or (self._writing and budget.used_bytes > budget.limit_bytes and "total_bytes")
         )
         if reader.stopped_early or blocked or self._leftover:

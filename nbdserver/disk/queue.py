@@ -18,20 +18,17 @@ import os
 import select
 import struct
 import time
+from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
-from nbdserver.disk.fifo import Fifo
 from nbdserver.disk.order import Claim, Order
 from nbdserver.disk.ring import DEPTH, READ, SYNC, WRITE, WRITE_VECTOR, Ring, address_of
 from nbdserver.disk.staging import SLOT_BYTES_MAX, Slot, Staging
 from nbdserver.disk.threads import IoThreads
 from nbdserver.linux import calls
 from nbdserver.linux.transfers import Buffer
-
-if TYPE_CHECKING:
-    from mypy_extensions import i64
 
 #: The limits for adjacent writes that are queued as one.
 RUN_BYTES_MAX: Final = SLOT_BYTES_MAX
@@ -46,9 +43,6 @@ RETRY_S: Final = 0.01
 
 _CALL: Final = -1
 _END_OF_ANY_FILE: Final = 1 << 63
-#: Compiled code looks a global up by its name, unless it is final.
-_copy_into: Final = calls.copy_into
-_first_bytes: Final = calls.first_bytes
 _IOVEC_BYTES: Final = 16
 _VECTOR_BYTES: Final = RUN_BYTES_MAX // IN_PLACE_BYTES_MIN * _IOVEC_BYTES
 _pack_iovec: Final = struct.Struct("=QQ").pack_into
@@ -126,10 +120,10 @@ class Io(Claim):
 
     def __init__(
         self,
-        kind: i64,
-        offset: i64,
-        length: i64,
-        sector_bytes: i64,
+        kind: int,
+        offset: int,
+        length: int,
+        sector_bytes: int,
         done: Callable[[Io], None],
         context: object,
     ) -> None:
@@ -150,11 +144,11 @@ class Io(Claim):
         self.blocking: Callable[[], None] | None = None
         self.slot: Slot | None = None
         #: The bytes that earlier steps have moved, and those of the step in the ring.
-        self.moved_bytes: i64 = 0
-        self.step_bytes: i64 = 0
+        self.moved_bytes = 0
+        self.step_bytes = 0
         #: The entries of the ring that this step still has, and the result of the others.
-        self.entries: i64 = 0
-        self.step_result: i64 = 0
+        self.entries = 0
+        self.step_result = 0
 
 
 class DiskQueue:
@@ -182,7 +176,7 @@ class DiskQueue:
         self.order = Order()
         self._staging = None if ring is None else Staging()
         #: The operations that wait for `submit`, a tag or a slot, oldest first.
-        self._ready: Fifo[Io] = Fifo()
+        self._ready: deque[Io] = deque()
         #: The operations in the ring, by tag.
         self._running: list[Io | None] = [None] * DEPTH
         self._free_tags = list(range(DEPTH))
@@ -199,7 +193,6 @@ class DiskQueue:
         #: Set if something else does I/O on the file too. It is called with (start, end, changes)
         #: before an operation is queued, and must `adopt` its writes that come first.
         self.make_way: Callable[[int, int, bool], None] | None = None
-        self._reap_all = self._reap
         if ring is not None:
             loop.add_reader(ring.fileno(), self._on_readable)
 
@@ -343,7 +336,7 @@ class DiskQueue:
         ring, ready = self._ring, self._ready
         if ring is None or self._closed:
             return
-        while ready.count and self._free_tags and self._push(ring, ready.first()):
+        while ready and self._free_tags and self._push(ring, ready[0]):
             ready.popleft()
             self._unsubmitted = True
         if self._unsubmitted:
@@ -511,7 +504,7 @@ class DiskQueue:
 
     def _on_readable(self) -> bool:
         if not self._closed:
-            self._in_turn(self._reap_all)
+            self._in_turn(self._reap)
         return not self._closed
 
     def _reap(self) -> None:
@@ -607,7 +600,7 @@ def _copy_in(io: Io, view: memoryview, length: int) -> None:
         return
     position = 0
     for buffer in io.buffers:
-        position = _copy_into(position, view, buffer)
+        position = calls.copy_into(position, view, buffer)
     assert position == length
 
 
@@ -615,7 +608,7 @@ def _copy_out(io: Io, slot: Slot | None) -> None:
     """Set a read's result, and copy the data of its last step there if it went into a slot."""
     if io.buffers is None:
         assert slot is not None
-        io.result = _first_bytes(io.length, slot.view)
+        io.result = calls.first_bytes(io.length, slot.view)
         return
     io.result = io.buffers[0]
     if slot is not None:

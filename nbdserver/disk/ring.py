@@ -153,9 +153,6 @@ class IoUring(Ring):
             raise
         struct.pack_into(f"={DEPTH}I", self._rings, array_offset, *range(DEPTH))
         self._queues = Queues(self._fd, descriptor, self._rings, self._sqes, layout)
-        self._put: Callable[[int, int, int, int, int, int, int], None] = self._queues.put
-        self._enter: Callable[[int], int] = self._queues.enter
-        self._reap: Callable[[], list[tuple[int, int]]] = self._queues.reap
         self._unsubmitted = 0
 
     def always_use_threads(self) -> None:
@@ -171,12 +168,13 @@ class IoUring(Ring):
 
     def push(self, kind: int, offset: int, address: int, length: int, tag: int) -> None:
         flags = _FSYNC_DATASYNC if kind == SYNC else 0
-        self._put(_URING_OPCODES[kind], self._sqe_flags, offset, address, length, flags, tag)
+        opcode = _URING_OPCODES[kind]
+        self._queues.put(opcode, self._sqe_flags, offset, address, length, flags, tag)
         self._unsubmitted += 1
 
     def submit(self) -> bool:
         while self._unsubmitted:
-            taken = self._enter(self._unsubmitted)
+            taken = self._queues.enter(self._unsubmitted)
             if taken < 0 and -taken not in _TRANSIENT:
                 raise OSError(-taken, os.strerror(-taken))
             if taken <= 0:
@@ -185,7 +183,7 @@ class IoUring(Ring):
         return True
 
     def reap(self) -> list[tuple[int, int]]:
-        return self._reap()
+        return self._queues.reap()
 
     def close(self) -> None:
         self._queues.close()
@@ -214,9 +212,8 @@ _IOCB_BYTES: Final = 64
 _EVENT_BYTES: Final = 32
 #: struct iocb, little-endian: data, rw_flags, opcode, fd, buf, nbytes, offset, flags, resfd.
 _pack_iocb: Final = struct.Struct("<Q4xIH2xIQQq8xII").pack
-_unpack_event: Final[Callable[[object, int], tuple[int, int]]] = struct.Struct(  # type: ignore[assignment]
-    "<Q8xq"
-).unpack_from
+#: struct io_event: data and res.
+_unpack_event: Final = struct.Struct("<Q8xq").unpack_from
 
 
 class LinuxAio(Ring):

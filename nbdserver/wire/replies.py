@@ -69,7 +69,6 @@ from nbdserver.requests import Data, Extents, Part, Request
 Piece = Data | FileData
 
 IOVECS_MAX: Final = 1024
-_send_pieces: Final = calls.send_pieces
 
 #: The sendfile errors that come from the socket. Any other error is attributed to the file.
 _SOCKET_ERRORS: Final = frozenset(
@@ -276,7 +275,7 @@ class ReplyQueue:
         if not self._has_data and len(pieces) > 1:
             pieces[:] = [b"".join(pieces)]
         if bare_fd >= 0:
-            return _send_pieces(bare_fd, pieces)
+            return calls.send_pieces(bare_fd, pieces)
         if not self._has_data:
             return sock.send(pieces[0])
         return sock.sendmsg(pieces if len(pieces) <= IOVECS_MAX else pieces[:IOVECS_MAX])

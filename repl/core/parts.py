@@ -66,7 +66,7 @@ class Parts:
         )
         #: Those of the peer and of the guest, by name.
         self.sessions: dict[str, Session] = {}
-        #: The same, for each turn. Compiled code walks a list much faster.
+        #: The same as a list. A change makes a new one, so a loop over it survives the change.
         self.session_list: list[Session] = []
         self.pinning = Pinning(state, self.writes, self._receiver_of)
         self.lease = Lease(state, self.writes, always=isinstance(provider, AskOperator))

@@ -137,13 +137,12 @@ class Volume:
         self.holding = self.parts.holding
         self.snapshots = self.parts.snapshots
         self.verification = self.parts.verification
-        # Requests and turns read these. The way through an uncompiled feature would be slower.
+        # Requests and turns read these.
         self._sizes = self.growth.state
         self._holder = self.holding.state
         self._verify = self.verification.state
         self.verification.count_client_reads = lambda: self._client_reads
         self._client_reads = 0
-        self._spare_outbox: Outbox | None = None
         #: The last stored record under which replies have left. A record is immutable.
         self._judged_record: VolumeRecord | None = None
         self._open(boot_id, trust, damaged)
@@ -255,12 +254,12 @@ class Volume:
             self.parts.checkpoints.free_slots()
         if state.syncs.unsynced.is_sync_due:
             state.syncs.request_background()
+        box = state.outbox
         if state.commits.is_due:
             self.parts.eagerness.check()
             if state.guest is not None and state.intents.has_cleared:
                 resuming.before_intents_are_cleared(state.guest)
-        box = state.outbox
-        box.commit = state.commits.take(state.record)
+            box.commit = state.commits.take(state.record)
         if state.failed:
             # After a disk failure, cancel all queued I/O to the replica and all client replies.
             self._writes.never_done([job.op for job in box.disk])
@@ -274,8 +273,7 @@ class Volume:
                 self._judged_record = state.commits.stored
                 invariants.replies_may_leave(box, state.commits.stored)
         if not box.empty:
-            spare, self._spare_outbox = self._spare_outbox, None
-            state.outbox = Outbox() if spare is None else spare
+            state.outbox = Outbox()
         return box
 
     def _poll_before_peers(self) -> None:
@@ -299,11 +297,6 @@ class Volume:
     def open_outbox(self) -> Outbox:
         """The outbox that collects the effects now. If `take` returns this one, it is empty."""
         return self.state.outbox
-
-    def give_back(self, box: Outbox) -> None:
-        """Take an outbox that has been carried out, to use it again."""
-        box.clear()
-        self._spare_outbox = box
 
     def tick(self, is_quiet: bool = False) -> None:
         """Run the timers: timeouts, pings, peer loss, background syncs and intent checkpoints.

@@ -40,8 +40,6 @@ POLLS_PER_HORIZON: Final = 8
 #: How often a busy connection asks the kernel for its round trip and its segment size.
 PATH_INTERVAL_S: Final = 0.1
 
-_send_pieces: Final = calls.send_pieces
-_receive_into: Final = calls.receive_into
 
 Piece = bytes | bytearray | memoryview
 
@@ -302,7 +300,7 @@ class FramedSocket(ABC):
             if self._returned_error is not None:
                 raise self._returned_error
             if self._is_bare:
-                count = _receive_into(self._fd, self._end, limit, self._buffer)
+                count = calls.receive_into(self._fd, self._end, limit, self._buffer)
             else:
                 count = self._sock.recv_into(self._buffer[self._end : limit])
         except (BlockingIOError, InterruptedError):
@@ -342,7 +340,7 @@ class FramedSocket(ABC):
                 break
             try:
                 if self._is_bare:
-                    count = _send_pieces(self._fd, pieces)
+                    count = calls.send_pieces(self._fd, pieces)
                 else:
                     count = self._sock.sendmsg(pieces[:BUFFERS_PER_SEND])
             except (BlockingIOError, InterruptedError):

@@ -35,7 +35,6 @@ CORE_MAY_IMPORT = {
     "itertools",
     "json",
     "math",
-    "mypy_extensions",
     "re",
     "struct",
     "typing",

@@ -14,7 +14,7 @@ The core handles only offsets and lengths. Payloads stay in the engine's buffers
 from __future__ import annotations
 
 import enum
-from collections.abc import Hashable, MutableSequence
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from repl.core.model.failover import FailoverMessage
@@ -94,41 +94,36 @@ class WriteKind(enum.IntEnum):
     SURVEY = 3
 
 
-# Each write makes these jobs. Compiled, a class holds its numbers unboxed, and a tuple does not.
+# Each write makes these jobs, and a frozen class is slow to create.
 
 
+@dataclass(slots=True, eq=False)
 class DiskJob:
     """A client's write or zeroing for the local disk. The engine reports `disk_done(op)`."""
 
-    __slots__ = ("kind", "length", "offset", "op")
-
-    def __init__(self, op: Op, kind: WriteKind, offset: int, length: int) -> None:
-        self.op = op
-        self.kind = kind
-        self.offset = offset
-        self.length = length
+    op: Op
+    kind: WriteKind
+    offset: int
+    length: int
 
 
+@dataclass(slots=True, eq=False)
 class ApplyJob:
     """A received frame, to be applied in list order.
 
     The engine reports `applied(peer, seq)`, or `compared(...)` for a DIGEST frame.
     """
 
-    __slots__ = ("flags", "kind", "length", "offset", "payload", "peer", "seq")
-
-    def __init__(
-        self, peer: str, kind: Type, seq: int, offset: int, length: int, flags: int, payload: object
-    ) -> None:
-        self.peer = peer
-        self.kind = kind
-        self.seq = seq
-        self.offset = offset
-        self.length = length
-        self.flags = flags
-        self.payload = payload
+    peer: str
+    kind: Type
+    seq: int
+    offset: int
+    length: int
+    flags: int
+    payload: object
 
 
+@dataclass(slots=True, eq=False)
 class SendJob:
     """A frame for a peer.
 
@@ -136,32 +131,19 @@ class SendJob:
     the payload.
     """
 
-    __slots__ = ("flags", "generation", "kind", "length", "offset", "seq", "source")
-
-    def __init__(
-        self,
-        kind: Type,
-        seq: int,
-        offset: int,
-        length: int,
-        generation: int,
-        flags: int,
-        source: object,
-    ) -> None:
-        self.kind = kind
-        self.seq = seq
-        self.offset = offset
-        self.length = length
-        self.generation = generation
-        self.flags = flags
-        self.source = source
+    kind: Type
+    seq: int
+    offset: int
+    length: int
+    generation: int
+    flags: int
+    source: object
 
 
 class Outbox:
     """The effects of one turn. Each has a field of its own, and an empty one requests nothing.
 
-    This is not a dataclass: one may be created on every turn, and a generated `__init__` is not
-    compiled in the compiled build.
+    This is not a dataclass: one is created in most turns, and default factories are slower.
     """
 
     __slots__ = (
@@ -205,9 +187,8 @@ class Outbox:
         self.keep: UndoCause | None = None
         self.commit: Commit | None = None
         self.send: dict[str, list[SendJob]] = {}
-        #: Replies go out before any disk work, which could block or fail. The type is wider than
-        #: `list` so that a test checker can substitute its own sequence, even in a compiled build.
-        self.replies: MutableSequence[Op] = []
+        #: Replies go out before any disk work, which could block or fail.
+        self.replies: list[Op] = []
         self.reads: list[Op] = []
         self.disk: list[DiskJob] = []
         self.apply: list[ApplyJob] = []
@@ -239,26 +220,6 @@ class Outbox:
         #: The volume's status has changed. It is also published after an answer or a drop.
         self.changed = False
 
-    def clear(self) -> None:
-        """Make the outbox empty. A list with elements is replaced, because others may keep it."""
-        self.messages = self.verify = self.snapshots = self.rejected = self.growth = None
-        self.keep = self.commit = self.probe = None
-        self.resized = self.abandon_clients = self.cut_device_off = False
-        self.closed = self.changed = False
-        self.sync, self.wake_s = 0, 0.0
-        if self.send:
-            self.send = {}
-        if self.replies:
-            self.replies = []
-        if self.reads:
-            self.reads = []
-        if self.disk:
-            self.disk = []
-        if self.apply:
-            self.apply = []
-        if self.copies or self.forget or self.drop or self.notes or self.answers:
-            self.copies, self.forget, self.drop, self.notes, self.answers = [], [], [], [], []
-
     def add_message(self, message: FailoverMessage) -> None:
         """Queue a message for the supervisor."""
         self.messages = [*(self.messages or ()), message]
@@ -282,7 +243,6 @@ class Outbox:
     @property
     def empty(self) -> bool:
         """Whether the outbox requests nothing."""
-        # Compiled, a condition tests each field natively, where a returned `or` would box it.
         if self.send or self.disk or self.apply or self.reads or self.copies or self.replies:
             return False
         if self.sync or self.forget or self.abandon_clients or self.drop or self.answers:

@@ -11,10 +11,9 @@ checksums. See "Pins" in `docs/internals/metadata-format.md`.
 from __future__ import annotations
 
 import enum
+from bisect import bisect_right
 from collections.abc import Callable
 from typing import Final
-
-from repl.core.model.ranges import count_up_to
 
 PIN_BYTES: Final = 4096
 #: The first sector of a spent pin. A crash can tear a write between sectors, but not within one.
@@ -96,11 +95,11 @@ class Pins:
         `source` is the write's request or payload, for `is_zeroes`. None stands for a zeroing.
         """
         guarded = self._guarded
-        first = count_up_to(guarded, offset - PIN_BYTES)
+        first = bisect_right(guarded, offset - PIN_BYTES)
         if first == len(guarded) or guarded[first] >= offset + length:
             return True
         is_free = True
-        for block in guarded[first : count_up_to(guarded, offset + length - 1)]:
+        for block in guarded[first : bisect_right(guarded, offset + length - 1)]:
             start, end = max(block - offset, 0), min(block + SPENT_BYTES - offset, length)
             is_zeroing = start < end and (source is None or self.is_zeroes(source, start, end))
             is_free = self._release(block, is_zeroing) and is_free

@@ -6,74 +6,38 @@ order. The ranges are kept in a sorted list, so each lookup is one binary search
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from mypy_extensions import i64
-
-
-def count_up_to(ascending: list[int], limit: int) -> int:
-    """Return how many numbers are at most `limit`. Compiled, it costs a third of `bisect`."""
-    low: i64 = 0
-    high: i64 = len(ascending)
-    while low < high:
-        middle = (low + high) >> 1
-        if ascending[middle] <= limit:
-            low = middle + 1
-        else:
-            high = middle
-    return low
-
-
-class _Range:
-    __slots__ = ("end", "start")
-
-    def __init__(self, start: i64, end: i64) -> None:
-        self.start = start
-        self.end = end
+from bisect import bisect_right
 
 
 class Ranges:
     """A set of disjoint half-open ranges."""
 
-    __slots__ = ("_sorted",)
+    __slots__ = ("_ends", "_starts")
 
     def __init__(self) -> None:
-        self._sorted: list[_Range] = []
+        self._starts: list[int] = []
+        self._ends: list[int] = []
 
     def __len__(self) -> int:
-        return len(self._sorted)
+        return len(self._starts)
 
     def all(self) -> list[tuple[int, int]]:
         """Return (start, end) of each range."""
-        return [(each.start, each.end) for each in self._sorted]
+        return list(zip(self._starts, self._ends, strict=True))
 
-    def claim(self, start: i64, end: i64) -> bool:
+    def claim(self, start: int, end: int) -> bool:
         """Add a range unless it overlaps an existing one. Return whether it was added."""
-        ranges, index = self._sorted, self._count_begun(start)
-        is_last = index == len(ranges)
-        if (index and ranges[index - 1].end > start) or (not is_last and ranges[index].start < end):
+        # If any range overlaps, then so does the first one that ends after `start`.
+        index = bisect_right(self._ends, start)
+        if index < len(self._starts) and self._starts[index] < end:
             return False
-        if is_last:
-            ranges.append(_Range(start, end))
-        else:
-            ranges.insert(index, _Range(start, end))
+        self._starts.insert(index, start)
+        self._ends.insert(index, end)
         return True
 
-    def remove(self, start: i64) -> None:
+    def remove(self, start: int) -> None:
         """Remove the range that begins at `start`."""
-        removed = self._sorted.pop(self._count_begun(start) - 1)
-        assert removed.start == start
-
-    def _count_begun(self, offset: i64) -> i64:
-        """Return how many ranges begin at or before `offset`."""
-        ranges = self._sorted
-        low: i64 = 0
-        high: i64 = len(ranges)
-        while low < high:
-            middle = (low + high) >> 1
-            if ranges[middle].start <= offset:
-                low = middle + 1
-            else:
-                high = middle
-        return low
+        index = bisect_right(self._starts, start) - 1
+        assert self._starts[index] == start
+        del self._starts[index]
+        del self._ends[index]

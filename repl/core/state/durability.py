@@ -319,13 +319,11 @@ class Unsynced:
     precision of 1 MiB extents. Rewriting the same few blocks therefore never triggers a sync.
     """
 
-    __slots__ = ("_bytes_max", "_extents", "written_bytes")
+    __slots__ = ("_extents", "written_bytes")
 
     def __init__(self) -> None:
         self.written_bytes = 0
         self._extents: set[int] = set()
-        # Each turn asks for it, and compiled code looks a global up by its name.
-        self._bytes_max = BACKGROUND_SYNC_BYTES
 
     def add(self, offset: int, length: int) -> None:
         self.written_bytes += length
@@ -358,7 +356,8 @@ class Unsynced:
     @property
     def is_sync_due(self) -> bool:
         """Whether a sync is due."""
-        return self._reaches(self._bytes_max)
+        # Each turn asks, and the first comparison nearly always settles it.
+        return self.written_bytes >= BACKGROUND_SYNC_BYTES and self._reaches(BACKGROUND_SYNC_BYTES)
 
     @property
     def is_resync_sync_due(self) -> bool:

@@ -1,7 +1,6 @@
 """The rare events of a volume, as a feature gets them. See docs/development/adding-a-feature.md.
 
 Each event goes to all of `Parts.features`, in that order. No event comes for an ordinary request.
-This module must stay uncompiled, because the subclasses of `Feature` are.
 """
 
 from __future__ import annotations

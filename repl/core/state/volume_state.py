@@ -64,7 +64,7 @@ from repl.core.wire import Frame, PeerError, Type
 from repl.messages.events import Note, event
 from repl.messages.wording.reasons import Reason
 
-#: Each flush asks for it, and looking up a member of an uncompiled enum is slow.
+#: Each flush asks for it, and looking up an enum member is several times slower.
 _ESTABLISHED: Final = Phase.ESTABLISHED
 
 

@@ -37,7 +37,7 @@ class TlsSocket:
     ) -> None:
         self._sock = sock
         self._session = session
-        #: Given a buffer, it returns a count. Compiled code would insist on the declared bytes.
+        #: Given a buffer, it returns a count, and not the bytes that its type declares.
         self._read: Callable[..., Any] = session.read
         self._received = received
         #: The last read has filled its room, so the session may hold the rest of a record.

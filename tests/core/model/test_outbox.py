@@ -40,9 +40,6 @@ def test_any_one_effect_is_enough_for_an_outbox_to_be_taken(field: str) -> None:
     assert box.empty
     setattr(box, field, ["an effect"])
     assert not box.empty
-    kept = getattr(box, field)
-    box.clear()
-    assert box.empty and kept == ["an effect"]
 
 
 def test_the_data_path_carries_out_every_field_in_the_declared_order() -> None:

@@ -417,7 +417,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "let-overlapping-writes-pass-each-other",
         "Ranges.claim",
-        "(index and ranges[index - 1].end > start) or (not is_last and ranges[index].start < end)",
+        "index < len(self._starts) and self._starts[index] < end",
         "False",
         *DATA,
     ),
@@ -439,7 +439,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "sync-before-earlier-frames-have-begun",
         "Applier.sync_asked",
-        "self._before_sync = self._waiting.count",
+        "self._before_sync = len(self._waiting)",
         "self._before_sync = 0",
         *DATA,
         Rule.PROTOCOL,
@@ -447,8 +447,8 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "acknowledge-a-frame-in-flight-behind-one-that-has-ended",
         "Applier._on_ended",
-        "and self._started.first().ended:",
-        "and (self._started.first().ended or self._started.first().changes):",
+        "and self._started[0].ended:",
+        "and (self._started[0].ended or self._started[0].changes):",
         *DATA,
     ),
     mutant(

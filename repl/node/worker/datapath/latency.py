@@ -6,6 +6,7 @@ All times are those at which a turn began, so these histograms cost no reading o
 from __future__ import annotations
 
 import os
+from collections import deque
 from typing import Final
 
 from nbdserver.latency import Histogram
@@ -19,36 +20,20 @@ _WRITE: Final = Type.WRITE
 _ACK: Final = Type.ACK
 
 
-class _Batch:
-    """Client writes that were sent in one turn. `seq` is the number of the last."""
-
-    __slots__ = ("count", "later", "sent_s", "seq")
-
-    def __init__(self, seq: int, count: int, sent_s: float) -> None:
-        self.seq = seq
-        self.count = count
-        self.sent_s = sent_s
-        self.later: _Batch | None = None
-
-
 class ReplicaLatency:
     """The histograms `peer` and `sync` of a volume. It relies on a volume having one peer."""
 
     def __init__(self) -> None:
         self.peer = Histogram()
         self.sync = Histogram()
-        #: The ends of the queue of unacknowledged batches. Compiled code handles a linked list
-        #: natively, but not a deque.
-        self._oldest: _Batch | None = None
-        self._newest: _Batch | None = None
+        #: The unacknowledged writes of each turn, oldest first: (last seq, count, time sent).
+        self._batches: deque[tuple[int, int, float]] = deque()
         #: The core runs one sync at a time.
         self._sync_number, self._sync_begun_s = 0, 0.0
 
     def on_connected(self) -> None:
         """Forget the writes of the previous connection, because sequence numbers start again."""
-        while self._oldest is not None:  # one by one: freeing a long chain would recurse
-            self._oldest = self._oldest.later
-        self._newest = None
+        self._batches.clear()
 
     def on_sent(self, jobs: list[SendJob], now_s: float) -> None:
         """Remember when the client writes among `jobs` were sent."""
@@ -60,16 +45,11 @@ class ReplicaLatency:
                 count += 1
                 seq = job.seq
         if count:
-            batch = _Batch(seq, count, now_s)
-            if self._newest is None:
-                self._oldest = batch
-            else:
-                self._newest.later = batch
-            self._newest = batch
+            self._batches.append((seq, count, now_s))
 
     def on_received(self, frames: list[Frame], now_s: float) -> None:
         """Count the batches of writes that the ACKs among `frames` cover."""
-        if self._oldest is None:
+        if not self._batches:
             return
         applied = 0
         for frame in frames:
@@ -79,11 +59,9 @@ class ReplicaLatency:
 
     def on_applied(self, applied: int, now_s: float) -> None:
         """Count the batches of writes up to frame `applied`."""
-        while (batch := self._oldest) is not None and batch.seq <= applied:
-            self.peer.add(now_s - batch.sent_s, batch.count)
-            self._oldest = batch.later
-        if batch is None:
-            self._newest = None
+        while self._batches and self._batches[0][0] <= applied:
+            _seq, count, sent_s = self._batches.popleft()
+            self.peer.add(now_s - sent_s, count)
 
     def on_sync_started(self, number: int, now_s: float) -> None:
         if IS_MEASURED:

@@ -84,8 +84,6 @@ IDLE_WATCH_ONE_IN: Final = 6
 #: The wall clock is read when its next second is due, and at least this often: it may be set.
 WALL_CLOCK_S: Final = 0.1
 
-_wall_clock_s: Final[Callable[[], float]] = time.time
-
 
 class DataPath:
     """The data path that connects a `Volume` to real sockets, files and clocks.
@@ -369,7 +367,7 @@ class DataPath:
     def _now(self) -> None:
         now_s = volume_now_s()
         if now_s >= self._wall_due_s:
-            wall_s = _wall_clock_s()
+            wall_s = time.time()
             self._wall_s = int(wall_s)
             self._wall_due_s = now_s + min(WALL_CLOCK_S, self._wall_s + 1 - wall_s)
         self.volume.turn(now_s, self._wall_s)
@@ -585,7 +583,6 @@ class DataPath:
             while True:
                 while (box := volume.take()) is not volume.open_outbox:
                     self._carry_out(box)
-                    volume.give_back(box)
                     self._after_outbox()
                 if not (self._pacer.is_waiting and self._pacer.release()):
                     break
@@ -745,7 +742,7 @@ class DataPath:
             return
         self.volume.before_replies(box.replies)
         answered: list[Responder] = []
-        replies, index = cast("Sequence[Request]", box.replies), 0
+        replies, index = cast("list[Request]", box.replies), 0
         while index < len(replies):
             connection = replies[index].connection
             assert connection is not None

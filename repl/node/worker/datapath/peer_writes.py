@@ -8,13 +8,13 @@ space, no further frame is started or reported. The core makes all replication d
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import cache, partial
 from hashlib import blake2b
 from typing import Final, Protocol, cast
 
 from nbdserver.disk.cached_writes import CachedWrites
-from nbdserver.disk.fifo import Fifo
 from nbdserver.disk.queue import DiskQueue, Io, WriteMerger
 from nbdserver.linux.transfers import Buffer
 from repl.core.model.bitmap import Bitmap
@@ -71,11 +71,11 @@ class Applier:
         self._cached = cached
         self._failed = failed
         self._merger = WriteMerger()
-        self._waiting: Fifo[ApplyJob] = Fifo()
+        self._waiting: deque[ApplyJob] = deque()
         self._waiting_bytes = 0
         #: The operations that are started and not reported, in the order of their frames. The
         #: context of each is the list of its jobs.
-        self._started: Fifo[Io] = Fifo()
+        self._started: deque[Io] = deque()
         self._started_bytes = 0
         #: The number of operations in flight whose connection has ended. Their context is None.
         self.orphans = 0
@@ -88,21 +88,20 @@ class Applier:
         #: The blocks that a comparison could not read, or None if there were none. Writes to them
         #: are read back at the next sync.
         self._unreadable: Bitmap | None = None
-        self._ended: Callable[[Io], None] = self._on_ended
         #: Makes the lane give up its frames, through `adopt`. They follow all that are here.
         self.recall: Callable[[], None] = lambda: None
 
     @property
     def busy(self) -> bool:
         """Whether frames are not reported yet. If so, their payloads are still needed."""
-        return self._waiting.count > 0 or self._started.count > 0
+        return bool(self._waiting or self._started)
 
     @property
     def is_full(self) -> bool:
         """Whether so much waits for the disk that no more frames should be received."""
-        if not self._waiting.count:
+        if not self._waiting:
             return False
-        return self._waiting_bytes > WAITING_BYTES_MAX or self._waiting.count > WAITING_MAX
+        return self._waiting_bytes > WAITING_BYTES_MAX or len(self._waiting) > WAITING_MAX
 
     @property
     def sync_waits(self) -> bool:
@@ -117,7 +116,7 @@ class Applier:
     @property
     def has_waiting(self) -> bool:
         """Whether a job has yet to reach the disk's queue."""
-        return self._waiting.count > 0
+        return bool(self._waiting)
 
     @property
     def has_unreadable_blocks(self) -> bool:
@@ -128,7 +127,7 @@ class Applier:
         """Take over a frame that the lane has sent to the disk."""
         assert not self.has_waiting, "a frame has overtaken an earlier one"
         payload = cast(Buffer, job.payload)
-        io = self._disk.adopt(job.offset, job.length, payload, self._ended, [job])
+        io = self._disk.adopt(job.offset, job.length, payload, self._on_ended, [job])
         self._note(io)
         return io
 
@@ -145,19 +144,22 @@ class Applier:
 
         The sync does not wait for later jobs, because under load the queue is never empty.
         """
-        self._before_sync = self._waiting.count
+        self._before_sync = len(self._waiting)
 
     def discard(self, peer: str) -> None:
         """Drop the jobs of a peer whose connection has ended. Those in flight become orphans."""
         self.recall()
-        jobs = self._waiting.take_all()
+        jobs = list(self._waiting)
+        self._waiting.clear()
         self._before_sync = sum(job.peer != peer for job in jobs[: self._before_sync])
         for job in jobs:
             if job.peer == peer:
                 self._waiting_bytes -= _payload_bytes(job)
             else:
                 self._waiting.append(job)
-        for io in self._started.take_all():
+        started = list(self._started)
+        self._started.clear()
+        for io in started:
             if _jobs_of(io)[0].peer == peer:
                 self._orphan(io)
             else:
@@ -185,7 +187,7 @@ class Applier:
     # Starting.
 
     def _start_waiting(self) -> None:
-        while self._waiting.count and self._started.count < STARTED_MAX:
+        while self._waiting and len(self._started) < STARTED_MAX:
             if self._started_bytes >= STARTED_BYTES_MAX:
                 return
             job = self._next()
@@ -194,11 +196,13 @@ class Applier:
                 self._start_writes(job)
             elif kind is _DIGEST:
                 into = bytearray(length)
-                self._note(self._disk.read(offset, length, into, self._ended, [job], True))
+                self._note(self._disk.read(offset, length, into, self._on_ended, [job], True))
             else:
                 zero = self._backing.punch if job.flags & FLAG_PUNCH else self._backing.zero
                 work = partial(zero, offset, length)
-                self._note(self._disk.call(offset, length, work, self._ended, [job], changes=True))
+                self._note(
+                    self._disk.call(offset, length, work, self._on_ended, [job], changes=True)
+                )
 
     def _next(self) -> ApplyJob:
         job = self._waiting.popleft()
@@ -211,11 +215,11 @@ class Applier:
         """Start a write together with the adjacent ones behind it."""
         run, offset, length = [first], first.offset, first.length
         buffers = [cast(Buffer, first.payload)]
-        if self._waiting.count:
+        if self._waiting:
             merger = self._merger
             merger.begin(offset, length)
-            while self._waiting.count:
-                job = self._waiting.first()
+            while self._waiting:
+                job = self._waiting[0]
                 is_write = job.kind is _WRITE or job.kind is _RESYNC_WRITE
                 if not (
                     is_write and job.peer == first.peer and merger.takes(job.offset, job.length)
@@ -225,8 +229,8 @@ class Applier:
                 buffers.append(cast(Buffer, job.payload))
             length = merger.length
         cached = self._cached
-        if cached is None or self._started.count or not cached.begin(offset, length):
-            self._note(self._disk.write(offset, length, buffers, self._ended, run))
+        if cached is None or self._started or not cached.begin(offset, length):
+            self._note(self._disk.write(offset, length, buffers, self._on_ended, run))
             return
         try:
             if len(run) == 1:
@@ -255,21 +259,21 @@ class Applier:
         if error is not None and (io.changes or not self._is_mendable(io, error)):
             self._on_error(_jobs_of(io)[0], io.length, error)
             return
-        while self._started.count and self._started.first().ended:
+        while self._started and self._started[0].ended:
             oldest = self._started.popleft()
             self._started_bytes -= oldest.length
             if oldest.changes:
                 self._report_applied(_jobs_of(oldest))
             else:
                 self._report_compared(oldest)
-        if self._waiting.count:
+        if self._waiting:
             self._start_waiting()
 
     def _on_error(self, job: ApplyJob, length: int, error: Exception) -> None:
         self.recall()
-        self._waiting.take_all()
+        self._waiting.clear()
         self._waiting_bytes = self._before_sync = 0
-        while self._started.count:
+        while self._started:
             self._orphan(self._started.popleft())
         peer, kind, offset = job.peer, job.kind, job.offset
         if is_no_space(error):
