@@ -104,7 +104,8 @@ static bool take_writes(Grant *grant, PyObject *fields)
     if (fields == Py_None)
         return true;
     PyObject *peer, *guest;
-    if (!PyArg_Parse(fields, "(KLOO)", &grant->number, &grant->credit_bytes, &peer, &guest))
+    if (!PyArg_Parse(fields, "(K(LL)OO)", &grant->number, &grant->credit_bytes,
+                     &grant->waiting_bytes_max, &peer, &guest))
         return false;
     grant->may_write = true;
     return take_link(&grant->links[0], peer) && take_link(&grant->links[1], guest);

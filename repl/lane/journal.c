@@ -126,7 +126,8 @@ static double oldest_age_s(const Rules *rules)
 PyObject *journal_outcome(RulesObject *self, PyObject *Py_UNUSED(unused))
 {
     Rules *rules = &self->rules;
-    return Py_BuildValue("iNNdN", rules->journal.carried, declines(rules),
-                         PyBool_FromLong(rules->journal.wants_recall), oldest_age_s(rules),
+    return Py_BuildValue("iNNNdN", rules->journal.carried, declines(rules),
+                         PyBool_FromLong(rules->journal.wants_recall),
+                         PyBool_FromLong(rules->journal.wants_credit), oldest_age_s(rules),
                          take_durations(&rules->latency));
 }

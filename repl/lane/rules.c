@@ -15,6 +15,7 @@ void rules_begin_run(Rules *rules, double now_s)
     journal->unmarked.count = 0;
     journal->unsaved.count = 0;
     journal->wants_sync = false;
+    journal->wants_credit = false;
     journal->wants_recall = false;
     for (int link = 0; link < LINKS; link++) {
         journal->first_seqs[link] = rules->grant.links[link].sent_seq;

@@ -107,9 +107,11 @@ typedef struct {
     bool may_read;
     bool may_write;
     double lease_ends_s;
-    /* The number of the last write, and the payload that the links still take. */
+    /* The number of the last write. */
     uint64_t number;
+    /* The payload that the links take now, and the largest write that may wait for more. */
     int64_t credit_bytes;
+    int64_t waiting_bytes_max;
     Link links[LINKS];
     Inbound inbound;
     Syncs syncs;
@@ -146,6 +148,8 @@ typedef struct {
     Spans unmarked;
     Spans unsaved;
     bool wants_sync;
+    /* A write waits for the send window. */
+    bool wants_credit;
     /* A write that has begun cannot go on in the lane. */
     bool wants_recall;
 } Journal;

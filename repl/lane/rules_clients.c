@@ -75,13 +75,14 @@ static void replicate(Rules *rules, Slot *slot, int index)
 /* Return whether the send window takes a write. */
 static bool has_credit(Rules *rules, const Slot *slot)
 {
-    if ((int64_t)slot->header.length <= rules->grant.credit_bytes)
+    int64_t length = (int64_t)slot->header.length;
+    /* Small writes must not keep overtaking a larger one. */
+    if (length <= rules->grant.credit_bytes && !rules->journal.wants_credit)
         return true;
-    /* If this run has used the credit up, a new measurement will probably find more. */
-    if (rules->journal.begun.count)
-        rules->needs_core = true;
-    else
+    if (length > rules->grant.waiting_bytes_max && !rules->journal.begun.count)
         rules_decline(rules, slot->header.stream, DECLINE_LINK);
+    else
+        rules->journal.wants_credit = true;
     return false;
 }
 
@@ -251,6 +252,9 @@ bool rules_on_ack(Rules *rules, int index, uint64_t applied, uint64_t durable, u
     if (received > link->received_seq)
         link->received_seq = received;
 
+    /* What the peer has received has left the window, so a new measurement finds more credit. */
+    if (rules->journal.wants_credit)
+        rules->needs_core = true;
     if (reaches(applied, link->wake_acked_seq) || reaches(durable, link->wake_durable_seq))
         rules->needs_core = true;
     if (reaches(received, link->wake_received_seq) || reaches(applied, link->wake_received_seq))

@@ -98,6 +98,8 @@ class Outcome(NamedTuple):
     declines: list[tuple[int, int]]
     #: A write that has begun cannot go on in the lane.
     wants_recall: bool
+    #: A write waits for the send window.
+    wants_credit: bool
     #: How long the oldest request has been in the lane. Negative if there is none.
     oldest_age_s: float
     #: (`Timed`, count, mean in seconds) for each bucket of a histogram.

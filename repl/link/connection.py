@@ -56,6 +56,8 @@ class PeerConnection(FramedSocket):
         #: The size of the last large payload. It is 0 once a receive has brought small ones only.
         self._large_bytes = 0
         self._kept = False
+        #: A carrier has returned the start of a frame. It would only return it again.
+        self._completes_frame = False
         #: The data path sets this if the core has ended the connection.
         self.ending = Ending.CLOSED
         #: Called when the socket is readable. True means that a carrier looks after it.
@@ -68,7 +70,7 @@ class PeerConnection(FramedSocket):
     @property
     def may_lend_input(self) -> bool:
         """Whether a carrier may read the socket."""
-        if self.closed or self._paused or self.divert is None:
+        if self.closed or self._paused or self._completes_frame or self.divert is None:
             return False
         return not (self._returned or self._ending or self.error is not None)
 
@@ -81,6 +83,7 @@ class PeerConnection(FramedSocket):
     def return_input(self, received: bytes) -> None:
         """End `lend_input`, and deliver the frames in what the carrier has left."""
         self._returned = memoryview(received)
+        self._completes_frame = bool(received)
         if self.closed or self._paused:
             return
         if received:
@@ -112,6 +115,7 @@ class PeerConnection(FramedSocket):
         # Valid frames that preceded the end of the connection are delivered before it is reported.
         if frames:
             self._kept = False
+            self._completes_frame = False
             self._on_frames(self, frames)
         if self._ending:
             self._lost(self._ending)

@@ -123,7 +123,7 @@ class LaneAccess:
                 epoch += (index, peer, peer.connection_number, peer.is_named)
                 names[index] = peer.name
                 links[index] = self._link_grant(peer)
-        writes = WriteGrant(self._writes.number, conditions.credit_bytes, links[0], links[1])
+        writes = WriteGrant(self._writes.number, conditions.credit, links[0], links[1])
         grant = self._grant(conditions, busy, may_read=True, writes=writes)
         return Permit(grant, tuple(epoch), (names[0], names[1]), None)
 

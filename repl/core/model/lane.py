@@ -60,13 +60,21 @@ class SyncBy(enum.IntEnum):
     ON_REQUEST = 2
 
 
+class Credit(NamedTuple):
+    """What the send windows allow. The default limits nothing."""
+
+    #: The payload that they take now.
+    free_bytes: int = 1 << 50
+    #: A write up to this size waits in the lane for more. A larger one goes to Python.
+    waiting_bytes_max: int = 0
+
+
 class Conditions(NamedTuple):
     """What only the data path knows, and a grant depends on."""
 
     #: Why no write may pass the lane, or None.
     obstacle: Decline | None = None
-    #: The payload that the send windows take now.
-    credit_bytes: int = 1 << 50
+    credit: Credit = Credit()
     #: Whether a plain fdatasync may be the next sync.
     may_sync: bool = True
     #: Frames of the core have yet to reach the disk's queue.
@@ -97,7 +105,7 @@ class WriteGrant(NamedTuple):
 
     #: The number of the last write.
     number: int
-    credit_bytes: int
+    credit: Credit
     #: None for a node that is sent nothing. The core marks the writes dirty for it afterwards.
     peer: LinkGrant | None
     guest: LinkGrant | None

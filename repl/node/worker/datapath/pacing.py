@@ -18,6 +18,7 @@ from typing import Final
 from nbdserver.protocol import NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES
 from nbdserver.requests import Request
 from repl.core import link_queries
+from repl.core.model.lane import Credit
 from repl.core.model.link_load import PIECE_BYTES_MIN, UNLIMITED_BYTES, LinkLoad
 from repl.core.model.outbox import CopyJob
 from repl.core.resync.backlog import SILENT_S
@@ -128,16 +129,28 @@ class Pacer:
                 others.append(request)
         return others
 
-    def lane_credit(self) -> int:
-        """Return the payload that the lane may send now. The core's outbox must be empty."""
-        if not self._writes.is_empty:
-            return 0
+    def lane_credit(self) -> Credit:
+        """Return what the lane may send now. The core's outbox must be empty."""
         if self._load.credit_bytes < LANE_CREDIT_BYTES_MIN:
             self._measure()
-        credit_bytes = self._load.credit_bytes
+        free_bytes = self._load.credit_bytes
         # Python can queue a newcomer's writes beyond its window, but the lane has no queue.
         newcomer = self._peers.get(self._volume.query(link_queries.newcomer_of_writes))
-        return credit_bytes if newcomer is None else min(credit_bytes, newcomer.free_bytes)
+        if newcomer is not None and newcomer.free_bytes < free_bytes:
+            free_bytes = newcomer.free_bytes
+            return Credit(free_bytes if self._writes.is_empty else 0, 0)
+        if self._copies:
+            # Only the writes that wait here get their share of a full link beside the resync.
+            return Credit(free_bytes if self._writes.is_empty else 0, 0)
+        if not self._writes.is_empty:
+            return Credit(0, UNLIMITED_BYTES)
+        return Credit(free_bytes, self._window_bytes)
+
+    def await_credit(self) -> None:
+        """Measure again soon, because a write waits in the lane for more credit."""
+        self.expire_credit()
+        for peer in self._peers.values():
+            peer.await_window()
 
     def on_carried(self, size_bytes: int) -> None:
         """Record the payload of the writes that the lane has sent."""

@@ -23,7 +23,7 @@ from nbdserver.latency import BOUNDS_S, RequestLatency
 from nbdserver.requests import Request
 from repl.core import wire
 from repl.core.lane.access import Permit
-from repl.core.model.lane import Decline, Journal
+from repl.core.model.lane import Credit, Decline, Journal
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.volume import Volume
 from repl.core.wire import Frame
@@ -54,7 +54,7 @@ else:
 #: The longest run. Whatever polls the core's state sees the lane's progress at least this often.
 RUN_S_MAX: Final = 0.02
 #: A secondary's link wakes the lane only for this long after a WRITE frame. Pings alone do not.
-FRAMES_EXPECTED_S: Final = 1.0
+FRAMES_EXPECTED_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,8 +264,8 @@ class LaneDriver:
     def _permit(self) -> Permit:
         host = self._host
         obstacle = Decline.UNDO if host.keeps_undo() else None
-        credit_bytes = host.pacer.lane_credit() if self._volume.is_primary else 0
-        conditions = self._handover.conditions(obstacle, credit_bytes, host.backing.begin_sync())
+        credit = host.pacer.lane_credit() if self._volume.is_primary else Credit()
+        conditions = self._handover.conditions(obstacle, credit, host.backing.begin_sync())
         if not self.is_enabled:
             return self._volume.lane.permit_nothing(conditions, Decline.OFF)
         permit = self._volume.lane.permit(conditions)
@@ -367,6 +367,8 @@ class LaneDriver:
         self._count(journal, outcome)
         if journal.begun and self._volume.is_primary:
             host.pacer.on_carried(sum([length for _offset, length in journal.begun]))
+        if outcome.wants_credit:
+            host.pacer.await_credit()
         if outcome.carried or journal.begun or any(each.received_bytes for each in traffic):
             self._active_s = journal.now_s
         host.run_turn(self._end_failed_sync)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.protocol import NBD_CMD_FLAG_FUA
 from repl.core.lane.access import Permit, Progress
-from repl.core.model.lane import Conditions, Decline, Journal
+from repl.core.model.lane import Conditions, Credit, Decline, Journal
 from repl.core.model.outbox import ApplyJob, DiskJob, Op, WriteKind
 from repl.core.volume import Volume
 from repl.core.wire import Type
@@ -67,7 +67,7 @@ class Handover:
 
     # Around a run.
 
-    def conditions(self, obstacle: Decline | None, credit_bytes: int, may_sync: bool) -> Conditions:
+    def conditions(self, obstacle: Decline | None, credit: Credit, may_sync: bool) -> Conditions:
         """Complete the data path's conditions with what the disk's queue is doing."""
         if self._writer.starved or self._applier.starved:
             obstacle = Decline.DISK_FULL
@@ -76,7 +76,7 @@ class Handover:
         on_disk = tuple(
             [(each.start, each.end, each.changes) for each in self._disk.order.claims()]
         )
-        return Conditions(obstacle, credit_bytes, may_sync, self._applier.has_waiting, on_disk)
+        return Conditions(obstacle, credit, may_sync, self._applier.has_waiting, on_disk)
 
     def enter(self, permit: Permit) -> bool:
         """Prepare a run under `permit`.
