@@ -48,7 +48,7 @@ class Stepper(Rules):
     def __init__(self, geometry: Geometry, /) -> None: ...
     def tick(self, now_s: float, /) -> bool:
         """Take a reading of the clock. False means a pause, after which the run must end."""
-    def offer(
+    def admit(
         self,
         stream: int,
         kind: int,
@@ -57,10 +57,15 @@ class Stepper(Rules):
         offset: int,
         length: int,
         generation: int,
-        payload: bytes,
         /,
     ) -> int | None:
         """Return the slot of a request or a frame. None: it is declined, or no slot is free."""
+    def fill(self, slot: int, payload: bytes | None, /) -> None:
+        """Report that an admitted request is whole. None means that Python takes its bytes."""
+    def data(self, slot: int, /) -> bytes:
+        """Return the payload in a slot."""
+    def decline(self, stream: int, why: int, /) -> None:
+        """Decline what only the parser judges. `why` is a key of `REASONS`."""
     def ack(self, link: int, applied: int, durable: int, received: int, /) -> bool:
         """Take an ACK. False means that it is declined."""
     def transfer_ended(self, slot: int, result: int, /) -> None: ...

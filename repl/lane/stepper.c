@@ -66,29 +66,73 @@ static PyObject *tick(Stepper *self, PyObject *args)
     return PyBool_FromLong(rules_tick(&self->base.rules, now_s));
 }
 
-static PyObject *offer(Stepper *self, PyObject *args)
+static PyObject *admit(Stepper *self, PyObject *args)
 {
     Header header;
     int kind;
-    const char *payload;
-    Py_ssize_t payload_bytes;
-    if (!PyArg_ParseTuple(args, "iiIKKKKy#", &header.stream, &kind, &header.flags, &header.id,
-                          &header.offset, &header.length, &header.generation, &payload,
-                          &payload_bytes) ||
+    if (!PyArg_ParseTuple(args, "iiIKKKK", &header.stream, &kind, &header.flags, &header.id,
+                          &header.offset, &header.length, &header.generation) ||
         !binding_check(&self->base, header.stream))
         return NULL;
     header.kind = (Kind)kind;
     bool is_frame = kind == KIND_WRITE_FRAME || kind == KIND_SYNC_FRAME;
-    if (kind < KIND_READ || kind > KIND_SYNC_FRAME || is_frame != (header.stream < LINKS) ||
-        (uint64_t)payload_bytes > header.length)
+    if (kind < KIND_READ || kind > KIND_SYNC_FRAME || is_frame != (header.stream < LINKS))
         return PyErr_Format(PyExc_ValueError, "the stream cannot carry this");
 
-    Slot *slot = rules_admit(&self->base.rules, &header);
+    const Slot *slot = rules_admit(&self->base.rules, &header);
     if (!slot)
         Py_RETURN_NONE;
-    memcpy(slot->data, payload, (size_t)payload_bytes);
-    rules_arrived(&self->base.rules, slot);
     return PyLong_FromLong(slot->index);
+}
+
+/* Return the slot with this number. If it is not in use, return NULL with an exception set. */
+static Slot *used_slot(Stepper *self, int index)
+{
+    for (Slot *slot = self->base.rules.slots.oldest; slot; slot = slot->newer) {
+        if (slot->index == index)
+            return slot;
+    }
+    PyErr_SetString(PyExc_ValueError, "this slot is free");
+    return NULL;
+}
+
+static PyObject *fill(Stepper *self, PyObject *args)
+{
+    int index;
+    const char *payload;
+    Py_ssize_t payload_bytes;
+    if (!PyArg_ParseTuple(args, "iz#", &index, &payload, &payload_bytes))
+        return NULL;
+    Slot *slot = used_slot(self, index);
+    if (!slot)
+        return NULL;
+    if (slot->stage != STAGE_FILLING || (uint64_t)payload_bytes > slot->header.length)
+        return PyErr_Format(PyExc_ValueError, "this slot does not wait for such a payload");
+    if (payload) {
+        memcpy(slot->data, payload, (size_t)payload_bytes);
+        rules_arrived(&self->base.rules, slot);
+    } else {
+        slots_release(&self->base.rules.slots, slot);
+    }
+    Py_RETURN_NONE;
+}
+
+static PyObject *data(Stepper *self, PyObject *args)
+{
+    int index;
+    if (!PyArg_ParseTuple(args, "i", &index))
+        return NULL;
+    const Slot *slot = used_slot(self, index);
+    return slot ? Py_BuildValue("y#", slot->data, (Py_ssize_t)slot->header.length) : NULL;
+}
+
+static PyObject *decline(Stepper *self, PyObject *args)
+{
+    int stream, why;
+    if (!PyArg_ParseTuple(args, "ii", &stream, &why) || !binding_check(&self->base, stream))
+        return NULL;
+    rules_decline(&self->base.rules, stream, (Decline)why);
+    Py_RETURN_NONE;
 }
 
 static PyObject *ack(Stepper *self, PyObject *args)
@@ -150,7 +194,10 @@ static PyObject *needs_core(Stepper *self, PyObject *Py_UNUSED(unused))
 
 static PyMethodDef methods[] = {
     {"tick", METHOD(tick), METH_VARARGS, NULL},
-    {"offer", METHOD(offer), METH_VARARGS, NULL},
+    {"admit", METHOD(admit), METH_VARARGS, NULL},
+    {"fill", METHOD(fill), METH_VARARGS, NULL},
+    {"data", METHOD(data), METH_VARARGS, NULL},
+    {"decline", METHOD(decline), METH_VARARGS, NULL},
     {"ack", METHOD(ack), METH_VARARGS, NULL},
     {"transfer_ended", METHOD(transfer_ended), METH_VARARGS, NULL},
     {"sync_ended", METHOD(sync_ended), METH_O, NULL},

@@ -78,6 +78,7 @@ class Host:
     queue_sync: Callable[[int], None]
     #: Whether an undo version is kept or is being begun, which must see each write first.
     keeps_undo: Callable[[], bool]
+    now_s: Callable[[], float] = volume_now_s
 
 
 def _unavailable(host: Host) -> Decline | None:
@@ -175,7 +176,7 @@ class LaneDriver:
     def _wants(self, connection: Connection | PeerConnection, stream: Stream | None) -> bool:
         if not self.is_enabled or self.unavailable is not None:
             return False
-        now_s = volume_now_s()
+        now_s = self._host.now_s()
         if now_s < self.share.rests_until_s or not connection.may_lend_input:
             return False
         if isinstance(connection, PeerConnection):
@@ -326,7 +327,16 @@ class LaneDriver:
 
     def _run(self, lane: _native.Lane, permit: Permit) -> bool:
         """Run the lane once, and catch up. Return whether another visit must follow."""
-        host, handover = self._host, self._handover
+        spin = self._host.spin
+        duration_s, may_send = self._begin_run(lane, permit)
+        traffic, spun_s, unsubmitted = lane.run(duration_s, spin.is_allowed, may_send)
+        spin.spun_s += spun_s
+        return self._end_run(permit, [Traffic._make(fields) for fields in traffic], unsubmitted)
+
+    # The simulator uses these two halves of `_run`, and lets time pass between them.
+
+    def _begin_run(self, lane: _native.Lane, permit: Permit) -> tuple[float, int]:
+        """Give the lane its grant and its input. Return `duration_s` and `may_send` for its run."""
         now_s = self._volume.now
         if not permit.permits_any:
             assert permit.refusal is not None
@@ -340,14 +350,15 @@ class LaneDriver:
                 stream.set_terms()
             if stream.connection.sends_directly:
                 may_send |= 1 << stream.index
-        is_needed = permit.permits_any and not handover.has_results
+        is_needed = permit.permits_any and not self._handover.has_results
         duration_s = self._loop.free_s(RUN_S_MAX) if is_needed else 0.0
-
         lane.begin(permit.grant)
-        traffic, spun_s, unsubmitted = lane.run(duration_s, host.spin.is_allowed, may_send)
-        host.spin.spun_s += spun_s
-        self._catch_up(permit, [Traffic._make(fields) for fields in traffic])
+        return duration_s, may_send
 
+    def _end_run(self, permit: Permit, traffic: list[Traffic], unsubmitted: int) -> bool:
+        """Catch up after a run. Return whether another visit must follow."""
+        handover = self._handover
+        self._catch_up(permit, traffic)
         if handover.may_hold_requests or handover.has_results or unsubmitted:
             return True
         is_idle = self._volume.now - self._active_s >= RUN_S_MAX
