@@ -305,7 +305,7 @@ class DiskIoStatus(TypedDict):
 
 
 class LaneStatus(TypedDict):
-    """How many requests take the lane. A secondary counts writes only."""
+    """How many requests take the [lane](status.md#the-lane). A secondary counts writes only."""
 
     state: Annotated[Word, "`on`, `off` with `lane = false`, or `unavailable`."]
     why_unavailable: Annotated[str, "The reason why this worker cannot use it; empty if it can."]

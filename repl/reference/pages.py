@@ -25,6 +25,7 @@ from repl.api.codes import Use, all_uses
 from repl.api.commands import COMMANDS
 from repl.api.declaration import Argument, Command, arguments_of
 from repl.api.finding import CAUSES
+from repl.api.lane import REASONS
 from repl.api.schema import ClusterStatus, NodeStatus, ProgressStatus, ReloadResult, SnapshotEntry
 from repl.cli.main import cli
 from repl.config.schema import Key, Kind, NamedTables, Table
@@ -202,6 +203,10 @@ def _event_codes() -> Iterator[str]:
             yield _table(("Code", "Meaning"), rows)
 
 
+def _lane_reasons() -> Iterator[str]:
+    yield _table(("Reason", "Meaning"), [(f"`{name}`", text) for name, text in REASONS.items()])
+
+
 def _metrics() -> Iterator[str]:
     for kind in dict.fromkeys(metric.type for metric in METRICS):
         yield f"## {kind.capitalize()}s"
@@ -286,6 +291,7 @@ SECTIONS: dict[str, Callable[[], Iterable[str]]] = {
     "error-codes": _error_codes,
     "blocker-codes": lambda: [_codes(_uses("blocker"))],
     "causes": lambda: [_table(("Cause", "Meaning"), [(f"`{c}`", m) for c, m in CAUSES.items()])],
+    "lane-reasons": _lane_reasons,
     "event-codes": _event_codes,
     "metrics": _metrics,
     "verbs": _verbs,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from repl.api import copies
+from repl.api import copies, lane
 from repl.api.remarks import moment
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.api.summaries import Line
@@ -27,7 +27,7 @@ def of_node(node: NodeStatus) -> Iterator[Line]:
 
 
 def of_volume(volume: VolumeStatus) -> Iterator[Line]:
-    """Yield a volume's clients, its generation, its last handshakes and its worker."""
+    """Yield a volume's clients, its generation, its last handshakes, its worker and its lane."""
     if not volume.get("forwarding"):  # Otherwise the summary lists them, with their routes.
         yield "Clients", _clients(volume)
     yield "Lineage", _generation(volume)
@@ -38,6 +38,8 @@ def of_volume(volume: VolumeStatus) -> Iterator[Line]:
         found = volume.get("disk_io")
         disk_io = f", {found['cache']} I/O through {found['engine']}" if found else ""
         yield "Worker", f"pid {pid}{disk_io}"
+    if "lane" in volume:
+        yield from lane.lines(volume["lane"])
 
 
 def _clients(volume: VolumeStatus) -> str:

@@ -31,6 +31,7 @@ from repl.api import copies
 from repl.api.activity import Kind
 from repl.api.blockers import blockers_of
 from repl.api.features.failover import takes_part
+from repl.api.lane import REASONS
 from repl.api.replicas import is_follower
 from repl.api.schema import (
     BackupStatus,
@@ -43,6 +44,7 @@ from repl.api.schema import (
     ForwardingStatus,
     HistogramStatus,
     HookStatus,
+    LaneStatus,
     LatencyStatus,
     NegotiationStatus,
     NodeStatus,
@@ -83,6 +85,7 @@ SERVICES_STATES: Final = (
     "held",
     "none",
 )
+LANE_STATES: Final = ("on", "off", "unavailable")
 ROUTES: Final = ("here", "peer", "waiting")
 #: The names of the counters for the ways in which an NBD handshake or connection can end.
 HandshakeOutcome = Literal["agreed", "ended", "dropped", "timed_out", "over_limit", "tls_refused"]
@@ -215,6 +218,7 @@ _LINK: Scope[PeerStatus] = Scope(
 _OPEN_VOLUME: Scope[VolumeStatus] = _of_volumes(lambda v: v if "replicas" in v else None)
 _FAILOVER: Scope[FailoverStatus] = _of_volumes(lambda volume: volume.get("failover"))
 _FORWARDING: Scope[ForwardingStatus] = _of_volumes(lambda volume: volume.get("forwarding"))
+_LANE: Scope[LaneStatus] = _of_volumes(lambda volume: volume.get("lane"))
 _LATENCY: Scope[LatencyStatus] = _of_volumes(lambda volume: volume.get("latency"))
 _SERVICES: Scope[ServicesStatus] = _of_volumes(lambda volume: volume.get("services"))
 _SPACE: Scope[SpaceStatus] = _of_volumes(lambda volume: volume.get("space"))
@@ -548,6 +552,24 @@ METRICS: Final = (
         "repl_volume_spin_seconds_total",
         "Time that the worker spent busy-polling for the next small request.",
         lambda volume: volume.get("spun_s", 0),
+    ),
+    _LANE.metric(
+        "repl_lane_state",
+        "Whether the lane is `on`, `off` by the volume's setting, or `unavailable`.",
+        lambda lane: _one_of(LANE_STATES, lane["state"]),
+        by="state",
+    ),
+    _LANE.metric(
+        "repl_lane_carried_requests_total",
+        "Requests that the lane has carried. A secondary counts the primary's writes.",
+        lambda lane: lane["carried"],
+    ),
+    _LANE.metric(
+        "repl_lane_declined_requests_total",
+        "Requests that took the Python path instead, by the reason.",
+        # With zeroes, because `increase` misses a counter's first value.
+        lambda lane: dict.fromkeys(REASONS, 0) | lane["declined"],
+        by="reason",
     ),
     _VOLUME.metric(
         "repl_volume_waiting_clients",

@@ -41,6 +41,7 @@ R0: JsonObject = {
     "clients": 3,
     "intent_bytes": 5 << 20,
     "spun_s": 1.5,
+    "lane": {"state": "on", "carried": 60, "declined": {"size": 7}},
     "problem": None,
     "peers": [{"name": "beta", "connection_state": "connecting", "out_of_sync_bytes": 8192}],
     "nbd": dataclasses.asdict(TransmissionCounters(requests=70, bytes_read=4096, stalled=2))
@@ -142,6 +143,16 @@ def test_scrape_shows_each_volume_and_peer(loop: Any) -> None:
         assert all(key[0].startswith("repl_") for key in found)
 
     run(scenario, loop)
+
+
+def test_scrape_counts_the_requests_of_the_lane_by_reason() -> None:
+    found = asyncio.run(scraped())
+    assert found[("repl_lane_state", "on", "r0")] == 1
+    assert found[("repl_lane_state", "off", "r0")] == 0
+    assert found[("repl_lane_carried_requests_total", "r0")] == 60
+    assert found[("repl_lane_declined_requests_total", "size", "r0")] == 7
+    assert found[("repl_lane_declined_requests_total", "pin", "r0")] == 0
+    assert ("repl_lane_carried_requests_total", "r1") not in found
 
 
 @pytest.mark.parametrize(("page_s", "pages"), [(1e9, 1), (0.0, 3)])

@@ -1,0 +1,17 @@
+"""Each reason for the Python path is explained."""
+
+import pytest
+
+from repl.api.lane import REASONS
+from repl.core.model.lane import Decline
+from repl.reference.pages import PAGES
+
+
+def test_exactly_the_reasons_of_the_worker_are_explained():
+    assert REASONS.keys() == {reason.value for reason in Decline}
+
+
+@pytest.mark.parametrize("reason", Decline)
+def test_the_reference_has_the_reason(reason):
+    row = f"| `{reason.value}` | {REASONS[reason.value]} |"
+    assert row in (PAGES / "status.md").read_text()

@@ -1,0 +1,61 @@
+"""`replctl status --verbose` shows the lane, and the plain status stays silent about it."""
+
+import pytest
+
+from repl.api.lane import lines
+from repl.api.schema import LaneStatus, conform
+from tests.cli import recorded
+from tests.cli.conftest import labelled
+
+LOW = {"state": "on", "recent_share": 0.125, "recent_reason": "size"}
+HIGH = {"state": "on", "recent_share": 0.99999, "recent_reason": "pin"}
+UNAVAILABLE = {"state": "unavailable", "why_unavailable": "writeback"}
+OFF = LOW | {"state": "off"}
+
+
+def status_with(lane):
+    return recorded.status(recorded.volume(lane=lane))
+
+
+@pytest.mark.parametrize(
+    ("lane", "shown"),
+    [
+        (LOW, ["12.5 %", "size"]),
+        (HIGH, ["99.9 %", "pin"]),
+        ({"state": "on", "recent_share": 1.0}, ["all"]),
+        ({"state": "on"}, ["no requests"]),
+        (OFF, ["off"]),
+        (UNAVAILABLE, ["unavailable", "writeback"]),
+    ],
+)
+def test_verbose_shows_the_share_and_the_reason(daemon, replctl, lane, shown):
+    daemon.serve_status(status_with(lane))
+    line = labelled(replctl("status", "-v").out)["Lane"]
+    assert all(each in line for each in shown), line
+
+
+@pytest.mark.parametrize("lane", [LOW, UNAVAILABLE, OFF])
+def test_the_lane_changes_neither_the_verdict_nor_the_plain_status(daemon, replctl, lane):
+    daemon.serve_status(recorded.status(recorded.volume()))
+    without = replctl("status", "--check")
+    daemon.serve_status(status_with(lane))
+    assert replctl("status", "--check") == without
+
+
+def test_a_daemon_without_a_lane_gets_no_line(daemon, replctl):
+    daemon.serve_status(recorded.status(recorded.volume()))
+    assert "Lane" not in labelled(replctl("status", "-v").out)
+
+
+@pytest.mark.parametrize(
+    ("lane", "is_explained"),
+    [
+        (LOW, True),
+        (UNAVAILABLE, True),
+        (HIGH, False),
+        (LOW | {"recent_reason": "of_a_later_release"}, False),
+    ],
+)
+def test_a_known_reason_is_explained_if_it_costs_speed(lane, is_explained):
+    _first, *explanation = lines(conform(LaneStatus, lane))
+    assert bool(explanation) is is_explained
