@@ -308,6 +308,13 @@ class VolumeSettings:
         "latency and costs processor time.",
         default=True,
     )
+    lane: bool = setting(
+        kinds.FLAG,
+        "Carry ordinary reads, writes and flushes in the [lane](status.md#the-lane), which is "
+        "native code. With `false`, all requests take the slower Python path. A change does not "
+        "disturb clients, and the nodes may differ.",
+        default=True,
+    )
     cache: str = setting(
         kinds.choice("direct", "writeback"),
         'With `"direct"`, the backing is read and written past the page cache. With '

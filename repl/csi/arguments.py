@@ -27,7 +27,7 @@ XFS_BYTES_MIN: Final = 300 << 20
 NAME_CHARACTERS_MAX: Final = 48
 #: The settings that a StorageClass may have. None of them names a program, a path or a node.
 PARAMETERS: Final = (
-    *("preallocate", "cache", "spin", "wide_intents", "digests", "undo_size"),
+    *("preallocate", "cache", "spin", "lane", "wide_intents", "digests", "undo_size"),
     *("resync_rate_limit", "serve_after_outage_s", "snapshot_size", "snapshots.PERIOD"),
     *("backup.store", "backup.every", "backup.rate_limit", "backup.keep.PERIOD"),
     "backup.read_back_percent",

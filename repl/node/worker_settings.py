@@ -35,6 +35,7 @@ class WorkerVolume:
     backing: str
     preallocate: bool = False
     spin: bool = False
+    lane: bool = True
     cache: str = "writeback"
     alone: str = "continue"
     wide_intents: bool = True
@@ -175,6 +176,7 @@ class WorkerSettings:
                 backing=volume.backing,
                 preallocate=volume.preallocate,
                 spin=volume.spin,
+                lane=volume.lane,
                 cache=volume.cache,
                 alone=volume.alone,
                 wide_intents=(

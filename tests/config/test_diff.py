@@ -69,6 +69,7 @@ def test_only_a_volumes_own_keys_can_wait_for_its_start():
             TEXT + "snapshots = { hourly = 24, daily = 7 }",
             [("volumes.r0.snapshots", Effect.LIVE, "", "hourly = 24, daily = 7")],
         ),
+        (TEXT + "lane = false", [("volumes.r0.lane", Effect.LIVE, "true", "false")]),
         (TEXT + "spin = false", [("volumes.r0.spin", Effect.VOLUME, "true", "false")]),
         (TEXT + 'start = ["device"]', [("volumes.r0.start", Effect.VOLUME, "", "device")]),
         (TEXT + "[failover]\nlease_s = 3", [("failover.lease_s", Effect.DAEMON, "2", "3")]),

@@ -90,6 +90,7 @@ def test_every_parameter_is_a_setting_of_a_volume():
         "true",
         "writeback",
         "false",
+        "false",
         "true",
         "true",
         "1G",

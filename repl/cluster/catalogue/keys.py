@@ -36,6 +36,11 @@ PLACED_KEYS: Final = {
 #: The key that an entry has as the number of its replicas.
 REPLICAS: Final = "replicas"
 _LISTS: Final = ("start", "clients", "snapshot_before", "snapshot_after")
+#: The keys that release 0.4 ignores, and what a node of that release does instead.
+_NEW_IN_0_5: Final = {
+    "resync_priority": "a resync from there makes way for clients",
+    "lane": "all requests there take the Python path",
+}
 _TABLE: Final = Table.of(VolumeSettings)
 #: The keys whose value is a duration.
 _DURATION: Final = re.compile(r"every|\w+_s")
@@ -117,17 +122,18 @@ def idle_removals(volume: VolumeEntry, changes: Iterable[str]) -> list[str]:
 
 
 def notes_on_old_nodes(view: ClusterView, volume: VolumeEntry) -> list[str]:
-    """Return a note if the volume has a key that one of its nodes does not know yet.
+    """Return a note for each key of the volume that one of its nodes does not know yet.
 
     Release 0.4 runs such a volume, and keeps the key when it writes the entry.
     """
     old = view.older_than_0_5(each.node for each in volume.placed)
-    if "resync_priority" not in volume.settings or not old:
+    if not old:
         return []
     return [
-        f"resync_priority needs release 0.5 on {' and '.join(old)}. Until the upgrade, a resync "
-        f"from there makes way for clients, and `replctl set {volume.name}` works only on "
-        "upgraded nodes."
+        f"{key} needs release 0.5 on {' and '.join(old)}. Until the upgrade, {meanwhile}, and "
+        f"`replctl set {volume.name}` works only on upgraded nodes."
+        for key, meanwhile in _NEW_IN_0_5.items()
+        if key in volume.settings
     ]
 
 

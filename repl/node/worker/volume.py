@@ -199,6 +199,7 @@ class ServedVolume:
             snapshot_dir=self.settings.volume.snapshot_dir,
             timed=self._clients.timed,
         )
+        self._engine.lane.is_enabled = self.settings.volume.lane
         self._lane_report = LaneReport(self._engine.lane.share)
         self._exports = SnapshotExports(self._engine)
         self._limit_snapshots(core)
@@ -224,6 +225,7 @@ class ServedVolume:
             return
         core, rate = self._engine.volume, settings.volume.resync_rate_bytes_max
         core.set_failover_policy(settings.failover)
+        self._engine.lane.is_enabled = settings.volume.lane
         self._limit_snapshots(core)
         self._engine.command(
             actions.TakePlacement(settings.placement, "".join(settings.peer_names))

@@ -201,6 +201,7 @@ def test_worker_gets_its_settings_and_its_events_reach_the_log(tmp_path: Path) -
                     "backing": str(tmp_path / "r0.img"),
                     "preallocate": False,
                     "spin": True,
+                    "lane": True,
                     "alone": "continue",
                     "resync_rate_bytes_max": 0,
                     "resync_priority": "balanced",

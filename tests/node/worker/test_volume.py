@@ -144,6 +144,21 @@ def test_the_setting_of_the_spin_reaches_the_engine(tmp_path: Path, spin: bool) 
     asyncio.run(follow())
 
 
+def test_the_setting_of_the_lane_applies_at_the_start_and_at_a_reload(tmp_path: Path) -> None:
+    async def follow() -> None:
+        message = settings(tmp_path)
+        message["volume"]["lane"] = False
+        volume = served(tmp_path, message=message)
+        volume.open()
+        assert not volume.require_open().lane.is_enabled
+        message["volume"]["lane"] = True
+        volume.reconfigure(WorkerSettings.from_message(message))
+        assert volume.require_open().lane.is_enabled
+        await volume.stop()
+
+    asyncio.run(follow())
+
+
 def test_the_reported_status_is_that_of_the_schema(tmp_path):
     async def scenario():
         message = settings(tmp_path) | {"peer": {"name": "aaron", "addresses": ["127.0.0.1:1"]}}
