@@ -58,7 +58,7 @@ def volume(minute):
         health={"level": "ok"},
         worker_starts_total=1,
         nbd=dataclasses.asdict(nbd) | {"over_limit": 0, "bytes_held": 0},
-        lane={"state": "on", "carried": 60 * minute},
+        lane={"state": "on", "carried": 60 * minute, "declined": {}},
         latency={"bounds_s": BOUNDS_S, **{kind: histogram(60 * minute, 0.001) for kind in KINDS}},
         forwarding=recorded.forwarding()["forwarding"],
         failover={"armed": True, "paused": False, "blockers": []},
