@@ -42,7 +42,6 @@ CACHED_PIECE_BYTES: Final = 256 << 10
 RETRY_S: Final = 0.01
 
 _CALL: Final = -1
-_END_OF_ANY_FILE: Final = 1 << 63
 _IOVEC_BYTES: Final = 16
 _VECTOR_BYTES: Final = RUN_BYTES_MAX // IN_PLACE_BYTES_MIN * _IOVEC_BYTES
 _pack_iovec: Final = struct.Struct("=QQ").pack_into
@@ -193,6 +192,8 @@ class DiskQueue:
         #: Set if something else does I/O on the file too. It is called with (start, end, changes)
         #: before an operation is queued, and must `adopt` its writes that come first.
         self.make_way: Callable[[int, int, bool], None] | None = None
+        #: The same for a sync, which covers the writes that are adopted by then.
+        self.before_sync: Callable[[], None] | None = None
         if ring is not None:
             loop.add_reader(ring.fileno(), self._on_readable)
 
@@ -297,8 +298,8 @@ class DiskQueue:
 
     def sync(self, done: Callable[[Io], None], context: object) -> None:
         """Queue a sync. It begins when the changes queued before it have been reported."""
-        if self.make_way is not None:
-            self.make_way(0, _END_OF_ANY_FILE, False)
+        if self.before_sync is not None:
+            self.before_sync()
         io = Io(SYNC, 0, 0, 1, done, context)
         self.pending += 1
         if self.order.add_sync(io):

@@ -25,6 +25,8 @@ class Rules:
         """Return the run's `Outcome`."""
     def spans(self) -> list[tuple[int, int]]:
         """Return (offset, length) of the clients' writes that have begun."""
+    def written_seq(self, sent_seq: int, /) -> int:
+        """Return the peer's frame, at most this one, up to which its writes are written locally."""
     def is_on_disk(self, start: int, end: int, changes: bool, /) -> bool:
         """Return whether a disk operation of Python's would have to follow one of the lane's."""
     def recall(self) -> list[tuple[Any, ...]]:
@@ -81,8 +83,8 @@ class Lane(Rules):
     """The rules with real sockets, a ring on `file_fd`, and the clock.
 
     `loop_fd` is the event loop's epoll descriptor, and a non-zero `loop_news[0]` says that the loop
-    has new work. `judge_reads` is called after each batch of reads, and `judge_sync` with the
-    result of each sync. Each returns whether the operation counts.
+    has new work. Unless the quick checks pass, `judge_reads` is called after a batch of reads, and
+    `judge_sync` with the result of a sync. Each returns whether the operation counts.
     """
 
     def __init__(
@@ -98,6 +100,8 @@ class Lane(Rules):
     ) -> None: ...
     def fileno(self) -> int:
         """Return the ring's descriptor, which is readable while a result waits."""
+    def set_checks(self, checks: tuple[int, bool, int, int, int, bytes], /) -> None:
+        """Take the backing's `QuickChecks`."""
     def close(self) -> None:
         """Wait until the kernel has ended all operations, and release everything."""
     def open_stream(

@@ -73,6 +73,22 @@ static PyObject *spans(RulesObject *self, PyObject *Py_UNUSED(unused))
     return found;
 }
 
+static PyObject *written_seq(RulesObject *self, PyObject *args)
+{
+    const Rules *rules = &self->rules;
+    unsigned long long seq;
+    if (!PyArg_ParseTuple(args, "K", &seq))
+        return NULL;
+    for (const Slot *slot = rules->slots.oldest; slot; slot = slot->newer) {
+        bool is_written = slot->stage == STAGE_ENDED || slot->stage == STAGE_SYNCING;
+        if (slot->header.kind != KIND_WRITE || !is_begun(slot) || is_written)
+            continue;
+        uint64_t frames = frames_for(rules, slot->header.length);
+        seq = Py_MIN(seq, slot->seqs[0] ? slot->seqs[0] - frames : 0);
+    }
+    return PyLong_FromUnsignedLongLong(seq);
+}
+
 static PyObject *is_on_disk(RulesObject *self, PyObject *args)
 {
     unsigned long long start, end;
@@ -183,6 +199,7 @@ static PyMethodDef methods[] = {
     {"journal", METHOD(journal_take), METH_NOARGS, NULL},
     {"outcome", METHOD(journal_outcome), METH_NOARGS, NULL},
     {"spans", METHOD(spans), METH_NOARGS, NULL},
+    {"written_seq", METHOD(written_seq), METH_VARARGS, NULL},
     {"is_on_disk", METHOD(is_on_disk), METH_VARARGS, NULL},
     {"recall", METHOD(recall), METH_NOARGS, NULL},
     {"withdraw", METHOD(withdraw), METH_VARARGS, NULL},

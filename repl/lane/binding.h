@@ -30,6 +30,12 @@ typedef struct {
 #define OBJECT_OF(type, member, pointer) ((type *)((char *)(pointer) - offsetof(type, member)))
 #define METHOD(function) (PyCFunction)(void (*)(void))(function)
 
+/* Return the number of frames that a write is sent in. */
+static inline uint64_t frames_for(const Rules *rules, uint64_t length)
+{
+    return (length + rules->frame_bytes_max - 1) / rules->frame_bytes_max;
+}
+
 extern PyTypeObject rules_type;
 extern PyTypeObject stepper_type;
 extern PyTypeObject lane_type;

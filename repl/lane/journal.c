@@ -33,7 +33,7 @@ static PyObject *log_entries(const Rules *rules, int link)
     uint64_t seq = rules->journal.first_seqs[link];
     PyObject *list = PyList_New(0);
     for (const Span *span = begun->each; list && span < begun->each + begun->count; span++) {
-        seq += (span->length + rules->frame_bytes_max - 1) / rules->frame_bytes_max;
+        seq += frames_for(rules, span->length);
         if (!append_new(list, tuple_of((uint64_t[]){seq, span->offset, span->length}, 3)))
             Py_CLEAR(list);
     }

@@ -13,6 +13,7 @@ static PyObject *lane_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSE
     if (!self)
         return NULL;
     self->ring.fd = -1;
+    self->checks.writeback_fd = -1;
     PyObject *geometry, *judge_reads, *judge_sync;
     int file_fd, uses_threads;
     bool is_open = PyArg_ParseTuple(args, "Oipiw*OO", &geometry, &file_fd, &uses_threads,
@@ -74,6 +75,13 @@ static void lane_dealloc(Lane *self)
 static PyObject *lane_fileno(Lane *self, PyObject *Py_UNUSED(unused))
 {
     return PyLong_FromLong(self->ring.fd);
+}
+
+static PyObject *set_checks(Lane *self, PyObject *fields)
+{
+    if (!checks_take(&self->checks, fields))
+        return NULL;
+    Py_RETURN_NONE;
 }
 
 static Stream *find_stream(Lane *self, int index)
@@ -211,6 +219,7 @@ static PyObject *run(Lane *self, PyObject *args)
 static PyMethodDef methods[] = {
     {"close", METHOD(lane_close), METH_NOARGS, NULL},
     {"fileno", METHOD(lane_fileno), METH_NOARGS, NULL},
+    {"set_checks", METHOD(set_checks), METH_O, NULL},
     {"open_stream", METHOD(open_stream), METH_VARARGS, NULL},
     {"close_stream", METHOD(close_stream), METH_VARARGS, NULL},
     {"give_input", METHOD(give_input), METH_VARARGS, NULL},

@@ -3,8 +3,10 @@
 #ifndef LANE_LANE_H
 #define LANE_LANE_H
 
-#include "ring.h"
+/* It includes Python.h, which must precede the system's headers. */
 #include "stream.h"
+
+#include "ring.h"
 
 /* The state of busy polling. repl/node/worker/datapath/busy_poll.py explains the policy. */
 typedef struct {
@@ -18,6 +20,20 @@ typedef struct {
     double spun_s;
 } Spin;
 
+enum { MARKER_BYTES_MAX = 32 };
+
+/* The fields of a `QuickChecks`. */
+typedef struct {
+    int writeback_fd;
+    int is_device;
+    long long size_bytes;
+    int memory_fd;
+    long long marker_address;
+    uint8_t marker[MARKER_BYTES_MAX];
+    size_t marker_bytes;
+    bool has_doubt;
+} Checks;
+
 typedef struct {
     RulesObject base;
     Ring ring;
@@ -30,10 +46,16 @@ typedef struct {
     /* The event loop's epoll descriptor, and a byte that is set when the loop has new work. */
     int loop_fd;
     Py_buffer loop_news;
-    /* The backing's checks after a batch of reads, and after a sync. */
+    /* The backing's checks after a batch of reads and after a sync, and their quick form. */
+    Checks checks;
     PyObject *judge_reads;
     PyObject *judge_sync;
 } Lane;
+
+/* Return false with an exception set if the fields do not fit. */
+bool checks_take(Checks *checks, PyObject *fields);
+/* Return whether the backing has surely lost no write, and was not cut short. */
+bool checks_pass(Checks *checks, bool with_size);
 
 /* Return the clock of repl/node/clock.py. */
 double clock_now_s(void);

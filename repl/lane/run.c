@@ -68,7 +68,9 @@ static int passes(PyObject *verdict)
 
 static bool end_reads(Lane *lane, Slot **reads, int count)
 {
-    int are_sound = passes(PyObject_CallNoArgs(lane->judge_reads));
+    int are_sound = 1;
+    if (!checks_pass(&lane->checks, false))
+        are_sound = passes(PyObject_CallNoArgs(lane->judge_reads));
     for (int index = 0; index < count; index++) {
         /* Python reads again, and meets the same failed check. */
         int32_t result = are_sound == 1 ? reads[index]->result : 0;
@@ -79,7 +81,9 @@ static bool end_reads(Lane *lane, Slot **reads, int count)
 
 static bool end_sync(Lane *lane, int32_t result)
 {
-    int is_sound = passes(PyObject_CallFunction(lane->judge_sync, "i", result));
+    int is_sound = 1;
+    if (result != 0 || !checks_pass(&lane->checks, true))
+        is_sound = passes(PyObject_CallFunction(lane->judge_sync, "i", result));
     rules_sync_ended(&lane->base.rules, is_sound == 1);
     return is_sound >= 0;
 }

@@ -23,7 +23,7 @@ from nbdserver.linux.memory import new_memory
 from repl.core import wire
 from repl.core.model.states import Ending
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError
-from repl.link.framed_socket import FramedSocket
+from repl.link.framed_socket import CARRIED_POLLS_PER_HORIZON, POLLS_PER_HORIZON, FramedSocket
 from repl.system.tls.stream import TlsSocket
 
 RECEIVE_BUFFER_BYTES = 2 << 20
@@ -78,12 +78,14 @@ class PeerConnection(FramedSocket):
         """Remove and return the start of the next frame. Only a carrier reads from here on."""
         received = bytes(self._buffer[self._start : self._end])
         self._end = self._start
+        self._polls_per_horizon = CARRIED_POLLS_PER_HORIZON
         return received
 
     def return_input(self, received: bytes) -> None:
         """End `lend_input`, and deliver the frames in what the carrier has left."""
         self._returned = memoryview(received)
         self._completes_frame = bool(received)
+        self._polls_per_horizon = POLLS_PER_HORIZON
         if self.closed or self._paused:
             return
         if received:

@@ -37,6 +37,8 @@ SMALL_BYTES_MAX: Final = 1024
 #: starts at `POLL_S_MIN` and doubles, up to the horizon divided by `POLLS_PER_HORIZON`.
 POLL_S_MIN: Final = 0.001
 POLLS_PER_HORIZON: Final = 8
+#: A window that is not full is measured less often while a carrier runs, which each timer stops.
+CARRIED_POLLS_PER_HORIZON: Final = 2.5
 #: How often a busy connection asks the kernel for its round trip and its segment size.
 PATH_INTERVAL_S: Final = 0.1
 
@@ -102,6 +104,7 @@ class FramedSocket(ABC):
         self._limit_bytes = 0
         self._path_due_s = 0.0
         self._poll_s = POLL_S_MIN
+        self._polls_per_horizon: float = POLLS_PER_HORIZON
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_s = math.inf
         tune(sock, peer_timeout_s)
@@ -167,7 +170,7 @@ class FramedSocket(ABC):
         self._limit_bytes = self.delivered_bytes + window.size_bytes
         if window.is_grown:
             # An idle connection must not keep the window of a busy one.
-            self._measure_within(window.horizon_s / POLLS_PER_HORIZON)
+            self._measure_within(window.horizon_s / self._polls_per_horizon)
 
     def await_window(self) -> None:
         """Have `on_window` called soon, because something waits for the window to open."""

@@ -225,6 +225,9 @@ class Carrier(Protocol):
     def spans(self) -> list[Span]:
         """Return their ranges."""
 
+    def written_seq(self, sent_seq: int) -> int:
+        """Return the peer's frame, at most this one, up to which all are in the local backing."""
+
     def recall(self) -> None:
         """Move all of them into the core's tables, through `LaneAccess.adopt`."""
 
@@ -234,6 +237,9 @@ class NoLane:
 
     def spans(self) -> list[Span]:
         return []
+
+    def written_seq(self, sent_seq: int) -> int:
+        return sent_seq
 
     def recall(self) -> None:
         """There is nothing to recall."""

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 
 from repl.core.model.bitmap import Bitmap
 
 #: The most writes that are kept one by one. Older ones are folded into a bitmap.
 ENTRIES_MAX = 1 << 16
+
+
+def take_up_to(entries: deque[tuple[int, int, int]], seq: int) -> list[tuple[int, int, int]]:
+    """Remove and return the entries up to frame `seq`. They must be ordered by frame."""
+    if not entries or entries[0][0] > seq:
+        return []
+    take = entries.popleft
+    return [take() for _ in range(bisect_left(entries, (seq + 1,)))]
 
 
 class WriteLog:
@@ -42,9 +51,7 @@ class WriteLog:
         self.forgotten_seq = max(seq, self.forgotten_seq)
         if seq >= self._folded_seq:
             self._folded.clear_all()
-        entries = self.entries
-        while entries and entries[0][0] <= seq:
-            entries.popleft()
+        take_up_to(self.entries, seq)
 
     def move_to(self, blocks: Bitmap, seq: int) -> int:
         """Mark and forget the writes up to frame `seq`, and all folded ones.

@@ -270,8 +270,8 @@ class ClientWrites:
 
     def written_seq(self, peer: Peer) -> int:
         """Return the frame up to which all writes sent to the peer are in the local backing."""
-        self._volume.lane.recall()
-        return min((write.after_seq for write in self._applying.values()), default=peer.sent_seq)
+        seq = min((write.after_seq for write in self._applying.values()), default=peer.sent_seq)
+        return self._volume.lane.written_seq(seq)
 
     @property
     def pending(self) -> int:

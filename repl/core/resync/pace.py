@@ -112,6 +112,12 @@ class Pace:
         if self._volume.now >= self._next_look_s or not left_bytes:
             self._look_at_others(left_bytes)
 
+    @property
+    def awaited_seq(self) -> int:
+        """The clients' last frame that the present piece is queued behind, or 0."""
+        is_queued = self._step is _Step.QUEUED and self._peer.acked_seq < self._queued_seq
+        return self._queued_seq if is_queued else 0
+
     def _next_step(self, in_flight_bytes: int) -> None:
         volume = self._volume
         if self._step is _Step.QUEUED and self._peer.acked_seq >= self._queued_seq:

@@ -366,8 +366,9 @@ class Source:
 
     @property
     def awaited_seq(self) -> int:
-        """The oldest frame of the resync that the target has not applied, or 0."""
-        return self._window[0][0] if self._window else 0
+        """The next frame whose ACK lets the resync go on, or 0."""
+        awaited = [self.pace.awaited_seq, self._window[0][0] if self._window else 0]
+        return min(filter(None, awaited), default=0)
 
     def _invalidate_chunks(self, offset: int, length: int) -> None:
         end = offset + length

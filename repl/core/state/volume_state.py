@@ -58,7 +58,7 @@ from repl.core.model.timeouts import Timeouts
 from repl.core.model.undo import Room, room_to_json
 from repl.core.model.verdict import Verdict
 from repl.core.model.write import Write, WriteQueue
-from repl.core.model.write_log import WriteLog
+from repl.core.model.write_log import WriteLog, take_up_to
 from repl.core.state.durability import Barrier, Commits, Syncs, Waiter
 from repl.core.wire import Frame, PeerError, Type
 from repl.messages.events import Note, event
@@ -1080,10 +1080,10 @@ class Peer:
         # Under load a newer sync is always outstanding, so each finished one resets the timer.
         ended = durable >= self.sync_asked_seq
         self.live.unsynced_since_s = None if ended else self.volume.now
-        while self.recent and self.recent[0][0] <= durable:
-            entry = self.recent.popleft()
-            if self.keeps_log and entry[0] > self.unpinned.forgotten_seq:
-                self.unpinned.entries.append(entry)
+        take_up_to(self.recent, min(durable, self.unpinned.forgotten_seq))
+        synced = take_up_to(self.recent, durable)
+        if self.keeps_log:
+            self.unpinned.entries.extend(synced)
         self.unpinned.bound()
         self._release_durable()
 

@@ -31,7 +31,7 @@ from nbdserver.linux.writeback import LostWrites
 from nbdserver.linux.zeroing import Zeroer, punching_zeroes
 from repl.disk.replica import other_users
 from repl.disk.replica.block_identity import block_identity, takes_space_back
-from repl.disk.replica.checks import Checks, Saver
+from repl.disk.replica.checks import Checks, QuickChecks, Saver
 from repl.disk.replica.errors import DataGone, in_use, not_a_backing, open_failure
 from repl.disk.replica.spare_room import SpareRoom
 from repl.disk.replica.stamp import BackingKind, Stamp
@@ -95,6 +95,8 @@ class Backing:
         self.direct: DirectIo | None = None
         #: Detects writeback errors. Check it before reading through `fileno` directly.
         self.lost = LostWrites.of(path)
+        #: The lane's descriptor for the same purpose: the kernel tells each open file only once.
+        self._lane_fd = -1
         #: Whether trimmed ranges stay allocated. Set for a preallocated backing.
         self.keeps_space = False
         #: What the node's wastebasket would yield to this volume.
@@ -187,6 +189,8 @@ class Backing:
         """
         self.direct = DirectIo(self._fd, self.size_bytes)
         self._checks.is_direct = True
+        if self._lane_fd < 0:
+            self._lane_fd = os.open(f"/proc/self/fd/{self._fd}", os.O_RDONLY | os.O_CLOEXEC)
         # A file system zeroes a part of a block through the page cache.
         self._zeroer.unit_bytes = max(self._zeroer.unit_bytes, mmap.PAGESIZE)
 
@@ -199,6 +203,8 @@ class Backing:
         self.saver = None
         self._checks.close()
         self.lost.close()
+        if self._lane_fd >= 0:
+            os.close(self._lane_fd)
         os.close(self._fd)
 
     def preadv(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
@@ -332,6 +338,11 @@ class Backing:
         except OSError:
             self._checks.sync_failed = True
             raise
+
+    def quick_checks(self) -> QuickChecks:
+        """Describe the checks after reads and syncs for the lane. Only for direct mode."""
+        assert self._lane_fd >= 0
+        return self._checks.quick_form(self._lane_fd)
 
     def on_sync_failed(self) -> None:
         """Make every later sync fail, because one on this descriptor has failed."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import os
 from collections import deque
-from typing import Final, NoReturn, Protocol
+from typing import Final, NamedTuple, NoReturn, Protocol
 
 from nbdserver.linux import calls
 from nbdserver.linux.writeback import LostWrites
@@ -27,6 +27,19 @@ class Saver(Protocol):
 
     def save(self, offset: int, length: int, zeroing: bool) -> None:
         """Return when the range may change."""
+
+
+class QuickChecks(NamedTuple):
+    """What native code needs to see that `end_reads` and `end_sync` would find nothing."""
+
+    #: A descriptor of its own, on which it sees each writeback error. -1 if there has been one.
+    writeback_fd: int
+    is_device: bool
+    size_bytes: int
+    #: The fields of `TruncationMarker.describe`. Without a marker, the bytes are empty.
+    memory_fd: int
+    marker_address: int
+    marker: bytes
 
 
 class Checks:
@@ -71,6 +84,12 @@ class Checks:
         if self._marker is not None and self._marker.is_intact():
             self._old_markers.append(self._marker)
             self._marker = TruncationMarker.place(self._fd, size_bytes)
+
+    def quick_form(self, writeback_fd: int) -> QuickChecks:
+        """Describe the checks. `writeback_fd` must be open already, so that no error is missed."""
+        marker = (-1, 0, b"") if self._marker is None else self._marker.describe()
+        fd = -1 if self._lost.look() else writeback_fd
+        return QuickChecks(fd, self._is_device, self.size_bytes, *marker)
 
     def end_reads(self) -> None:
         """Raise DataGone if data that was just read may be stale, or zeroes after a truncation."""

@@ -42,6 +42,10 @@ class TruncationMarker:
             return marker
         return None
 
+    def describe(self) -> tuple[int, int, bytes]:
+        """Return the descriptor and the offset at which `is_intact` reads, and what it expects."""
+        return self._memory_fd, self._address, self._marker
+
     def is_intact(self) -> bool:
         """Return whether the file was never truncated below the marked page. Thread-safe."""
         try:

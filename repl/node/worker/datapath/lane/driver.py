@@ -52,7 +52,9 @@ else:
         _native = None
 
 #: The longest run. Whatever polls the core's state sees the lane's progress at least this often.
-RUN_S_MAX: Final = 0.02
+RUN_S_MAX: Final = 0.05
+#: After this time without traffic, the lane returns its sockets and sleeps.
+IDLE_S: Final = 0.02
 #: A secondary's link wakes the lane only for this long after a WRITE frame. Pings alone do not.
 FRAMES_EXPECTED_S: Final = 5.0
 
@@ -116,6 +118,8 @@ class LaneDriver:
         self._active_s = 0.0
         self._frames_expected_until_s = 0.0
         self._counted_recalls = 0
+        #: The size of the backing that the lane's checks are for.
+        self._checked_bytes = 0
         #: The error of the lane's sync, which the next catch-up deals with.
         self._sync_error: OSError | None = None
 
@@ -328,6 +332,9 @@ class LaneDriver:
     def _run(self, lane: _native.Lane, permit: Permit) -> bool:
         """Run the lane once, and catch up. Return whether another visit must follow."""
         spin = self._host.spin
+        if self._checked_bytes != self._host.backing.size_bytes:
+            self._checked_bytes = self._host.backing.size_bytes
+            lane.set_checks(self._host.backing.quick_checks())
         duration_s, may_send = self._begin_run(lane, permit)
         traffic, spun_s, unsubmitted = lane.run(duration_s, spin.is_allowed, may_send)
         spin.spun_s += spun_s
@@ -361,7 +368,7 @@ class LaneDriver:
         self._catch_up(permit, traffic)
         if handover.may_hold_requests or handover.has_results or unsubmitted:
             return True
-        is_idle = self._volume.now - self._active_s >= RUN_S_MAX
+        is_idle = self._volume.now - self._active_s >= IDLE_S
         if self._streams and (is_idle or self._volume.now < self.share.rests_until_s):
             self._close_streams()
             self._host.run_turn(_nothing)

@@ -52,6 +52,7 @@ class Handover:
         self._op_of = op_of
         self._epoch: tuple[object, ...] = ()
         self._link_names = ("", "")
+        self._carries_frames = False
         #: False only if the lane is known to hold no request.
         self.may_hold_requests = False
         #: The disk operations of the recalled writes, by slot.
@@ -63,6 +64,7 @@ class Handover:
         self.recalls = 0
         volume.set_lane(self)
         disk.make_way = self._make_way
+        disk.before_sync = self._before_sync
         applier.recall = self.recall
 
     # Around a run.
@@ -89,6 +91,7 @@ class Handover:
                 return False
             self._epoch = permit.epoch
             self._link_names = permit.link_names
+            self._carries_frames = permit.grant.frames is not None
             self._volume.lane.begin_epoch(permit)
         return True
 
@@ -147,6 +150,10 @@ class Handover:
         """Return the ranges of the clients' writes that have begun in the lane."""
         return self._rules.spans()
 
+    def written_seq(self, sent_seq: int) -> int:
+        """Return the peer's frame, at most this one, up to which the lane has written locally."""
+        return self._rules.written_seq(sent_seq)
+
     def recall(self) -> None:
         """Take over all writes and frames that have begun. It starts nothing, and runs no turn."""
         if not self.may_hold_requests:
@@ -178,6 +185,14 @@ class Handover:
             peer, Type.WRITE, handed.id, handed.offset, handed.length, handed.flags, handed.payload
         )
         self._recalled[handed.slot] = self._applier.adopt(job)
+
+    def _before_sync(self) -> None:
+        """Let a sync wait for the lane's frames, because the core takes it to cover them.
+
+        It assumes no such thing of a client's write in flight, which may wait for a receipt.
+        """
+        if self._carries_frames:
+            self.recall()
 
     def _make_way(self, start: int, end: int, changes: bool) -> None:
         """Put the lane's disk operations before one that Python is about to queue."""
