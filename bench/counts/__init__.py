@@ -1,1 +1,1 @@
-"""What one request costs both nodes, in counts that the noise of a machine does not change."""
+"""What one request costs on each path, in counts that the noise of a machine does not change."""

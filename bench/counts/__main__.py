@@ -1,4 +1,4 @@
-"""`python -m bench.counts`: what a request of 4 KiB costs both nodes, counted by callgrind."""
+"""`python -m bench.counts`: what a request of 4 KiB costs on each path, counted by callgrind."""
 
 from __future__ import annotations
 

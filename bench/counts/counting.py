@@ -12,8 +12,10 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-ROOT = Path(__file__).parents[2]
+from tests.support.daemon import ROOT
+
 TIMEOUT_S = 900
+_COMPILE = ("gcc", "-O2", "-U_FORTIFY_SOURCE", "-shared", "-fPIC")
 _CALLGRIND = (
     "valgrind",
     "--quiet",
@@ -25,7 +27,7 @@ _CALLGRIND = (
 
 
 class Counts(NamedTuple):
-    """What a request costs both nodes together. Each turn also costs the event loop a poll."""
+    """What a request costs. A visit of the lane is a turn. Each turn also costs a poll."""
 
     instructions: float
     system_calls: float
@@ -34,13 +36,13 @@ class Counts(NamedTuple):
 
 
 def count(profiles: Path | None = None) -> dict[str, Counts]:
-    """Return the counts of each row, and copy callgrind's files into `profiles`.
+    """Return the counts of each row and way, and copy callgrind's files into `profiles`.
 
     It needs gcc, valgrind, io_uring, and direct I/O in $TMPDIR. Raises CalledProcessError.
     """
     with tempfile.TemporaryDirectory(prefix="repl-counts-") as folder:
         probe, source = f"{folder}/probe.so", str(Path(__file__).with_name("probe.c"))
-        subprocess.run(["gcc", "-O2", "-shared", "-fPIC", "-o", probe, source], check=True)
+        subprocess.run([*_COMPILE, "-o", probe, source], check=True)
         command = [*_CALLGRIND, f"--callgrind-out-file={folder}/out", f"--log-file={folder}/log"]
         output = subprocess.check_output(
             [*command, sys.executable, "-m", "bench.counts.driver", folder],
@@ -48,8 +50,10 @@ def count(profiles: Path | None = None) -> dict[str, Counts]:
             env=os.environ | {"LD_PRELOAD": probe, "PYTHONHASHSEED": "0"},
             timeout=TIMEOUT_S,
         )
-        found, calls = {}, _calls_in_turns(Path(folder, "log").read_text(errors="replace"))
-        for (name, own), row_calls in zip(json.loads(output).items(), calls[1:], strict=True):
+        found = {}
+        # The driver also dumps what it has counted before each row.
+        calls = _calls_in_turns(Path(folder, "log").read_text(errors="replace"))
+        for (name, own), row_calls in zip(json.loads(output).items(), calls[1::2], strict=True):
             (path,) = (p for p in Path(folder).glob("out.*") if f": {name}\n" in p.read_text())
             totals = re.search(r"^totals: (\d+)", path.read_text(), re.MULTILINE)
             assert totals is not None

@@ -1,7 +1,10 @@
 """The process under callgrind: two real data paths on real files, and a client of the primary.
 
-The driver stands in for the event loop while it counts. It runs the turns in a fixed order, and
+The driver stands in for the event loops while it counts. It runs the turns in a fixed order, and
 waits for all operations of a disk before that disk's turn. So each run has the same turns.
+
+The lane waits inside its visit, and the driver runs all else from inside that wait (`probe.c`). So
+only one node at a time can use its lane. The other takes the Python path, and is not counted.
 """
 
 from __future__ import annotations
@@ -15,69 +18,66 @@ import select
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
-import uvloop
-
-from bench.counts.rows import ROWS, Row
+from bench.counts.client import BLOCKS, Client
+from bench.counts.loop import Loop
+from bench.counts.rows import Row, Way
 from nbdserver.connection import Connection
 from nbdserver.disk.ring import Ring, open_ring
 from nbdserver.export import ExportInfo
 from nbdserver.latency import RequestLatency
-from nbdserver.protocol import NBD_CMD_READ, NBD_CMD_WRITE, NBD_REQUEST_MAGIC, REQUEST
 from repl.core import actions
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.lane import Decline
 from repl.core.volume import Volume
 from repl.disk.replica.open import open_replica
 from repl.link.connection import PeerConnection
 from repl.node.clock import volume_now_s
+from repl.node.worker.datapath.lane.share import LaneShare
 from repl.node.worker.datapath.loop import DataPath
 
-NODES = ("alpha", "beta")
+PRIMARY = "alpha"
+SECONDARY = "beta"
+NODES = (PRIMARY, SECONDARY)
+LANE_NODES = {Way.PYTHON: None, Way.PRIMARY_LANE: PRIMARY, Way.SECONDARY_LANE: SECONDARY}
 SIZE_BYTES = 64 << 20
-BLOCK_BYTES = 4096
-BLOCKS = 256
-STRIDE_BYTES = 17 * BLOCK_BYTES
-REPLY_BYTES = 16
+#: With the clocks stopped, no visit would end. A real one carries about so many at depth 1.
+REQUESTS_PER_VISIT = 64
 DEADLINE_S = 120
-_IO_URING_ENTER, _GETEVENTS = 426, 1
-
-
-class Loop(uvloop.Loop):
-    """An event loop that shows its readers."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.readers: dict[int, Callable[[], None]] = {}
-
-    def add_reader(self, fd: Any, callback: Any, *arguments: Any) -> None:  # type: ignore[override]
-        self.readers[fd] = callback
-        super().add_reader(fd, callback, *arguments)
-
-    def remove_reader(self, fd: Any) -> None:  # type: ignore[override]
-        self.readers.pop(fd, None)
-        super().remove_reader(fd)
+_IO_URING_ENTER = 426
+_GETEVENTS = 1
+_Step = ctypes.CFUNCTYPE(None)
 
 
 class Driver:
     """A pair that is in sync, with files in `folder`."""
 
     def __init__(self, folder: str) -> None:
-        self._probe, self._libc = ctypes.PyDLL(None), ctypes.CDLL(None)
-        self._probe.probe_turn.argtypes = [self._probe.probe_turn.restype] = [ctypes.py_object]
-        self._loop, self._ids = Loop(), itertools.count(1000)
-        self._by_ring: dict[int, str] = {}
+        self._libc = ctypes.CDLL(None)
+        self._probe = ctypes.PyDLL(None)
+        self._probe.probe_turn.argtypes = [ctypes.py_object]
+        self._probe.probe_turn.restype = ctypes.py_object
+        self._probe.probe_visit.argtypes = [ctypes.py_object, _Step]
+        self._probe.probe_visit.restype = ctypes.py_object
+        self._step_in_visit = _Step(self._step_beside_lane)
+        self._loops = {name: Loop() for name in NODES}
+        self._ids = itertools.count(1000)
+        #: The descriptor of each node's ring on the Python path.
+        self._rings: dict[str, int] = {}
         self._engines = {name: self._engine(folder, name) for name in NODES}
-        self._offsets = itertools.cycle(range(0, BLOCKS * STRIDE_BYTES, STRIDE_BYTES))
+        #: The node that uses its lane, and alone is counted. Without one, both are counted.
+        self._lane_node: str | None = None
+        self._is_interrupted = False
         self._turns = 0
         self._connect()
-        self._client = self._promote()
+        self._client = Client(self._promote())
 
     def _engine(self, folder: str, name: str) -> DataPath:
         os.mkdir(state_dir := f"{folder}/{name}")
-        new_id, peers = partial(next, self._ids), tuple({*NODES} - {name})
+        new_id = partial(next, self._ids)
+        peers = tuple({*NODES} - {name})
         store = open_replica(state_dir, "r0", SIZE_BYTES, f"{state_dir}.img", peers, new_id)
         volume = Volume(
             "r0",
@@ -92,11 +92,12 @@ class Driver:
 
         def ring_for(descriptor: int, direct: bool) -> tuple[Ring | None, str]:
             ring, refusal = open_ring(descriptor, direct)
-            self._by_ring |= {ring.fileno(): name} if ring else {}
+            if ring is not None:
+                self._rings[name] = ring.fileno()
             return ring, refusal
 
         engine = DataPath(
-            self._loop,
+            self._loops[name],
             volume,
             store,
             on_note=lambda _note: None,
@@ -109,6 +110,7 @@ class Driver:
         if engine.fallback:
             sys.exit(f"The counts need direct I/O and io_uring: {engine.fallback}")
         engine.verify_host.open(state_dir, keeps_digests=True)
+        engine.lane.is_enabled = False
         engine.start()
         return engine
 
@@ -116,77 +118,124 @@ class Driver:
         for name, other, sock in zip(NODES, NODES[::-1], socket.socketpair(), strict=True):
             engine = self._engines[name]
             receivers = partial(engine.frames_received, other), partial(engine.peer_lost, other)
-            engine.add_peer(other, PeerConnection(self._loop, sock, *receivers, 5.0))
+            engine.add_peer(other, PeerConnection(self._loops[name], sock, *receivers, 5.0))
         peers = [p for each in self._engines.values() for p in each.volume.state.peers.values()]
         self._run_until(lambda: all(each.is_established for each in peers))
 
     def _promote(self) -> socket.socket:
-        engine = self._engines[NODES[0]]
+        engine = self._engines[PRIMARY]
         engine.command(actions.Promote(PromoteRequest()))
         self._run_until(lambda: engine.volume.serving)
         ours, theirs = socket.socketpair()
-        connection = Connection(self._loop, theirs, ExportInfo("r0", SIZE_BYTES), engine)
+        connection = Connection(self._loops[PRIMARY], theirs, ExportInfo("r0", SIZE_BYTES), engine)
         connection.latency = RequestLatency()
         engine.add_client(connection)
-        self._run_until(lambda: theirs.fileno() in self._loop.readers)
+        self._run_until(lambda: theirs.fileno() in self._loops[PRIMARY].readers)
         return ours
 
     def _run_until(self, holds: Callable[[], object]) -> None:
         until_s = time.monotonic() + DEADLINE_S
         while not holds():
             assert time.monotonic() < until_s, "the pair is stuck"
-            self._loop.run_until_complete(asyncio.sleep(0.001))
+            self._run_loops()
 
-    def _ready(self) -> list[int]:
-        return select.select([*self._loop.readers, self._client.fileno()], [], [], 0)[0]
+    def _run_loops(self) -> None:
+        for loop in self._loops.values():
+            loop.run_until_complete(asyncio.sleep(0.001))
 
-    def _next_turn(self) -> bool:
+    def _next_turn(self, nodes: Sequence[str]) -> bool:
         """Run a turn for a socket, or else for a disk. Return False if none has anything."""
-        ready = [fd for fd in self._ready() if fd in self._loop.readers and fd not in self._by_ring]
-        for fd, name in self._by_ring.items():
-            if not ready and (disk := self._engines[name].disk).pending:
+        for name in nodes:
+            watched = [fd for fd in self._loops[name].readers if fd != self._rings[name]]
+            if ready := select.select(watched, [], [], 0)[0]:
+                self._turn(name, min(ready))
+                return True
+        for name in nodes:
+            disk = self._engines[name].disk
+            if disk.pending:
                 count = len(disk.running()) or 1
-                self._libc.syscall(_IO_URING_ENTER, fd, 0, count, _GETEVENTS, None, 0)
-                ready = [fd]
-        if ready:
-            self._turns += 1
-            self._probe.probe_turn(self._loop.readers[min(ready)])
-        return bool(ready)
+                self._libc.syscall(
+                    _IO_URING_ENTER, self._rings[name], 0, count, _GETEVENTS, None, 0
+                )
+                self._turn(name, self._rings[name])
+                return True
+        return False
 
-    def _ask(self, command: int, count: int) -> None:
-        """Send requests together, and run turns until they are answered and all is quiet."""
-        length = BLOCK_BYTES if command in (NBD_CMD_READ, NBD_CMD_WRITE) else 0
-        payload = b"x" * length if command == NBD_CMD_WRITE else b""
-        offsets = [next(self._offsets) if length else 0 for _ in range(count)]
-        packed = partial(REQUEST.pack, NBD_REQUEST_MAGIC, 0, command, bytes(8))
-        self._client.sendall(b"".join(packed(each, length) + payload for each in offsets))
-        left_bytes = count * (REPLY_BYTES + length - len(payload))
-        while left_bytes:
-            while self._next_turn():
-                pass
-            self._run_until(self._ready)  # only a commit's thread needs the event loop
-            if self._client.fileno() in self._ready():
-                reply = self._client.recv(left_bytes)
-                assert reply, "the primary has closed the connection"
-                left_bytes -= len(reply)
+    def _turn(self, name: str, fd: int) -> None:
+        callback = self._loops[name].readers[fd]
+        if self._lane_node in (None, name):
+            self._turns += 1
+            self._probe.probe_turn(callback)
+        else:
+            callback()
+
+    def _visit(self) -> bool:
+        """Run the lane's visit. Return False if none is scheduled, or it ran out of work."""
+        if self._lane_node is None:
+            return False
+        loop = self._loops[self._lane_node]
+        visit = loop.visit
+        if visit is None:
+            return False
+        loop.visit = None
+        self._is_interrupted = False
+        self._turns += 1
+        self._probe.probe_visit(visit, self._step_in_visit)
+        if self._is_interrupted:
+            os.eventfd_read(loop.interrupt_fd)
+        return not self._is_interrupted
+
+    def _step_beside_lane(self) -> None:
+        """Let the other node or the client take a step. If neither can, end the lane's visit."""
+        assert self._lane_node is not None
+        others = [name for name in NODES if name != self._lane_node]
+        if not (self._next_turn(others) or self._client.step()):
+            self._is_interrupted = True
+            os.eventfd_write(self._loops[self._lane_node].interrupt_fd, 1)
 
     def _run(self, row: Row) -> None:
-        for _ in range(BLOCKS // row.depth):
-            for command in row.commands:
-                self._ask(command, row.depth)
+        """Send a row's requests. The client takes a step only when all else is quiet."""
+        for _ in range(BLOCKS // REQUESTS_PER_VISIT):
+            self._client.plan(row, REQUESTS_PER_VISIT)
+            until_s = time.monotonic() + DEADLINE_S
+            while not self._client.is_done:
+                assert time.monotonic() < until_s, "the pair is stuck"
+                has_turned = self._next_turn(NODES)
+                has_visited = self._visit()
+                if not (has_turned or has_visited or self._client.step() or self._client.is_done):
+                    self._run_loops()  # only a commit's thread needs an event loop
+
+    def _take(self, way: Way) -> None:
+        """Turn the lane on for the node of this way, and off for the other."""
+        if self._lane_node is not None:
+            self._engines[self._lane_node].lane.is_enabled = False
+            while self._loops[self._lane_node].visit is not None:
+                self._visit()
+        self._lane_node = LANE_NODES[way]
+        if self._lane_node is not None:
+            lane = self._engines[self._lane_node].lane
+            if lane.unavailable is not None:
+                sys.exit(f"The counts need the lane: {lane.unavailable}")
+            lane.is_enabled = True
+            lane.share = LaneShare(Decline.OFF)  # with the clocks stopped, no rest would end
 
     def count(self) -> dict[str, dict[str, int]]:
-        """Write a file of counts for each row. Return its requests, turns and clock readings."""
-        for row in ROWS.values():  # this sets the write intents, and warms the caches
-            self._run(row)
+        """Write a file of counts for each way and row. Return the counts taken here."""
+        for way in Way:  # this sets the write intents, and warms the caches
+            self._take(way)
+            for row in way.rows.values():
+                self._run(row)
         self._probe.probe_start()
-        self._probe.probe_dump(b"warm-up")
         found = {}
-        for name, row in ROWS.items():
-            self._turns = 0
-            self._run(row)
-            readings = self._probe.probe_dump(name.encode())
-            found[name] = {"requests": BLOCKS, "turns": self._turns, "clocks": readings}
+        for way in Way:
+            self._take(way)
+            for name, row in way.rows.items():
+                self._probe.probe_dump(b"between rows")
+                self._turns = 0
+                self._run(row)
+                readings = self._probe.probe_dump(way.title_of(name).encode())
+                own = {"requests": BLOCKS, "turns": self._turns, "clocks": readings}
+                found[way.title_of(name)] = own
         return found
 
 

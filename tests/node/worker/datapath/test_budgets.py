@@ -3,34 +3,47 @@
 Lower a budget after a gain. Raise one only with the reason in the commit.
 """
 
-import contextlib
 import platform
 import sys
 
 import pytest
 
-from bench.counts.counting import ROOT, count
+from bench.counts.counting import Counts, count
+from bench.counts.rows import Way
 from nbdserver.disk.ring import open_ring
 
-#: By row: system calls, clock readings and turns for each request.
-EXACT = {
-    "write, depth 1": (8, 13, 5),
-    "write, depth 32": (8 / 32, 13 / 32, 5 / 32),
-    "read, depth 1": (5, 9, 2),
-    "read, depth 32": (5 / 32, 9 / 32, 2 / 32),
-    "write and flush": (20, 28, 9),
+#: Instructions, system calls, clock readings and turns for each request.
+BUDGETS = {
+    Way.PYTHON: {
+        "write, depth 1": Counts(618_000, 8, 13, 5),
+        "write, depth 32": Counts(294_000, 0.25, 0.41, 0.16),
+        "read, depth 1": Counts(210_000, 5, 9, 2),
+        "read, depth 32": Counts(66_700, 0.16, 0.28, 0.06),
+        "write and flush": Counts(1_137_000, 20, 28, 9),
+    },
+    Way.PRIMARY_LANE: {
+        "write, depth 1": Counts(26_900, 8.04, 6.12, 0.02),
+        "write, depth 32": Counts(18_300, 0.28, 0.31, 0.02),
+        "read, depth 1": Counts(15_600, 7.03, 5.12, 0.02),
+        "read, depth 32": Counts(6_430, 0.25, 0.28, 0.02),
+        "write and flush": Counts(47_300, 18.04, 13.12, 0.02),
+    },
+    Way.SECONDARY_LANE: {
+        "write, depth 1": Counts(22_100, 5.03, 4.12, 0.02),
+        "write, depth 32": Counts(16_400, 0.19, 0.25, 0.02),
+        "write and flush": Counts(36_500, 11.05, 7.15, 0.02),
+    },
 }
-#: Thousands of instructions, in the order of the rows, by Python, machine and REPL_OPT_LEVEL.
-INSTRUCTIONS = {
-    ((3, 11), "x86_64", "0"): (228, 108.3, 66.6, 25.1, 420),
-    ((3, 11), "x86_64", "2"): (80.3, 41.8, 24.4, 8.9, 148.3),
-}
-#: A rare commit adds to the exact counts. Another compiler changes the instructions.
-EXACT_MARGIN, INSTRUCTIONS_MARGIN = 1.015, 1.05
-STAMP = ROOT / "compiled-stamp"
+#: The budgets for instructions hold for this Python and this machine. The others hold everywhere.
+COUNTS_INSTRUCTIONS = sys.version_info[:2] == (3, 11) and platform.machine() == "x86_64"
+#: Another compiler changes the instructions by a few percent.
+INSTRUCTIONS_MARGIN = 1.05
+#: A rare commit adds to the other counts. One more call for each batch of 32 adds more than this.
+EXACT_MARGIN = 1.015
+EXACT_SLACK = 0.02
+ATTEMPTS = 3
 
 
-@pytest.mark.skipif(not STAMP.exists(), reason="the budgets are those of the compiled build")
 @pytest.mark.timeout(900)
 def test_a_request_stays_within_its_budgets():
     ring, refusal = open_ring(0, False)
@@ -39,17 +52,28 @@ def test_a_request_stays_within_its_budgets():
     ring.close()
     # On a busy machine, a turn can wait for a commit's thread to release the GIL. That only ever
     # adds to the counts, so one run within the budgets proves them.
-    for _ in range(2):
-        with contextlib.suppress(AssertionError):
-            return assert_within_budgets(count())
-    return assert_within_budgets(count())
+    for _ in range(ATTEMPTS):
+        missed = missed_budgets(count())
+        if not missed:
+            break
+    assert not missed, "\n".join(missed)
 
 
-def assert_within_budgets(counts):
-    assert counts.keys() == EXACT.keys()
-    for name, budgets in EXACT.items():
-        for found, budget in zip(counts[name][1:], budgets, strict=True):
-            assert budget / 2 < found <= budget * EXACT_MARGIN, (name, counts[name])
-    build = sys.version_info[:2], platform.machine(), STAMP.read_text().split()[1]
-    for name, thousands in zip(EXACT, INSTRUCTIONS.get(build, ()), strict=False):
-        assert counts[name].instructions <= 1000 * thousands * INSTRUCTIONS_MARGIN, counts
+def missed_budgets(counts):
+    """Return a line for each row that costs more than its budget, or implausibly little."""
+    budgets = {way.title_of(row): each for way in Way for row, each in BUDGETS[way].items()}
+    assert counts.keys() == budgets.keys()
+    return [
+        f"{title}: {counts[title]}, and the budget is {budget}"
+        for title, budget in budgets.items()
+        if not is_within(counts[title], budget)
+    ]
+
+
+def is_within(found, budget):
+    for value, allowed in zip(found[1:], budget[1:], strict=True):
+        if not allowed / 2 < value <= max(allowed * EXACT_MARGIN, allowed + EXACT_SLACK):
+            return False
+    if not COUNTS_INSTRUCTIONS:
+        return True
+    return budget.instructions / 2 < found.instructions <= budget.instructions * INSTRUCTIONS_MARGIN
