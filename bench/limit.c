@@ -8,8 +8,8 @@
  * uses O_DIRECT and io_uring. Without, it calls pread and pwrite on the page cache. While at most
  * one request is in flight, it polls for 300 us before it sleeps.
  *
- * Each COST adds the work of one of the product's safety rules, but not its safety. Give both nodes
- * the same ones.
+ * Each COST adds the work of one of the product's rules, but not its benefit. Give both nodes the
+ * same ones.
  *
  *   --receipts       The primary writes to its disk only after the secondary has received the write.
  *   --checksums      Both nodes compute the CRC32C of each payload.
@@ -17,6 +17,8 @@
  *   --periodic-sync  The primary syncs after 4,096 writes without a flush.
  *   --checks         A node looks for a writeback error and a truncation after each batch of reads,
  *                    and after each sync.
+ *   --structured     A client that asks gets its reads as structured replies, which cost it more
+ *                    receive calls.
  *
  * It has no metadata and no order between overlapping writes. It trusts its peer and its clients,
  * and ends at the first surprise. It must never grow a feature. It prints "ready" when it can be
@@ -77,6 +79,7 @@ enum {
 /* NBD, proto.md of the NBD project: newstyle fixed handshake, simple replies. */
 enum {
     NBD_OPT_EXPORT_NAME = 1, NBD_OPT_ABORT = 2, NBD_OPT_INFO = 6, NBD_OPT_GO = 7,
+    NBD_OPT_STRUCTURED_REPLY = 8, NBD_REPLY_FLAG_DONE = 1, NBD_REPLY_TYPE_OFFSET_DATA = 1,
     NBD_REP_ACK = 1, NBD_REP_INFO = 3, NBD_INFO_EXPORT = 0,
     NBD_CMD_READ = 0, NBD_CMD_WRITE = 1, NBD_CMD_DISC = 2, NBD_CMD_FLUSH = 3,
     /* has flags, flush, several connections see the same */
@@ -85,7 +88,7 @@ enum {
 static const uint64_t NBD_MAGIC = 0x4e42444d41474943, NBD_OPTION_MAGIC = 0x49484156454f5054,
                       NBD_OPTION_REPLY_MAGIC = 0x3e889045565a9;
 static const uint32_t NBD_REP_ERR_UNSUP = 0x80000001, NBD_REQUEST_MAGIC = 0x25609513,
-                      NBD_REPLY_MAGIC = 0x67446698;
+                      NBD_REPLY_MAGIC = 0x67446698, NBD_STRUCTURED_REPLY_MAGIC = 0x668e33ef;
 
 struct request {
     uint32_t magic;
@@ -99,9 +102,19 @@ struct reply {
     uint64_t cookie;
 } __attribute__((packed));
 
+/* What precedes the data in a structured reply to a read. */
+struct data_chunk {
+    uint32_t magic;
+    uint16_t flags, type;
+    uint64_t cookie;
+    uint32_t length;
+    uint64_t offset;
+} __attribute__((packed));
+
 /* What a turn sends to one socket, in one call. */
 struct connection {
     int fd;  /* -1: none */
+    bool is_structured;
     int in_flight, pieces_used;
     struct iovec pieces[2 * SLOTS];
 };
@@ -114,13 +127,14 @@ struct slot {
     int waits;
     unsigned char *data;
     struct reply receipt;
+    struct data_chunk chunk;
 };
 
 static int file_fd;
 static uint64_t file_bytes;
 static bool is_direct, is_secondary;
 static struct {
-    bool receipts, checksums, kernel_thread, periodic_sync, checks;
+    bool receipts, checksums, kernel_thread, periodic_sync, checks, structured;
 } costs;
 static struct connection clients[CLIENTS_MAX], peer = {.fd = -1};
 static struct slot slots[SLOTS];
@@ -314,12 +328,30 @@ static void check_after_sync(void)
 
 /* Requests. */
 
+/* Add the header of a read's only chunk to its client's output. */
+static void add_chunk_header(struct slot *slot)
+{
+    slot->chunk = (struct data_chunk){
+        .magic = htobe32(NBD_STRUCTURED_REPLY_MAGIC),
+        .flags = htobe16(NBD_REPLY_FLAG_DONE),
+        .type = htobe16(NBD_REPLY_TYPE_OFFSET_DATA),
+        .cookie = slot->reply.cookie,
+        .length = htobe32(sizeof slot->chunk.offset + be32toh(slot->request.length)),
+        .offset = slot->request.offset,
+    };
+    add_piece(slot->client, &slot->chunk, sizeof slot->chunk);
+}
+
 static void done(struct slot *slot)
 {
     if (--slot->waits)
         return;
-    add_piece(slot->client, &slot->reply, sizeof slot->reply);
-    if (be16toh(slot->request.type) == NBD_CMD_READ)
+    bool is_read = be16toh(slot->request.type) == NBD_CMD_READ;
+    if (is_read && slot->client->is_structured)
+        add_chunk_header(slot);
+    else
+        add_piece(slot->client, &slot->reply, sizeof slot->reply);
+    if (is_read)
         add_piece(slot->client, slot->data, be32toh(slot->request.length));
     slot->client->in_flight--;
     answered[answers++] = (int)(slot - slots);
@@ -412,7 +444,7 @@ static void take_requests(struct connection *client)
         struct slot *slot = taken[count++] = &slots[spare[--spares]];
         struct reply reply = {.magic = htobe32(NBD_REPLY_MAGIC), .cookie = request.cookie};
         request.cookie = (uint64_t)(slot - slots);
-        *slot = (struct slot){client, request, reply, 1, slot->data, {0}};
+        *slot = (struct slot){client, request, reply, 1, slot->data, {0}, {0}};
         client->in_flight++;
         if (type == NBD_CMD_WRITE) {
             take(client->fd, &received, slot->data, length);
@@ -487,7 +519,7 @@ static void option_reply(int fd, uint32_t option, uint32_t type, const void *dat
 }
 
 /* True when the client may send requests. */
-static bool shake_hands(int fd)
+static bool shake_hands(int fd, struct connection *client)
 {
     struct { uint64_t magic, option_magic; uint16_t flags; } __attribute__((packed)) hello = {
         htobe64(NBD_MAGIC), htobe64(NBD_OPTION_MAGIC), htobe16(3)};
@@ -496,6 +528,7 @@ static bool shake_hands(int fd)
     struct { uint64_t magic; uint32_t option, count; } __attribute__((packed)) asked;
     unsigned char data[4096];
     uint32_t flags;
+    client->is_structured = false;
     send_bytes(fd, &hello, sizeof hello);
     receive_bytes(fd, &flags, sizeof flags);
     for (;;) {
@@ -507,6 +540,10 @@ static bool shake_hands(int fd)
         if (option == NBD_OPT_GO || option == NBD_OPT_INFO)
             option_reply(fd, option, NBD_REP_INFO, &info, sizeof info);
         bool known = option == NBD_OPT_GO || option == NBD_OPT_INFO || option == NBD_OPT_ABORT;
+        if (option == NBD_OPT_STRUCTURED_REPLY && costs.structured) {
+            client->is_structured = true;
+            known = true;
+        }
         option_reply(fd, option, known ? NBD_REP_ACK : NBD_REP_ERR_UNSUP, NULL, 0);
         if (option == NBD_OPT_GO)
             return true;
@@ -525,7 +562,7 @@ static void accept_client(int listener)
     struct connection *client = clients;
     while (client < clients + CLIENTS_MAX && (client->fd >= 0 || client->in_flight))
         client++;
-    if (client < clients + CLIENTS_MAX && (is_secondary || shake_hands(fd)))
+    if (client < clients + CLIENTS_MAX && (is_secondary || shake_hands(fd, client)))
         client->fd = fd;
     else
         close(fd);
@@ -612,6 +649,8 @@ static bool add_cost(const char *option)
         costs.periodic_sync = true;
     else if (!strcmp(option, "--checks"))
         costs.checks = true;
+    else if (!strcmp(option, "--structured"))
+        costs.structured = true;
     else
         return false;
     return true;

@@ -15,8 +15,8 @@ from tests.support.daemon import PORTS, ROOT
 SOURCE = ROOT / "bench/limit.c"
 BUILD_FOLDER = ROOT / "build/bench"
 COMPILE = ("gcc", "-O2", "-Wall", "-Wextra", "-Werror")
-#: The program's options that each add the cost of one of our safety rules.
-COSTS = ("receipts", "checksums", "kernel-thread", "periodic-sync", "checks")
+#: The program's options that each add the cost of one of our rules.
+COSTS = ("receipts", "checksums", "kernel-thread", "periodic-sync", "checks", "structured")
 
 
 def compiled() -> Path:

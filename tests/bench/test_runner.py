@@ -23,6 +23,7 @@ from bench.results import Sample
 from bench.runner import Runner
 from bench.targets import TARGETS, Over
 from tests.bench import runs
+from tests.support import libnbd
 from tests.support.attached import own_mounts
 
 MIB = 1 << 20
@@ -208,6 +209,18 @@ def test_limit_answers_flushes_mixes_and_large_blocks(
         assert [not each & os.O_DIRECT for each in written] == [is_cached] * 2
     assert not runner.alive(served)
     assert not list(started_in.iterdir()), "fio leaves nothing where it was started"
+
+
+@pytest.mark.parametrize("costs", [(), ("structured",)])
+def test_limit_sends_structured_replies_only_with_that_cost(tmp_path, costs):
+    limit = Limit("limit", "C baseline", replicated=False, costs=costs)
+    with limit.serve(Place(tmp_path, MIB, is_cached=False)) as served:
+        handle = libnbd.load().NBD()
+        handle.connect_uri(served.uri)
+        handle.pwrite(b"x" * 4096, 8192)
+        assert handle.get_structured_replies_negotiated() is bool(costs)
+        assert handle.pread(4096, 8192) == b"x" * 4096
+        handle.shutdown()
 
 
 def test_every_stage_has_a_size_in_whole_blocks() -> None:
