@@ -122,6 +122,8 @@ class ForwardingBackend:
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
         """Run a turn for a client's requests."""
+        if self.data_path is not None and not self.gateway.term:
+            self.data_path.lane.share.on_forwarded(volume_now_s())
         gateway, reads, left = self.gateway, 0, len(requests)
         for request in requests:
             writes = changes_data(request.command)

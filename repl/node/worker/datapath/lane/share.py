@@ -56,6 +56,14 @@ class LaneShare:
         self.reason = reason
         self.rests_until_s = max(self.rests_until_s, now_s + REFUSED_REST_S)
 
+    def on_forwarded(self, now_s: float) -> None:
+        """Record that this node has forwarded a client's request to the primary.
+
+        That request and its reply each end the lane's run, which costs more than the lane saves.
+        """
+        self.reason = Decline.FORWARDING
+        self.rests_until_s = now_s + REST_S
+
     def _begin_sample(self) -> None:
         self._sample_carried = 0
         self._sample_declined = 0
