@@ -16,6 +16,9 @@ typedef struct {
     double until_s;
     double rest_until_s;
     double rest_s;
+    /* The time that was lately lost to other processes, and when that was last counted. */
+    double lost_s;
+    double counted_s;
     /* The time spent on it since the start of the run. */
     double spun_s;
 } Spin;

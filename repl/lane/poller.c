@@ -13,13 +13,16 @@
 /* As in busy_poll.py, which gives the reasons. */
 static const double WINDOW_S = 300e-6;
 static const double CROWDED_S = 1e-3;
+static const double REST_S_MIN = 0.1;
 static const double REST_S_MAX = 2.0;
+/* Polling goes on while others take at most this share of the time, or this much beyond it. */
+static const double TOLERATED_SHARE = 0.2;
+static const double LOST_S_MAX = 9e-3;
 enum {
     REQUESTS_MAX = 4,
     BYTES_MAX = 32 << 10,
     STREAK_ROUNDS = 8,
     LATE_ROUNDS = 2,
-    REST_FACTOR = 32,
 };
 /* The longest wait while the event loop cannot be watched, or a submission must be repeated. */
 enum { SHORT_WAIT_MS = 1 };
@@ -68,18 +71,31 @@ static bool may_spin(const Spin *spin, double now_s)
            now_s < spin->until_s;
 }
 
-/* Let others have the CPU, and return the time. Stop polling for a while if they keep it long. */
+/* Record a long yield. Stop polling for a while if there have been several in a short time.
+ *
+ * A single one says little: the daemon's own processes need a millisecond now and then.
+ */
+static void note_crowded(Spin *spin, double now_s, double yielded_s)
+{
+    double forgiven_s = (now_s - spin->counted_s) * TOLERATED_SHARE;
+    spin->lost_s = Py_MAX(spin->lost_s - forgiven_s, 0) + Py_MIN(yielded_s, LOST_S_MAX / 3);
+    spin->counted_s = now_s;
+    if (spin->lost_s < LOST_S_MAX)
+        return;
+    bool is_again = now_s - spin->rest_until_s < spin->rest_s;
+    spin->rest_s = Py_MIN(is_again ? 4 * spin->rest_s : REST_S_MIN, REST_S_MAX);
+    spin->rest_until_s = now_s + spin->rest_s;
+    spin->lost_s = 0;
+}
+
+/* Let others have the CPU, and return the time. */
 static double give_way(Spin *spin, double before_s)
 {
     sched_yield();
     double now_s = clock_now_s();
-    double lost_s = now_s - before_s;
-    spin->spun_s += lost_s;
-    if (lost_s > CROWDED_S) {
-        bool is_again = now_s - spin->rest_until_s < spin->rest_s;
-        spin->rest_s = Py_MIN(is_again ? 4 * spin->rest_s : REST_FACTOR * lost_s, REST_S_MAX);
-        spin->rest_until_s = now_s + spin->rest_s;
-    }
+    spin->spun_s += now_s - before_s;
+    if (now_s - before_s > CROWDED_S)
+        note_crowded(spin, now_s, now_s - before_s);
     return now_s;
 }
 
