@@ -76,6 +76,7 @@ class Stepper(Rules):
         """Start all that can start, and return the effects."""
     def answer(self) -> list[tuple[Any, ...]]:
         """Return the replies that may leave at the time of the last `tick`."""
+    def used_slots(self) -> int: ...
     def needs_core(self) -> bool:
         """Return whether the run must end."""
 

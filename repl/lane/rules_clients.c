@@ -88,6 +88,11 @@ static bool has_credit(Rules *rules, const Slot *slot)
 
 static bool may_begin_write(Rules *rules, Slot *slot)
 {
+    /* Its header may have come under an earlier grant than the end of its payload. */
+    if (!rules->grant.may_write) {
+        rules_decline(rules, slot->header.stream, DECLINE_NO_GRANT);
+        return false;
+    }
     /* The write barrier may have closed while this write waited. */
     if (!rules->clients[slot->header.stream].may_write) {
         rules_decline(rules, slot->header.stream, DECLINE_NEW_WRITER);

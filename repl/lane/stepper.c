@@ -187,6 +187,11 @@ static PyObject *answer(Stepper *self, PyObject *Py_UNUSED(unused))
     return effects_of(self, rules_answer);
 }
 
+static PyObject *used_slots(Stepper *self, PyObject *Py_UNUSED(unused))
+{
+    return PyLong_FromLong(self->base.rules.slots.used);
+}
+
 static PyObject *needs_core(Stepper *self, PyObject *Py_UNUSED(unused))
 {
     return PyBool_FromLong(self->base.rules.needs_core);
@@ -203,6 +208,7 @@ static PyMethodDef methods[] = {
     {"sync_ended", METHOD(sync_ended), METH_O, NULL},
     {"advance", METHOD(advance), METH_NOARGS, NULL},
     {"answer", METHOD(answer), METH_NOARGS, NULL},
+    {"used_slots", METHOD(used_slots), METH_NOARGS, NULL},
     {"needs_core", METHOD(needs_core), METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -141,6 +141,11 @@ class LaneAccess:
             return Permit(grant, ("frames", index, receiver), names, None)
         return self.permit_nothing(conditions, Decline.ROLE)
 
+    @property
+    def sender_name(self) -> str:
+        """The node whose frames the lane could carry, or ""."""
+        return next((peer.name for peer in self._linked_peers() if peer and peer.receiving), "")
+
     def _grant(
         self,
         conditions: Conditions,

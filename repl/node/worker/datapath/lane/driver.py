@@ -184,7 +184,11 @@ class LaneDriver:
         if now_s < self.share.rests_until_s or not connection.may_lend_input:
             return False
         if isinstance(connection, PeerConnection):
-            is_expected = stream is not None or now_s < self._frames_expected_until_s
+            # Only the primary's link gets a stream. No visit would read that to a third node.
+            is_sender = self._host.peers.get(self._volume.lane.sender_name) is connection
+            is_expected = stream is not None or (
+                is_sender and now_s < self._frames_expected_until_s
+            )
             return is_expected and not connection.has_hidden_input
         if stream is None and self._free_client_index() is None:
             self.share.reason = Decline.LIMIT
