@@ -53,7 +53,7 @@ class BadSectors:
         self._damage.on_marks_changed()
 
     def _on_start(self, node: Node) -> None:
-        port, backing = node.client_port, node.work._backing
+        port, backing = node.client_port, node.work.backing
         read, preadv = type(port)._read, backing.preadv
 
         def client_read(op: Op, before: bytearray) -> None:
@@ -89,7 +89,8 @@ class BadSectors:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} loses its replica: {reason}")
             node.disk_failed(reason)
 
-        node.work._applier._failed, node.work.is_chunk_readable = failed, is_chunk_readable
+        port.has_bad_sector = lambda op: bool(self._bad(node, op.offset, op.length))
+        node.work.applier._failed, node.work.is_chunk_readable = failed, is_chunk_readable
         port._read, backing.preadv, backing.read_back_at_sync = client_read, digest_read, rewritten
 
     # covers: drbd/io-errors

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from tests.sim.disk import SECTOR_BYTES
+from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.ledger import Op, OpKind
 
 if TYPE_CHECKING:
@@ -43,6 +43,8 @@ class Load:
     roams: bool = False
     #: With `export = "any"`: the share of its connections that may be forwarded.
     rides: float = 0.0
+    #: The share of its ranges that are moved to whole blocks of 4 KiB.
+    aligned: float = 0.0
 
 
 class Client:
@@ -207,4 +209,8 @@ class Client:
         offset = area + choice.randrange(load.area_bytes // SECTOR_BYTES) * SECTOR_BYTES
         longest = load.longest_bytes // SECTOR_BYTES
         sectors = choice.choice((1, 1, 8, 8, choice.randint(1, longest)))
-        return offset, min(sectors * SECTOR_BYTES, size_bytes - offset)
+        length = sectors * SECTOR_BYTES
+        if load.aligned and self.world.dice.lane.random() < load.aligned:
+            offset -= offset % BLOCK_BYTES
+            length += -length % BLOCK_BYTES
+        return offset, min(length, size_bytes - offset)

@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, cast
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.ledger import WRITES, Op, OpKind
+from tests.sim.peer_port import UNSENT_BYTES_MAX
 from tests.sim.requests import give
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
     from tests.sim.client import Client
+    from tests.sim.lane.driver import SimulatedDriver
     from tests.sim.node import Node
 
 _EVENTS = {
@@ -49,7 +51,13 @@ class ClientPort:
 
     @property
     def writes(self) -> list[Op]:
-        return [op for op in self._in_flight if op.kind in WRITES]
+        """The writes that may still have an effect."""
+        writes = [op for op in self._in_flight if op.kind in WRITES]
+        return [op for op in writes if self._lane is None or not self._lane.will_drop(op)]
+
+    @property
+    def _lane(self) -> SimulatedDriver | None:
+        return self._node.lane if self._node.client_port is self else None
 
     @property
     def ghosts(self) -> int:
@@ -70,6 +78,8 @@ class ClientPort:
 
     def detach(self, client: Client, noticed_s: float | None = None) -> None:
         self.clients.remove(client)
+        if self._lane is not None:
+            self._lane.on_client_left(client)
 
     # What only a gateway acts on.
 
@@ -90,7 +100,10 @@ class ClientPort:
     def submit(self, op: Op) -> None:
         """A request of a client that is attached here."""
         self.enter(op)
-        self._node.backlog.unless_frozen(lambda: self._take(op))
+        if self._lane is not None:
+            self._lane.submit(op)
+        else:
+            self._node.backlog.unless_frozen(lambda: self.take(op))
 
     def enter(self, op: Op) -> None:
         """The request is in flight from now on."""
@@ -103,7 +116,13 @@ class ClientPort:
     def _must_stall(self) -> bool:
         return bool(self._stalled) or self._node.port.congested
 
-    def _take(self, op: Op) -> None:
+    @property
+    def credit_bytes(self) -> int:
+        """The payload that the lane may send."""
+        return 0 if self._must_stall else UNSENT_BYTES_MAX
+
+    def take(self, op: Op) -> None:
+        """The Python path receives a request."""
         if op not in self._in_flight or not self._node.running:
             return  # it waited in a socket that was closed meanwhile
         if self._must_stall:
@@ -162,16 +181,26 @@ class ClientPort:
         A slow one may return what was there when it began, whatever happened since.
         """
         node = self._node
+        before = self.begin_read(op)
+        if node.world.dice.disks.random() < CACHED:
+            self._read(op, before)
+        else:
+            node.later(node.world.disk_delay_s(node), lambda: self._read(op, before))
+
+    def begin_read(self, op: Op) -> bytearray:
+        """Check that a read may begin, and return what the disk shows now."""
+        node = self._node
         node.world.check_serves(node, op)
         if node.laws.record.inconsistent:
             raise Violation(Rule.INCONSISTENT, f"{node.name}: {op} from an inconsistent copy")
         before = node.data.image[op.offset : op.offset + op.length]
         assert op.ledger is not None
         op.ledger.check(before, f"{op} on {node.name}", op.offset)
-        if node.world.dice.disks.random() < CACHED:
-            self._read(op, before)
-        else:
-            node.later(node.world.disk_delay_s(node), lambda: self._read(op, before))
+        return before
+
+    def has_bad_sector(self, op: Op) -> bool:
+        """Seeds with bad sectors replace this."""
+        return False
 
     def _read(self, op: Op, before: bytearray) -> None:
         node = self._node
@@ -183,16 +212,21 @@ class ClientPort:
             node.disk_failed(f"read: {error}")
             node.core.forget(op)
             return
+        if cast("Client", op.owner).holds(op):
+            self.check_read(op, before, found)
+        self.end_read(op, found)
+
+    def end_read(self, op: Op, found: bytes) -> None:
+        """Send a read's data to its client."""
         self._in_flight.discard(op)
         assert op.ledger is not None
         client = cast("Client", op.owner)
         if client.holds(op):
-            self._check_read(op, before, found)
             op.acked, op.found = True, found
             client.answered(op)
         op.ledger.given_up(op)
 
-    def _check_read(self, op: Op, before: bytearray, found: bytes) -> None:
+    def check_read(self, op: Op, before: bytearray, found: bytes) -> None:
         assert op.ledger is not None
         what = f"{op} on {self._node.name}"
         for place in range(0, op.length, SECTOR_BYTES):
@@ -208,16 +242,18 @@ class ClientPort:
         if client.holds(op):
             self.clients.remove(client)
             client.detached()
-        self._free(op)
+            if self._lane is not None:
+                self._lane.close_clients(client)
+        self.free(op)
 
     def reject(self, op: Op) -> None:
         """A write has changed nothing, and gets an error."""
         client = cast("Client", op.owner)
-        self._free(op)
+        self.free(op)
         if client.holds(op):
             client.answered(op)
 
-    def _free(self, op: Op) -> None:
+    def free(self, op: Op) -> None:
         """The engine is done with a request that nobody waits for."""
         self._in_flight.discard(op)
         self._node.laws.forgotten(op)
@@ -229,9 +265,11 @@ class ClientPort:
         for client in list(self.clients):
             client.detached()
         self.clients.clear()
+        if self._lane is not None:
+            self._lane.close_clients()
 
     def end(self, *, silent: bool) -> None:
         """The process is gone, with all that it had not answered; `silent`: with its machine."""
         self.abandon()
         for op in list(self._in_flight):
-            self._free(op)
+            self.free(op)

@@ -12,8 +12,6 @@ import random
 class Dice:
     """One generator for each purpose."""
 
-    __slots__ = ("arbiter", "clients", "disks", "forwarding", "ids", "link", "plan", "world")
-
     def __init__(self, seed: int) -> None:
         #: The configuration and the steps of the scenario, drawn before it begins.
         self.plan = random.Random(f"{seed} plan")
@@ -29,5 +27,7 @@ class Dice:
         self.arbiter = random.Random(f"{seed} arbiter")
         #: When the gateways dial, and how soon they notice that a client has left.
         self.forwarding = random.Random(f"{seed} forwarding")
+        #: All that concerns the lane.
+        self.lane = random.Random(f"{seed} lane")
         #: Everything else that happens by chance while the world runs.
         self.world = random.Random(f"{seed} world")

@@ -183,25 +183,27 @@ class DiskWork:
         self._pins = _pinned_blocks(lambda at, n: node.data.pread(at, n), metadata)
         if trust is Trust.REFUTED:
             self._pins.forget()
-        self._backing = _Backing(node)
-        backing = cast(Backing, self._backing)
+        self.backing = _Backing(node)
+        backing = cast(Backing, self.backing)
         direct = node.world.dice.disks.random() < 0.5
+        sector_bytes = 4096 if direct else 1
+        if node.lane_habits is not None:
+            direct = True
+            sector_bytes = node.lane_habits.sector_bytes
         self.disk = DiskQueue(
             cast("asyncio.AbstractEventLoop", None),
             backing,
-            4096 if direct else 1,
+            sector_bytes,
             None,
             cast(IoThreads, _Threads(node, "transfers", 4)),
-            lambda deliver: deliver(),
+            node.in_turn,
         )
         cached = None if direct else CachedWrites(self.disk.order, lambda: node.world.clock.now_s)
-        self._applier = Applier(volume, backing, self.disk, cached, node.disk_failed)
+        self.applier = Applier(volume, backing, self.disk, cached, node.disk_failed)
         #: Number of a sync that waits until the frames before it are started, or 0.
         self._sync_waiting = 0
         background = cast(IoThreads, _Threads(node, "zeroings", 4))
-        self._writer = ClientWriter(
-            volume, backing, self.disk, cached, background, node.disk_failed
-        )
+        self.writer = ClientWriter(volume, backing, self.disk, cached, background, node.disk_failed)
         #: Only what writes made hot was under an intent when the last commit began.
         self._bounded = False
         self._doublings = 0
@@ -358,27 +360,30 @@ class DiskWork:
 
     def write(self, jobs: list[DiskJob]) -> None:
         """The clients' writes of a turn."""
-        self._writer.write(jobs)
+        self.writer.write(jobs)
 
     @property
     def applier_busy(self) -> bool:
         """Whether frames wait to be applied, and their payloads with them."""
-        return self._applier.busy
+        return self.applier.busy
 
     def discard(self, peer: str) -> None:
         """The connection ended: what was not applied of it never will be."""
-        self._applier.discard(peer)
+        self.applier.discard(peer)
 
     def sync(self, number: int) -> None:
         """Make what was given until now durable, once it is applied."""
         self._sync_waiting = number
-        self._applier.sync_asked()
+        self.applier.sync_asked()
 
     def start_sync(self) -> None:
         """At a turn's end: begin the sync that was asked for, if nothing of before is missing."""
-        if self._sync_waiting and not self._applier.sync_waits:
+        if self._sync_waiting and not self.applier.sync_waits:
             number, self._sync_waiting = self._sync_waiting, 0
-            self.disk.sync(self._on_sync_begun, number)
+            self.queue_sync(number)
+
+    def queue_sync(self, number: int) -> None:
+        self.disk.sync(self._on_sync_begun, number)
 
     def watch(self, volume: Volume) -> None:
         """As the engine does before each tick."""
@@ -386,19 +391,19 @@ class DiskWork:
 
     def look_for_room(self) -> None:
         """As the engine does at its ticks."""
-        if self._writer.starved:
-            self._writer.retry()
-        if self._applier.starved:
-            self._applier.probe()
+        if self.writer.starved:
+            self.writer.retry()
+        if self.applier.starved:
+            self.applier.probe()
 
     def let_go(self) -> None:
         """As the engine does at the end of a turn: writes of a primary that is none any more."""
-        if self._writer.starved and not self._node.core.is_primary:
-            self._writer.let_go()
+        if self.writer.starved and not self._node.core.is_primary:
+            self.writer.let_go()
 
     def apply(self, jobs: list[ApplyJob]) -> None:
         """A peer's frames."""
-        self._applier.apply(jobs)
+        self.applier.apply(jobs)
 
     def copy(self, job: CopyJob) -> None:
         """Read a chunk for a resync, a little later."""
@@ -406,7 +411,7 @@ class DiskWork:
         node = self._node
 
         def read() -> None:
-            if self._applier.orphans:
+            if self.applier.orphans:
                 # The engine would not even have begun the handshake.
                 node.later(node.world.disk_delay_s(node), read)
                 return

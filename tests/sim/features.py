@@ -25,6 +25,7 @@ from tests.sim import (
 )
 from tests.sim.forwarding.seeds import with_forwarding
 from tests.sim.healing.seeds import with_digests
+from tests.sim.lane.seeds import with_lane
 from tests.sim.plan import Plan, make_plan
 from tests.sim.sick_disks import with_tampering
 from tests.sim.snapshots.restores import with_restores
@@ -53,6 +54,7 @@ FEATURES: dict[str, Callable[[Plan], Plan]] = {
     "holders": holders.with_holders,
     "pacing": lambda plan: replace(plan, is_paced=True),
     "rest": resting.with_rest,
+    "lane": with_lane,
 }
 #: Each row is one draw: the chances of its alternatives. With the rest, a seed has none of them.
 _DRAWS: tuple[dict[str, float], ...] = (
@@ -71,6 +73,8 @@ _DRAWS: tuple[dict[str, float], ...] = (
     {"rest": 0.5},
     {"three": 0.25},
 )
+#: It has a random stream of its own.
+_LANE_CHANCE = 0.5
 #: A volume with three replicas has none of these, or moves its replicas in another way.
 _NOT_WITH_THREE = frozenset({"pacemaker", "forwarding", "rest", "moves"})
 #: With more features than this, one round has as many steps as several otherwise.
@@ -95,6 +99,8 @@ def features_of(seed: int, wanted: Iterable[str] = ()) -> frozenset[str]:
         (name,) = choice.choices([*chances, ""], [*chances.values(), 1 - sum(chances.values())])
         if name and features.isdisjoint(chances):
             features.add(name)
+    if random.Random(f"has lane {seed}").random() < _LANE_CHANCE:
+        features.add("lane")
     return frozenset(features)
 
 
@@ -115,11 +121,12 @@ def plan_of(seed: int, features: Iterable[str] | None = None) -> Plan:
     lies = actions.drawn(lie=True) if "lies" in names else []
     plan = make_plan(seed, actions.drawn(lie=False), lies, actions.drawn(lie=False, aimed=True))
     plan = replace(plan, features=tuple(sorted(drawn)))
-    if len(names) > _FEW and plan.geometry.size_bytes > 8 << 20:
+    has_many = len(names - {"lane"}) > _FEW
+    if has_many and plan.geometry.size_bytes > 8 << 20:
         plan = replace(plan, geometry=replace(plan.geometry, size_bytes=(4 << 20) + 512))
     for name, add in FEATURES.items():
         plan = add(plan) if name in names else plan
-    return _shortened(plan, names) if len(names) > _FEW else plan
+    return _shortened(plan, names) if has_many else plan
 
 
 def _shortened(plan: Plan, names: frozenset[str]) -> Plan:

@@ -21,6 +21,7 @@ from repl.core.state import durability
 from repl.disk.replica.metadata import format as metadata_format
 from repl.link import connection
 from repl.node.worker.datapath import client_writes, peer_writes
+from repl.node.worker.datapath.lane import handover
 
 MIB = 1 << 20
 
@@ -54,6 +55,8 @@ class Geometry:
     #: blocks double and its extents quadruple.
     first_bytes: int = 0
     coarse_from_bytes: int = 1 << 40
+    #: How long a request may stay in the lane. The longer, the more changes it meets there.
+    lane_age_ms: int = 100
 
     @property
     def eager_bytes(self) -> int:
@@ -119,6 +122,7 @@ def applied(geometry: Geometry) -> Iterator[None]:
         (timers, "WATERMARK_INTERVAL_S", geometry.checkpoint_interval_s / 2),
         (client_writes, "ZERO_STEP_BYTES", geometry.zero_in_turn_bytes),
         (peer_writes, "STARTED_BYTES_MAX", geometry.window_bytes),
+        (handover, "AGE_S_MAX", geometry.lane_age_ms / 1000),
         (intents, "HOT_REGIONS_MAX", geometry.hot_extents_max),
         (intents, "SCATTER_COMMITS", geometry.scatter_commits),
         (intents, "SCATTER_REGIONS", 0),

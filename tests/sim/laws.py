@@ -161,6 +161,10 @@ class Laws:
         """Note the replies of the turn that begins."""
         volume.state.outbox.replies = cast("list[Hashable]", Replies(volume, self._decided))
 
+    def decide(self, op: Op, volume: Volume) -> None:
+        """The lane decides on a reply, which passes no outbox."""
+        Replies(volume, self._decided).append(op)
+
     # covers: field/generation-not-delivered field/last-peer-lost
     def answered(self, op: Op) -> tuple[int, ...]:
         """A client is answered: the mark and the role are durable. Return who must hold it."""

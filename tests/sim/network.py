@@ -13,6 +13,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 from tests.sim.backlog import Backlog
 from tests.sim.clock import Clock
@@ -35,11 +36,19 @@ class Link:
     send_buffer_bytes: int = 4 << 20
 
 
+class Lane(Protocol):
+    """What runs between the callbacks of a loop, and may read its sockets."""
+
+    def takes_input(self, fd: int) -> bool: ...
+    def end_run(self) -> None: ...
+
+
 class Loop:
     """What `PeerConnection` uses of an event loop; one for each simulated process."""
 
-    def __init__(self, clock: Clock, backlog: Backlog) -> None:
+    def __init__(self, clock: Clock, backlog: Backlog, lane: Lane | None = None) -> None:
         self._clock = clock
+        self._lane = lane
         self._backlog = backlog
         self._sockets: dict[int, Socket] = {}
         self._readers: dict[int, Callable[[], None]] = {}
@@ -77,6 +86,8 @@ class Loop:
         self._clock.after(0.0, lambda: self._backlog.unless_frozen(lambda: run()))
 
         def run() -> None:
+            if self._alive and self._lane is not None and callback != self.poll:
+                self._lane.end_run()
             if self._alive:
                 callback(*arguments)
 
@@ -86,8 +97,17 @@ class Loop:
 
     def _poll(self, fd: int) -> None:
         socket = self._sockets[fd]
-        while self._alive and socket.readable and (reader := self._readers.get(fd)) is not None:
-            reader()
+        lane = self._lane
+        while self._alive and socket.readable and fd in self._readers:
+            if lane is not None and lane.takes_input(fd):
+                break
+            unread = (socket.incoming.under_way, socket.closed)
+            if fd in self._readers:
+                self._readers[fd]()
+            if lane is not None and (socket.incoming.under_way, socket.closed) == unread:
+                break  # it is left to the lane's next visit
+        if lane is not None and self._alive and socket.writable and fd in self._writers:
+            lane.end_run()
         if self._alive and socket.writable and (writer := self._writers.get(fd)) is not None:
             writer()
 

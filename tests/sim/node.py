@@ -32,6 +32,8 @@ from tests.sim.disk import DataDisk, Loss, SectorDisk
 from tests.sim.disk_work import DiskWork, judge_backing, metadata_disk
 from tests.sim.forwarding.port import GatewayPort
 from tests.sim.health import Health
+from tests.sim.lane.driver import SimulatedDriver
+from tests.sim.lane.habits import Habits
 from tests.sim.laws import Laws
 from tests.sim.ledger import WRITES, Ledger, Op
 from tests.sim.network import Socket
@@ -97,6 +99,10 @@ class Node:
         self.snapshots: SnapshotWork | None = None
         #: Set in a seed with stored digests.
         self.digests: DigestWork | None = None
+        #: Set if its next process has the lane, and the lane of the running one.
+        self.lane_habits: Habits | None = None
+        self.lane: SimulatedDriver | None = None
+        self._turn_depth = 0
         #: What is held back for now: "commits", "syncs", "reads", "zeroings"; and the
         #: events that wait.
         self.held: set[str] = set()
@@ -308,6 +314,8 @@ class Node:
             self.client_port = GatewayPort(self) if self.exports_any else ClientPort(self)
         self.discarded_id = 0
         self.work = DiskWork(self, self.volume, loaded.metadata, trust)
+        if self.lane_habits is not None:
+            self.lane = SimulatedDriver(self, self.lane_habits)
         if self.snapshots is not None:
             self.snapshots.on_start()
         for listener in self.world.on_start:
@@ -429,6 +437,7 @@ class Node:
         if was_running and self.core.failed and not self.laws.record.inconsistent:
             self.hidden_failure = True
         self.volume = None
+        self.lane = None
         self.backlog = Backlog()
         self.incarnation += 1
         self._on_disks_changed()
@@ -511,9 +520,11 @@ class Node:
 
     def turn(self, action: Callable[[], None]) -> None:
         """One turn: an input, then outboxes until there are no more."""
+        self.end_lane_run()
         if not self.running:
             return
         volume, clock = self.core, self.world.clock
+        self._turn_depth += 1
         try:
             volume.turn(clock.now_s * self.clock_rate, clock.wall_clock_s)
             if not volume.state.outbox.replies:
@@ -526,16 +537,44 @@ class Node:
                 self.work.start_sync()
                 self.work.let_go()
         except FuseBlown:
-            self.say("dies in the middle of a turn")
-            if self.fuse_loses_power:
-                self.world.power_loss(self)
-            else:
-                self.crash()
+            self._die()
+        finally:
+            self._turn_depth -= 1
         if self.volume is volume:
             if self.digests is not None:
                 self.digests.on_turn_ended()
             self._look()
             self.client_port.resume()
+
+    def in_turn(self, action: Callable[[], None]) -> None:
+        """Do this in the present turn, or in a new one if there is none."""
+        if self._turn_depth:
+            action()
+        else:
+            self.turn(action)
+
+    def until_death(self, action: Callable[[], None]) -> None:
+        """Do something outside a turn that has effects, one of which may be the last."""
+        try:
+            action()
+        except FuseBlown:
+            self._die()
+
+    def _die(self) -> None:
+        self.say("dies in the middle of a turn")
+        if self.fuse_loses_power:
+            self.world.power_loss(self)
+        else:
+            self.crash()
+
+    def end_lane_run(self) -> None:
+        """Python is about to run in this process, which it never does beside the lane."""
+        if self.lane is not None:
+            self.lane.end_run()
+
+    def journaled(self) -> list[tuple[int, int]]:
+        """Return (offset, length) of the lane's writes that are in no map of the core yet."""
+        return [] if self.lane is None else self.lane.stepped.journaled()
 
     def _take(self) -> Outbox:
         self.client_port.poll()

@@ -36,7 +36,7 @@ class PeerPort:
     def __init__(self, node: Node, peer: str) -> None:
         self._node = node
         self._peer = peer
-        self._loop = Loop(node.world.clock, node.backlog)
+        self._loop = Loop(node.world.clock, node.backlog, node.lane)
         self._connection: PeerConnection | None = None
         self._socket: Socket | None = None
 
@@ -53,6 +53,10 @@ class PeerPort:
     def attach(self, end: Socket) -> None:
         """A new connection; the one before it ends first, with all that it held."""
         node, volume = self._node, self._node.core
+        node.end_lane_run()
+        if not node.running:
+            end.close()
+            return
         if (old := self._connection) is not None:
             self._connection = None
             old.close()
@@ -65,11 +69,13 @@ class PeerPort:
         connection = PeerConnection(
             cast("asyncio.AbstractEventLoop", self._loop),
             cast(socket.socket, end),
-            self._frames_arrived,
+            self.frames_arrived,
             self._lost,
             volume.timeouts.peer_timeout_s,
         )
         self._connection, self._socket = connection, end
+        if node.lane is not None:
+            node.lane.add_link(self._peer, connection, end)
         connection.start()
         node.turn(lambda: self._up(connection))
 
@@ -84,10 +90,12 @@ class PeerPort:
 
     # What arrives.
 
-    def _frames_arrived(self, connection: PeerConnection, frames: list[Frame]) -> None:
+    def frames_arrived(self, connection: PeerConnection, frames: list[Frame]) -> None:
         node = self._node
         if connection is not self._connection:
             return
+        if node.lane is not None:
+            node.lane.on_python_frames(frames)
         node.turn(lambda: self._frames(frames))
         if not node.running or connection.closed:
             return

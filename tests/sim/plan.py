@@ -97,6 +97,8 @@ class Plan:
     is_paced: bool = False
     #: An idle volume may rest.
     rests: bool = False
+    #: The nodes that have the lane.
+    lanes: tuple[str, ...] = ()
     #: The features whose drills end the run; None for all.
     drills: tuple[str, ...] | None = None
     #: The names from `features.py` that it was drawn with.

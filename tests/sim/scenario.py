@@ -33,6 +33,7 @@ from tests.sim.forwarding import seeds as forwarding
 from tests.sim.geometry import applied
 from tests.sim.healing import seeds as healing
 from tests.sim.healing.checker import Checker as DigestChecker
+from tests.sim.lane import seeds as lanes
 from tests.sim.ledger import Op, OpKind, sector_bytes
 from tests.sim.network import Link
 from tests.sim.node import Node
@@ -82,6 +83,8 @@ class Outcome:
     failure: str = ""
     #: In a seed with stored digests: how often each situation has come about.
     reached: Counter[str] = field(default_factory=Counter)
+    #: How often the lanes have done each thing.
+    lane_counts: Counter[str] = field(default_factory=Counter)
     log: list[str] = field(default_factory=list)
     coverage: Coverage = field(default_factory=Coverage)
 
@@ -132,6 +135,7 @@ class Scenario:
             snapshots.enable(world, plan.snapshot_bytes, self.digests if plan.digests else None)
         if plan.rests:
             resting.Supervisors(world)
+        lanes.enable(world, plan)
         self.clients = [Client(world, plan.load) for _ in range(plan.clients)]
         self.operators = Operators(self)
         self._cover = Cover(world, is_sparing=plan.drills is not None or bool(plan.digests))
@@ -176,6 +180,7 @@ class Scenario:
         outcome.virtual_s = world.clock.now_s
         outcome.forced, outcome.chosen = len(world.lines.all) - 1, world.lines.granted
         outcome.log, outcome.coverage, outcome.overlaps = world.log, world.coverage, overlaps.pairs
+        outcome.lane_counts = world.lane_counts
         if self.plan.digests:
             outcome.reached = self.digests.reached
         return outcome

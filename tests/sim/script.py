@@ -21,6 +21,8 @@
     NODE promote [--peer-dead NODE] [--lose-data] [--accept-half-copied]
     NODE demote [hand-over] | NODE adopt | NODE vanish-client | NODE resolve KEPT-NODE
     NODE continue | NODE compare | NODE discard
+    lane NODE…                  their next processes have the lane
+    hold NODE payloads          its lane gets only the header of a client's write
     ask                         alone = "ask" for processes that start from now on
     watch 3s                    the disk timeout for processes that start from now on
     sick NODE slow|probes|service|supervisor | well NODE    an ailment begins | all end
@@ -48,6 +50,7 @@ What can be expected: `ack vN`, `granted`, `refused CODE`, `NODE role R`, `NODE 
 `NODE hole OFFSET LENGTH`, `NODE dirty BYTES`, `NODE down`, `NODE ails CODE|no`,
 `NODE in-doubt yes|no`, `NODE rests yes|no`, `NODE can-hand-over yes|no` (`switch` needs that),
 `NODE fork first|later` (of the volume's backups),
+`NODE in-lane N` (requests and frames), `NODE carried N` (by this process's lane, to their end),
 `handshake RULE`, `said TEXT`, `equal`, `resync bytes <= N`, `NODE intents N`,
 `NODE shows-differing BYTES` (in a split-brain), `NODE blocker CODE`, `claim NODE|none` (in the
 arbiter's record), `ready` (in sync, with a primary and without a failover blocker).
@@ -85,6 +88,7 @@ from tests.sim.client import Client, Load
 from tests.sim.disk import DataDisk, Loss, Operation, SectorDisk
 from tests.sim.forwarding import script as forwarding
 from tests.sim.geometry import Geometry, applied
+from tests.sim.lane.habits import Habits
 from tests.sim.ledger import Op, OpKind, sector_bytes
 from tests.sim.node import Node, with_engine
 from tests.sim.violation import Rule, Violation
@@ -92,6 +96,7 @@ from tests.sim.world import World
 
 EXPECT_S = 20.0
 CATALOGUE_VOLUME_ID = 77
+_HOLDABLE = ("commits", "syncs", "transfers", "reads", "zeroings", "payloads")
 _AILMENTS = {
     "slow": ("delay_s", 1.5),
     "probes": ("fails_probes", True),
@@ -283,6 +288,8 @@ class Script:
             self._made.add(node.name)
         elif verb == "catalogue":
             node.placement = Placement(may_create="new" in words, volume_id=CATALOGUE_VOLUME_ID)
+        elif verb == "lane":
+            node.lane_habits = Habits()
         elif verb == "image":
             node.data.write(int(words[1]), sector_bytes(999, int(words[1]) // 512))
             node.data.sync()
@@ -324,7 +331,7 @@ class Script:
             if words[1] == "link":
                 network.hold(node.name)
             else:
-                assert words[1] in ("commits", "syncs", "transfers", "reads", "zeroings"), words[1]
+                assert words[1] in _HOLDABLE, words[1]
                 node.held.add(words[1])
         elif verb == "release":
             network.release(node.name)
@@ -525,6 +532,8 @@ _VALUES: dict[str, Callable[[Node], str]] = {
     "members": _members,
     "fork": _fork,
     **forwarding.VALUES,
+    "in-lane": lambda node: str(node.lane.stepped.held),
+    "carried": lambda node: str(node.lane.carried),
     "intents": lambda node: str(node.core.maps.intents.count),
     "dirty": lambda node: str(node.core.maps.dirty[node.peer].set_bytes),
     "shows-differing": lambda node: str(

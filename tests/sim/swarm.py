@@ -13,6 +13,7 @@ from itertools import islice
 from nbdserver.linux.process import die_with_parent
 from tests.sim.cells import Coverage, Row
 from tests.sim.features import features_of
+from tests.sim.lane.seeds import share_of
 from tests.sim.overlaps import Pair
 from tests.sim.plan import AIM_ROWS
 from tests.sim.scenario import Outcome, run_seed
@@ -42,6 +43,7 @@ class Totals:
     visitors: dict[Row, list[int]] = field(default_factory=dict)
     #: In how many seeds each pair of features and faults was under way at once.
     overlaps: Counter[Pair] = field(default_factory=Counter)
+    lane_counts: Counter[str] = field(default_factory=Counter)
     failures: list[Outcome] = field(default_factory=list)
 
     @property
@@ -58,6 +60,7 @@ class Totals:
         self.live_faults += outcome.live_faults
         self.turns += outcome.turns
         self.overlaps.update(outcome.overlaps)
+        self.lane_counts += outcome.lane_counts
         if outcome.counts:
             # A seed in which too little happened says nothing.
             self.coverage.add(outcome.coverage)
@@ -75,6 +78,7 @@ class Totals:
         for row, seeds in other.visitors.items():
             self._visited(row, seeds)
         self.overlaps += other.overlaps
+        self.lane_counts += other.lane_counts
         self.failures += other.failures
 
     def _visited(self, row: Row, seeds: list[int]) -> None:
@@ -86,7 +90,8 @@ class Totals:
         return (
             f"{self.seeds} seeds ({self.counted} count), {len(self.failures)} failed, "
             f"{self.acked_writes} writes acknowledged, {self.faults} faults "
-            f"({self.live_faults} live), {self.turns} turns at {self.turns_per_s:.0f}/s"
+            f"({self.live_faults} live), {self.turns} turns at {self.turns_per_s:.0f}/s, "
+            f"{self.lane_counts['carried']} carried by lanes ({share_of(self.lane_counts):.0%})"
         )
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.sim import stored_plans
 from tests.sim.actions import ACTIONS
 from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX
-from tests.sim.mutants.hunt import FOUND_BY, PLANS, ROOT, hunt
+from tests.sim.mutants.hunt import FOUND_BY, PLANS, ROOT, hunt, is_expected
 from tests.sim.mutants.mutant import Mutant
 from tests.sim.scenario import run_plan
 
@@ -20,7 +20,8 @@ def _found(mutant: Mutant) -> None:
     assert kill.rule, f"{mutant.name} got away from {kill.seeds} seeds"
     names = sorted(rule.value for rule in mutant.killed_by)
     # Anything else that breaks says nothing about the checkers.
-    assert kill.rule in names, f"{mutant.name} died of {kill.rule}, not of {names}: {kill.failure}"
+    text = f"{mutant.name} died of {kill.rule}, not of {names}: {kill.failure}"
+    assert is_expected(mutant, kill), text
     assert kill.seeds <= SEEDS_MAX
 
 
@@ -49,7 +50,8 @@ def test_the_catalogue_is_long_enough_and_names_are_unique() -> None:
 def test_a_deliberate_bug_applies_to_exactly_one_place(mutant: Mutant) -> None:
     for path, mutated in mutant.apply(ROOT).items():
         assert mutated != path.read_text()
-        compile(mutated, path, "exec")
+        if path.suffix == ".py":
+            compile(mutated, path, "exec")
 
 
 def test_a_bug_that_does_not_apply_is_an_error() -> None:
@@ -66,7 +68,7 @@ def test_the_product_as_it_is_survives_the_hunt() -> None:
 
 def test_each_mutant_without_a_script_has_a_plan_that_loads() -> None:
     names = json.loads(FOUND_BY.read_text())
-    assert set(names) == {each.name for each in MUTANTS if not (each.script or each.case)}
+    assert set(names) == {each.name for each in MUTANTS if not each.is_directed}
     assert set(names.values()) == {path.name for path in PLANS.iterdir()}
     for path in PLANS.iterdir():
         assert all(step.action in ACTIONS for step in stored_plans.loads(path.read_text()).steps)

@@ -6,6 +6,7 @@ so that a seed replays exactly.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 
@@ -100,6 +101,8 @@ class World:
         self.coverage = Coverage()
         self.resync_bytes = 0
         self.answered_ops = 0
+        #: How often the lanes have done each thing.
+        self.lane_counts: Counter[str] = Counter()
         #: Whatever was done to the world from outside, and how much of it to a world in motion.
         self.faults = 0
         self.live_faults = 0
@@ -188,8 +191,10 @@ class World:
         return self._version
 
     def disk_delay_s(self, node: Node) -> float:
-        slow = self._slow.get(node.name, 1.0)
-        return (0.0002 + self.dice.disks.random() * 0.002) * slow
+        return (0.0002 + self.dice.disks.random() * 0.002) * self.slowness(node)
+
+    def slowness(self, node: Node) -> float:
+        return self._slow.get(node.name, 1.0)
 
     def set_slow(self, node: Node, factor: float) -> None:
         self._slow[node.name] = factor

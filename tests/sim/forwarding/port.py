@@ -209,7 +209,7 @@ class GatewayPort(ClientPort):
         self._observe()
         if op not in self._in_flight:
             raise Violation(Rule.OPS, f"{self._node.name}: {op} was let go of twice")
-        self._free(op)
+        self.free(op)
         self.gateway.dropped(self._attempts.pop(op).job)
 
     def abandon(self) -> None:

@@ -190,7 +190,8 @@ class Checker:
     def _on_change(self, node: Node, place: int) -> None:
         if not (node.running and node.core.coverage.is_on) or work_of(node).is_repairing:
             return
-        if not node.core.coverage.uncovered.any_in(place, SECTOR_BYTES):
+        is_journaled = any(at <= place < at + length for at, length in node.journaled())
+        if not (is_journaled or node.core.coverage.uncovered.any_in(place, SECTOR_BYTES)):
             raise Violation(Rule.STALE_DIGEST, f"{node.name} changes the covered byte {place}")
 
     def check_digests(self, node: Node) -> None:

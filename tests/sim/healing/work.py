@@ -71,10 +71,11 @@ class DigestWork:
         self.place.step = node.effect
         self.jobs = VerifyJobs(self, backing, work.disk, verification.job_done, self._job_failed)
         self._reader = ResyncReader(self, backing, work.disk, self._failed, self.digests.expected)
-        work.copy, work._backing.preadv = self._copy, self.preadv
+        work.copy, work.backing.preadv = self._copy, self.preadv
         port = node.client_port
         port._read = partial(self._client_read, partial(type(port)._read, port))
         port._feed = partial(self._fed, partial(type(port)._feed, port))
+        port.has_bad_sector = lambda op: bool(self.disk.bad_in(op.offset, op.length))
         if self.has_gateway:
             # The history of forwarded requests knows no error.
             writes, heal_before = core.parts.writes, core.parts.writes.heal_before
@@ -213,7 +214,7 @@ class DigestWork:
         node = self._node
 
         def read() -> None:
-            if node.work._applier.orphans:
+            if node.work.applier.orphans:
                 # The engine would not even have begun the handshake.
                 node.later(node.world.disk_delay_s(node), read)
             elif not node.core.failed:
@@ -233,6 +234,11 @@ class DigestWork:
         return SendJob(kind, seq, offset, length, generation, flags, 0)
 
     # A client's read, as `Reader` serves it.
+
+    def on_plain_read(self, op: Op) -> None:
+        """The lane answers a read with what the disk has shown."""
+        listed = self.checker.listed_flaws(self._node)
+        self.checker.on_client_read(self._node, op, listed, Fetched())
 
     def _client_read(self, answer: Callable[..., None], op: Op, before: bytearray) -> None:
         node, port = self._node, self._node.client_port

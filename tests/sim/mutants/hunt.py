@@ -17,12 +17,14 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from repl.messages.errors import Refused
 from tests.sim import stored_plans
 from tests.sim.features import plan_of
+from tests.sim.mutants import native
 from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX
 from tests.sim.mutants.mutant import Mutant
 from tests.sim.plan import Plan
@@ -35,6 +37,8 @@ PLANS = Path(__file__).with_name("plans")
 TIMEOUT_S = 1200
 #: The first seed of every search: seeds of their own, so that no fixed one is made for a mutant.
 FIRST_SEED = 700_000
+#: In place of a rule: a unit test has found the mutant.
+UNIT_TEST = "a unit test"
 #: The places where a record that no start would take is refused.
 _READING = tuple(f"(at {path.name}:" for path in (ROOT / "repl/disk/replica/metadata").glob("*.py"))
 
@@ -52,6 +56,8 @@ class Kill:
 
 def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
     """Run the mutant's script, or seeds until one fails, on the mutated product."""
+    if mutant.unit_tests:
+        return _run_unit_tests(mutant)
     if mutant.script:
         script = ROOT / "tests/scripts" / f"{mutant.script}.txt"
         return _run(mutant, "tests.sim.script", str(script))
@@ -67,21 +73,41 @@ def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
 
 def is_expected(mutant: Mutant, kill: Kill) -> bool:
     """Whether one of the checkers that should find the mutant has found it."""
+    if mutant.unit_tests:
+        return kill.rule == UNIT_TEST
     return kill.rule in {rule.value for rule in mutant.killed_by}
 
 
+def _start(mutant: Mutant, *command: str) -> subprocess.CompletedProcess[str]:
+    changed = mutant.apply(ROOT)
+    in_c = {path: changed.pop(path) for path in list(changed) if path.suffix == ".c"}
+    with tempfile.TemporaryDirectory() as folder:
+        lane = str(native.build(in_c, Path(folder))) if in_c else ""
+        variables = {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": ""}
+        return subprocess.run(
+            [sys.executable, "-O", "-m", "tests.sim.mutants.mutated", *command],
+            input=json.dumps({str(path): text for path, text in changed.items()}),
+            cwd=ROOT,
+            env=os.environ | variables | {"REPL_MUTATED_LANE": lane},
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+            check=False,
+        )
+
+
+def _run_unit_tests(mutant: Mutant) -> Kill:
+    # pytest keeps the assertions of its test modules under -O, with a warning.
+    options = ("-xq", "--noconftest", "-p", "no:cacheprovider", "-W", "ignore")
+    done = _start(mutant, "pytest", *options, mutant.unit_tests)
+    failed = [line for line in done.stdout.splitlines() if line.startswith("FAILED")]
+    if done.returncode != len(failed) or "never loaded" in done.stderr:
+        raise RuntimeError(f"{mutant.name}: the tests did not run:\n{done.stdout}{done.stderr}")
+    return Kill(UNIT_TEST, failed[0], 0) if failed else Kill("", "", 0)
+
+
 def _run(mutant: Mutant, *command: str) -> Kill:
-    changed = {str(path): text for path, text in mutant.apply(ROOT).items()}
-    done = subprocess.run(
-        [sys.executable, "-O", "-m", "tests.sim.mutants.mutated", *command, "--json"],
-        input=json.dumps(changed),
-        cwd=ROOT,
-        env=os.environ | {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": ""},
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_S,
-        check=False,
-    )
+    done = _start(mutant, *command, "--json")
     if done.returncode not in (0, 1) or not done.stdout.strip() or "never loaded" in done.stderr:
         raise RuntimeError(f"{mutant.name}: the simulator did not run:\n{done.stderr}")
     found = json.loads(done.stdout.splitlines()[-1])
@@ -127,7 +153,7 @@ def main(names: list[str]) -> int:
         if expected and kill.plan is not None:
             remember(mutant, kill.plan)
         away += not expected
-        played = mutant.script or mutant.case
+        played = mutant.script or mutant.case or mutant.unit_tests
         where = f"at seed {kill.plan.seed}" if kill.plan else f"in {played or 'its plan'}"
         verdict = f"{kill.rule} {where}" if kill.rule else "got away"
         print(f"{'' if expected else '!! '}{mutant.name}: {verdict}", flush=True)

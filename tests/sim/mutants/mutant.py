@@ -4,11 +4,14 @@ A mutant names a function by its qualified name, without the module, so it survi
 must occur exactly once in the functions of that name. `killed_by` are the rules whose checkers may
 find the bug. A mutant that dies of anything else fails its test, since nothing would then be known
 about the checkers.
+
+A function of the lane's C code is named with its file, as in `rules.c:rules_tick`.
 """
 
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,19 +24,33 @@ from tests.sim.violation import Rule
 DATA = (Rule.DIRTY, Rule.EQUAL, Rule.LEDGER)
 #: Two nodes that both continue are found by one of these.
 FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
+LANE = "repl/lane"
 
 
 class Edit(NamedTuple):
     """One replacement in one function."""
 
-    #: `function` or `Class.method`, anywhere in `PACKAGES`.
+    #: `function` or `Class.method`, anywhere in `PACKAGES`; or `file.c:function` in `LANE`.
     function: str
     old: str
     new: str
 
+    def files(self, root: Path) -> list[Path]:
+        """Return the files that may have the function."""
+        c_file, is_c, _name = self.function.partition(":")
+        if is_c:
+            return [root / LANE / c_file]
+        return [path for package in PACKAGES for path in sorted((root / package).rglob("*.py"))]
+
     def definitions(self, text: str) -> Iterator[tuple[str, str, str]]:
         """Yield the text before, of and after each definition of the function."""
         if self.old not in text:
+            return
+        if ":" in self.function:
+            # A definition begins in the first column, and so does the brace that ends it.
+            name = self.function.partition(":")[2]
+            for found in re.finditer(rf"^\w[^\n(]*\b{name}\([^;{{]*\{{.*?^\}}", text, re.M | re.S):
+                yield text[: found.start()], found.group(), text[found.end() :]
             return
         nodes = [ast.parse(text)]
         for name in self.function.split("."):
@@ -62,23 +79,29 @@ class Mutant:
     #: The same with a case of the module `cases`.
     case: str = ""
     cases: str = "tests.sim.healing.cases"
-    #: Without either: the features of the seeds that are searched if its stored plan fails.
+    #: For a second line of defence, which no checker can miss: the unit tests that must fail.
+    unit_tests: str = ""
+    #: Without any of these: the features of the seeds that are searched if its stored plan fails.
     features: str = "none"
     #: Further edits, for a rule that the product enforces in several places.
     also: tuple[Edit, ...] = ()
+
+    @property
+    def is_directed(self) -> bool:
+        """Whether it needs no seed."""
+        return bool(self.script or self.case or self.unit_tests)
 
     def apply(self, root: Path) -> dict[Path, str]:
         """Return the new text of each file under `root` that gets the bug.
 
         Raises ValueError unless each edit applies to exactly one place.
         """
-        paths = [path for package in PACKAGES for path in sorted((root / package).rglob("*.py"))]
-        sources = {path: path.read_text() for path in paths}
         changed: dict[Path, str] = {}
         for edit in (Edit(self.function, self.old, self.new), *self.also):
+            sources = {path: changed.get(path) or path.read_text() for path in edit.files(root)}
             places = [
                 (path, head, body, tail)
-                for path, text in (sources | changed).items()
+                for path, text in sources.items()
                 for head, body, tail in edit.definitions(text)
                 for _ in range(body.count(edit.old))
             ]
