@@ -139,6 +139,8 @@ class LaneDriver:
 
     def on_python_requests(self, requests: int) -> None:
         """Count clients' requests that take the Python path."""
+        if self._volume.forwards:
+            self.share.reason = Decline.FORWARDING  # a gateway's clients never wake the lane
         self._count_python(requests, 0)
 
     def on_python_frames(self, frames: list[Frame]) -> None:
@@ -147,6 +149,8 @@ class LaneDriver:
             return
         writes = [frame[0] for frame in frames].count(wire.Type.WRITE)
         if writes:
+            if self._volume.now >= self._frames_expected_until_s:
+                self.share.reason = Decline.RESTING  # these are the first after a pause
             self._frames_expected_until_s = self._volume.now + FRAMES_EXPECTED_S
         self._count_python(writes, len(frames) - writes)
 
