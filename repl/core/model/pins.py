@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import enum
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -75,8 +76,8 @@ class Pins:
         self._guarded: list[int] = []
         #: The last result of `ranges`, or None after a change.
         self._ranges: list[tuple[int, int, bool]] | None = None
-        #: A ring of the offsets of the last writes, and the writes since the last round began.
-        self._noted = [0] * _NOTED_MAX
+        #: The offsets of the last writes, and the number of all since the last round began.
+        self._noted: deque[int] = deque(maxlen=_NOTED_MAX)
         self.writes = 0
         #: Tells whether the bytes start..end of a write's data are all zeroes. The data path sets
         #: it, because the core sees no data.
@@ -121,15 +122,13 @@ class Pins:
 
     def note(self, offset: int) -> None:
         """Record a write that the next sync covers."""
-        self._noted[self.writes % _NOTED_MAX] = offset
+        self._noted.append(offset)
         self.writes += 1
 
     def note_all(self, spans: list[tuple[int, int]]) -> None:
         """Call `note` for each (offset, length). Only the last ones are kept anyway."""
-        kept = spans[-_NOTED_MAX:]
-        self.writes += len(spans) - len(kept)
-        for offset, _length in kept:
-            self.note(offset)
+        self._noted.extend([offset for offset, _length in spans[-_NOTED_MAX:]])
+        self.writes += len(spans)
 
     def ranges(self) -> list[tuple[int, int, bool]]:
         """Return (start, end, is_strict) of where a write must ask `admits`.
@@ -153,11 +152,10 @@ class Pins:
 
         `is_busy` tells whether that sync may miss a write into start..end.
         """
-        ages = range(1, min(self.writes, _NOTED_MAX) + 1)
-        noted = [self._noted[(self.writes - age) % _NOTED_MAX] for age in ages]
-        newest_first = dict.fromkeys(at - at % PIN_BYTES for at in noted)
+        newest_first = dict.fromkeys(at - at % PIN_BYTES for at in reversed(self._noted))
         idle = [block for block in newest_first if not is_busy(block, block + PIN_BYTES)]
         self._candidates = idle[:ROUND_PINS][::-1]
+        self._noted.clear()
         self.writes = 0
         self._index()
 
