@@ -79,6 +79,9 @@ static bool has_credit(Rules *rules, const Slot *slot)
     /* Small writes must not keep overtaking a larger one. */
     if (length <= rules->grant.credit_bytes && !rules->journal.wants_credit)
         return true;
+    /* If this run has used the credit up, a new measurement will probably find more. */
+    if (rules->journal.begun.count)
+        rules->needs_core = true;
     if (length > rules->grant.waiting_bytes_max && !rules->journal.begun.count)
         rules_decline(rules, slot->header.stream, DECLINE_LINK);
     else
