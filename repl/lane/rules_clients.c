@@ -214,6 +214,21 @@ static bool is_finished(Rules *rules, const Slot *slot)
     return is_applied(rules, slot);
 }
 
+/* Take back the credit of a write that has left all links. It was spent in this run only if the
+ * write began in it. Otherwise the grant's measurement has dealt with it.
+ */
+static void refund_credit(Rules *rules, const Slot *slot)
+{
+    Grant *grant = &rules->grant;
+    if (slot->number <= grant->number - (uint64_t)rules->journal.begun.count)
+        return;
+    for (int index = 0; index < LINKS; index++) {
+        if (grant->links[index].acked_seq < slot->seqs[index])
+            return;
+    }
+    grant->credit_bytes += (int64_t)slot->header.length;
+}
+
 void rules_answer(Rules *rules)
 {
     if (rules->failed_slots)
@@ -224,6 +239,7 @@ void rules_answer(Rules *rules)
             continue;
         latency_add(&rules->latency, (Timed)slot->header.kind, rules->now_s - slot->arrived_s);
         rules->effects->reply(rules, slot);
+        refund_credit(rules, slot);
         rules_finish(rules, slot);
     }
 }

@@ -19,11 +19,13 @@ enum {
 
 Stream *stream_new(int index, int fd, Speaks speaks, PyObject *tls)
 {
-    Stream *stream = calloc(1, sizeof *stream);
+    Stream *stream = malloc(sizeof *stream);
     if (!stream) {
         PyErr_NoMemory();
         return NULL;
     }
+    /* A stream is opened for each burst of requests, so its large buffer is left as it is. */
+    memset(stream, 0, offsetof(Stream, input));
     stream->index = index;
     stream->fd = fd;
     stream->speaks = speaks;
