@@ -4,14 +4,14 @@
  *   limit primary --socket PATH --file FILE [--peer PORT] [--direct [COST...]]
  *
  * The primary is an NBD server on a Unix socket. It passes each WRITE and FLUSH on to the secondary
- * over TCP, as the same NBD request, and answers when both nodes have done it. With --direct, a node
- * uses O_DIRECT and io_uring. Without, it calls pread and pwrite on the page cache. While at most
- * one request is in flight, it polls for 300 us before it sleeps.
+ * over TCP, as the same NBD request, and answers when both nodes have done it. With --direct, a
+ * node uses O_DIRECT and io_uring. Without, it calls pread and pwrite on the page cache. While at
+ * most one request is in flight, it polls for 300 us before it sleeps.
  *
  * Each COST adds the work of one of the product's rules, but not its benefit. Give both nodes the
  * same ones.
  *
- *   --receipts       The primary writes to its disk only after the secondary has received the write.
+ *   --receipts       The primary writes to its disk only after the secondary has the payload.
  *   --checksums      Both nodes compute the CRC32C of each payload.
  *   --kernel-thread  A kernel thread starts each disk operation.
  *   --periodic-sync  The primary syncs after 4,096 writes without a flush.
@@ -175,8 +175,8 @@ static void receive_bytes(int fd, void *bytes, size_t count)
     }
 }
 
-/* As the product does: a size cut to net.core.{w,r}mem_max (208 KiB on many machines) would also end
- * the kernel's own growth for TCP. */
+/* As the product does: a size cut to net.core.{w,r}mem_max (208 KiB on many machines) would also
+ * end the kernel's own growth for TCP. */
 static void tune(int fd, bool is_tcp)
 {
     int size = SOCKET_BUFFER_BYTES, on = 1;

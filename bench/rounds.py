@@ -59,14 +59,13 @@ def take(
     *,
     warm_up_s: float = 0.0,
     turn_s: float = 0.0,
-    around_turn: Callable[
-        [str], contextlib.AbstractContextManager[object]
-    ] = contextlib.nullcontext,
+    around_turn: Callable[[str], contextlib.AbstractContextManager[object]] | None = None,
 ) -> dict[str, list[fio.Measured]]:
     """Return the samples of NBD URIs or block devices, by round. Raises ContenderBroke.
 
-    `on_warm` is called between the warm-up and the first turn. Each turn runs inside the context
-    that `around_turn` returns for its contender. `warm_up_s` and `turn_s` replace the usual times.
+    `on_warm` is called between the warm-up and the first turn. `warm_up_s` and `turn_s` replace the
+    usual times. Each turn runs inside the context that `around_turn` returns for its contender. The
+    client already runs, uncounted, while that context is entered.
     """
     turn_s = turn_s or (TURN_S if load.block_bytes < fio.MIB else LARGE_TURN_S)
     per_sample = max(1, round(sample_s / turn_s))
@@ -83,7 +82,10 @@ def take(
             if "write" in load.pattern:
                 # A flush empties the disk's whole cache, so a turn would pay for the earlier ones.
                 os.sync()
-            with around_turn(key):
+            with contextlib.ExitStack() as turn:
+                if around_turn is not None:
+                    clients[key].resume()
+                    turn.enter_context(around_turn(key))
                 clients[key].run_turn(sample_s / per_sample)
         return {key: client.finish(per_sample) for key, client in clients.items()}
 
@@ -140,6 +142,10 @@ class _Client:
         """End the warm-up."""
         self._cpu_before_s = self._cpu_s()
         self._fio.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        """Let fio run ahead of its turn."""
+        self._fio.send_signal(signal.SIGCONT)
 
     def run_turn(self, turn_s: float) -> None:
         begin_ms = time.time() * 1000

@@ -1,6 +1,6 @@
 """Writes while a volume is being copied, by a resync or by a move.
 
-Both versions' copies are paused. A turn resumes one of them, together with its client. It is much
+Both versions' copies are paused. A turn resumes one client, and then its copy. It is much
 longer than the usual turn, because a copy and its clients alternate several times a second.
 """
 
@@ -42,6 +42,8 @@ from tests.support.listing import wait_all_up, wait_healthy
 from tests.support.nodes import Nodes
 
 TURN_S = 1.0
+#: A node notices its client within this time. A copy that was resumed sooner would not rest for it.
+LEAD_IN_S = 0.25
 #: The samples without a client together copy this part of what the peer has missed.
 IDLE_DIVISOR = 6
 ENDED_EARLY = "the copy ended before its samples: raise --size-mib"
@@ -100,10 +102,10 @@ def _beside_a_resync(
     @contextlib.contextmanager
     def resumed(key: str) -> Iterator[None]:
         primary = up[key].nodes[0]
-        first = resync_priority.counts_of(primary)
         with _resumed(primary, _is_resyncing):
+            first = resync_priority.counts_of(primary)
             yield
-        last = resync_priority.counts_of(primary)
+            last = resync_priority.counts_of(primary)
         copied[key].append(resync_priority.rates_between(first, last).resync / 1e6)
 
     lane = lane_share.Watch(up[NEW].nodes, VOLUME)
@@ -168,6 +170,7 @@ def _take_turns(
 def _resumed(primary: Node, is_copying: Callable[[Json], bool]) -> Iterator[None]:
     """Let a paused copy run throughout the block. Raises ContenderBroke if it ends meanwhile."""
     control = Client(str(primary.control))
+    time.sleep(LEAD_IN_S)
     control.run(ResyncResume(), VOLUME)
     yield
     control.run(ResyncPause(), VOLUME)

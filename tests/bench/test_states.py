@@ -9,7 +9,7 @@ from bench import fio
 from bench.fio import MIB
 from bench.operations import volumes
 from bench.operations.figure import table
-from bench.states import copying, first_writes, settings
+from bench.states import first_writes, settings
 from bench.states.__main__ import STATES
 from bench.states.comparison import NEW, OLD, Comparison, compared
 from tests.support.daemon import ROOT
@@ -44,7 +44,6 @@ def test_launcher_forbids_io_uring():
 @pytest.mark.skipif(bool(fio.missing()), reason="needs fio")
 @pytest.mark.parametrize("state", STATES)
 def test_every_target_of_a_state_gets_a_sample(state, tmp_path, monkeypatch):
-    monkeypatch.setattr(copying, "TURN_S", 0.2)
     monkeypatch.setattr(settings, "WARM_UP_S", 0.1)
     monkeypatch.setattr(
         first_writes, "REGION_WRITES", dict.fromkeys(first_writes.REGION_WRITES, 64)
