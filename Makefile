@@ -38,8 +38,10 @@ SANITIZED_PYTEST = REPL_TEST_PATIENCE=$(or $(REPL_TEST_PATIENCE),3) \
 # What `make test-sanitized` runs, and the part of it that CI runs.
 SANITIZED_UNIT_TESTS := tests/core/test_wire_in_c.py tests/nbdserver/linux/test_calls.py
 TESTS ?= $(SANITIZED_UNIT_TESTS) tests/attach/client/test_native_loop.py \
+  tests/fuzz/test_lane.py tests/node/worker/datapath/lane \
   $(addprefix tests/e2e/replication/test_,crashes.py crash_keeps_good_data.py power_loss.py)
 SANITIZED_GUARDS := $(SANITIZED_UNIT_TESTS) tests/attach/client/test_fuse_relay.py \
+  tests/fuzz/test_lane.py::test_both_paths_agree_on_the_first_seeds_and_the_lane_carries_its_part \
   tests/e2e/replication/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing
 # Seeds for `make sim`; none: new ones until it is stopped. How many processes it takes.
 SEEDS ?=

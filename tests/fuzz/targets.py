@@ -27,14 +27,16 @@ class Target:
     instrumented: tuple[str, ...]
     #: No input is made longer than this.
     input_bytes_max: int = 16 << 10
+    #: It runs real data paths, so one input takes about a second. `test_lane.py` tests it.
+    is_slow: bool = False
 
     def _module(self) -> ModuleType:
         return importlib.import_module(f"tests.fuzz.{self.module}")
 
     @property
-    def run(self) -> Callable[[bytes], None]:
+    def run(self) -> Callable[[bytes], object]:
         """Run one input; anything that is raised is a finding."""
-        found: Callable[[bytes], None] = self._module().run
+        found: Callable[[bytes], object] = self._module().run
         return found
 
     def grammar(self) -> Grammar:
@@ -52,6 +54,8 @@ class Target:
         folders = (REGRESSIONS / self.name, CORPUS / self.name)
         return [path for folder in folders for path in sorted(folder.glob("*.bin"))]
 
+
+_LANE: Final = ("repl.node.worker.datapath.lane", "repl.core.lane")
 
 TARGETS: Final = {
     target.name: target
@@ -84,5 +88,9 @@ TARGETS: Final = {
         ),
         Target("metadata-file", "metadata_file", ("repl.disk.replica", "repl.core.model.bitmap")),
         Target("control-request", "control", ("repl.api.declaration",)),
+        Target("lane-requests", "lane.requests", _LANE, is_slow=True),
+        Target("lane-frames", "lane.frames", _LANE, is_slow=True),
+        Target("lane-disk", "lane.disk", _LANE, is_slow=True),
     )
 }
+QUICK_TARGETS: Final = [name for name, target in TARGETS.items() if not target.is_slow]

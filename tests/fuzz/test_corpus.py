@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.fuzz.targets import CORPUS, HERE, REGRESSIONS, TARGETS
+from tests.fuzz.targets import CORPUS, HERE, QUICK_TARGETS, REGRESSIONS, TARGETS
 
 #: All of it together; it is meant to be read by people and by version control.
 KEPT_BYTES_MAX = 500_000
@@ -14,7 +14,7 @@ KEPT = [(name, path) for name, target in TARGETS.items() for path in target.kept
 
 
 @pytest.mark.covers("nbd/fuzz")
-@pytest.mark.parametrize("name", TARGETS)
+@pytest.mark.parametrize("name", QUICK_TARGETS)
 def test_kept_inputs_of_a_target_do_what_the_model_says(name: str) -> None:
     paths = TARGETS[name].kept()
     assert paths
@@ -28,7 +28,7 @@ def test_kept_inputs_of_a_target_do_what_the_model_says(name: str) -> None:
             raise
 
 
-@pytest.mark.parametrize("name", TARGETS)
+@pytest.mark.parametrize("name", QUICK_TARGETS)
 def test_seeds_of_a_target_do_what_the_model_says(name: str) -> None:
     seeds = TARGETS[name].seeds()
     assert seeds

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.fuzz.grammar import mutated
 from tests.fuzz.inputs import CHOICE_BYTES
 from tests.fuzz.strategies import inputs
-from tests.fuzz.targets import TARGETS
+from tests.fuzz.targets import QUICK_TARGETS, TARGETS
 
 #: Each of these builds two cores; a failing example is short by its making.
 SLOW = {"peer-session": 40}
@@ -19,7 +19,7 @@ ENOUGH = 200
 
 
 @pytest.mark.covers("nbd/fuzz")
-@pytest.mark.parametrize("name", TARGETS)
+@pytest.mark.parametrize("name", QUICK_TARGETS)
 def test_almost_good_streams_do_what_the_model_says(name: str) -> None:
     target = TARGETS[name]
 
@@ -37,7 +37,7 @@ def test_almost_good_streams_do_what_the_model_says(name: str) -> None:
 
 
 @settings(max_examples=40, deadline=None)
-@given(st.integers(0, 1 << 32), st.sampled_from(sorted(set(TARGETS) - set(SLOW))))
+@given(st.integers(0, 1 << 32), st.sampled_from(sorted(set(QUICK_TARGETS) - set(SLOW))))
 def test_mutations_follow_from_their_seed_and_break_no_claim(seed: int, name: str) -> None:
     target = TARGETS[name]
     seeds = target.seeds()

@@ -66,6 +66,15 @@ class FailingDisk:
         assert kind in KINDS, kind
         self._set_fault(kind, "" if where is None else f"{where.start} {where.stop}")
 
+    def fail_once(self, kind: str, error: int, where: range = range(1 << 62)) -> None:
+        """Let the next such call that touches these bytes fail. With 0, a read ends short."""
+        assert kind in KINDS, kind
+        self._set_fault(f"once-{kind}", f"{where.start} {where.stop} {error}")
+
+    def will_fail_once(self, kind: str) -> bool:
+        """Return whether no call has met the fault of `fail_once` yet."""
+        return (self._faults / f"once-{kind}").exists()
+
     def slow_down(self, kind: str, delay_s: float) -> None:
         """Let each call of this kind take so long. They queue, as for the one arm of a disk."""
         assert kind in KINDS, kind
@@ -91,6 +100,7 @@ class FailingDisk:
         for kind in KINDS:
             (self._faults / kind).unlink(missing_ok=True)
             (self._faults / f"slow-{kind}").unlink(missing_ok=True)
+            (self._faults / f"once-{kind}").unlink(missing_ok=True)
 
     def hang(self) -> None:
         """Answer nothing until `resume`."""
@@ -103,6 +113,7 @@ class FailingDisk:
         """Take calls of this kind and end none before `release`. Whoever made one waits in the
         kernel, where no signal ends it."""
         assert kind in KINDS, kind
+        (self._faults / f"held-{kind}").unlink(missing_ok=True)  # of an earlier hold
         (self._faults / f"hold-{kind}").touch()
 
     def wait_held(self, kind: str) -> None:

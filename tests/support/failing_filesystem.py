@@ -8,6 +8,8 @@ While FAULTS has a file `hold-read`, `hold-write` or `hold-sync`, such a call wa
 taken, and FAULTS gets a file `held-…`. Where it has a folder `durable`, each sync leaves an image
 there. Each name in its folder `bad` is a range that cannot be read until it is overwritten.
 A file `slow-read`, `slow-write` or `slow-sync` holds the seconds that each such call takes.
+A file `once-read`, `once-write` or `once-sync` holds a range and an errno for one call, which
+removes it. The errno 0 stands for a short read.
 """
 
 from __future__ import annotations
@@ -65,6 +67,20 @@ class Passthrough(Operations):  # type: ignore[misc]
         if start < last and first < stop:
             raise FuseOSError(errno.EIO)
 
+    def _length_this_once(self, kind: str, start: int = 0, length: int = _END) -> int:
+        """Return how many of its bytes a call transfers, or raise its single error."""
+        path = Path(self._faults, f"once-{kind}")
+        try:
+            first, last, error = map(int, path.read_text().split())
+            if start >= last or first >= start + length:
+                return length
+            path.unlink()  # of two calls at once, only one gets past this
+        except FileNotFoundError:
+            return length
+        if error:
+            raise FuseOSError(error)
+        return length // 2
+
     def _hold(self, kind: str) -> int | None:
         """Return the size of the file that holds such calls. A new size ends the earlier ones."""
         try:
@@ -121,10 +137,11 @@ class Passthrough(Operations):  # type: ignore[misc]
         self._check("read", offset, offset + size)
         if any(offset < stop and start < offset + size for _, start, stop in self._bad_ranges()):
             raise FuseOSError(errno.EIO)
-        return os.pread(fh, size, offset)
+        return os.pread(fh, self._length_this_once("read", offset, size), offset)
 
     def write(self, path: str, data: bytes, offset: int, fh: int) -> int:
         self._check("write", offset, offset + len(data))
+        self._length_this_once("write", offset, len(data))
         written = os.pwrite(fh, data, offset)
         for mark, start, stop in self._bad_ranges():
             if offset <= start and stop <= offset + written:
@@ -137,6 +154,7 @@ class Passthrough(Operations):  # type: ignore[misc]
 
     def fsync(self, path: str, datasync: int, fh: int) -> int:
         self._check("sync")
+        self._length_this_once("sync")
         os.fdatasync(fh)
         if os.path.isdir(f"{self._faults}/durable"):
             # One after the other, and each there at once: the older image must not come last.
