@@ -6,7 +6,9 @@ import asyncio
 import itertools
 import socket
 import time
+from collections.abc import Callable, Coroutine
 from pathlib import Path
+from typing import Any
 
 from nbdserver.connection import Connection
 from nbdserver.disk.ring import open_ring
@@ -19,12 +21,17 @@ from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.disk.replica.open import adopt_replica, open_replica
 from repl.node.contexts import contexts_of
+from repl.node.worker.datapath.lane.event_loop import WatchedLoop
 from repl.node.worker.datapath.loop import DataPath
 from tests.nbdserver.raw_client import LoopClient, eventually
 
 SIZE_BYTES = 16 << 20
 CONTEXTS = contexts_of(["beta"])
 STRUCTURED = Terms(ReplyStyle.STRUCTURED, CONTEXTS)
+
+
+#: The type of the fixture `run`.
+Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
 class ServedEngine:
@@ -55,7 +62,7 @@ class ServedEngine:
             on_lost=lambda _name, _reason: None,
             on_fatal=lambda reason: None,
             limits=Limits(leave_s=20),
-            direct=direct,
+            direct=direct or isinstance(self.loop, WatchedLoop),  # the lane needs it
             ring_for=open_ring if ring else lambda _descriptor, _direct: (None, "a test"),
         )
         self.engine.start()

@@ -34,7 +34,7 @@ from tests.nbdserver.raw_client import (
     simple_reply,
     write,
 )
-from tests.node.served_engine import SIZE_BYTES, STRUCTURED, ServedEngine
+from tests.node.served_engine import SIZE_BYTES, STRUCTURED, Run, ServedEngine
 
 KIB = 1 << 10
 MIB = 1 << 20
@@ -65,7 +65,7 @@ async def extents(client: LoopClient, offset: int, length: int, flags: int = 0) 
 
 
 @pytest.mark.covers("nbd/structured-read")
-def test_holes_of_the_backing_are_told_apart(tmp_path: Path) -> None:
+def test_holes_of_the_backing_are_told_apart(tmp_path: Path, run: Run) -> None:
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path)
         client = served.client()
@@ -81,10 +81,10 @@ def test_holes_of_the_backing_are_told_apart(tmp_path: Path) -> None:
         assert hole.payload == struct.pack(">QI", 64 * KIB, 64 * KIB)
         await served.close()
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
-def test_reads_with_simple_replies_are_as_before(tmp_path: Path) -> None:
+def test_reads_with_simple_replies_are_as_before(tmp_path: Path, run: Run) -> None:
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path)
         client = served.client(Terms())
@@ -93,7 +93,7 @@ def test_reads_with_simple_replies_are_as_before(tmp_path: Path) -> None:
         assert await client.receive(24) == simple_reply(1) + b"\0\0data\0\0"
         await served.close()
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
 def test_read_that_misses_the_cache_tells_the_same(
@@ -241,7 +241,7 @@ def test_buffer_of_a_read_that_nobody_gets_goes_back(
 
 
 @pytest.mark.covers("nbd/block-status", "nbd/out-of-sync")
-def test_status_shows_holes_and_what_the_peer_lacks(tmp_path: Path) -> None:
+def test_status_shows_holes_and_what_the_peer_lacks(tmp_path: Path, run: Run) -> None:
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path)
         client = served.client()
@@ -258,10 +258,10 @@ def test_status_shows_holes_and_what_the_peer_lacks(tmp_path: Path) -> None:
         assert found == {1: [(28 * KIB, 0)], 2: [(28 * KIB, 1)]}
         await served.close()
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
-def test_status_of_one_context_answers_that_one_only(tmp_path: Path) -> None:
+def test_status_of_one_context_answers_that_one_only(tmp_path: Path, run: Run) -> None:
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path)
         for name, status in (("base:allocation", 3), ("x-repl:out-of-sync:beta", 0)):
@@ -272,7 +272,7 @@ def test_status_of_one_context_answers_that_one_only(tmp_path: Path) -> None:
         assert await extents(client, 0, SIZE_BYTES) == {1: [(SIZE_BYTES, 1)]}
         await served.close()
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
 def test_status_where_looking_fails_claims_nothing(
@@ -293,12 +293,12 @@ def test_status_where_looking_fails_claims_nothing(
     asyncio.run(scenario())
 
 
-def test_space_that_is_reserved_is_zero_and_no_hole(tmp_path: Path) -> None:
+def test_space_that_is_reserved_is_zero_and_no_hole(tmp_path: Path, run: Run) -> None:
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path)
         await served.close()
 
-    asyncio.run(scenario())
+    run(scenario())
     from repl.node.worker.datapath.block_status import allocation_of
 
     backing = Backing.open(str(tmp_path / "r0.img"), "r0")
@@ -307,13 +307,13 @@ def test_space_that_is_reserved_is_zero_and_no_hole(tmp_path: Path) -> None:
     backing.close()
 
 
-def test_cache_is_a_hint_that_succeeds(tmp_path: Path) -> None:
+def test_cache_is_a_hint_that_succeeds(tmp_path: Path, run: Run) -> None:
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path)
         await done(served.client(), request(nbd.NBD_CMD_CACHE, 0, SIZE_BYTES))
         await served.close()
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
 def test_cache_that_finds_old_data_on_the_disk_fails_the_replica(
@@ -462,7 +462,7 @@ def test_fast_zero_is_probed_without_touching_a_byte(
 
 
 @pytest.mark.covers("nbd/barrier")
-def test_new_client_waits_for_the_writes_of_one_who_left(tmp_path: Path) -> None:
+def test_new_client_waits_for_the_writes_of_one_who_left(tmp_path: Path, run: Run) -> None:
     """The half-closed connection of a client that is gone still has a write in flight: whoever
     comes next begins after it, so that a write sent again is not undone."""
 
@@ -488,10 +488,10 @@ def test_new_client_waits_for_the_writes_of_one_who_left(tmp_path: Path) -> None
         assert await first.read_to_end() == simple_reply(0)
         await served.close()
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
-def test_status_waits_while_the_volume_is_frozen(tmp_path: Path) -> None:
+def test_status_waits_while_the_volume_is_frozen(tmp_path: Path, run: Run) -> None:
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path)
         client = served.client(STRUCTURED)
@@ -504,4 +504,4 @@ def test_status_waits_while_the_volume_is_frozen(tmp_path: Path) -> None:
         assert len(await client.receive(16 + 2 * 32)) == 80
         await served.close()
 
-    asyncio.run(scenario())
+    run(scenario())

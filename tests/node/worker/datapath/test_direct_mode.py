@@ -17,13 +17,13 @@ from nbdserver.terms import Terms
 from repl.core import actions
 from repl.disk.replica.backing import Backing
 from tests.nbdserver.raw_client import eventually, read, request, simple_reply, write
-from tests.node.served_engine import SIZE_BYTES, ServedEngine
+from tests.node.served_engine import SIZE_BYTES, Run, ServedEngine
 from tests.node.worker.datapath.test_client_reads import answers, done
 
 KIB = 1 << 10
 
 
-def test_zeroes_that_were_read_are_sent_as_holes(tmp_path: Path) -> None:
+def test_zeroes_that_were_read_are_sent_as_holes(tmp_path: Path, run: Run) -> None:
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path, direct=True)
         client = served.client()
@@ -36,10 +36,10 @@ def test_zeroes_that_were_read_are_sent_as_holes(tmp_path: Path) -> None:
         ]
         await served.close()
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
-def test_neighbours_in_one_sector_keep_each_others_bytes(tmp_path: Path) -> None:
+def test_neighbours_in_one_sector_keep_each_others_bytes(tmp_path: Path, run: Run) -> None:
     data, start = os.urandom(700), SIZE_BYTES - 700
 
     async def scenario() -> None:
@@ -55,7 +55,7 @@ def test_neighbours_in_one_sector_keep_each_others_bytes(tmp_path: Path) -> None
         assert await client.receive(716) == simple_reply(0) + data[:10] + bytes(5) + data[15:]
         await served.close()
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
 @pytest.mark.parametrize("event", ["demotion", "truncation"])
