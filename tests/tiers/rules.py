@@ -39,6 +39,7 @@ GUARDS = (
     "e2e/failover/test_failover.py",
     "e2e/replication/test_power_loss.py",
     "e2e/disks/test_wrong_disk.py",
+    "e2e/lane/test_lane_pair.py::test_a_reload_turns_the_lane_off_and_on",
     "compat/test_mixed_pair.py",
     "compat/test_mixed_cluster.py::test_old_node_takes_part_in_everything[f8d58bd9-beta]",
     "orders/test_orders.py::test_a_fix_that_is_taken_out_is_noticed",
@@ -91,7 +92,14 @@ UNDIVIDED = (
 #: Their replicas are compared only after all tests that share them, so a resumed run repeats them.
 NEVER_RESUMED = ("interop/",)
 #: These start etcd or Pacemaker, whose leases expire on a crowded core.
-CLUSTERS = ("e2e/cluster/", "e2e/csi/", "e2e/failover/", "e2e/pacemaker/", "e2e/recipes/")
+CLUSTERS = (
+    "e2e/cluster/",
+    "e2e/csi/",
+    "e2e/failover/",
+    "e2e/lane/test_lane_cluster.py",
+    "e2e/pacemaker/",
+    "e2e/recipes/",
+)
 
 
 def tier_of(name, is_slow, duration_s):
