@@ -25,6 +25,7 @@ from tests.support.ledger_client import RestingClient
 from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.nodes import ClusterNode, Nodes
 from tests.torture import priorities
+from tests.torture.lane import SWITCHED_SHARE, LaneWatch
 from tests.torture.pod import POD, running_pod
 from tests.torture.replica_counts import Change, ReplicaCounts, judge
 
@@ -106,6 +107,14 @@ class Round:
         is_done = self.give(change.node, change.delay_s, change.words)
         self.done[f"replicas={change.count}"] += is_done
         return is_done
+
+    def switch_lane(self, dice: random.Random) -> None:
+        """Turn a volume's lane off, and on again. Either command may fail."""
+        name = dice.choice(VOLUMES)
+        for setting in ("lane=false", "lane=true"):
+            words = ("set", name, setting, "--timeout=8")
+            is_done = self.give(dice.choice(self._nodes.all), dice.uniform(0, 2), words)
+            self.done[setting] += is_done
 
     def strike(self, may_wipe: bool) -> None:
         dice, voters = self._dice, self._nodes.voters
@@ -211,6 +220,10 @@ class Round:
         wait_all_up(self._nodes.all)
         for node in self._nodes:
             wait_for(lambda node=node: ctl(alpha, "node", "resume", node.name), deadline_s=120)
+        for name in VOLUMES:
+            settings = (listed(alpha, name) or {}).get("settings", {})
+            if settings.get("lane") is False:
+                self.give(alpha, 0, ("set", name, "lane=", "--timeout=8"))
         if listed(alpha, SPARE):
             wait_for(lambda: ctl(alpha, "delete", SPARE, "--confirm", SPARE), deadline_s=120)
 
@@ -238,6 +251,7 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
             ctl(nodes.all[0], "create", name, "4MiB", counts.setting())
         _update_standby(nodes, is_first=True)
         volumes = judge(nodes, ledgers)
+        lanes = LaneWatch()
         for number in rounds:
             if time.monotonic() > ends_s:
                 break
@@ -263,6 +277,9 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                     this.done["clone"] += 1
                 with ThreadPoolExecutor() as pool:
                     given = [pool.submit(this.give, *each) for each in orders]
+                    lane_dice = random.Random(f"{seed}/{number}/lane")
+                    if lane_dice.random() < SWITCHED_SHARE:
+                        given.append(pool.submit(this.switch_lane, lane_dice))
                     changed = pool.submit(this.change_replicas, change) if change else None
                     # Only a first fault meets two replicas of each volume, so that one may go.
                     for count in range(dice.randint(1, 2)):
@@ -272,6 +289,8 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 this.tidy_up()
                 for client in clients:
                     client.wait_acknowledged(20, deadline_s=120)
+                lanes.look(nodes)
+                lanes.judge()
             _update_standby(nodes)
             if change and changed and changed.result():
                 volume = judge(nodes, ledgers)[change.volume]
@@ -288,7 +307,8 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 this.create_degraded(VOLUMES[1], ledgers[VOLUMES[1]])
             volumes = judge(nodes, ledgers)
             done, played = done + this.done, played + 1
-    return f"{played} rounds; {', '.join(f'{n} × {what}' for what, n in sorted(done.items()))}"
+    counted = ", ".join(f"{n} × {what}" for what, n in sorted(done.items()))
+    return f"{played} rounds; {counted}; lane: {lanes}"
 
 
 @contextlib.contextmanager

@@ -23,9 +23,10 @@ from pathlib import Path
 
 from tests.support.daemon import ROOT, Node, wait_for
 from tests.support.ledger_client import LedgerClient
-from tests.torture import cluster, priorities
+from tests.torture import cluster, lane, priorities
 from tests.torture.demand import demand_service
 from tests.torture.faults import FAULTS, nothing_to_mend
+from tests.torture.lane import LaneSwitch, LaneWatch
 from tests.torture.plan import (
     KINDS,
     SICKNESSES,
@@ -50,6 +51,8 @@ WRITES_AFTER = 30
 DURATION = re.compile(r"(\d+)([smh]?)")
 SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600}
 
+Command = Order | Job | LaneSwitch
+
 
 @dataclass
 class Tally:
@@ -65,6 +68,8 @@ class Tally:
     snapshots: Counter[str] = field(default_factory=Counter)
     backups: Counter[str] = field(default_factory=Counter)
     damaged_blocks: Counter[str] = field(default_factory=Counter)
+    lane: LaneWatch = field(default_factory=LaneWatch)
+    lane_switches: int = 0
 
     def __str__(self) -> str:
         faults = ", ".join(f"{kind.value} {count}" for kind, count in self.struck.most_common())
@@ -76,7 +81,8 @@ class Tally:
             f"acknowledged, service after {self.longest_outage_s:.1f} s at most "
             f"(not due in {self.waived} rounds), {self.struck.total()} faults: {faults}; "
             f"snapshots: {snapshots}; backups: {backups or 'none'}; "
-            f"damaged blocks: {damage or 'none'}"
+            f"damaged blocks: {damage or 'none'}; "
+            f"lane: switched {self.lane_switches} times, {self.lane}"
         )
 
 
@@ -94,6 +100,7 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
     snapshots, preferred = scene.snapshots, scene.pair.nodes[plan.preferred]
     dice = random.Random(f"priorities {plan.strikes}")
     for node in scene.pair.nodes:
+        lane.write_setting(node, is_on=True)  # the reload for the priority applies it
         priorities.draw(node, dice)
     clients = _start_writing(scene, plan)
     wait_for(lambda: snapshots.create(scene.primary), what="a pair that is well takes a snapshot")
@@ -104,6 +111,7 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
     # On a busy machine, the warm-up can outlast the secondary's short lease. The first fault would
     # then strike the only good replica.
     scene.become_well(preferred)
+    tally.lane.look(scene.pair.nodes)
     if plan.orders and plan.orders[0].verb is Verb.ROLLBACK:
         _finish_writing(scene, clients, tally)
         rollback = (Restore if plan.orders[0].is_restore else Rollback)(scene, plan.orders[0])
@@ -112,7 +120,8 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
         rollback.judge(preferred)
         clients = _start_writing(scene, plan)
     else:
-        sick, cure = _strike_and_mend(scene, plan.strikes, (*plan.orders, *plan.jobs), tally)
+        commands = (*plan.orders, *plan.jobs, *lane.plan_switches(plan.strikes))
+        sick, cure = _strike_and_mend(scene, plan.strikes, commands, tally)
         outage_s = demand_service(scene, plan, sick)
         tally.longest_outage_s = max(tally.longest_outage_s, outage_s or 0.0)
         tally.waived += outage_s is None
@@ -124,6 +133,7 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
             tally.damaged_blocks += rot.judge()
     _finish_writing(scene, clients, tally, preferred if plan.jobs else None)
     snapshots.thin_out(preferred, plan.orders[0].share if plan.orders else 0.0)
+    tally.lane.judge()
     tally.rounds += 1
     tally.snapshots = snapshots.counts.copy()
     tally.backups = scene.backups.counts.copy()
@@ -146,6 +156,7 @@ def _finish_writing(
     for client in clients:
         client.wait_acknowledged(WRITES_AFTER)
     scene.stop_clients()
+    tally.lane.look(scene.pair.nodes)
     scene.judge()
     if backs_up is not None:
         scene.backups.judge(scene.primary, backs_up)
@@ -166,8 +177,15 @@ def _give(scene: Scene, order: Order | Job) -> None:
         snapshots.start(lambda: snapshots.delete(node, name))
 
 
+def _switch_lane(scene: Scene, switch: LaneSwitch) -> bool:
+    """Change a node's setting, and return whether it has applied that while it runs."""
+    node = scene.primary if switch.at_primary else scene.secondary
+    lane.write_setting(node, switch.is_on)
+    return scene.answers(node) and scene.order(node, "config", "reload")
+
+
 def _strike_and_mend(
-    scene: Scene, strikes: tuple[Strike, ...], orders: tuple[Order | Job, ...], tally: Tally
+    scene: Scene, strikes: tuple[Strike, ...], orders: tuple[Command, ...], tally: Tally
 ) -> tuple[Node | None, Mend]:
     """Begin and end the faults, and give the commands, in the order of the plan's times.
 
@@ -176,7 +194,7 @@ def _strike_and_mend(
     lasting: tuple[Node | None, Mend] = (None, nothing_to_mend)
     begun_s = time.monotonic() - min((each.at_s for each in (*strikes, *orders)), default=0.0)
     order = itertools.count()
-    due: list[tuple[float, int, Strike | Order | Job, Mend | None]] = [
+    due: list[tuple[float, int, Strike | Command, Mend | None]] = [
         (each.at_s, next(order), each, None) for each in (*strikes, *orders)
     ]
     heapq.heapify(due)
@@ -185,6 +203,9 @@ def _strike_and_mend(
         at_s, _, strike, mend = heapq.heappop(due)
         # The moment is what is tested: this pause waits for nothing.
         time.sleep(max(0.0, begun_s + at_s - time.monotonic()))
+        if isinstance(strike, LaneSwitch):
+            tally.lane_switches += _switch_lane(scene, strike)
+            continue
         if isinstance(strike, Order | Job):
             _give(scene, strike)
             continue
