@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import gc
 import itertools
 import json
 import os
@@ -225,11 +226,14 @@ class Driver:
             self._take(way)
             for row in way.rows.values():
                 self._run(row)
+        # As in a worker. A full collection would otherwise fall into one row or another.
+        gc.freeze()
         self._probe.probe_start()
         found = {}
         for way in Way:
             self._take(way)
             for name, row in way.rows.items():
+                gc.collect()
                 self._probe.probe_dump(b"between rows")
                 self._turns = 0
                 self._run(row)

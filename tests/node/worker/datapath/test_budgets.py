@@ -15,23 +15,23 @@ from nbdserver.disk.ring import open_ring
 #: Instructions, system calls, clock readings and turns for each request.
 BUDGETS = {
     Way.PYTHON: {
-        "write, depth 1": Counts(618_000, 8, 13, 5),
-        "write, depth 32": Counts(294_000, 0.25, 0.41, 0.16),
-        "read, depth 1": Counts(210_000, 5, 9, 2),
-        "read, depth 32": Counts(66_700, 0.16, 0.28, 0.06),
-        "write and flush": Counts(1_137_000, 20, 28, 9),
+        "write, depth 1": Counts(585_000, 8, 13, 5),
+        "write, depth 32": Counts(212_000, 0.25, 0.41, 0.16),
+        "read, depth 1": Counts(202_000, 5, 9, 2),
+        "read, depth 32": Counts(63_100, 0.16, 0.28, 0.06),
+        "write and flush": Counts(1_088_000, 20, 28, 9),
     },
     Way.PRIMARY_LANE: {
-        "write, depth 1": Counts(26_900, 8.04, 6.12, 0.02),
-        "write, depth 32": Counts(18_300, 0.28, 0.31, 0.02),
-        "read, depth 1": Counts(15_600, 7.03, 5.12, 0.02),
-        "read, depth 32": Counts(6_430, 0.25, 0.28, 0.02),
-        "write and flush": Counts(47_300, 18.04, 13.12, 0.02),
+        "write, depth 1": Counts(24_600, 8.03, 6.12, 0.02),
+        "write, depth 32": Counts(17_500, 0.28, 0.31, 0.02),
+        "read, depth 1": Counts(8_930, 7.03, 4.12, 0.02),
+        "read, depth 32": Counts(6_290, 0.25, 0.25, 0.02),
+        "write and flush": Counts(34_900, 18.04, 12.12, 0.02),
     },
     Way.SECONDARY_LANE: {
-        "write, depth 1": Counts(22_100, 5.03, 4.12, 0.02),
-        "write, depth 32": Counts(16_400, 0.19, 0.25, 0.02),
-        "write and flush": Counts(36_500, 11.05, 7.15, 0.02),
+        "write, depth 1": Counts(20_300, 5.03, 4.12, 0.02),
+        "write, depth 32": Counts(15_600, 0.19, 0.25, 0.02),
+        "write and flush": Counts(26_700, 11.05, 6.15, 0.02),
     },
 }
 #: The budgets for instructions hold for this Python and this machine. The others hold everywhere.
