@@ -60,7 +60,7 @@ REASONS: Final = {
     "growth": "The volume's size is changing; this ends with the grow.",
     "snapshot": "Writes wait while a snapshot is being taken or changed, which needs no action.",
     "undo": "An undo version is kept whole, so each write first saves the old block; "
-    "`replctl undo delete` ends that once you no longer need the version.",
+    "this lasts for as long as `replctl undo list` shows it as whole.",
     "resting": "The volume was idle, and Python takes the first requests after a pause, which "
     "needs no action.",
     # The hand-over between the two paths.
