@@ -253,7 +253,10 @@ static bool reaches(uint64_t seq, uint64_t wanted_seq)
 static void time_peer(Rules *rules, uint64_t before, uint64_t applied)
 {
     for (const Slot *slot = rules->slots.oldest; slot; slot = slot->newer) {
-        if (is_begun(slot) && before < slot->seqs[0] && slot->seqs[0] <= applied)
+        if (!is_begun(slot) || slot->seqs[0] <= before || slot->seqs[0] > applied)
+            continue;
+        /* As in `ReplicaLatency`, a large write counts once for each of its frames. */
+        for (uint64_t sent = 0; sent < slot->header.length; sent += rules->frame_bytes_max)
             latency_add(&rules->latency, TIMED_PEER, rules->now_s - slot->begun_s);
     }
 }

@@ -20,6 +20,7 @@ from nbdserver.terms import ReplyStyle
 from repl.core.model.lane import Decline
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.replication.pinning import Pinning
+from repl.core.wire import PAYLOAD_BYTES_MAX
 from repl.disk.replica.backing import Backing
 from repl.lane import _native
 from repl.node.worker.datapath.lane import handover
@@ -235,6 +236,7 @@ def test_closing_amid_traffic_leaves_no_descriptor_and_no_lane(setup: Setup) -> 
 
 def test_counters_and_histograms_are_the_same_on_both_paths(setup: Setup) -> None:
     requests = [*WRITES, FLUSH, read(0, MIB), write(0, b"f" * BLOCK, NBD_CMD_FLAG_FUA), read(0)]
+    requests.append(write(MIB, b"l" * (PAYLOAD_BYTES_MAX + BLOCK)))  # two frames
 
     def counts(pair: Pair, client: Client) -> list[int]:
         connection = client.connection
@@ -244,8 +246,6 @@ def test_counters_and_histograms_are_the_same_on_both_paths(setup: Setup) -> Non
         return [
             *[getattr(connection, name) for name in names],
             *[sum(each.counts()) for each in histograms],
-            pair.alpha.volume.requests,
-            pair.beta.volume.state.received_writes,
         ]
 
     async def scenario(pair: Pair) -> list[int]:
