@@ -32,6 +32,7 @@ NEVER_QUICK = (
     "deploy/test_c_modules.py",
     "deploy/test_compile.py",
     "deploy/test_without_c.py",
+    "fuzz/test_lane.py",
     "node/worker/datapath/test_budgets.py",
 )
 #: The slow tests that CI runs: the five guarantees, and each feature under faults.
