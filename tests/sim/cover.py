@@ -187,6 +187,9 @@ class Cover:
                 for write in side.volume.parts.writes._applying.values():
                     # It waits for room here, and will be carried out or become a suspect.
                     blocks.mark(write.offset, write.length)
+                for offset, length in side.node.journaled():
+                    # The core marks it before anything else, and so before the meeting.
+                    blocks.mark(offset, length)
             self.check_blocks(blocks, source, target, when)
         self._check_winner(source, target, when, frozenset())
 

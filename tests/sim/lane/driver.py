@@ -142,7 +142,9 @@ class SimulatedDriver(LaneDriver):
 
     def add_link(self, name: str, connection: PeerConnection, socket: Socket) -> None:
         self._host.peers[name] = connection
-        self.sockets = {fd: each for fd, each in self.sockets.items() if not each.closed}
+        for fd, each in list(self.sockets.items()):
+            if each.closed and not (isinstance(each, ClientSocket) and each.carried):
+                del self.sockets[fd]
         self.sockets[socket.fileno()] = socket
         self.watch(connection)
 
