@@ -36,7 +36,8 @@ LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(wildcard $(p
 SANITIZED_PYTEST = REPL_TEST_PATIENCE=$(or $(REPL_TEST_PATIENCE),3) \
   $(PYTHON) deploy/setup/sanitize.py $(PYTEST_ARGUMENTS) -n 2
 # What `make test-sanitized` runs, and the part of it that CI runs.
-SANITIZED_UNIT_TESTS := tests/core/test_wire_in_c.py tests/nbdserver/linux/test_calls.py
+SANITIZED_UNIT_TESTS := tests/core/test_wire_in_c.py tests/nbdserver/linux/test_calls.py \
+  tests/core/model/test_in_bulk.py tests/lane tests/sim/lane
 TESTS ?= $(SANITIZED_UNIT_TESTS) tests/attach/client/test_native_loop.py \
   tests/fuzz/test_lane.py tests/node/worker/datapath/lane \
   $(addprefix tests/e2e/replication/test_,crashes.py crash_keeps_good_data.py power_loss.py)

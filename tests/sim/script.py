@@ -22,6 +22,7 @@
     NODE demote [hand-over] | NODE adopt | NODE vanish-client | NODE resolve KEPT-NODE
     NODE continue | NODE compare | NODE discard
     lane NODE…                  their next processes have the lane
+    hold NODE ring              the disk operations of its lane hang, and those of Python do not
     hold NODE payloads          its lane gets only the header of a client's write
     ask                         alone = "ask" for processes that start from now on
     watch 3s                    the disk timeout for processes that start from now on
@@ -96,7 +97,7 @@ from tests.sim.world import World
 
 EXPECT_S = 20.0
 CATALOGUE_VOLUME_ID = 77
-_HOLDABLE = ("commits", "syncs", "transfers", "reads", "zeroings", "payloads")
+_HOLDABLE = ("commits", "syncs", "transfers", "reads", "zeroings", "payloads", "ring")
 _AILMENTS = {
     "slow": ("delay_s", 1.5),
     "probes": ("fails_probes", True),

@@ -109,7 +109,9 @@ class Ring:
         delay_s = self._delay_s() + node.health.delay_s
         if slot == SYNC:
             delay_s += self._choice.uniform(0.0006, 0.006) * node.world.slowness(node)
-        self._after(delay_s, lambda: node.unless_held(kind, carry_out))
+        self._after(
+            delay_s, lambda: node.unless_held(kind, lambda: node.unless_held("ring", carry_out))
+        )
 
     def _delay_s(self) -> float:
         """Usually next to nothing, and now and then longer than a sync takes."""

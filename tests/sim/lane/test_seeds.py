@@ -35,5 +35,18 @@ def test_the_lane_carries_recalls_withdraws_and_prepares() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("features", "wanted"),
+    [
+        ("lane,snapshots,growth", {"saves prepared"}),
+        ("lane,digests,etcd", set()),
+        ("lane,moves,holders", set()),
+    ],
+)
+def test_the_lane_works_beside_other_features(features: str, wanted: set[str]) -> None:
+    assert set(_counts(range(12, 13), features)) >= USUAL | wanted
+
+
+@pytest.mark.slow
 def test_a_secondary_reads_its_link_to_the_third_node_while_writes_arrive() -> None:
     assert _counts(range(1, 2), "lane,three")["frames"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.mutants import three, three_damage
+from tests.sim.mutants import lane_core, lane_rules, three, three_damage
 from tests.sim.mutants.mutant import DATA, FORK, Mutant, mutant
 from tests.sim.violation import Rule
 
@@ -1793,4 +1793,6 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     *three.MUTANTS,
     *three_damage.MUTANTS,
+    *lane_rules.MUTANTS,
+    *lane_core.MUTANTS,
 )

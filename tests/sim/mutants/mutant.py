@@ -52,6 +52,8 @@ class Edit(NamedTuple):
             for found in re.finditer(rf"^\w[^\n(]*\b{name}\([^;{{]*\{{.*?^\}}", text, re.M | re.S):
                 yield text[: found.start()], found.group(), text[found.end() :]
             return
+        if f"def {self.function.rpartition('.')[2]}(" not in text:
+            return
         nodes = [ast.parse(text)]
         for name in self.function.split("."):
             nodes = [

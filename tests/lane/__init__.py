@@ -1,0 +1,1 @@
+"""The lane's rules, each by itself."""
