@@ -115,15 +115,17 @@ static bool take_inbound(Inbound *inbound, PyObject *fields)
 {
     if (fields == Py_None)
         return true;
-    int must_wait;
-    if (!PyArg_Parse(fields, "(ipKKKKKKK)", &inbound->link, &must_wait, &inbound->generation,
-                     &inbound->last_seq, &inbound->applied_seq, &inbound->durable_seq,
-                     &inbound->received_seq, &inbound->sync_seq, &inbound->sync_wanted_seq))
+    int must_wait, is_patient;
+    if (!PyArg_Parse(fields, "(ippKKKKKKK)", &inbound->link, &must_wait, &is_patient,
+                     &inbound->generation, &inbound->last_seq, &inbound->applied_seq,
+                     &inbound->durable_seq, &inbound->received_seq, &inbound->sync_seq,
+                     &inbound->sync_wanted_seq))
         return false;
     if (inbound->link < 0 || inbound->link >= LINKS)
         return refuse("frames");
     inbound->is_open = true;
     inbound->must_wait = must_wait;
+    inbound->is_patient = is_patient;
     return true;
 }
 

@@ -162,11 +162,12 @@ static PyObject *take_input(Lane *self, PyObject *args)
 static PyObject *take_traffic(const Lane *self, Stream *stream)
 {
     PyObject *traffic = Py_BuildValue(
-        "iiKKKKKOOO", stream->index, self->base.rules.clients[stream->index].in_flight,
+        "iiKKKKKOOON", stream->index, self->base.rules.clients[stream->index].in_flight,
         stream->requests, stream->read_bytes, stream->written_bytes, stream->received_bytes,
         stream->sent_bytes, stream->unsent ? stream->unsent : Py_None,
         stream->unsent_ciphertext ? stream->unsent_ciphertext : Py_None,
-        stream->error ? stream->error : Py_None);
+        stream->error ? stream->error : Py_None,
+        PyBool_FromLong(stream->end > stream->start || stream->tls.may_have_more));
     stream->requests = 0;
     stream->read_bytes = 0;
     stream->written_bytes = 0;

@@ -80,6 +80,8 @@ typedef struct {
     bool is_open;
     /* Frames of the core have yet to reach the disk's queue. */
     bool must_wait;
+    /* Another kind of frame may wait until those before it have begun. */
+    bool is_patient;
     int link;
     uint64_t generation;
     uint64_t last_seq;

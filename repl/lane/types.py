@@ -122,3 +122,5 @@ class Traffic(NamedTuple):
     unsent_ciphertext: bytearray | None
     #: What has ended the connection. The kernel and TLS report that only once.
     error: BaseException | None
+    #: Bytes are left that may be whole requests. The socket will not become readable for those.
+    has_unparsed_input: bool = False

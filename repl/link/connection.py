@@ -102,6 +102,8 @@ class PeerConnection(FramedSocket):
         frames: list[Frame] = []
         while True:
             limit = self._place_large_frame() if self._large_bytes else RECEIVE_BUFFER_BYTES
+            if self._completes_frame and not self._returned:
+                limit = self._end_of_frame(limit)
             if not self._receive(limit):
                 break
             try:
@@ -112,6 +114,8 @@ class PeerConnection(FramedSocket):
             if found:
                 self._large_bytes = _last_large_bytes(found)
                 frames = frames + found if frames else found
+            if found and self._completes_frame and not self._returned:
+                break
             if self._end < limit or RECEIVE_BUFFER_BYTES - self._start < _FRAME_BYTES_MAX:
                 break
         # Valid frames that preceded the end of the connection are delivered before it is reported.
@@ -124,6 +128,14 @@ class PeerConnection(FramedSocket):
         elif not self.closed:
             self._make_room()
             self._read_again_if_pending()
+
+    def _end_of_frame(self, limit: int) -> int:
+        """Return where the frame at `_start` ends, so that the carrier gets those behind it."""
+        if self._end - self._start < HEADER_BYTES:
+            return limit
+        # The decoder has checked this header, and has left it because its payload is not whole.
+        payload_bytes = wire.decode_header(self._buffer, self._start).payload_bytes
+        return self._start + HEADER_BYTES + payload_bytes
 
     def _place_large_frame(self) -> int:
         """Align the next payload if none of it has arrived yet. Return where to stop receiving.

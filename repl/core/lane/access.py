@@ -286,6 +286,17 @@ class LaneAccess:
             volume.gate.request(offset, length, False)
         return None
 
+    @property
+    def is_preparing(self) -> bool:
+        """Whether a commit or a save is running, or is about to."""
+        volume = self._volume
+        return not volume.commits.idle or volume.gate.is_saving or volume.gate.is_wanted
+
+    @property
+    def preparations(self) -> int:
+        """The number of commits and saves that have ended."""
+        return self._volume.commits.ended + self._volume.gate.passed
+
     # At a recall.
 
     def adopt(self, op: Op, span: Span, is_fua: bool, progress: Progress) -> None:

@@ -118,6 +118,9 @@ class FrameGrant(NamedTuple):
     link: int
     #: The core still holds earlier frames back, so none may begin.
     must_wait: bool
+    #: This node is a resync's target outside the in-sync set, so no client and no lease waits for
+    #: it. Its frames may wait long in the lane, and other frames wait behind them.
+    is_patient: bool
     generation: int
     last_seq: int
     applied_seq: int

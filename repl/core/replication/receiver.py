@@ -268,6 +268,7 @@ class Receiver:
         return FrameGrant(
             link,
             has_waiting_frames or self.backlog > 0,
+            self._peer.phase is _TARGET and self._volume.record.inconsistent,
             self._generation(),
             self._last_seq,
             self.applied_seq,

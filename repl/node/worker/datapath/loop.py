@@ -590,6 +590,7 @@ class DataPath:
             self._running = False
         self.disk.submit()
         self._resync_reader.turn_ended()
+        self.lane.after_turn()
         self.turns += 1
         if volume_now_s() - volume.now > SLOW_TURN_S and volume.now != self._slow_at_s:
             self._slow_at_s = volume.now

@@ -33,8 +33,6 @@ _CHANGES: Final = (NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES, NBD_CMD_TRIM)
 PIECES_PER_WINDOW: Final = 4
 #: The window for a member without a connection. What the core holds back is sent when it returns.
 ABSENT_WINDOW_BYTES: Final = ALLOWANCE_BYTES_MAX
-#: With less credit than this, the links are measured before the lane runs.
-LANE_CREDIT_BYTES_MIN: Final = 1 << 20
 
 
 class Pacer:
@@ -131,7 +129,7 @@ class Pacer:
 
     def lane_credit(self) -> Credit:
         """Return what the lane may send now. The core's outbox must be empty."""
-        if self._load.credit_bytes < LANE_CREDIT_BYTES_MIN:
+        if self._load.credit_bytes <= self._window_bytes // 2:
             self._measure()
         free_bytes = self._load.credit_bytes
         # Python can queue a newcomer's writes beyond its window, but the lane has no queue.

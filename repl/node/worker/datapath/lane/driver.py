@@ -115,6 +115,12 @@ class LaneDriver:
         self._request_latency: RequestLatency | None = None
         self._is_scheduled = False
         self._has_made_way = False
+        #: Whether the last run has left input for which no socket will become readable.
+        self._has_unparsed_input = False
+        #: Whether requests in the lane have asked for a commit or a save that may still run.
+        self._has_asked = False
+        #: While the lane waits for those outside a run: `LaneAccess.preparations`, and since when.
+        self._parked: tuple[int, float] | None = None
         self._active_s = 0.0
         self._frames_expected_until_s = 0.0
         self._counted_recalls = 0
@@ -158,6 +164,17 @@ class LaneDriver:
         if self.unavailable is not None or not self.is_enabled:
             self.share.reason = self.unavailable or Decline.OFF
         self.share.on_python(requests, other_frames, self._volume.now)
+
+    def after_turn(self) -> None:
+        """Wake a parked lane if the turn that has just ended may concern its requests."""
+        if self._parked is None:
+            return
+        preparations, since_s = self._parked
+        handover, access = self._handover, self._volume.lane
+        has_news = access.preparations != preparations or not access.is_preparing
+        is_overdue = self._volume.now - since_s > RUN_S_MAX
+        if has_news or is_overdue or handover.has_results or handover.has_withdrawn:
+            self._wake()
 
     def close(self) -> None:
         """Wait until the kernel has left the lane's memory. No visit follows."""
@@ -205,6 +222,7 @@ class LaneDriver:
 
     def _wake(self) -> None:
         self._host.spin.stop()
+        self._parked = None
         if not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_unnoted(self._visit)
@@ -346,7 +364,23 @@ class LaneDriver:
         duration_s, may_send = self._begin_run(lane, permit)
         traffic, spun_s, unsubmitted = lane.run(duration_s, spin.is_allowed, may_send)
         spin.spun_s += spun_s
-        return self._end_run(permit, [Traffic._make(fields) for fields in traffic], unsubmitted)
+        goes_on = self._end_run(permit, [Traffic._make(fields) for fields in traffic], unsubmitted)
+        return goes_on and (unsubmitted > 0 or not self._park())
+
+    def _park(self) -> bool:
+        """Do without visits while the core prepares requests, if nothing else needs one.
+
+        A commit or a save takes several turns, and a visit after each would cost more than they do.
+        The lane's sockets and its ring still wake it.
+        """
+        handover, access = self._handover, self._volume.lane
+        self._has_asked = self._has_asked and access.is_preparing
+        if not self._has_asked or self._is_scheduled or self._has_unparsed_input:
+            return False
+        if handover.has_results or handover.has_withdrawn:
+            return False
+        self._parked = (access.preparations, self._volume.now)
+        return True
 
     # The simulator uses these two halves of `_run`, and lets time pass between them.
 
@@ -393,6 +427,8 @@ class LaneDriver:
         self._count(journal, outcome)
         if journal.begun and self._volume.is_primary:
             host.pacer.on_carried(sum([length for _offset, length in journal.begun]))
+        self._has_asked = self._has_asked or bool(journal.unmarked or journal.unsaved)
+        self._has_unparsed_input = any(each.has_unparsed_input for each in traffic)
         if outcome.wants_credit:
             host.pacer.await_credit()
         if outcome.carried or journal.begun or any(each.received_bytes for each in traffic):

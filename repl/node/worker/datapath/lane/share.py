@@ -7,8 +7,11 @@ from typing import Final
 
 from repl.core.model.lane import Decline
 
-#: If Python had to take over half of so many requests, the lane rests. Each costs more then.
-SAMPLE_REQUESTS: Final = 64
+#: The lane rests when Python has taken so many more requests than it has, because a request that
+#: is declined costs more than one that the lane never sees.
+REST_REQUESTS: Final = 64
+#: At most so many carried requests count against later declined ones.
+BALANCE_MAX: Final = 512
 REST_S: Final = 0.05
 #: While the core permits nothing, it is asked again after this time.
 REFUSED_REST_S: Final = 0.005
@@ -24,15 +27,12 @@ class LaneShare:
         self.reason = reason
         #: Until this time, the lane is given no input.
         self.rests_until_s = 0.0
-        self._sample_carried = 0
-        self._sample_declined = 0
+        self._balance = 0
 
     def on_carried(self, requests: int) -> None:
         """Count requests that the lane has carried to their end."""
         self.carried += requests
-        self._sample_carried += requests
-        if self._sample_carried >= SAMPLE_REQUESTS:
-            self._begin_sample()
+        self._balance = min(self._balance + requests, BALANCE_MAX)
 
     def on_python(self, requests: int, other_frames: int, now_s: float) -> None:
         """Count requests that Python takes. A resync's frames count only towards a rest."""
@@ -40,11 +40,10 @@ class LaneShare:
             self.declined[self.reason] += requests
         if now_s < self.rests_until_s:
             return
-        self._sample_declined += requests + other_frames
-        if self._sample_carried + self._sample_declined >= SAMPLE_REQUESTS:
-            if self._sample_declined > self._sample_carried:
-                self.rests_until_s = now_s + REST_S
-            self._begin_sample()
+        self._balance -= requests + other_frames
+        if self._balance <= -REST_REQUESTS:
+            self.rests_until_s = now_s + REST_S
+            self._balance = 0
 
     def on_recalled(self, requests: int) -> None:
         """Count writes that have begun in the lane, and end in Python."""
@@ -63,7 +62,3 @@ class LaneShare:
         """
         self.reason = Decline.FORWARDING
         self.rests_until_s = now_s + REST_S
-
-    def _begin_sample(self) -> None:
-        self._sample_carried = 0
-        self._sample_declined = 0
