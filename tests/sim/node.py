@@ -545,6 +545,8 @@ class Node:
                 self.digests.on_turn_ended()
             self._look()
             self.client_port.resume()
+            if self.lane is not None:
+                self.lane.after_turn()
 
     def in_turn(self, action: Callable[[], None]) -> None:
         """Do this in the present turn, or in a new one if there is none."""

@@ -260,7 +260,7 @@ class SimulatedDriver(LaneDriver):
         if permit is None:
             return
         needs_visit = self._end_run(permit, self.stepped.stop(), 0)
-        if needs_visit or self.stepped.has_results:
+        if self.stepped.has_results or (needs_visit and not self._park()):
             self._wake()
         elif self.is_alive:
             self._poll_again()

@@ -119,9 +119,9 @@ class ClientStream(Stream):
 
     def take_traffic(self) -> Traffic:
         received, self._received = self._received, 0
-        return Traffic(
-            self.index, len(self._socket.carried), 0, 0, 0, received, 0, None, None, None
-        )
+        socket = self._socket
+        traffic = Traffic(self.index, len(socket.carried), 0, 0, 0, received, 0, None, None, None)
+        return traffic._replace(has_unparsed_input=bool(socket.received))
 
 
 class LinkStream(Stream):
@@ -177,7 +177,8 @@ class LinkStream(Stream):
             del self._input[:HEADER_BYTES]
             return True
         if header.type not in _FRAME_KINDS:
-            self._decline(Decline.CONTROL_FRAME)
+            if not self._rules.waits_patiently():
+                self._decline(Decline.CONTROL_FRAME)
             return False
         if self._filling is None:
             self._filling = self._rules.admit(
@@ -228,6 +229,7 @@ class LinkStream(Stream):
             unsent=self._unsent or None,
             unsent_ciphertext=None,
             error=self._error,
+            has_unparsed_input=bool(self._input) and self._filling is None,
         )
         self._received_bytes = 0
         self._sent_bytes = 0
