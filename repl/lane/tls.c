@@ -11,7 +11,7 @@
 /* As in repl/system/tls/stream.py, which gives the reasons. */
 enum { RECEIVE_BYTES = 256 << 10, ENCRYPT_BYTES_MAX = 112 << 10 };
 
-/* The lane holds the GIL, so all sessions of the process can share these. */
+/* Only the thread of the event loop runs lanes, so all sessions of a process can share these. */
 static uint8_t scratch[RECEIVE_BYTES];
 static PyObject *want_read_error;
 static PyObject *pending_name;

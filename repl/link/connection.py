@@ -72,6 +72,8 @@ class PeerConnection(FramedSocket):
         """Whether a carrier may read the socket."""
         if self.closed or self._paused or self._completes_frame or self.divert is None:
             return False
+        if self._tls is not None and self._tls.is_flooded:
+            return False
         return not (self._returned or self._ending or self.error is not None)
 
     def lend_input(self) -> bytes:

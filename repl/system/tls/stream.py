@@ -53,6 +53,11 @@ class TlsSocket:
         return self._received.pending > 0 or (self._was_filled and self._session.pending() > 0)
 
     @property
+    def is_flooded(self) -> bool:
+        """Whether too many replies to key updates have piled up. `recv_into` then fails."""
+        return self._to_send.pending > OWN_BYTES_MAX
+
+    @property
     def backlog(self) -> bool:
         """Whether encrypted bytes wait for the kernel; `flush` sends them."""
         return len(self._unsent) > 0
@@ -93,7 +98,7 @@ class TlsSocket:
 
     def recv_into(self, room: memoryview) -> int:
         """Decrypt into `room`; return the byte count, 0 at EOF. Raises BlockingIOError, OSError."""
-        if self._to_send.pending > OWN_BYTES_MAX:
+        if self.is_flooded:
             raise OSError(errno.EPROTO, "the peer asks for new keys without end")
         count = self._decrypt(room)
         if count or (self._has_eof and self._received.eof):
