@@ -192,7 +192,9 @@ class Pins:
         sector. It may add one that no write can reach before this commit ends.
         """
         given, self._storing = self._storing, {}
-        self._stored = given if stored is None else stored
+        before, self._stored = self._stored, given if stored is None else stored
+        if before == given == self._stored == self._wanted:
+            return  # as after most commits
         for block, pin in given.items():
             if self._wanted.get(block) is pin and block not in self._stored:
                 del self._wanted[block]

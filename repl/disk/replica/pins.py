@@ -43,6 +43,8 @@ class PinnedBlocks:
         #: The spent pins whose first sector this process has seen with data. An older version kept
         #: others too.
         self._sound: set[int] = set()
+        #: The items of `_checksums` at the last call of `into`, and their samples.
+        self._described: tuple[tuple[tuple[int, int], ...], tuple[Sample, ...]] = (), ()
 
     @property
     def has_data(self) -> bool:
@@ -112,14 +114,18 @@ class PinnedBlocks:
 
     def drop(self, spans: Iterable[tuple[int, int]]) -> None:
         """Drop the pins in these ranges (offset, length), which change outside the core's view."""
-        table = self.table
-        gone = touched(table, PIN_BYTES, spans)
-        self.take({at: pin for at, pin in table.items() if at not in gone})
+        gone = touched([*self._spent, *self._checksums], PIN_BYTES, spans)
+        if gone or not self._sound.issuperset(self._spent):
+            self.take({at: pin for at, pin in self.table.items() if at not in gone})
 
     def into(self, samples: Samples) -> Samples:
         """Return the samples with the present pins."""
         self._is_exhausted &= not self.has_data
-        pins = tuple(Sample(*item) for item in self._checksums.items())
+        # Most commits change no pin, and a write waits for each of them.
+        items = tuple(self._checksums.items())
+        if items != self._described[0]:
+            self._described = items, tuple(Sample(*item) for item in items)
+        pins = self._described[1]
         spent, exhausted = tuple(self._spent), self._is_exhausted
         return replace(samples, pins=pins, newest=self._newest, spent=spent, exhausted=exhausted)
 

@@ -424,7 +424,8 @@ class LaneDriver:
         for each in traffic:
             self._streams[each.stream].count(each)
         journal, outcome, why = handover.catch_up()
-        self._count(journal, outcome)
+        newest = journal.written[-WRITTEN_OFFSETS_MAX:]
+        host.backing.written_offsets.extend([offset for offset, _length in newest])
         if journal.begun and self._volume.is_primary:
             host.pacer.on_carried(sum([length for _offset, length in journal.begun]))
         self._has_asked = self._has_asked or bool(journal.unmarked or journal.unsaved)
@@ -434,6 +435,7 @@ class LaneDriver:
         if outcome.carried or journal.begun or any(each.received_bytes for each in traffic):
             self._active_s = journal.now_s
         host.run_turn(self._end_failed_sync)
+        self._count(journal, outcome)
         for each in traffic:
             self._streams[each.stream].follow_up(each)
         handover.pass_results_on()
@@ -457,8 +459,6 @@ class LaneDriver:
         self._counted_recalls = self._handover.recalls
         if journal.frames is not None and journal.begun:
             self._frames_expected_until_s = journal.now_s + FRAMES_EXPECTED_S
-        newest = journal.written[-WRITTEN_OFFSETS_MAX:]
-        host.backing.written_offsets.extend([offset for offset, _length in newest])
         if journal.links[0] is not None:
             host.latency.on_applied(cast(int, journal.links[0][2]), journal.now_s)
         for timed, count, mean_s in outcome.durations if IS_MEASURED else ():
