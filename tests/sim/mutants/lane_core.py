@@ -584,7 +584,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "lane-keeps-a-slow-request",
         "Handover.catch_up",
-        "outcome.oldest_age_s > AGE_S_MAX",
+        "outcome.oldest_age_s > (PATIENT_AGE_S_MAX if self._is_patient else AGE_S_MAX)",
         "False",
         unit_tests=_CATCHING_UP,
     ),
