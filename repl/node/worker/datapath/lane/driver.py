@@ -426,6 +426,8 @@ class LaneDriver:
         journal, outcome, why = handover.catch_up()
         newest = journal.written[-WRITTEN_OFFSETS_MAX:]
         host.backing.written_offsets.extend([offset for offset, _length in newest])
+        if why is Decline.SLOW and handover.has_withdrawn_read:
+            self.share.on_slow_reads(journal.now_s)
         if journal.begun and self._volume.is_primary:
             host.pacer.on_carried(sum([length for _offset, length in journal.begun]))
         self._has_asked = self._has_asked or bool(journal.unmarked or journal.unsaved)

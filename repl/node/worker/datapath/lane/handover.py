@@ -104,7 +104,8 @@ class Handover:
         journal = Journal._make(self._rules.journal())
         outcome = Outcome._make(self._rules.outcome())
         self.may_hold_requests = outcome.oldest_age_s >= 0
-        self._disk.ended += journal.reads + len(journal.written)
+        # Not `journal.reads`: those have only begun, which they also do on a disk that hangs.
+        self._disk.ended += outcome.carried + len(journal.written)
         why = self._volume.catch_up(journal)
         if outcome.oldest_age_s > (PATIENT_AGE_S_MAX if self._is_patient else AGE_S_MAX):
             why = Decline.SLOW
@@ -131,6 +132,11 @@ class Handover:
     def has_withdrawn(self) -> bool:
         """Whether `take_withdrawn` has anything."""
         return bool(self._withdrawn)
+
+    @property
+    def has_withdrawn_read(self) -> bool:
+        """Whether a read is among that."""
+        return any(handed.kind == Kind.READ for handed in self._withdrawn)
 
     # Handing over.
 

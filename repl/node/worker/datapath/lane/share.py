@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from typing import Final
 
@@ -15,6 +16,10 @@ BALANCE_MAX: Final = 512
 REST_S: Final = 0.05
 #: While the core permits nothing, it is asked again after this time.
 REFUSED_REST_S: Final = 0.005
+#: The disk does a slow read twice, which takes up to half of a busy disk's time. So if reads are
+#: slow again this soon after the last ones, or after the rest for those, the lane rests long.
+SLOW_AGAIN_S = 0.5
+SLOW_REST_S = 2.0
 
 
 class LaneShare:
@@ -28,6 +33,7 @@ class LaneShare:
         #: Until this time, the lane is given no input.
         self.rests_until_s = 0.0
         self._balance = 0
+        self._slow_until_s = -math.inf
 
     def on_carried(self, requests: int) -> None:
         """Count requests that the lane has carried to their end."""
@@ -54,6 +60,12 @@ class LaneShare:
         """Record that the core permits nothing."""
         self.reason = reason
         self.rests_until_s = max(self.rests_until_s, now_s + REFUSED_REST_S)
+
+    def on_slow_reads(self, now_s: float) -> None:
+        """Record that Python repeats reads which have been in the lane for too long."""
+        if now_s < self._slow_until_s:
+            self.rests_until_s = now_s + SLOW_REST_S
+        self._slow_until_s = max(now_s, self.rests_until_s) + SLOW_AGAIN_S
 
     def on_forwarded(self, now_s: float) -> None:
         """Record that this node has forwarded a client's request to the primary.

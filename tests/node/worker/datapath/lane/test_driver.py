@@ -23,7 +23,7 @@ from repl.core.replication.pinning import Pinning
 from repl.core.wire import PAYLOAD_BYTES_MAX
 from repl.disk.replica.backing import Backing
 from repl.lane import _native
-from repl.node.worker.datapath.lane import handover
+from repl.node.worker.datapath.lane import handover, share
 from repl.node.worker.datapath.lane.driver import RUN_S_MAX
 from tests.fuzz.lane.client import FLUSH, Client, Exchange, Request, read, write
 from tests.fuzz.lane.pair import SIZE_BYTES, WARM_UP, Pair, Setup, run_pair
@@ -94,10 +94,10 @@ def test_switching_off_hands_the_writes_in_flight_to_python(setup: Setup) -> Non
     async def scenario(pair: Pair) -> None:
         client = await warm_client(pair)
         exchanges = await hold_writes_in_lane(pair, client)
-        share = pair.alpha.share
-        recalled = share.declined[Decline.RECALLED] + len(WRITES)
+        declined = pair.alpha.share.declined
+        recalled = declined[Decline.RECALLED] + len(WRITES)
         pair.alpha.engine.lane.is_enabled = False
-        await pair.until(lambda: share.declined[Decline.RECALLED] == recalled, "the recall")
+        await pair.until(lambda: declined[Decline.RECALLED] == recalled, "the recall")
         assert not any(each.is_answered for each in exchanges)
         pair.alpha_tap.end.resume_reading()
         await pair.until(lambda: client.is_done, "the replies")
@@ -151,6 +151,48 @@ def test_more_clients_than_the_lane_has_streams_are_all_served(setup: Setup) -> 
         assert {bytes(each.data) for each in exchanges} == {WARM_UP.payload}
 
     run_pair(setup, scenario)
+
+
+def test_the_lane_leaves_reads_to_python_while_the_disk_is_too_slow_for_it(
+    setup: Setup, disk: FailingDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(share, "SLOW_AGAIN_S", 1000.0)
+    monkeypatch.setattr(share, "SLOW_REST_S", 1000.0)
+
+    async def scenario(pair: Pair) -> None:
+        client = await warm_client(pair)
+        queue = pair.alpha.engine.disk
+        disk.hold("read")
+        monkeypatch.setattr(handover, "AGE_S_MAX", 0.0)
+        for repeated in (1, 2):
+            client.ask(read(repeated * MIB), cuts=False)
+            await pair.until(lambda: len(queue.running()) == repeated, "Python repeats it")  # noqa: B023
+        monkeypatch.setattr(handover, "AGE_S_MAX", 1000.0)
+        disk.release()
+        await pair.until(lambda: client.is_done, "the replies")
+        carried = pair.alpha.share.carried
+        assert (await pair.ask(client, read(0))).has_succeeded
+        assert pair.alpha.share.carried == carried
+
+    run_pair(on_disk(setup, "alpha", disk.mount), scenario)
+
+
+def test_a_read_that_hangs_in_the_lane_is_no_progress_of_the_disk(
+    setup: Setup, disk: FailingDisk
+) -> None:
+    async def scenario(pair: Pair) -> None:
+        client = await warm_client(pair)
+        volume = pair.alpha.volume
+        disk.hold("read")
+        requests = volume.requests
+        ended = pair.alpha.engine.disk.ended
+        client.ask(read(0), cuts=False)
+        await pair.until(lambda: volume.requests > requests, "the read has begun")
+        ended_since = pair.alpha.engine.disk.ended - ended
+        disk.release()
+        assert ended_since == 0
+
+    run_pair(on_disk(setup, "alpha", disk.mount), scenario)
 
 
 def test_after_a_pause_a_read_in_the_lane_waits_until_the_peer_confirms(
