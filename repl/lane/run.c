@@ -108,17 +108,33 @@ static bool reap(Lane *lane)
     return !read_count || end_reads(lane, reads, read_count);
 }
 
+/* Move an open stream to an earlier place. The others keep their order. */
+static void move_ahead(Lane *lane, int from, int to)
+{
+    Stream *stream = lane->open[from];
+    for (int index = from; index > to; index--)
+        lane->open[index] = lane->open[index - 1];
+    lane->open[to] = stream;
+}
+
+/* Parse the input of all streams. Those that have got no slot come first in the next round, so
+ * that a client with a deep queue cannot take every slot that becomes free.
+ */
 static void parse(Lane *lane)
 {
     Rules *rules = &lane->base.rules;
+    int passed_over = 0;
     for (int index = 0; index < lane->open_count; index++) {
         Stream *stream = lane->open[index];
         if (!stream->may_receive)
             continue;
+        int used_before = rules->slots.used;
         if (stream->speaks == SPEAKS_FRAMES)
             frames_parse(rules, stream);
         else
             nbd_parse(rules, stream);
+        if (stream->is_starved && rules->slots.used == used_before)
+            move_ahead(lane, index, passed_over++);
     }
 }
 

@@ -15,10 +15,13 @@ from pathlib import Path
 
 import pytest
 
+from nbdserver.limits import Limits
 from nbdserver.protocol import NBD_CMD_FLAG_FUA
 from nbdserver.terms import ReplyStyle
+from repl.core import wire
 from repl.core.model.lane import Decline
 from repl.core.model.timeouts import PAUSE_S
+from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.pinning import Pinning
 from repl.core.wire import PAYLOAD_BYTES_MAX
 from repl.disk.replica.backing import Backing
@@ -31,6 +34,8 @@ from tests.support.failing_disk import FailingDisk
 
 BLOCK = 4096
 MIB = 1 << 20
+#: As in repl/lane/slots.c.
+SMALL_SLOTS = 128
 #: With gaps between them, so that the ring merges none.
 WRITES = [write(2 * number * BLOCK, bytes([number]) * BLOCK) for number in range(1, 9)]
 
@@ -151,6 +156,38 @@ def test_more_clients_than_the_lane_has_streams_are_all_served(setup: Setup) -> 
         assert {bytes(each.data) for each in exchanges} == {WARM_UP.payload}
 
     run_pair(setup, scenario)
+
+
+def test_a_client_with_a_deep_queue_does_not_keep_all_slots_from_a_later_one(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Its recall would free all slots at once.
+    monkeypatch.setattr(Checkpoints, "_checkpoint", lambda _checkpoints: None)
+
+    async def scenario(pair: Pair) -> None:
+        busy = await warm_client(pair)
+        lane = pair.alpha.volume.state.lane
+        seq = pair.alpha.peer.sent_seq
+        durable_seq = pair.alpha.peer.durable_seq
+        # The test acknowledges the writes itself, one at a time.
+        pair.alpha_tap.forwards_to = None
+        pair.beta_tap.forwards_to = None
+        for number in range(2 * SMALL_SLOTS):
+            busy.ask(write(BLOCK * number, b"b" * 512), cuts=False)
+        await pair.until(lambda: len(lane.spans()) == SMALL_SLOTS, "all slots are in use")
+
+        later = pair.client()
+        exchange = later.ask(read(2 * MIB), cuts=False)
+        await pair.until(lambda: later.connection.bytes_received, "the read has arrived")
+        for _ in range(3):
+            seq += 1
+            left = len(busy.waiting) - 1
+            pair.alpha_tap.end.send(wire.encode_header(wire.Type.ACK, b"", seq, durable_seq))
+            await pair.until(lambda: len(busy.waiting) == left, "a reply")  # noqa: B023
+        assert later.connection.requests == 1
+        await pair.until(lambda: exchange.has_succeeded, "the read's reply")
+
+    run_pair(dataclasses.replace(setup, limits=Limits(in_flight_requests=1024)), scenario)
 
 
 def test_the_lane_leaves_reads_to_python_while_the_disk_is_too_slow_for_it(
