@@ -15,7 +15,6 @@ from repl.core.model.lane import Journal
 from repl.core.model.outbox import SendJob
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.wire import Type
-from repl.lane import _native
 from repl.lane.types import Geometry, Outcome, Traffic
 from tests.sim.lane.clients import ClientSocket
 from tests.sim.lane.habits import Habits
@@ -39,6 +38,9 @@ class SteppedLane:
         self._habits = habits
         self._choice = choice
         self._clock = node.world.clock
+        # Imported here, because seeds without the lane also run without the C modules.
+        from repl.lane import _native
+
         self._rules = _native.Stepper(
             Geometry(habits.sector_bytes, wire.PAYLOAD_BYTES_MAX, PAUSE_S, ())
         )
