@@ -128,20 +128,7 @@ class Hold:
         self._acquire = Acquire(node=node, force=force, stale=stale)
 
     def route(self) -> tuple[TlsFiles | None, list[Replica]]:
-        found = self._client.run(Route(volume=self._volume), timeout_s=Route.timeout_s)
-        local_path = holder_socket_path(self._client.socket_path)
-        replicas = [
-            Replica(
-                each["node"],
-                [(host, port) for host, port in each["addresses"]],
-                each["fingerprint"],
-                bytes.fromhex(each["preamble"]),
-                local_path if each["node"] == found["node"] else "",
-            )
-            for each in found["replicas"]
-        ]
-        tls = found["tls"]
-        return tls and TlsFiles(tls["certificate"], tls["key"], tls["authority"]), replicas
+        return route_to(self._client, self._volume)
 
     def acquire(self) -> tuple[int, str]:
         found = _at_the_primary(lambda: self._client.run(self._acquire, self._volume))
@@ -158,6 +145,24 @@ class Hold:
 
     def generation(self, volume: str) -> int:
         return 1
+
+
+def route_to(client: Client, volume: str) -> tuple[TlsFiles | None, list[Replica]]:
+    """Return this node's TLS files, and the nodes that have a replica. Raises ReplError."""
+    found = client.run(Route(volume=volume), timeout_s=Route.timeout_s)
+    local_path = holder_socket_path(client.socket_path)
+    replicas = [
+        Replica(
+            each["node"],
+            [(host, port) for host, port in each["addresses"]],
+            each["fingerprint"],
+            bytes.fromhex(each["preamble"]),
+            local_path if each["node"] == found["node"] else "",
+        )
+        for each in found["replicas"]
+    ]
+    tls = found["tls"]
+    return tls and TlsFiles(tls["certificate"], tls["key"], tls["authority"]), replicas
 
 
 def _at_the_primary(call: Callable[[], T]) -> T:
