@@ -10,9 +10,9 @@
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin"
 
-readonly PACKAGES=(
+packages=(
     systemd systemd-sysv udev dbus libpam-systemd login kmod procps util-linux e2fsprogs
-    linux-image-cloud-amd64 python3 libnbd-bin fuse3 lvm2 mdadm iproute2
+    linux-image-cloud-amd64 python3 libnbd-bin fuse3 lvm2 mdadm iproute2 cryptsetup-bin
 )
 # Timers and services that only cost an emulated processor time.
 readonly MASKED=(
@@ -29,6 +29,8 @@ python=$project/.venv/bin/python
 folder=$(realpath -m "$1")
 suite=${2:-trixie}
 root=$folder/root
+# Debian 12 has this in the package systemd.
+[[ $suite == bookworm ]] || packages+=(systemd-cryptsetup)
 
 mapfile -t dependencies < <("$python" -c '
 import sys, tomllib
@@ -52,7 +54,7 @@ install_debian() {
     eval "$(apt-config shell http_proxy Acquire::http::Proxy https_proxy Acquire::https::Proxy)"
     export http_proxy https_proxy
     # In a mount namespace, so that an interrupted run leaves no /proc mounted in the tree.
-    unshare --mount debootstrap --variant=minbase --include="$(IFS=,; echo "${PACKAGES[*]}")" \
+    unshare --mount debootstrap --variant=minbase --include="$(IFS=,; echo "${packages[*]}")" \
         "$suite" "$root" "$mirror"
     rm -rf "$root"/var/cache/apt/archives/*.deb "$root"/usr/share/{doc,locale,man}/*
 }

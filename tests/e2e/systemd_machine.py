@@ -85,13 +85,13 @@ class SystemdMachine:
 
     @classmethod
     @contextmanager
-    def boot(cls, folder, trees, files=(), kernel_options=()):
+    def boot(cls, folder, trees, files=(), kernel_options=(), spare_bytes=SPARE_DISK_BYTES):
         """Boot a guest that can `install` each source tree of `trees` by its name.
 
         It can also `fetch` each folder of `files`.
         """
         build_image()
-        _make_disks(folder, trees, files)
+        _make_disks(folder, trees, files, spare_bytes)
         with (folder / "qemu.log").open("wb") as log:
             process = subprocess.Popen(
                 _qemu_command(folder, kernel_options),
@@ -172,11 +172,11 @@ class SystemdMachine:
         return before, found
 
 
-def _make_disks(folder, trees, files):
+def _make_disks(folder, trees, files, spare_bytes):
     overlay = ["qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", IMAGE / "root.img"]
     subprocess.run([*overlay, folder / "root.qcow2"], check=True)
     with (folder / "spare.img").open("wb") as spare:
-        spare.truncate(SPARE_DISK_BYTES)
+        spare.truncate(spare_bytes)
     with tarfile.open(folder / "packages.tar", "w") as packages:
         for name, tree in trees.items():
             _lay_out(tree, folder / name)
