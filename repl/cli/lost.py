@@ -24,7 +24,7 @@ def warn_of_undo(client: Client, volume: str) -> bool:
 def way_back(volume: str, undo: str, has_lost: bool) -> str:
     """Return how to get the data back that a rollback or a restore has replaced."""
     if has_lost:
-        return f"To copy from the former data:  replctl mount {volume}@{undo} DIR"
+        return f"To copy from the former data:  replctl snapshot mount {volume}@{undo} DIR"
     return f"To undo that:  replctl snapshot rollback {volume} {undo}"
 
 
