@@ -51,6 +51,12 @@ def with_submounts(table: Iterable[Mount], chosen: list[Mount]) -> list[Mount]:
     return found
 
 
+def parse_fstab(table: bytes) -> list[str]:
+    """Return the mount points in /etc/fstab. See fstab(5)."""
+    rows = [line.split() for line in table.splitlines() if not line.lstrip().startswith(b"#")]
+    return [_text(row[1]) for row in rows if len(row) > 1 and row[1].startswith(b"/")]
+
+
 def parse_swaps(table: bytes) -> list[str]:
     """Return the paths in /proc/swaps."""
     return [_text(line.split()[0]) for line in table.splitlines()[1:]]

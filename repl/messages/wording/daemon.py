@@ -84,6 +84,12 @@ CODES = {
         error="Another repld uses this state directory.",
         remedy="Stop the other repld, or give this one a `[node] state_dir` of its own.",
     ),
+    "STATE_DIR_NOT_MOUNTED": Code(
+        error="The state directory is empty, and `/etc/fstab` lists a filesystem for it that is "
+        "not mounted.",
+        remedy="Unlock and mount that disk, and start repld again. If the disk is gone for good, "
+        "mount a new one, or remove its line from `/etc/fstab`.",
+    ),
     "CALLER_GONE": Code(
         error="The command was not run: its client is not known to be waiting any longer.",
         remedy="Check `replctl status`, and repeat the command if it is still needed.",

@@ -5,15 +5,17 @@ from __future__ import annotations
 import os
 import socket
 import stat
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
 from repl.config.resolver import Endpoint
 from repl.messages.errors import ConfigInvalid, PermissionRefused, Refused
+from repl.node.supervisor import state_dir
 from repl.node.supervisor.sockets import listen_tcp, listen_unix
 from repl.node.supervisor.state_dir import LOCK_NAME, StateDirLock
+from tests.attach.errors import raises_code
 from tests.support.daemon import PORTS
 
 SETTING = "[node] control"
@@ -116,3 +118,37 @@ def test_state_dir_is_free_again_after_close_and_the_lock_names_its_holder(
         with pytest.raises(Refused):
             StateDirLock(path)
         lock.close()
+
+
+@pytest.fixture
+def fstab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """An fstab that does not exist yet."""
+    monkeypatch.setattr(state_dir, "FSTAB", tmp_path / "fstab")
+    return tmp_path / "fstab"
+
+
+@pytest.mark.parametrize("given", ["my disk", "my disk/state", "link/state"])
+def test_no_state_is_made_under_a_mount_point_that_lacks_its_filesystem(
+    tmp_path: Path, fstab: Path, given: str
+) -> None:
+    point = tmp_path / "my disk"
+    point.mkdir()
+    (tmp_path / "link").symlink_to(point)
+    fstab.write_text(f"/dev/mapper/locked {tmp_path}/my\\040disk/ ext4 nofail 0 2\n")
+    with raises_code("STATE_DIR_NOT_MOUNTED", Refused):
+        StateDirLock(str(tmp_path / given))
+    assert not list(point.iterdir())
+
+
+def test_other_lines_of_fstab_do_not_prevent_a_new_state(tmp_path: Path, fstab: Path) -> None:
+    lines = ["LABEL=root / ext4", f"#/dev/a {tmp_path} ext4", f"/dev/b {tmp_path}/sta ext4"]
+    fstab.write_text("\n".join([*lines, "/dev/c none swap", "", "incomplete"]))
+    StateDirLock(str(tmp_path / "state")).close()
+    assert (tmp_path / "state" / LOCK_NAME).exists()
+
+
+def test_a_state_that_exists_is_used_whatever_fstab_says(tmp_path: Path, fstab: Path) -> None:
+    StateDirLock(str(tmp_path / "state")).close()
+    fstab.write_text(f"/dev/gone {tmp_path} ext4 nofail 0 2\n")
+    with closing(StateDirLock(str(tmp_path / "state"))), raises_code("STATE_DIR_IN_USE"):
+        StateDirLock(str(tmp_path / "state"))
