@@ -1,12 +1,48 @@
-"""What a client can tell from the result of `SnapshotCreate`."""
+"""Snapshots as a client sees them: the results of their commands, and a device's ticket."""
 
 from __future__ import annotations
 
 import contextlib
+import re
+from dataclasses import dataclass
+from typing import Final
 
 from repl.api.client import Client
 from repl.api.commands import JsonObject
-from repl.messages.errors import ReplError
+from repl.messages.errors import NoSuchThing, ReplError
+
+_TICKET: Final = re.compile(r"snapshot (?P<id>[0-9a-f]{16}) (?P<name>\S+)")
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotTicket:
+    """What a snapshot's device shows to a node, where a holder's device shows its ticket."""
+
+    name: str
+    id: str
+
+    def __str__(self) -> str:
+        return f"snapshot {self.id} {self.name}"
+
+    @classmethod
+    def parse(cls, text: str) -> SnapshotTicket | None:
+        """Return None for any other text, such as a holder's ticket."""
+        found = _TICKET.fullmatch(text)
+        return None if found is None else cls(found["name"], found["id"])
+
+
+def find_snapshot(listing: JsonObject, volume: str, name: str | None) -> JsonObject:
+    """Return a snapshot's entry in the result of `SnapshotList`. Raises NoSuchThing."""
+    listed: list[JsonObject] = listing["snapshots"]
+    for each in listed:
+        if each["name"] == name:
+            return each
+    raise NoSuchThing(
+        f"{volume} has no snapshot named {name!r}.",
+        f"its newest are: {', '.join(each['name'] for each in listed[-5:]) or 'none'}",
+        f"replctl snapshot list {volume}",
+        code="NO_SUCH_SNAPSHOT",
+    )
 
 
 def doubt_of(client: Client, volume: str, taken: JsonObject) -> str:

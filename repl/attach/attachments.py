@@ -33,8 +33,10 @@ from repl.attach.registry import (
     Phase,
     Record,
     folders,
+    is_snapshot,
     locked_directory,
     still_unmounting,
+    volume_of,
 )
 from repl.messages.errors import PermissionRefused, Refused, ReplError, TimedOut, from_json
 
@@ -48,7 +50,9 @@ DETACHING_TIMEOUT_S: Final = 5.0
 #: The same while other processes have the device open. udev opens it, but only briefly.
 HELD_TIMEOUT_S: Final = 0.5
 #: How long a detach waits for processes to close the device. One may be about to exit.
-CLOSE_TIMEOUT_S: Final = 5.0
+CLOSE_TIMEOUT_S: Final = 1.0
+#: The same while udev has it open, and runs programs that probe it.
+UDEV_TIMEOUT_S: Final = 5.0
 #: How long the sync of one filesystem may take before the daemon restarts.
 SYNC_TIMEOUT_S: Final = 20.0
 POLL_PAUSE_S: Final = 0.05
@@ -84,6 +88,8 @@ class Attachment:
     monitor_pid: int = 0
     #: False if the program that serves the device has exited and the monitor has not noticed yet.
     served: bool = True
+    no_partitions: bool = False
+    snapshot_id: str = ""
 
     @property
     def clients(self) -> int:
@@ -166,6 +172,8 @@ class Attachments:
             record.frozen,
             monitor_pid=record.guardian.pid,
             served=record.program is None or record.program.alive,
+            no_partitions=record.no_partitions,
+            snapshot_id=record.snapshot_id,
         )
 
     def left_with(self, mount: Mount) -> Leftover | None:
@@ -270,24 +278,26 @@ class Attachments:
             if self.folder(volume).path.exists():
                 self.clear_leftovers(volume, force=force)
                 return
-            raise Refused(
-                f"{volume} is not attached on this node.",
-                "it was never attached, or it was force-detached because the daemon was gone or "
-                "another node became primary",
-                f"nothing is left to do; its state:  replctl status {volume}",
-                code="NOT_ATTACHED",
-            )
+            raise not_attached(volume)
         if force:
-            record.guardian.signal(record.force_signal)
-            self._wait_for_end(record, FORCE_TIMEOUT_S)
+            self._force(record)
             return
         self.check_unused(record.device, volume)
+        if record.frozen and is_snapshot(volume):
+            # A read-only device has nothing to flush, so it need not wait for a node.
+            self._await_closed(record)
+            self._force(record)
+            return
         if record.frozen:
             raise frozen_refusal(volume, record.frozen, f"replctl detach {volume} --force")
         self._await_closed(record)
         if not self._attempt_detach(record):
             raise still_open(record, self._holders(record))
         self._check_flushed(record)
+
+    def _force(self, record: Record) -> None:
+        record.guardian.signal(record.force_signal)
+        self._wait_for_end(record, FORCE_TIMEOUT_S)
 
     def _attempt_detach(self, record: Record) -> bool:
         """Have the monitor detach. Return False if it has kept the device. Raises TimedOut.
@@ -316,7 +326,7 @@ class Attachments:
     def release(self, volume: str) -> str:
         """Unmount and detach a volume, by force if it stays in use. Raises ReplError.
 
-        Returns why force was needed, or "". Takes no lock, because the command that holds it may
+        Returns why writes may be lost, or "". Takes no lock, because the command that holds it may
         be waiting for this very device.
         """
         folder = self.folder(volume)
@@ -334,6 +344,8 @@ class Attachments:
             record.guardian.signal(record.force_signal)
             self._wait_for_end(record, END_TIMEOUT_S)
         self.clear_leftovers(volume, force=True)
+        if is_snapshot(volume):
+            return ""
         return reason or folder.why_lost(record.guardian)
 
     def sync_filesystems(self) -> None:
@@ -372,7 +384,8 @@ class Attachments:
         """Wait briefly for processes to close the device. Raises Refused (DEVICE_IN_USE)."""
         began_s = time.monotonic()
         while holders := self._holders(record):
-            if time.monotonic() - began_s > CLOSE_TIMEOUT_S:
+            is_probed = any("udev" in holder for holder in holders)
+            if time.monotonic() - began_s > (UDEV_TIMEOUT_S if is_probed else CLOSE_TIMEOUT_S):
                 raise still_open(record, holders)
             time.sleep(POLL_PAUSE_S)
 
@@ -409,7 +422,7 @@ class Attachments:
             # The monitor was killed. A device that outlives it was flushed on its last close.
             why = "" if self._driver_of(folder, left).outlives_monitor else "its monitor was killed"
             self.clear_leftovers(volume)
-        if why:
+        if why and not is_snapshot(volume):
             raise ReplError(
                 f"{volume} is detached, but unflushed writes are lost.",
                 f"its device {record.device} was force-detached: {why}",
@@ -448,7 +461,7 @@ class Attachments:
                 raise TimedOut(
                     f"{volume} could not be attached within {ATTACH_TIMEOUT_S:g} s.",
                     (record.frozen if record is not None else "") or held,
-                    f"replctl status {volume}",
+                    f"replctl status {volume_of(volume)}",
                 )
             more = started.stdout.read1(ANSWER_BYTES_MAX)
             if not more:
@@ -467,6 +480,19 @@ class Attachments:
                 f"see {folder.log_path}",
                 code="ATTACH_FAILED",
             ) from None
+
+
+def not_attached(name: str) -> Refused:
+    """Return the error for a detach of a volume or a snapshot that has no device."""
+    cause = "the daemon was gone or another node became primary"
+    if is_snapshot(name):
+        cause = "no node served it"
+    return Refused(
+        f"{name} is not attached on this node.",
+        f"it was never attached, or it was force-detached because {cause}",
+        f"nothing is left to do; its state:  replctl status {volume_of(name)}",
+        code="NOT_ATTACHED",
+    )
 
 
 def not_primary(volume: str, role: str, command: str) -> Refused:
@@ -516,6 +542,7 @@ def frozen_refusal(volume: str, reason: str, force: str) -> Refused:
     return Refused(
         f"{volume} is frozen: its I/O is blocked.",
         reason,
-        f"see how to resume it:  replctl status {volume}   (or discard unflushed writes:  {force})",
+        f"see how to resume it:  replctl status {volume_of(volume)}   "
+        f"(or discard unflushed writes:  {force})",
         code="ATTACH_FROZEN",
     )

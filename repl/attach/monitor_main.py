@@ -17,6 +17,7 @@ from typing import Any
 
 from nbdserver.net.event_loop import new_event_loop
 from repl.api.client import Client
+from repl.api.snapshots import SnapshotTicket
 from repl.attach.attachments import drivers_for
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.drivers.driver import choose
@@ -25,8 +26,11 @@ from repl.attach.host.host import Host, logs_to_journal
 from repl.attach.host.processes import ignore_habitual_signals
 from repl.attach.monitor.daemon_liveness import DaemonProcess
 from repl.attach.monitor.process import Monitor, MonitorSettings, protect_process
+from repl.attach.monitor.reconnect import Daemon
+from repl.attach.monitor.snapshot_tunnel import SnapshotTunnel
 from repl.attach.monitor.tunnel import Tunnel
 from repl.attach.registry import Folder
+from repl.attach.snapshots import ClusterSnapshot, LocalSnapshot
 from repl.messages.errors import ReplError
 from repl.system import log_stream
 
@@ -47,12 +51,17 @@ def main() -> int:
         made_by=fields["made_by"],
         dead_after_s=float(fields["dead_after_s"]),
         spin=fields.get("spin", False),
+        no_partitions=fields.get("no_partitions", False),
+        snapshot_id=fields.get("snapshot_id", ""),
     )
     host = Host()
     try:
         driver = choose(drivers_for(folder), fields["way"])
         client = Client(fields["control"])
-        if "hold" in fields:
+        if settings.snapshot_id:
+            snapshot, way = _snapshot_source(client, settings, is_local=fields["is_local"])
+            monitor = Monitor(settings, folder, driver, host, snapshot, _announce, tunnel=way)
+        elif "hold" in fields:
             hold = Hold(client, settings.volume, **fields["hold"])
             tunnel = Tunnel(settings.volume, folder.tunnel_socket, hold)
             monitor = Monitor(settings, folder, driver, host, hold, _announce, tunnel=tunnel)
@@ -68,6 +77,18 @@ def main() -> int:
     except Exception:  # a bug: log it with the volume's name
         logging.getLogger("repl.attach").exception("The monitor of %s failed.", settings.volume)
         return ReplError.exit_status
+
+
+def _snapshot_source(
+    client: Client, settings: MonitorSettings, *, is_local: bool
+) -> tuple[Daemon, Tunnel | None]:
+    """Return what checks a snapshot's connections, and the tunnel if any node may serve them."""
+    volume, _, name = settings.volume.partition("@")
+    ticket = SnapshotTicket(name, settings.snapshot_id)
+    if is_local:
+        return LocalSnapshot(client, volume, ticket), None
+    snapshot = ClusterSnapshot(client, volume, ticket)
+    return snapshot, SnapshotTunnel(settings.volume, snapshot, settings.dead_after_s)
 
 
 def _announce(device: str) -> None:

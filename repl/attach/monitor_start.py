@@ -13,6 +13,7 @@ from repl.api.status import read_node
 from repl.attach.host import systemd
 from repl.attach.host.host import logs_to_journal
 from repl.attach.monitor.daemon_liveness import listener_pid
+from repl.attach.registry import is_snapshot, volume_of
 from repl.messages.errors import ReplError
 from repl.system.spawn import own_environment, own_program
 
@@ -20,8 +21,13 @@ from repl.system.spawn import own_environment, own_program
 def start_monitor(control: Path, settings: dict[str, Any]) -> subprocess.Popen[bytes]:
     """Start a monitor, under systemd in a scope of its own; it answers on `stdout`."""
     command = own_program("repl.attach.monitor_main")
-    volume = settings["volume"]
-    has_services = systemd.is_running() and volume in volumes_with_services(Client(str(control)))
+    # A snapshot's name may have characters that a unit's cannot. No service uses its device.
+    volume = volume_of(settings["volume"])
+    has_services = (
+        systemd.is_running()
+        and not is_snapshot(settings["volume"])
+        and volume in volumes_with_services(Client(str(control)))
+    )
     process = systemd.start_in_scope(
         _spawn, command, volume, listener_pid(str(control)), has_services=has_services
     )

@@ -18,11 +18,13 @@ from pathlib import Path
 from typing import Any
 
 from repl.api.client import Client
-from repl.api.commands import ServicesStop
+from repl.api.commands import ServicesStop, SnapshotList
 from repl.api.paths import absolute
 from repl.api.services import act_on_services
+from repl.api.snapshots import find_snapshot
 from repl.api.status import read_volume
 from repl.attach.attachments import Attachment, Attachments, not_primary
+from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.holding import AnyVolumes
 from repl.attach.host import partitions, systemd
 from repl.attach.host.host import ENDING_SIGNALS, Host
@@ -31,6 +33,8 @@ from repl.attach.monitor_start import start_monitor, volumes_with_services
 from repl.attach.mount.mount import Mounted, Mounting
 from repl.attach.mount.request import MountRequest
 from repl.attach.mount.unmount import Unmounting
+from repl.attach.registry import is_snapshot
+from repl.attach.snapshots import require_local_copy
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 
 SERVICES_WAIT_S = 60.0
@@ -41,16 +45,19 @@ POLL_PAUSE_S = 0.1
 Tell = Callable[[str], None]
 
 
-def attachments(client: Client, volumes: AnyVolumes | None = None) -> Attachments:
+def attachments(
+    client: Client, volumes: AnyVolumes | None = None, options: dict[str, Any] | None = None
+) -> Attachments:
     """Return this node's attachments, whose records are beside the daemon's control socket.
 
     volumes: has chosen the way to the volume by the time that a monitor starts.
+    options: further settings for that monitor.
     """
     control = Path(absolute(client.socket_path))
 
     def start(settings: dict[str, Any]) -> subprocess.Popen[bytes]:
         chosen = {**volumes.settings, "spin": volumes.spin} if volumes else {}
-        return start_monitor(control, settings | chosen)
+        return start_monitor(control, settings | chosen | (options or {}))
 
     return Attachments(control.parent, Host(), start)
 
@@ -63,10 +70,11 @@ def attach(
     *,
     take_over: bool = False,
     keep_hold: bool = False,
+    no_partitions: bool = False,
 ) -> Attachment:
     """Return the volume's attachment, which is made if this node has none."""
     volumes = AnyVolumes(client, take_over=take_over, keep=keep_hold)
-    here = attachments(client, volumes)
+    here = attachments(client, volumes, {"no_partitions": no_partitions})
     here.check_allowed()
     _await_creation(client, volume)
     with here.locked(volume):
@@ -77,8 +85,53 @@ def attach(
             if role != "primary":
                 raise not_primary(volume, role, f"replctl promote {volume}")
             found = here.attach(volume, volumes.address(volume), "attach", dead_after_s, driver)
-            partitions.scan(Host(), found.device)
-    return found
+        return _with_partitions_settled(found, no_partitions)
+
+
+def attach_snapshot(
+    client: Client, name: str, dead_after_s: float, driver: str = "", *, no_partitions: bool = False
+) -> Attachment:
+    """Return the read-only attachment of VOLUME@SNAPSHOT, which is made if this node has none."""
+    volume, _, snapshot = name.partition("@")
+    attachments(client).check_allowed()
+    is_local = "cluster" not in client.status()
+    if is_local:
+        entry = require_local_copy(client, volume, snapshot)
+        address = DaemonVolumes(client).address(volume)
+    else:
+        entry = find_snapshot(client.run(SnapshotList(), volume), volume, snapshot)
+        address = "the cluster"
+    options = {"snapshot_id": entry["id"], "is_local": is_local, "no_partitions": no_partitions}
+    here = attachments(client, options=options)
+    with here.locked(name):
+        found = here.attach(name, address, "attach", dead_after_s, driver)
+        if not found.new and found.snapshot_id != entry["id"]:
+            raise Refused(
+                f"{found.device} has an earlier snapshot that was called {name}.",
+                "that one was deleted, and a new one has got its name",
+                f"replctl detach {name} && replctl attach {name}",
+                code="ATTACH_IMPOSSIBLE",
+            )
+        return _with_partitions_settled(found, no_partitions)
+
+
+def _with_partitions_settled(found: Attachment, no_partitions: bool) -> Attachment:
+    """Add or remove a new device's partitions. Raises Refused if an old one has unwanted ones."""
+    if not found.new:
+        if no_partitions and not found.no_partitions:
+            name = found.volume
+            raise Refused(
+                f"{name} is already attached as {found.device}, without --no-partitions.",
+                "the host may have found its partitions, and activated what is in them",
+                f"replctl detach {name} && replctl attach {name} --no-partitions",
+                code="ATTACH_IMPOSSIBLE",
+            )
+        return found
+    if no_partitions:
+        partitions.remove(Host(), found.device)
+    else:
+        partitions.scan(Host(), found.device)
+    return dataclasses.replace(found, no_partitions=no_partitions)
 
 
 def detach(
@@ -100,7 +153,8 @@ def detach(
             try:
                 here.detach(volume, force=force)
             except Refused as refusal:
-                is_left = refusal.code == "NOT_ATTACHED" and not keep_hold
+                may_hold = not keep_hold and not is_snapshot(volume)
+                is_left = refusal.code == "NOT_ATTACHED" and may_hold
                 if not (is_left and _release_after_crash(client, volume)):
                     raise
     result: dict[str, Any] = {"volume": volume, "detached": True}
@@ -143,6 +197,7 @@ def mount(
     def check_locked() -> None:
         if not is_by_creation:
             _refuse_mkfs_device(client, request.volume)
+            _refuse_hidden_device(client, request.volume)
 
     if not is_by_creation:
         _await_creation(client, request.volume)
@@ -244,6 +299,18 @@ def _refuse_mkfs_device(client: Client, volume: str) -> None:
     """Raise ReplError if the volume's device may belong to its creation. It needs the lock."""
     if attachments(client).folder(volume).may_be_for_mkfs() and _is_creating(client, volume):
         raise _still_creating(volume)
+
+
+def _refuse_hidden_device(client: Client, volume: str) -> None:
+    """Raise Refused if the host is to leave the volume's device alone. It needs the lock."""
+    record = attachments(client).folder(volume).load()
+    if record is not None and record.no_partitions and record.guardian.alive:
+        raise Refused(
+            f"Cannot mount {volume}: it is attached with --no-partitions.",
+            f"a virtual machine may be using {record.device}, and a second user would corrupt it",
+            f"stop that machine, then:  replctl detach {volume}",
+            code="DEVICE_IN_USE",
+        )
 
 
 def _is_creating(client: Client, volume: str) -> bool:

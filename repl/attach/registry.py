@@ -13,6 +13,8 @@
     RUN/attached/.uses/DIGEST       a path that a pod has got, and the monitor of its first device
     RUN/devices/VOL                 a symbolic link to the device, while it is attached
 
+For an attached snapshot, VOL is VOLUME@SNAPSHOT, and it has no sockets.
+
 These files outlive an upgrade, so their names and keys are fixed. In them, "guardian" means the
 monitor and "way" the driver.
 
@@ -48,6 +50,16 @@ UNMOUNT_NAME = "umount.json"
 FORCE_SIGNAL = signal.SIGRTMIN
 #: Makes a monitor detach its device now, or keep it if it is open elsewhere.
 ATTEMPT_SIGNAL = signal.SIGRTMAX
+
+
+def is_snapshot(name: str) -> bool:
+    """Return whether the name of an attachment is VOLUME@SNAPSHOT."""
+    return "@" in name
+
+
+def volume_of(name: str) -> str:
+    """Return the volume in the name of an attachment, which may be a snapshot's."""
+    return name.partition("@")[0]
 
 
 class Phase(enum.Enum):
@@ -87,6 +99,10 @@ class Record:
     refusals: int | None = None
     #: The phase ENDING is such an attempt, so the phase ATTACHED may follow it.
     is_attempt: bool = False
+    #: It was attached with `--no-partitions`.
+    no_partitions: bool = False
+    #: The id of the snapshot that the device has. Empty for a volume.
+    snapshot_id: str = ""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self) | {"phase": self.phase.value, "force_signal": self.force_signal.name}
@@ -110,6 +126,8 @@ class Record:
             holder=int(fields.get("holder", 0)),
             refusals=None if refusals is None else int(refusals),
             is_attempt=bool(fields.get("is_attempt", False)),
+            no_partitions=bool(fields.get("no_partitions", False)),
+            snapshot_id=str(fields.get("snapshot_id", "")),
         )
 
 
@@ -140,7 +158,8 @@ class Folder:
 
     def make(self) -> None:
         """Create the directories. Raises ReplError, or Refused if the socket path is too long."""
-        if len(os.fsencode(self.growth_socket)) > UNIX_PATH_BYTES_MAX:
+        is_too_long = len(os.fsencode(self.growth_socket)) > UNIX_PATH_BYTES_MAX
+        if is_too_long and not is_snapshot(self.volume):
             raise Refused(
                 f"{self.volume} cannot be attached: the path of its socket would be too long.",
                 f"{self.growth_socket} has over {UNIX_PATH_BYTES_MAX} bytes",
@@ -368,7 +387,7 @@ def still_unmounting(volume: str, unmount: Unmount) -> Refused:
         f"{volume} is still being unmounted from {unmount.directory}.",
         f"umount (pid {unmount.process.pid}) is flushing the filesystem, and the volume may "
         "be frozen",
-        f"wait, or see why:  replctl status {volume}   (or discard unflushed writes:  "
+        f"wait, or see why:  replctl status {volume_of(volume)}   (or discard unflushed writes:  "
         f"replctl umount {shlex.quote(unmount.directory)} --force)",
         code="ATTACH_BUSY",
     )
@@ -392,7 +411,7 @@ def failed_devices(run: Path) -> dict[str, str]:
             found.pop(folder.volume, None)
         else:
             found[folder.volume] = "its monitor has died"
-    return found
+    return {name: why for name, why in found.items() if not is_snapshot(name)}
 
 
 def note_use(run: Path, target: str, record: Record) -> None:

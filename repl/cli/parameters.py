@@ -14,7 +14,7 @@ import click
 
 from repl.api.paths import absolute
 from repl.cli.output import write_words
-from repl.config.constants import NAME_PATTERN, NAME_RULE
+from repl.config.constants import NAME_PATTERN, NAME_RULE, SNAPSHOT_NAME_PATTERN
 from repl.messages.errors import UsageError
 
 T = TypeVar("T")
@@ -68,6 +68,22 @@ class Names(Name):
         return items
 
 
+class VolumeOrSnapshot(Name):
+    """Like `Name`, for a volume or for VOLUME@SNAPSHOT."""
+
+    def convert(self, value: Any, param: Any, ctx: Any) -> str:
+        """Return `value` if it has one of these forms. Raises UsageError."""
+        volume, at, snapshot = str(value).partition("@")
+        super().convert(volume, param, ctx)
+        if at and not SNAPSHOT_NAME_PATTERN.fullmatch(snapshot):
+            raise UsageError(
+                f"{snapshot!r} cannot be the name of a snapshot.",
+                "a name is 1 to 64 letters, digits or any of . _ : + -",
+                f"see the names in use:  replctl snapshot list {volume}",
+            )
+        return str(value)
+
+
 class Parsed(click.ParamType[T]):
     """A click type whose values come from `parse`. Its ValueError is a usage error."""
 
@@ -110,6 +126,9 @@ DIRECTORY = Parsed("directory", _directory)
 PATH = click.Path(readable=False, path_type=Path)
 
 volume = click.argument("volume", metavar="VOL", type=VOLUME)
+volume_or_snapshot = click.argument(
+    "volume", metavar="VOL[@SNAPSHOT]", type=VolumeOrSnapshot("volume")
+)
 optional_volume = click.argument("volume", metavar="[VOL]", type=VOLUME, required=False)
 drop_clients = click.option(
     "--drop-clients", is_flag=True, help="Disconnect its clients, which lose unsynced writes."

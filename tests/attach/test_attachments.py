@@ -389,6 +389,21 @@ def test_used_device_that_outlived_its_monitor_is_taken_only_by_force(
     assert here.host.diary == ["cut off", "umount"]
 
 
+def test_a_detach_waits_longer_for_udev_than_for_any_other_process(
+    here: Here, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(attaching, "CLOSE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(attaching, "UDEV_TIMEOUT_S", 3600.0)
+    here.attachments.attach("r0", WHERE, "attach")
+    qemu = "77 (qemu-system-x86)"
+    looks = [["78 ((udev-worker))", qemu]] * 3 + [[qemu]]
+    monkeypatch.setattr(here.host, "holders", lambda _paths: looks.pop(0))
+    with raises_code("DEVICE_IN_USE", Refused) as refused:
+        here.attachments.detach("r0")
+    assert not looks
+    assert "udev" not in refused.value.why
+
+
 def test_open_device_that_outlived_its_monitor_is_taken_only_by_force(
     here: Here, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,10 @@ class Driver(ABC):
         self.connect: Connect | None = None
         #: The export's size. The monitor sets this before `attach`.
         self.size_bytes = 0
+        #: Whether the device gets the mark for udev, and no partitions. Set before `attach`.
+        self.is_hidden = False
+        #: Whether the export is read-only. Set before `attach`.
+        self.is_read_only = False
 
     @abstractmethod
     def why_unavailable(self) -> str:

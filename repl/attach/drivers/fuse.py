@@ -32,6 +32,7 @@ from repl.attach.drivers.loop_device import (
     take_file_size,
 )
 from repl.attach.host.processes import ProcessId
+from repl.attach.host.udev import HIDDEN_PREFIX
 from repl.messages.errors import ReplError
 from repl.system import log_stream
 from repl.system.spawn import own_environment, own_program
@@ -85,8 +86,12 @@ class FuseDriver(Driver):
                 mount = create_filesystem(fuse.fileno(), self._mount_point)
                 stack.callback(os.close, mount)
                 self._start(fuse.fileno())
+            prefix = HIDDEN_PREFIX if self.is_hidden else FILE_PREFIX
+            file = Path(f"/proc/self/fd/{mount}/{prefix}{export}")
             # Only the relay holds /dev/fuse now, so this fails instead of hanging if it dies.
-            return open_loop(Path(f"/proc/self/fd/{mount}/{FILE_PREFIX}{export}"))
+            return open_loop(
+                file, has_partitions=not self.is_hidden, is_read_only=self.is_read_only
+            )
 
     def _start(self, fuse: int) -> None:
         assert self.link is not None and self.size_bytes

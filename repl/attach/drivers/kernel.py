@@ -15,6 +15,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +32,8 @@ from repl.attach.drivers.kernel_reconnect import (
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host import partitions
 from repl.attach.host.bounded import wait_until
+from repl.attach.host.host import Host
+from repl.attach.host.udev import HIDDEN_PREFIX
 from repl.messages.errors import ReplError
 from repl.system.boot import shared_boot_id
 from repl.system.files import opened, read_attribute
@@ -68,23 +71,33 @@ class KernelDriver(Driver):
 
     def attach(self, address: str, export: str) -> Path:
         kernel = self._control()
-        plan = AttachPlan((address,), export, 1, REQUEST_TIMEOUT_S, DEAD_CONN_TIMEOUT_S)
+        prefix = HIDDEN_PREFIX if self.is_hidden else ""
+        plan = AttachPlan((address,), export, 1, REQUEST_TIMEOUT_S, DEAD_CONN_TIMEOUT_S, prefix)
         reconnector = Reconnector(plan, kernel, self._dial)
         try:
             index = reconnector.attach()
         except (NoConnection, OSError) as error:
             kernel.close()
+            volume = export.partition("@")[0]
             raise ReplError(
                 f"{export} could not be attached by the kernel's nbd driver.",
                 str(error),
-                f"check the volume:  replctl status {export}   (kernel log:  dmesg)",
+                f"check the volume:  replctl status {volume}   (kernel log:  dmesg)",
                 code="ATTACH_FAILED",
             ) from error
         device = Path(f"/dev/nbd{index}")
         self.mark, self._backend = self._owner(device), plan.backend
         self._reconnector = reconnector
+        if self.is_hidden:
+            reconnector.on_resize = partial(partitions.remove, Host(), str(device))
+            self._announce_again(device)
         threading.Thread(target=_keep, args=(reconnector, kernel), daemon=True).start()
         return device
+
+    def _announce_again(self, device: Path) -> None:
+        """Have udev look again. Older kernels tell it of a device before they show its backend."""
+        with contextlib.suppress(OSError):  # a container may have /sys read-only
+            (self._sysfs / device.name / "uevent").write_text("change")
 
     def enlarge(self, device: Path, size_bytes: int) -> None:
         assert self._reconnector is not None

@@ -152,11 +152,13 @@ class AttachPlan:
     connections: int
     request_timeout_s: int
     dead_conn_timeout_s: int
+    #: Begins the backend identifier, where udev can see it.
+    backend_prefix: str = ""
 
     @property
     def backend(self) -> str:
         """The device's backend identifier, as shown in /sys/block/nbdN/backend."""
-        return f"{self.export} at {', '.join(self.addresses)}"
+        return f"{self.backend_prefix}{self.export} at {', '.join(self.addresses)}"
 
 
 class DeviceGone(Exception):
@@ -174,6 +176,8 @@ class Reconnector:
         self.address = plan.addresses[0]
         #: Called when a new connection has changed `address` or `offer`.
         self.on_change: Callable[[], None] = lambda: None
+        #: Called when the device has got a new size, in a thread that may block.
+        self.on_resize: Callable[[], None] = lambda: None
         self._kernel = kernel
         self._dial = dial
         self._events = kernel.listen()
@@ -281,6 +285,7 @@ class Reconnector:
     def _resize(self, size_bytes: int) -> None:
         plan = self.plan
         self._kernel.resize(self.index, plan.backend, size_bytes, plan.dead_conn_timeout_s)
+        self.on_resize()
 
     # Reconnection.
 

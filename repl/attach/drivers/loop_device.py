@@ -45,24 +45,30 @@ SECTOR_BYTES: Final = 512
 ATTEMPTS: Final = 64
 
 
-def open_loop(file: Path) -> tuple[int, str]:
+def open_loop(
+    file: Path, *, has_partitions: bool = True, is_read_only: bool = False
+) -> tuple[int, str]:
     """Bind a free loop device to `file`; return its open descriptor and its path. Raises OSError.
 
     Closing the descriptor frees the device, as soon as it has no other user.
     """
-    with opened(file, os.O_RDWR) as backing, opened(CONTROL, os.O_RDWR) as control:
+    flags = _FLAG_AUTOCLEAR | _FLAG_DIRECT_IO
+    if has_partitions:
+        flags |= _FLAG_PARTSCAN
+    # The kernel makes the device read-only if its file is.
+    mode = os.O_RDONLY if is_read_only else os.O_RDWR
+    with opened(file, mode) as backing, opened(CONTROL, os.O_RDWR) as control:
         for _ in range(ATTEMPTS):
             path = f"/dev/loop{fcntl.ioctl(control, _CTL_GET_FREE)}"
-            descriptor = _bind(path, backing)
+            descriptor = _bind(path, backing, flags)
             if descriptor is not None:
                 return descriptor, path
     raise OSError(errno.EBUSY, "other processes took every free loop device first")
 
 
-def _bind(path: str, backing: int) -> int | None:
+def _bind(path: str, backing: int, flags: int) -> int | None:
     """Open the device and bind it; None if another process was quicker."""
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    flags = _FLAG_AUTOCLEAR | _FLAG_PARTSCAN | _FLAG_DIRECT_IO
     info = _INFO.pack(0, 0, 0, 0, 0, 0, 0, 0, flags, b"", b"", b"", 0, 0)
     try:
         fcntl.ioctl(descriptor, _CONFIGURE, _CONFIG.pack(backing, SECTOR_BYTES, info, b""))

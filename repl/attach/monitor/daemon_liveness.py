@@ -10,6 +10,9 @@ while the volume is secondary here with no other primary. The attachment is dead
 - Another node has been primary, however briefly. The filesystem's cache is then stale, and writing
   it back would corrupt the other node's writes. This is final.
 
+A snapshot's device has no writes to lose. It is dead after `dead_after_s` without a connection,
+whatever the reason.
+
 A dead attachment is force-detached, because a device that hangs forever pins processes and mounts.
 """
 
@@ -26,6 +29,9 @@ from repl.attach.host.processes import ProcessId
 DEAD_AFTER_S = 5.0
 """The default; long enough for a service manager other than systemd to restart the daemon."""
 
+SNAPSHOT_DEAD_AFTER_S = 60.0
+"""The default for a snapshot's device, for which the time of a restart counts too."""
+
 CONNECT_TIMEOUT_S: Final = 5.0
 _CREDENTIALS: Final = struct.Struct("3i")
 
@@ -35,6 +41,8 @@ class DaemonLiveness:
     """The state of the connection to the daemon. Does no I/O; all times are monotonic."""
 
     dead_after_s: float
+    #: Whether the time also counts while the daemon is present.
+    limits_freezes: bool = False
     connected: bool = False
     #: Why there is no connection; empty while connected.
     reason: str = ""
@@ -47,7 +55,10 @@ class DaemonLiveness:
 
     def on_frozen(self, reason: str) -> None:
         """Record that the daemon is present but does not serve the volume now."""
-        self.connected, self.reason, self._gone_since_s = False, reason, None
+        self.connected = False
+        self.reason = reason
+        if not self.limits_freezes:
+            self._gone_since_s = None
 
     def on_gone(self, now_s: float, reason: str) -> None:
         """Record that the daemon is gone, or no longer has the volume."""
@@ -63,6 +74,8 @@ class DaemonLiveness:
         """Return whether the device must be force-detached. `reason` says why."""
         if self._final:
             return True
+        if self.limits_freezes and not self.connected and self._gone_since_s is None:
+            self._gone_since_s = now_s
         return self._gone_since_s is not None and now_s - self._gone_since_s >= self.dead_after_s
 
 

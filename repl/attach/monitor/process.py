@@ -41,7 +41,7 @@ from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
 from repl.attach.monitor.growth import DeviceGrowth
 from repl.attach.monitor.reconnect import Daemon, DaemonConnection
 from repl.attach.monitor.tunnel import PATIENCE_S, Tunnel
-from repl.attach.registry import ATTEMPT_SIGNAL, FORCE_SIGNAL, Folder, Phase, Record
+from repl.attach.registry import ATTEMPT_SIGNAL, FORCE_SIGNAL, Folder, Phase, Record, volume_of
 from repl.messages.errors import Refused, ReplError
 from repl.system.background import in_thread
 
@@ -59,12 +59,16 @@ _log = logging.getLogger("repl.attach")
 class MonitorSettings:
     """The settings that a monitor is started with."""
 
+    #: The volume's name, or VOLUME@SNAPSHOT.
     volume: str
     address: str
     made_by: str
     dead_after_s: float
     #: The volume's setting of that name.
     spin: bool = False
+    no_partitions: bool = False
+    #: Empty for a volume.
+    snapshot_id: str = ""
 
 
 class Monitor:
@@ -92,7 +96,9 @@ class Monitor:
             self._link = driver.link = RelayLink(spin=settings.spin)
         #: The relay, from the time that it is about to start.
         self._relay: RelayLink | None = None
-        self._liveness = DaemonLiveness(settings.dead_after_s)
+        self._is_snapshot = bool(settings.snapshot_id)
+        self._is_holder = tunnel is not None and not self._is_snapshot
+        self._liveness = DaemonLiveness(settings.dead_after_s, limits_freezes=self._is_snapshot)
         self._connection = DaemonConnection(
             settings.address,
             settings.volume,
@@ -104,9 +110,18 @@ class Monitor:
             None if tunnel is None else lambda: tunnel.connect("monitor", self._relay),
         )
         me = ProcessId.of(os.getpid())
-        self._record = Record(settings.volume, driver.name, me, settings.made_by, Phase.ATTACHING)
-        # Until the number is known, any marks the device as a holder's.
-        self._record = replace(self._record, holder=int(tunnel is not None), refusals=0)
+        self._record = Record(
+            settings.volume,
+            driver.name,
+            me,
+            settings.made_by,
+            Phase.ATTACHING,
+            # Until the number is known, any marks the device as a holder's.
+            holder=int(self._is_holder),
+            refusals=0,
+            no_partitions=settings.no_partitions,
+            snapshot_id=settings.snapshot_id,
+        )
         self._attempt_requested = asyncio.Event()
         self._detach_requested = asyncio.Event()
         self._force_requested = asyncio.Event()
@@ -138,13 +153,19 @@ class Monitor:
             if self._tunnel is not None:
                 self._driver.connect = partial(self._tunnel.connect_from_thread, loop, "driver")
             self._driver.size_bytes = offer.size_bytes
+            self._driver.is_read_only = offer.read_only
+            # A snapshot has its volume's UUIDs, so the host must not take it for that volume.
+            self._driver.is_hidden = self._settings.no_partitions or self._is_snapshot
             device = await self._make_device(reconnecting)
             try:
-                with contextlib.closing(await self._serve_growth(device)):
+                with contextlib.ExitStack() as servers:
+                    if not self._is_snapshot:
+                        servers.callback((await self._serve_growth(device)).close)
                     self._on_attached(device)
                     tasks.append(asyncio.create_task(self._release_on_request(device)))
                     if self._tunnel is not None:
                         tasks.append(asyncio.create_task(self._follow_hold(self._tunnel, device)))
+                    if self._is_holder:
                         tasks.append(asyncio.create_task(self._thaw_leftovers(device)))
                     return await self._watch(device, reconnecting)
             except BaseException:
@@ -292,6 +313,13 @@ class Monitor:
             )
             self._relay = relay
         except HandshakeFailed as refusal:
+            if self._is_snapshot:
+                raise Refused(
+                    f"{volume} could not be attached.",
+                    refusal.sentence,
+                    f"see which nodes have it:  replctl snapshot list {volume_of(volume)}",
+                    code="SNAPSHOT_FAILED",
+                ) from None
             unknown = refusal.cause is HandshakeCause.UNKNOWN
             raise Refused(
                 f"{volume} is not served here.",
@@ -301,7 +329,7 @@ class Monitor:
             ) from None
         except OSError as error:
             raise self._failed(f"{self._settings.address}: {error.strerror or error}") from None
-        if offer.read_only:
+        if offer.read_only and not self._is_snapshot:
             raise Refused(
                 f"{volume} is not attached: its export is read-only.",
                 "nothing could be written to the device. A standby is read-only until activated",

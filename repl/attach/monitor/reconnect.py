@@ -223,7 +223,8 @@ class DaemonConnection:
 
     async def _may_resume(self, offer: Offer) -> bool:
         assert self._offer is not None
-        if offer.size_bytes < self._offer.size_bytes or offer.read_only:
+        has_become_read_only = offer.read_only and not self._offer.read_only
+        if offer.size_bytes < self._offer.size_bytes or has_become_read_only:
             self.liveness.on_superseded("the export is smaller now, or read-only")
             return False
         return await self._own_history()

@@ -51,9 +51,9 @@ class Holds(Protocol):
 
 
 class Tunnel:
-    """One hold on a volume, from `open` to `close`."""
+    """One hold on a volume, from `open` to `close`. It listens on `path`, if there is one."""
 
-    def __init__(self, volume: str, path: Path, holds: Holds) -> None:
+    def __init__(self, volume: str, path: Path | None, holds: Holds) -> None:
         self._volume = volume
         self._path = path
         self._holds = holds
@@ -87,19 +87,23 @@ class Tunnel:
             self._may_hold = refusal.code == "VOLUME_BUSY"
             raise
         if (link := await self._search(FIRST_SEARCH_S)) is None:
-            raise ReplError(
-                f"{self._volume} could not be attached.",
-                self._why_unserved(),
-                f"replctl status {self._volume}",
-                code="ATTACH_FAILED",
-            )
+            raise self._not_attached()
         link.cut()
-        self._server = await asyncio.start_unix_server(
-            lambda reader, writer: self._start(self._carry(reader, writer)),
-            self._path,
-            limit=CHUNK_BYTES,
-        )
+        if self._path is not None:
+            self._server = await asyncio.start_unix_server(
+                lambda reader, writer: self._start(self._carry(reader, writer)),
+                self._path,
+                limit=CHUNK_BYTES,
+            )
         self._start(self._watch())
+
+    def _not_attached(self) -> ReplError:
+        return ReplError(
+            f"{self._volume} could not be attached.",
+            self._why_unserved(),
+            f"replctl status {self._volume}",
+            code="ATTACH_FAILED",
+        )
 
     async def close(self) -> None:
         """End all connections, and release the volume. A failure to do so is only logged."""
@@ -296,11 +300,15 @@ class Tunnel:
             yield
         except ReplError as error:
             self._failures[replica.node] = error.why or error.what
-            if error.code == "HOLD_LOST":
-                self.why_lost = error.why
-                self.lost.set()
+            self._on_failure(replica, error)
         except (OSError, ValueError, KeyError, TypeError) as error:
             self._failures[replica.node] = str(error) or "no answer"
+            self._on_failure(replica, error)
+
+    def _on_failure(self, replica: Replica, error: Exception) -> None:
+        if isinstance(error, ReplError) and error.code == "HOLD_LOST":
+            self.why_lost = error.why
+            self.lost.set()
 
     async def _admitted(self, link: ReplicaLink, relay: RelayLink | None = None) -> ReplicaLink:
         try:

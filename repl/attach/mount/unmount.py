@@ -18,7 +18,7 @@ from repl.attach.host.usage import listed, usage_of
 from repl.attach.mount import image
 from repl.attach.mount.daemon import Volumes
 from repl.attach.mount.directories import real_path
-from repl.attach.registry import still_unmounting
+from repl.attach.registry import is_snapshot, still_unmounting
 from repl.messages.errors import Refused, ReplError
 from repl.messages.sanitize import one_line
 
@@ -173,7 +173,7 @@ class Unmounting:
             volume = attachment.volume
             attached.add(volume)
             usage = usage_of(self._host, attachment.device)
-            if demote:
+            if demote and not is_snapshot(volume):
                 commands.append(usage.demoting(volume))
             else:
                 commands.append(usage.freeing() or f"replctl detach {volume}")

@@ -1,18 +1,23 @@
-"""`replctl attach`, `detach` and `detach-all`: volumes as block devices of this node."""
+"""`replctl attach`, `detach` and `detach-all`: volumes and snapshots as block devices."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 import click
+from click.core import ParameterSource
 
 from repl.attach import operations
+from repl.attach.attachments import Attachment
 from repl.attach.drivers.driver import FORMER_NAMES, NAMES
-from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
+from repl.attach.host import stack, udev
+from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S, SNAPSHOT_DEAD_AFTER_S
+from repl.attach.registry import is_snapshot
 from repl.cli import parameters
 from repl.cli.commands.wait import DURATION
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
+from repl.messages.errors import UsageError
 from repl.messages.sanitize import one_line
 
 dead_after_option = click.option(
@@ -61,7 +66,13 @@ driver_option = click.option(
 
 
 @click.command()
-@parameters.volume
+@parameters.volume_or_snapshot
+@click.option(
+    "--no-partitions",
+    is_flag=True,
+    help="For a virtual machine's disk: make no devices of its partitions, and keep udev from "
+    "activating LVM or RAID in it.",
+)
 @dead_after_option
 @driver_option
 @take_over_options
@@ -70,6 +81,7 @@ driver_option = click.option(
 def attach(
     session: Session,
     volume: str,
+    no_partitions: bool,
     dead_after_s: float,
     driver: str | None,
     take_over: bool,
@@ -81,13 +93,47 @@ def attach(
     If VOL is already attached, print the existing path. A node of the cluster that is not the
     primary uses VOL over the network. For a volume in files, a node with a replica must be the
     primary. Its partitions appear as PATHp1, PATHp2 and so on.
+
+    VOL@SNAPSHOT gives a read-only device of that snapshot, on any node of the cluster and beside
+    any other user of VOL. It is force-detached when no node has served it for --dead-after, whose
+    default is then 60 s.
     """
     operations.attachments(session.client).check_allowed()
+    if is_snapshot(volume):
+        _refuse_for_snapshot(volume, {"--take-over": take_over, "--keep-hold": keep_hold})
+        source = click.get_current_context().get_parameter_source("dead_after_s")
+        if source is ParameterSource.DEFAULT:
+            dead_after_s = SNAPSHOT_DEAD_AFTER_S
+        found = operations.attach_snapshot(
+            session.client, volume, dead_after_s, driver or "", no_partitions=no_partitions
+        )
+        _report(session, found)
+        return
     if take_over:
         confirm_take_over(volume, confirm, f"replctl attach {volume}")
     found = operations.attach(
-        session.client, volume, dead_after_s, driver or "", take_over=take_over, keep_hold=keep_hold
+        session.client,
+        volume,
+        dead_after_s,
+        driver or "",
+        take_over=take_over,
+        keep_hold=keep_hold,
+        no_partitions=no_partitions,
     )
+    _report(session, found)
+
+
+def _refuse_for_snapshot(name: str, options: dict[str, bool]) -> None:
+    """Raise UsageError if one of these options for a volume's holder is given."""
+    for option, is_given in options.items():
+        if is_given:
+            why = "a snapshot is read-only, so it has no holder"
+            raise UsageError(f"{option} does not go with {name}.", why, f"leave out {option}")
+
+
+def _report(session: Session, found: Attachment) -> None:
+    volume = found.volume
+    warnings = _hiding_warnings(found)
     session.object(
         {
             "volume": volume,
@@ -97,15 +143,35 @@ def attach(
             "driver": found.driver,
             "new": found.new,
             "frozen": found.frozen or None,
+            "no_partitions": found.no_partitions,
+            "warnings": warnings,
         }
     )
     session.data(found.device)
     if found.frozen:
         session.say(f"{volume} is frozen: {one_line(found.frozen)}.")
+    for warning in warnings:
+        session.say(f"Warning: {warning}")
+
+
+def _hiding_warnings(found: Attachment) -> list[str]:
+    """Return why the host may not leave a device alone, although it should."""
+    warnings = []
+    if (found.no_partitions or is_snapshot(found.volume)) and udev.lacks_rule():
+        warnings.append(
+            f"udev may activate LVM or RAID in {found.device}, because the rule {udev.RULE_NAME} "
+            "is not installed. Copy it from deploy/udev to /etc/udev/rules.d."
+        )
+    if found.no_partitions and stack.partitions(found.device):
+        warnings.append(
+            f"{found.device} has partition devices all the same. "
+            f"Stop what uses them, then:  partx --delete {found.device}"
+        )
+    return warnings
 
 
 @click.command()
-@parameters.volume
+@parameters.volume_or_snapshot
 @click.option("--force", is_flag=True, help="Detach it even if it is in use or frozen.")
 @click.option(
     "--release",
@@ -115,9 +181,10 @@ def attach(
 @keep_hold_option
 @pass_session
 def detach(session: Session, volume: str, force: bool, release: bool, keep_hold: bool) -> None:
-    """Remove the block device of VOL from this node.
+    """Remove the block device of VOL, or of its snapshot, from this node.
 
-    Refused while the device is mounted or in use. With --force, unflushed writes are lost.
+    Refused while the device is mounted, or a process has it open. With --force, unflushed writes
+    are lost.
     """
     result = operations.detach(
         session.client, volume, force=force, release=release, keep_hold=keep_hold

@@ -9,7 +9,7 @@ import click
 
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
 from repl.api.features.snapshots import describe_rollback, describe_space
-from repl.api.snapshots import doubt_of
+from repl.api.snapshots import doubt_of, find_snapshot
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage
 from repl.attach.daemon_volumes import DaemonVolumes
@@ -21,7 +21,7 @@ from repl.cli import lost, parameters, previews
 from repl.cli.commands.grow import size_hint
 from repl.cli.output import Session, format_time, pass_session
 from repl.cli.progress_line import ProgressLine
-from repl.messages.errors import NoSuchThing, Refused, UsageError
+from repl.messages.errors import Refused, UsageError
 from repl.messages.units import format_size
 
 _NAME = click.argument("name", metavar="NAME")
@@ -238,13 +238,4 @@ def rollback(
 
 
 def _find(session: Session, volume: str, name: str | None) -> dict[str, Any]:
-    listed: list[dict[str, Any]] = session.client.run(SnapshotList(), volume)["snapshots"]
-    for each in listed:
-        if each["name"] == name:
-            return each
-    raise NoSuchThing(
-        f"{volume} has no snapshot named {name!r}.",
-        f"its newest are: {', '.join(each['name'] for each in listed[-5:]) or 'none'}",
-        f"replctl snapshot list {volume}",
-        code="NO_SUCH_SNAPSHOT",
-    )
+    return find_snapshot(session.client.run(SnapshotList(), volume), volume, name)

@@ -128,6 +128,8 @@ def _only(reply: dict[str, Any], name: str) -> dict[str, Any]:
     found = [item for item in volumes if item.get("name") == name]
     if found:
         narrowed = {**reply, "volumes": found}
+        if devices := reply.get("snapshot_devices"):
+            narrowed["snapshot_devices"] = [each for each in devices if each["volume"] == name]
         if "health" in reply:
             narrowed["health"] = headline.judge_node(read_node(narrowed)).to_json()
         return narrowed

@@ -134,8 +134,10 @@ CODES = {
         remedy="Delete snapshots, or keep fewer in the schedule `snapshots`.",
     ),
     "SNAPSHOT_IN_USE": Code(
-        error="The snapshot is mounted, or an NBD client has it open.",
-        remedy="Unmount the snapshot on the node that the message names, or end its NBD clients.",
+        error="The snapshot is mounted or attached, or an NBD client has it open.",
+        remedy="Unmount the snapshot on the node that the message names, or end its NBD clients. "
+        "That node may also serve another node's device: `replctl status` there shows it, and "
+        "`replctl detach VOL@NAME` removes it.",
     ),
     "SNAPSHOT_NOT_HELD": Code(
         error="A node that needs the snapshot does not hold it.",

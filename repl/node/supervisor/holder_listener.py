@@ -1,4 +1,4 @@
-"""The devices of holders. See docs/internals/holder.md.
+"""The devices of holders and of snapshots. See docs/internals/holder.md.
 
 The peer listener has checked that the preamble names a known node. On the peer port a TLS proxy
 authenticates that node. The worker checks its ticket, and NBD is negotiated. The worker then gets
@@ -12,6 +12,7 @@ import contextlib
 import json
 import socket
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from nbdserver.admission import Credentials
@@ -22,23 +23,36 @@ from nbdserver.protocol import Option, Reply
 from nbdserver.proxy.pool import TlsProxies
 from nbdserver.server import Server
 from nbdserver.tls import TlsRefused, TlsServerFiles
-from repl.api.commands import Admit
+from repl.api.commands import Admit, SnapshotExport
+from repl.api.snapshots import SnapshotTicket
 from repl.api.status import holder_client
 from repl.config.settings import Config
 from repl.link.causes import LinkFailure
 from repl.link.preamble import Preamble
-from repl.messages.errors import NoSuchThing, ReplError
+from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.node.contexts import contexts_of
-from repl.node.supervisor.nbd_listener import client_message, negotiation_limits
+from repl.node.ipc import Message
+from repl.node.supervisor.nbd_listener import client_message, negotiation_limits, snapshot_info
 from repl.node.supervisor.worker_process import WorkerProcess
 
 TICKET_BYTES_MAX: Final = 100
 
 
-class HolderListener:
-    """The admission of holders' devices, whose connections it passes to the workers.
+@dataclass(frozen=True, slots=True)
+class _Admitted:
+    """The reply to a device, the export that it gets, and what its worker is told about it."""
 
-    `proxy_lost` is called with a message when a TLS proxy ends unexpectedly.
+    reply: Message
+    export: ExportInfo
+    client_name: str
+    fields: Message
+
+
+class HolderListener:
+    """The admission of the cluster's devices, whose connections it passes to the workers.
+
+    `proxy_lost` is called with a message when a TLS proxy ends unexpectedly. `is_removed` says
+    whether a node was removed from the cluster.
     """
 
     def __init__(
@@ -46,10 +60,12 @@ class HolderListener:
         config: Callable[[], Config],
         workers: Mapping[str, WorkerProcess],
         proxy_lost: Callable[[str], None],
+        is_removed: Callable[[str], bool],
     ) -> None:
         self._config = config
         self._workers = workers
         self._proxy_lost = proxy_lost
+        self._is_removed = is_removed
         #: Their processes start with the first device.
         self._proxies: TlsProxies | None = None
 
@@ -70,22 +86,41 @@ class HolderListener:
             ticket = await _read_line(plain)
             try:
                 worker = self._worker(asked.volume)
-                admitted = await worker.run(Admit(node=asked.sender, ticket=ticket))
+                if (wanted := SnapshotTicket.parse(ticket)) is not None:
+                    admitted = await self._admit_reader(worker, asked.sender, wanted)
+                else:
+                    admitted = await _admit_holder(worker, asked.sender, ticket)
             except ReplError as error:
                 await loop.sock_sendall(plain, _line({"error": error.to_json()}))
                 return
-            await loop.sock_sendall(plain, _line(admitted))
+            await loop.sock_sendall(plain, _line(admitted.reply))
 
             def pass_on(served: socket.socket, agreed: Agreed, *_client: object) -> None:
-                message = client_message(agreed, holder_client(asked.sender))
-                message |= {"primary_only": True, "holder": [asked.sender, ticket]}
+                message = client_message(agreed, admitted.client_name) | admitted.fields
                 with served:
                     worker.pass_socket(message, served, *([sock] if asked.tls else []))
 
-            size_bytes, contexts = admitted["size_bytes"], contexts_of(())
-            export = ExportInfo(worker.name, size_bytes, can_fast_zero=True, contexts=contexts)
-            if negotiating := Server(_OneExport(export), pass_on, limits).take(plain.dup()):
+            server = Server(_OneExport(admitted.export), pass_on, limits)
+            if negotiating := server.take(plain.dup()):
                 await negotiating
+
+    async def _admit_reader(
+        self, worker: WorkerProcess, node: str, wanted: SnapshotTicket
+    ) -> _Admitted:
+        """Admit a snapshot's device if this node trusts its copy of that very snapshot."""
+        what = f"Cannot serve {worker.name}@{wanted.name} to {node}."
+        if self._is_removed(node):
+            raise Refused(what, f"{node} is removed from the cluster", code="ATTACH_IMPOSSIBLE")
+        found = await worker.run(SnapshotExport(name=wanted.name))
+        if found["id"] != wanted.id:
+            raise Refused(what, "another snapshot has that name there", code="NO_SUCH_SNAPSHOT")
+        if found["doubted"]:
+            why = "since a crash, its copy has not been verified against its peer's"
+            raise Refused(what, why, code="SNAPSHOT_FAILED")
+        reply = {"size_bytes": found["size_bytes"], "ticket": str(wanted)}
+        # The worker compares the id in the export's description again when it takes the socket.
+        export = snapshot_info(worker.name, wanted.name, found)
+        return _Admitted(reply, export, f"a snapshot's device on {node}", {})
 
     def _worker(self, name: str) -> WorkerProcess:
         if (worker := self._workers.get(name)) is None:
@@ -116,6 +151,14 @@ class HolderListener:
             plain.close()
             raise LinkFailure("LINK_TLS_NAME", f"its certificate is not that of {node}")
         return plain
+
+
+async def _admit_holder(worker: WorkerProcess, node: str, ticket: str) -> _Admitted:
+    reply = await worker.run(Admit(node=node, ticket=ticket))
+    contexts = contexts_of(())
+    export = ExportInfo(worker.name, reply["size_bytes"], can_fast_zero=True, contexts=contexts)
+    fields = {"primary_only": True, "holder": [node, ticket]}
+    return _Admitted(reply, export, holder_client(node), fields)
 
 
 class _OneExport:

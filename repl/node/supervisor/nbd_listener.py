@@ -374,8 +374,13 @@ async def _snapshot_export(worker: WorkerProcess, name: str) -> ExportInfo | Ref
         return Refusal(Reply.ERR_UNKNOWN, f"{error.what.rstrip('.')}: {error.why}"[:1000])
     if found["id"] is None:  # the writer of a restore
         return ExportInfo(f"{worker.name}@{name}", found["size_bytes"])
+    return snapshot_info(worker.name, name, found)
+
+
+def snapshot_info(volume: str, name: str, found: Message) -> ExportInfo:
+    """Return the export of a snapshot, from the result of `SnapshotExport`."""
     return ExportInfo(
-        name=f"{worker.name}@{name}",
+        name=f"{volume}@{name}",
         size_bytes=found["size_bytes"],
         read_only=True,
         can_multi_conn=True,

@@ -30,7 +30,7 @@ from repl.api.declaration import Command
 from repl.api.finding import Level
 from repl.api.headline import judge_node
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
-from repl.cluster.catalogue.entries import Trouble
+from repl.cluster.catalogue.entries import NodeState, Trouble
 from repl.cluster.etcd import moved_votes
 from repl.config.settings import Config
 from repl.messages.errors import NoSuchThing, ReplError
@@ -104,7 +104,9 @@ class Supervisor:
         self.locate: Callable[[str], Sequence[str]] = lambda _name: ()
         self._remote_callers = RemoteCallers(self, call_tls)
         proxy_lost = partial(self._emit, "TLS_PROXY_ENDED")
-        self._holders = HolderListener(lambda: self._config, self.workers, proxy_lost)
+        self._holders = HolderListener(
+            lambda: self._config, self.workers, proxy_lost, self._is_removed
+        )
         self._peer_listener = PeerListener(
             config, self.workers, self._remote_callers, self._holders, Strangers(self._emit)
         )
@@ -409,6 +411,10 @@ class Supervisor:
             member=self._member,
         )
         return await commands.run(call, command)
+
+    def _is_removed(self, node: str) -> bool:
+        member = self._member
+        return member is not None and member.copy.view().state_of(node) is NodeState.REMOVED
 
     async def _run_on(self, node: str, command: Command) -> Message:
         if node == self._config.node.name:

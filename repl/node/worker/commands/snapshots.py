@@ -79,7 +79,7 @@ def take_result(future: asyncio.Future[Any], result: object, error: Exception | 
 @handles(SnapshotExport)
 async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
     if restore_export.is_expected(call.data_path, command.name):
-        return {"id": None, "size_bytes": call.volume.size_bytes, "older": []}
+        return {"id": None, "size_bytes": call.volume.size_bytes, "older": [], "doubted": False}
     await _settled(call)
     snapshots, names = call.volume.snapshots, {"volume": call.served.name, "name": command.name}
     what = f"Cannot serve {call.served.name}@{command.name} on {call.served.node}"
@@ -91,7 +91,12 @@ async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
         cause = reason("snapshot-not-there", lacking=call.served.node, **names)
         return require_granted(what, refused("SNAPSHOT_NOT_HELD", cause))
     older = older_bookmarks(snapshots.index, snapshot)
-    return {"id": f"{snapshot.id:016x}", "size_bytes": snapshot.size_bytes, "older": list(older)}
+    return {
+        "id": f"{snapshot.id:016x}",
+        "size_bytes": snapshot.size_bytes,
+        "older": list(older),
+        "doubted": snapshot.id in snapshots.index.doubted,
+    }
 
 
 @handles(SnapshotHold)
