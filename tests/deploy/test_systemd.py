@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
+from repl.attach.host.systemd import GUEST_UNITS
 from repl.attach.registry import Folder
 from repl.cli.main import cli
 from repl.config.constants import CONTROL_DEFAULT
@@ -125,6 +126,10 @@ def test_crash_of_the_daemon_unmounts_nothing() -> None:
     for unit in (MOUNT, MOUNTS):
         for key in ("Requires", "BindsTo", "PartOf", "StopPropagatedFrom"):
             assert DAEMON.name not in " ".join(settings(unit, key))
+
+
+def test_daemon_outlasts_the_units_that_stop_guests() -> None:
+    assert set(" ".join(settings(DAEMON, "Before")).split()) >= set(GUEST_UNITS)
 
 
 def test_daemon_has_the_volumes_detached_before_it_stops() -> None:

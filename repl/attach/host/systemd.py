@@ -25,6 +25,8 @@ from repl.system.files import read_attribute
 RELEASE_SIGNAL: Final = signal.SIGWINCH
 SCOPE_PREFIX: Final = "repl-attachment-"
 MOUNT_PREFIX: Final = "repl-mount@"
+#: At shutdown, these stop the guests of Proxmox and libvirt, which need their devices until then.
+GUEST_UNITS: Final = ("pve-guests.service", "pve-ha-lrm.service", "libvirt-guests.service")
 #: systemd kills a monitor that is still running after this time. `Release` gives up earlier, unless
 #: data is still being written.
 SCOPE_STOP_TIMEOUT: Final = "10min"
@@ -60,7 +62,7 @@ def scope_options(
 ) -> list[str]:
     """Return the properties of a monitor's scope, as options of systemd-run."""
     # A service that mounts the volume, and whatever needs that service, must stop first.
-    before = {f"{MOUNT_PREFIX}{volume}.service"}
+    before = {f"{MOUNT_PREFIX}{volume}.service", *GUEST_UNITS}
     if caller_unit.endswith(".service") and caller_unit != daemon_unit:
         before.add(caller_unit)
     if has_services and daemon_unit:

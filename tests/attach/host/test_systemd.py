@@ -30,6 +30,11 @@ def test_scope_stops_after_the_service_that_made_it_and_before_the_daemon(caller
     assert (f"--property=Before={caller}" in options) == ordered
 
 
+@pytest.mark.parametrize("unit", ["pve-guests", "pve-ha-lrm", "libvirt-guests"])
+def test_scope_outlasts_the_units_that_stop_guests(unit):
+    assert f"--property=Before={unit}.service" in systemd.scope_options("r0", "", "a.scope")
+
+
 @pytest.mark.parametrize("launcher", [["false"], ["/nowhere/systemd-run"], ["sh", "-c", "read x"]])
 def test_monitor_starts_without_a_scope_if_systemd_provides_none(monkeypatch, launcher):
     monkeypatch.setattr(systemd, "is_running", lambda: True)
