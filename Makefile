@@ -84,9 +84,9 @@ TYPES := mypy && mypy --cache-dir=.mypy_cache/agents --scripts-are-modules \
 
 STATIC_STEPS := "format" "ruff format --check ." "lint" "ruff check ." \
   "layers" "lint-imports --no-cache" "C" "$(PYTHON) deploy/setup/check_c.py lint" \
-  "types" "$(TYPES)"
+  "Perl" "deploy/setup/check-perl.sh" "types" "$(TYPES)"
 
-lint: setup ## format, lint, import layers, the C linter and types
+lint: setup ## format, lint, import layers, the C and Perl linters, and types
 	@deploy/setup/run-steps.sh "make lint" $(STATIC_STEPS)
 
 # The core that mypy leaves idle compiles the tests. An error in them shows in the last step.

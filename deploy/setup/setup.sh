@@ -59,6 +59,9 @@ procps          ps
 groff-base      groff
 gcc             gcc
 cppcheck        cppcheck
+libperl-critic-perl perlcritic
+libjson-perl    /usr/share/perl5/JSON.pm
+libjson-xs-perl /usr/lib/*/perl5/*/JSON/XS.pm
 gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc
 libc6-dev-arm64-cross /usr/aarch64-linux-gnu/include/stdlib.h
 libc6-dev       /usr/include/stdlib.h

@@ -1,0 +1,146 @@
+# The way from the Proxmox plugin to this node's repld: its control socket, and replctl for devices.
+#
+# Proxmox expects an error to be text. So every failure here is one line that ends with its code,
+# such as "[VOLUME_HELD]", and `unless_code` and `patiently` go by that code. A line without a code
+# comes from Proxmox's own alarm or from a signal, and always passes.
+package PVE::Storage::Custom::Repl::Daemon;
+
+use 5.036;
+
+use Exporter qw(import);
+use File::Basename qw(dirname);
+use IO::Select;
+use IO::Socket::UNIX;
+use JSON qw(decode_json encode_json);
+use List::Util qw(any);
+use Socket qw(MSG_NOSIGNAL SOCK_STREAM);
+use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
+
+our @EXPORT_OK = qw(checked fail has_code patiently unless_code);
+
+# Where the Debian package and pip install replctl.
+our $PROGRAM_PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin';
+
+# pvestatd asks every storage in turn, so a daemon that hangs must not keep it for long.
+my $QUERY_TIMEOUT_S = 5;
+# The daemon ends each command sooner by itself. A snapshot takes the longest.
+my $COMMAND_TIMEOUT_S = 400;
+my $RETRY_PAUSE_S = 0.2;
+my $READ_BYTES = 1 << 16;
+
+# Die with an error in the form of the daemon's.
+sub fail ($code, $what, $why = '', $next = '') {
+    my $text = "repl: $what";
+    $text .= " Why: $why." if $why;
+    $text .= " Next: $next" if $next;
+    $text =~ s/[^[:print:]]+/ /ga;
+    die "$text [$code]\n";
+}
+
+sub has_code ($error, $codes) {
+    my ($code) = $error =~ /\[([A-Z_]+)\]\n\z/ or return 0;
+    return any { $_ eq $code } $codes->@*;
+}
+
+# Return the result of `$action`, or nothing if it fails with one of these codes.
+sub unless_code ($codes, $action) {
+    my $result;
+    return $result if eval { $result = $action->(); 1 };
+    return if has_code($@, $codes);
+    die $@;
+}
+
+# Return the result of `$action`. Repeat it for up to `$limit_s` while it fails with these codes.
+sub patiently ($limit_s, $codes, $action) {
+    my $deadline_s = now_s() + $limit_s;
+    my $result;
+    while (!eval { $result = $action->(); 1 }) {
+        die $@ if !has_code($@, $codes) || now_s() > $deadline_s;
+        sleep $RETRY_PAUSE_S;
+    }
+    return $result;
+}
+
+# Return `$value` without its taint, or die unless all of it matches the pattern.
+sub checked ($value, $pattern, $meaning) {
+    my ($clean) = ($value // '') =~ /\A($pattern)\z/;
+    return $clean // fail('USAGE', "'" . ($value // '') . "' is not a valid $meaning.");
+}
+
+sub now_s () {
+    return clock_gettime(CLOCK_MONOTONIC);
+}
+
+sub new ($class, $socket_path) {
+    return bless { socket_path => $socket_path }, $class;
+}
+
+# Return the path that the device of VOL or VOL@SNAPSHOT has while it is attached.
+sub device_path ($self, $name) {
+    return dirname($self->{socket_path}) . "/devices/$name";
+}
+
+sub get ($self, $route, $timeout_s = undef) {
+    return $self->request("GET /v1/$route", '', $timeout_s || $QUERY_TIMEOUT_S);
+}
+
+sub post ($self, $route, %arguments) {
+    return $self->request("POST /v1/$route", encode_json(\%arguments), $COMMAND_TIMEOUT_S);
+}
+
+sub request ($self, $line, $body, $timeout_s) {
+    my $path = $self->{socket_path};
+    my $socket = IO::Socket::UNIX->new(Type => SOCK_STREAM, Peer => $path, Timeout => $timeout_s)
+        or fail('DAEMON_UNREACHABLE', "No repld responds on $path.", "$!", 'systemctl status repld');
+
+    # With HTTP/1.0, the response ends when the daemon closes the connection.
+    my $request = "$line HTTP/1.0\r\nContent-Length: " . length($body) . "\r\n\r\n$body";
+    send($socket, $request, MSG_NOSIGNAL);
+    my $response = $self->read_all($socket, $timeout_s);
+
+    my ($status, $text) = $response =~ m{\AHTTP/1\.\d (\d+) .*?\r\n\r\n(.*)\z}s
+        or fail('DAEMON_UNREACHABLE', "repld on $path closed the connection.", '', 'replctl status');
+    if ($line eq 'GET /v1/cluster/owned' && $status == 404) {
+        my $next = 'upgrade the package, then:  systemctl restart repld';
+        fail('DAEMON_TOO_OLD', 'The running repld is older than the plugin.', '', $next);
+    }
+    return result_in($text, 'repld');
+}
+
+# The time limit does not use alarm(), because Proxmox's storage lock does.
+sub read_all ($self, $socket, $timeout_s) {
+    my $deadline_s = now_s() + $timeout_s;
+    my $select = IO::Select->new($socket);
+    my $response = '';
+    while ((my $left_s = $deadline_s - now_s()) > 0) {
+        next if !$select->can_read($left_s);
+        my $count = sysread($socket, $response, $READ_BYTES, length $response);
+        next if !defined $count && $!{EINTR};
+        return $response if !$count;
+    }
+    my $what = "repld on $self->{socket_path} sent no response for $timeout_s s.";
+    return fail('DAEMON_UNREACHABLE', $what, '', 'systemctl status repld');
+}
+
+# Run replctl without a shell, and return its result. It has time limits of its own.
+sub replctl ($self, @arguments) {
+    local $ENV{PATH} = $PROGRAM_PATH;
+    delete local @ENV{qw(IFS CDPATH ENV BASH_ENV TERM)};
+    open(my $output, '-|', 'replctl', '--json', '--socket', $self->{socket_path}, @arguments)
+        or fail('TOOL_MISSING', 'Cannot run replctl.', "$!", 'install the package repl');
+    my $text = do { local $/ = undef; readline $output };
+    close $output;
+    return result_in($text, 'replctl');
+}
+
+# Return the JSON object in `$text`, or die with the error that it describes.
+sub result_in ($text, $source) {
+    if (($text // '') !~ /\A\{.*\}\s*\z/s) {
+        fail('DAEMON_UNREACHABLE', "$source gave no complete result.", '', 'replctl status');
+    }
+    my $result = decode_json($text);
+    fail($result->{error}->@{qw(code what why next)}) if $result->{error};
+    return $result;
+}
+
+1;

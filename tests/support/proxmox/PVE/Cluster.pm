@@ -1,0 +1,31 @@
+# A stand-in for the client of Proxmox's cluster filesystem. A test says what it knows.
+package PVE::Cluster;
+
+use 5.036;
+
+our $HAS_QUORUM;
+# By guest id: its `node`, and its `lock` if it has one.
+our %GUESTS;
+
+# As in Proxmox, the list of guests is a cache that only an update fills.
+my %cached_guests;
+
+sub check_cfs_quorum ($) {
+    return $HAS_QUORUM;
+}
+
+sub cfs_update ($) {
+    %cached_guests = %GUESTS;
+    return;
+}
+
+sub get_vmlist () {
+    return { ids => \%cached_guests };
+}
+
+sub get_guest_config_property ($property, $guest) {
+    my $value = $GUESTS{$guest}{$property};
+    return defined $value ? { $guest => { $property => $value } } : {};
+}
+
+1;

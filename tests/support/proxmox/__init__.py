@@ -1,0 +1,135 @@
+"""Calls of the Proxmox plugin in taint mode, as Proxmox's daemons make them.
+
+The Perl modules in this folder stand in for Proxmox's own. Each call is one process.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from tests.support.daemon import ROOT
+from tests.support.patience import PATIENCE
+
+PLUGIN_FOLDER = ROOT / "deploy/proxmox"
+_HERE = Path(__file__).parent
+_DEADLINE_S = 150 * PATIENCE
+
+
+class PluginError(Exception):
+    """A method has died. `code` is that at the end of its text, or ""."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        found = re.search(r"\[([A-Z_]+)\]$", text)
+        self.code = found[1] if found else ""
+
+
+@dataclass
+class ProxmoxCluster:
+    """What Proxmox's cluster filesystem says on all nodes."""
+
+    #: By guest id: the `node` that has its configuration, and its `lock` if it has one.
+    guests: dict[int, dict[str, str]] = field(default_factory=dict)
+    has_quorum: bool = True
+
+
+@dataclass
+class Storage:
+    """One storage, as the plugin on one node sees it."""
+
+    node: str
+    control: Path
+    #: The folder that has `replctl`.
+    programs: Path = Path("/nonexistent")
+    proxmox: ProxmoxCluster = field(default_factory=ProxmoxCluster)
+    name: str = "repl"
+    options: dict[str, Any] = field(default_factory=lambda: {"shared": 1})
+    api_version: int = 0
+
+    @property
+    def config(self) -> dict[str, Any]:
+        return {"type": "repl", "repl-socket": str(self.control), **self.options}
+
+    def answer(
+        self,
+        method: str,
+        *arguments: Any,
+        migrated_from: str = "",
+        aborts_wait: bool = False,
+        repetitions: int = 1,
+    ) -> dict[str, Any]:
+        """Call a method, and return the answer of `call.pl`. Raises PluginError.
+
+        aborts_wait: Proxmox's alarm goes off as the method begins to wait for the cluster.
+        """
+        request = {
+            "method": method,
+            "arguments": arguments,
+            "storage": self.name,
+            "node": self.node,
+            "guests": self.proxmox.guests,
+            "has_quorum": int(self.proxmox.has_quorum),
+            "path": f"{self.programs}:/usr/sbin:/usr/bin:/sbin:/bin",
+            "api_version": self.api_version,
+            "aborts_wait": int(aborts_wait),
+            "repetitions": repetitions,
+        }
+        environment = dict(os.environ)
+        if migrated_from:
+            environment["PVE_MIGRATED_FROM"] = migrated_from
+        done = subprocess.run(
+            ["perl", "-T", f"-I{PLUGIN_FOLDER}", f"-I{_HERE}", str(_HERE / "call.pl")],
+            input=json.dumps(request),
+            capture_output=True,
+            text=True,
+            env=environment,
+            timeout=_DEADLINE_S,
+            check=False,
+        )
+        # The plugin's own notes have this prefix. Any other line is a warning from Perl.
+        strays = [line for line in done.stderr.splitlines() if not line.startswith("repl: ")]
+        assert not done.returncode and not strays, done.stderr
+        answer: dict[str, Any] = json.loads(done.stdout)
+        if "error" in answer:
+            raise PluginError(answer["error"])
+        return answer
+
+    def call(self, method: str, *arguments: Any, **options: Any) -> list[Any]:
+        """Call a method, and return its results."""
+        return list(self.answer(method, *arguments, **options)["results"])
+
+    def on_storage(self, method: str, *arguments: Any, **options: Any) -> list[Any]:
+        """Call a method whose first arguments are the storage's name and its configuration."""
+        return self.call(method, self.name, self.config, *arguments, **options)
+
+    def on_disk(self, method: str, *arguments: Any) -> list[Any]:
+        """Call a method that takes those two in the opposite order."""
+        return self.call(method, self.config, self.name, *arguments)
+
+    def alloc(self, guest: int, size_kib: int = 4096, name: str | None = None) -> str:
+        return str(self.on_storage("alloc_image", guest, "raw", name, size_kib)[0])
+
+    def free(self, disk: str) -> None:
+        self.on_storage("free_image", disk, 0, "raw")
+
+    def activate(self, disk: str, snapshot: str | None = None, migrated_from: str = "") -> Path:
+        """Activate a disk, and return its path."""
+        self.on_storage("activate_volume", disk, snapshot, {}, {}, migrated_from=migrated_from)
+        return self.path(disk, snapshot)
+
+    def deactivate(self, disk: str, snapshot: str | None = None) -> None:
+        self.on_storage("deactivate_volume", disk, snapshot, {})
+
+    def path(self, disk: str, snapshot: str | None = None) -> Path:
+        return Path(self.call("path", self.config, disk, self.name, snapshot)[0])
+
+    def sizes(self, guest: int | None = None) -> dict[str, int]:
+        """Return the listed disks' sizes, by their names."""
+        (images,) = self.on_storage("list_images", guest, None, {})
+        return {each["volid"].removeprefix(f"{self.name}:"): each["size"] for each in images}
