@@ -6,6 +6,9 @@ one that both hold. If there is none, the nodes first take an **anchor**.
 
 A node that doubts its copy first compares it with the peer's. Equal copies end the doubt, also one
 that both nodes share.
+
+With three replicas, the secondary and the follower each do all this with the primary. The primary
+fetches from its follower what its secondary cannot supply.
 """
 
 from __future__ import annotations
@@ -90,9 +93,9 @@ class Exchange:
         self._fetch = Procedure()
         #: The snapshot that is being fetched.
         self.fetched: Snapshot | None = None
-        #: The number of the last SNAPSHOT_ASK, and those that wait for their answers.
+        #: The number of the last SNAPSHOT_ASK. By number, who was asked and the awaited answer.
         self._asks = 0
-        self._asked: dict[int, Awaited[SnapshotResult]] = {}
+        self._asked: dict[int, tuple[Peer, Awaited[SnapshotResult]]] = {}
         self._sends = 0
         self._retry_at_s, self._retry_s = 0.0, RETRY_S
         self._losses = 0
@@ -115,10 +118,12 @@ class Exchange:
         return self.peer is not None and self._heard_on == self.peer.connection_number
 
     def known(self, *, also_stale: bool = False) -> list[Snapshot]:
-        """Return the named snapshots that either node holds, oldest first."""
+        """Return the named snapshots of this node, its peer and its follower, oldest first."""
         theirs = self.theirs.snapshots if self.is_current or also_stale else ()
-        by_id = {each.id: each for each in (*theirs, *self._keeper.index.snapshots)}
-        gone = {*self._deleted, *self.theirs.deleted} - {self._keeper.pinned_id}
+        followers = self.of_follower
+        held = (*followers.snapshots, *theirs, *self._keeper.index.snapshots)
+        by_id = {each.id: each for each in held}
+        gone = {*self._deleted, *self.theirs.deleted, *followers.deleted} - {self._keeper.pinned_id}
         found = (each for each in by_id.values() if each.name and each.id not in gone)
         return sorted(found, key=lambda each: each.rank)
 
@@ -141,6 +146,16 @@ class Exchange:
         """The listing that the third replica has sent on its present connection, or none."""
         listing = self.of_guest if self._volume.third is not None else None
         return listing or _NO_LISTING
+
+    @property
+    def of_follower(self) -> SnapshotListing:
+        """`of_third` while that replica is in sync, and so can supply its snapshots."""
+        third = self._volume.third
+        return self.of_third if third is not None and third.is_established else _NO_LISTING
+
+    def _listing_of(self, source: Peer) -> SnapshotListing:
+        """Return what the peer or the follower offers for a fetch."""
+        return self.theirs if source is self.peer else self.of_follower
 
     def room_bytes_of(self, peer: Peer) -> int:
         """Return the space for snapshots that the peer or the guest has reported last."""
@@ -213,7 +228,7 @@ class Exchange:
 
     def on_handshake_agreed(self, peer: Peer) -> None:
         assert peer.their_hello is not None
-        self._asked.clear()
+        self._asked = {key: asked for key, asked in self._asked.items() if asked[0] is not peer}
         self.is_peer_old = not peer.their_hello.snapshots
         self.retry_now()
         self._forget_other_replica(peer)
@@ -316,20 +331,21 @@ class Exchange:
         else:
             read(SnapshotResult(error="not held"))
 
-    def ask(self, cursor: int, body: dict[str, int]) -> Awaited[SnapshotResult]:
+    def ask(self, peer: Peer, cursor: int, body: dict[str, int]) -> Awaited[SnapshotResult]:
         """Send SNAPSHOT_ASK. The answer never comes if the connection ends."""
-        assert self.peer is not None
+        answer: Awaited[SnapshotResult] = Awaited()
         self._asks += 1
-        self._asked[self._asks] = Awaited()
-        self.peer.send(Type.SNAPSHOT_ASK, self._asks, cursor, source=wire.encode_body(body))
-        return self._asked[self._asks]
+        self._asked[self._asks] = (peer, answer)
+        peer.send(Type.SNAPSHOT_ASK, self._asks, cursor, source=wire.encode_body(body))
+        return answer
 
     def on_data(self, frame: Frame) -> None:
         """Handle SNAPSHOT_DATA. Raises `PeerError`."""
         _kind, number, cursor, _length, _generation, flags, payload = frame
         if number > self._asks or flags > FetchAnswer.FAILED:
             raise PeerError("SNAPSHOT_DATA: it answers no request")
-        if (answer := self._asked.pop(number, None)) is not None:
+        if number in self._asked:
+            _peer, answer = self._asked.pop(number)
             data = bytes(payload)  # type: ignore[call-overload]
             error, is_last = (
                 "failed" if flags == FetchAnswer.FAILED else "",
@@ -389,7 +405,7 @@ class Exchange:
         self._remember_deleted(tuple(each.id for each in dropped if each.id in deleted))
         suspect = held if self._doubts_all else self.damaged - self._only_listed
         doubted = suspect.difference(index.doubted)
-        renamed = self._renamed(deleted)
+        renamed = self._renamed(self.theirs, deleted) or self._renamed(self.of_follower, deleted)
         if not (dropped or doubted or renamed or self._deleted != index.deleted):
             return
 
@@ -403,9 +419,9 @@ class Exchange:
         ids, names = frozenset(e.id for e in dropped), tuple((e.id, name) for e, name in renamed)
         keeper.submit(jobs.Edit(ids, frozenset(doubted), self._deleted, names), edited)
 
-    def _renamed(self, deleted: set[int]) -> list[tuple[Snapshot, str]]:
+    def _renamed(self, other: SnapshotListing, deleted: set[int]) -> list[tuple[Snapshot, str]]:
         """Return new names for this node's snapshots. Of two with one name, the newer keeps it."""
-        theirs = {e.name: e for e in self.theirs.snapshots if e.name and e.id not in deleted}
+        theirs = {e.name: e for e in other.snapshots if e.name and e.id not in deleted}
         renamed = []
         for mine in self._keeper.index.snapshots:
             name = f"{mine.name[:55]}.{mine.id & 0xFFFFFFFF:08x}"
@@ -467,33 +483,39 @@ class Exchange:
     def _start_fetch(self) -> None:
         if self._fetch.is_running or self._doubts_all:
             return
-        keeper, doubted = self._keeper, self._comparable()
-        wanted = doubted or self._wanted()
-        keeper.is_fetching, self.needs_anchor = wanted is not None, False
-        if wanted is None:
+        keeper = self._keeper
+        doubted = self._comparable()
+        work = (self.peer, doubted) if self.peer and doubted else self._wanted()
+        keeper.is_fetching = work is not None
+        self.needs_anchor = False
+        if work is None:
             return
-        unfit = {*keeper.index.doubted, *self.theirs.doubted, *self.damaged}
-        for base in self._clean(keeper.index.snapshots):
+        source, wanted = work
+        unfit = {*keeper.index.doubted, *self._listing_of(source).doubted, *self.damaged}
+        for base in self._clean(source, keeper.index.snapshots):
             is_newer = base.rank > wanted.rank and base.size_bytes >= wanted.size_bytes
-            if is_newer and base.id not in unfit and self._is_offered(base):
-                self._fetch.start((self._compare if doubted else self._copy)(wanted, base))
+            if is_newer and base.id not in unfit and self._is_offered(source, base):
+                steps = self._compare if doubted else self._copy
+                self._fetch.start(steps(source, wanted, base))
                 self._fetch.advance()
                 return
         self.needs_anchor = True
 
-    def _clean(self, snapshots: tuple[Snapshot, ...]) -> list[Snapshot]:
-        """Return those that are not deleted, and whose copy on the peer is worth having.
+    def _clean(self, source: Peer, snapshots: tuple[Snapshot, ...]) -> list[Snapshot]:
+        """Return those that are not deleted, and whose copy on the source is worth having.
 
-        One that the peer doubts is better than none or a damaged one, unless it is damaged too.
+        One that the source doubts is better than none or a damaged one, unless it is damaged too.
         """
-        theirs, index = self.theirs, self._keeper.index
+        theirs = self._listing_of(source)
+        index = self._keeper.index
         usable = {each.id for each in index.snapshots} - (self.damaged - self._differing)
         poor = {each for each in theirs.doubted if each in theirs.damaged or each in usable}
-        unwanted = poor | {*self._deleted, *theirs.deleted} - {self._keeper.pinned_id}
+        deleted = {*self._deleted, *self.theirs.deleted, *theirs.deleted}
+        unwanted = poor | deleted - {self._keeper.pinned_id}
         return [each for each in snapshots if each.id not in unwanted]
 
-    def _is_offered(self, snapshot: Snapshot) -> bool:
-        return any(each.id == snapshot.id for each in self.theirs.snapshots)
+    def _is_offered(self, source: Peer, snapshot: Snapshot) -> bool:
+        return any(each.id == snapshot.id for each in self._listing_of(source).snapshots)
 
     def _may_fetch(self) -> bool:
         volume, keeper = self._volume, self._keeper
@@ -512,21 +534,21 @@ class Exchange:
         left_out = (self.damaged - self._differing) | self._unequal
         ids = set(index.doubted).difference(left_out, self._deleted, self.theirs.deleted)
         found = (each for each in reversed(index.snapshots) if each.id in ids and each.name)
-        return next(filter(self._is_offered, found), None)
+        offered = {each.id for each in self.theirs.snapshots}
+        return next((each for each in found if each.id in offered), None)
 
-    def _compare(self, snapshot: Snapshot, base: Snapshot) -> Steps:
+    def _compare(self, peer: Peer, snapshot: Snapshot, base: Snapshot) -> Steps:
         """End the doubt if the peer's copy is equal. Otherwise a fetch replaces this one."""
-        keeper, peer = self._keeper, self.peer
-        assert peer is not None
+        keeper = self._keeper
         connection = peer.connection_number
 
         def is_pointless() -> bool:
             both = (snapshot, base)
-            is_held = all(keeper.index.find(e.id) and self._is_offered(e) for e in both)
-            return peer.connection_number != connection or not is_held
+            is_held = all(keeper.index.find(e.id) and self._is_offered(peer, e) for e in both)
+            return peer is not self.peer or peer.connection_number != connection or not is_held
 
         difference: Awaited[int] = Awaited()
-        yield from self._sum_both(snapshot, base, is_pointless, difference)
+        yield from self._sum_both(peer, snapshot, base, is_pointless, difference)
         # The snapshot index must not change between a cut and its commit.
         yield lambda: not keeper.is_busy
         if is_pointless():
@@ -554,7 +576,12 @@ class Exchange:
             self._unequal.add(snapshot.id)
 
     def _sum_both(
-        self, snapshot: Snapshot, base: Snapshot, is_over: Callable[[], bool], total: Awaited[int]
+        self,
+        peer: Peer,
+        snapshot: Snapshot,
+        base: Snapshot,
+        is_over: Callable[[], bool],
+        total: Awaited[int],
     ) -> Steps:
         """Set `total` to the XOR of both nodes' sums, unless a step fails."""
         volume, difference = self._volume, 0
@@ -563,7 +590,7 @@ class Exchange:
         for is_remote in (False, True):
             cursor: int | None = 0
             while cursor is not None:
-                step = self.ask(cursor, body) if is_remote else Awaited[SnapshotResult]()
+                step = self.ask(peer, cursor, body) if is_remote else Awaited[SnapshotResult]()
                 if not is_remote:
                     self._keeper.submit(jobs.Sum(snapshot.id, base.id, cursor), step.set)
                 until_s = volume.now + ANSWER_S
@@ -576,16 +603,23 @@ class Exchange:
                 cursor = step.value.cursor
         total.set(difference)
 
-    def _wanted(self) -> Snapshot | None:
-        """Return the snapshot to fetch next: the target of a rollback, or else the newest."""
-        keeper, index = self._keeper, self._keeper.index
+    def _wanted(self) -> tuple[Peer, Snapshot] | None:
+        """Return the node to fetch from next, and the snapshot. The peer comes first."""
         if not self._may_fetch():
             return None
+        for source in (self.peer, self._volume.third):
+            if source is not None and (snapshot := self._wanted_from(source)) is not None:
+                return source, snapshot
+        return None
+
+    def _wanted_from(self, source: Peer) -> Snapshot | None:
+        """Return the snapshot to fetch next: the target of a rollback, or else the newest."""
+        keeper, index = self._keeper, self._keeper.index
         ids = {each.name: each.id for each in index.snapshots}
         good = {each.id for each in index.snapshots} - set(index.doubted)
         wanted = [
             each
-            for each in self._clean(self.theirs.snapshots)
+            for each in self._clean(source, self._listing_of(source).snapshots)
             if each.name and each.id not in good and each.size_bytes <= self._sizes.served_bytes
             if ids.get(each.name, each.id) == each.id
         ]
@@ -593,15 +627,16 @@ class Exchange:
         has_room = not keeper.is_low and len(index.snapshots) < LISTED_MAX - 8
         return next(reversed(pinned or (wanted if has_room else [])), None)
 
-    def _copy(self, snapshot: Snapshot, base: Snapshot) -> Steps:
+    def _copy(self, source: Peer, snapshot: Snapshot, base: Snapshot) -> Steps:
         self.fetched, self._volume.outbox.changed = snapshot, True
         error: Awaited[str] = Awaited()
-        yield from self._copy_blocks(snapshot, base, error)
+        yield from self._copy_blocks(source, snapshot, base, error)
         self.fetched, self._volume.outbox.changed = None, True
         if not error():
             self.damaged.discard(snapshot.id)
             self._only_listed.discard(snapshot.id)
-            self._volume.emit("SNAPSHOT_FETCHED", name=snapshot.name)
+            fetched = source.reason("SNAPSHOT_FETCHED", name=snapshot.name)
+            self._volume.emit("SNAPSHOT_FETCHED", fetched, name=snapshot.name)
             self._retry_s = RETRY_S
             if all(self._keeper.index.find(each.id) for each in self.known()):
                 self._keeper.forget_loss()
@@ -609,19 +644,20 @@ class Exchange:
             self._volume.emit("SNAPSHOT_MISSED", name=snapshot.name, error=error.value)
             self._wait()
 
-    def _copy_blocks(self, snapshot: Snapshot, base: Snapshot, error: Awaited[str]) -> Steps:
+    def _copy_blocks(
+        self, peer: Peer, snapshot: Snapshot, base: Snapshot, error: Awaited[str]
+    ) -> Steps:
         """Set `error` unless the snapshot is added. It is "" if the next attempt need not wait."""
-        volume, peer = self._volume, self.peer
-        assert peer is not None
+        volume = self._volume
         connection, cursor, is_first = peer.connection_number, 0, True
 
         def is_pointless() -> bool:
-            is_held = self._keeper.index.find(base.id) is not None and self._is_offered(base)
-            is_wanted = bool(self._clean((snapshot,))) and self._is_offered(snapshot)
+            is_held = self._keeper.index.find(base.id) is not None and self._is_offered(peer, base)
+            is_wanted = bool(self._clean(peer, (snapshot,))) and self._is_offered(peer, snapshot)
             return peer.connection_number != connection or not (is_held and is_wanted)
 
         while not is_pointless():
-            answer = self.ask(cursor, {"id": snapshot.id, "base": base.id})
+            answer = self.ask(peer, cursor, {"id": snapshot.id, "base": base.id})
             until_s = volume.now + ANSWER_S
             yield lambda: answer() or is_pointless() or volume.now > until_s  # noqa: B023
             # The snapshot index must not change between a cut and its commit.
@@ -635,7 +671,8 @@ class Exchange:
             payload, cursor = answer.value.payload, answer.value.cursor or 0
             is_last = answer.value.cursor is None
             # The peer may have renamed it meanwhile.
-            name = next(each.name for each in self.theirs.snapshots if each.id == snapshot.id)
+            offered = self._listing_of(peer).snapshots
+            name = next(each.name for each in offered if each.id == snapshot.id)
             work = jobs.Receive(replace(snapshot, name=name), base.id, payload, is_first, is_last)
             self._keeper.submit(work, stored.set)
             yield stored

@@ -58,7 +58,7 @@ class Lacks:
 
     def _lacking(self) -> list[tuple[str, Snapshot]]:
         """Return each node with each snapshot that it lacks, oldest first."""
-        return self._lacking_in_pair() + self._lacking_on_follower()
+        return self._lacking_in_pair() + self._lacking_on_follower() + self._only_on_follower()
 
     def _lacking_on_follower(self) -> list[tuple[str, Snapshot]]:
         """Only the primary hears of the follower's snapshots, and only it can supply them."""
@@ -72,6 +72,21 @@ class Lacks:
             (follower.name, each)
             for each in (self._exchange.known() if lacking else ())
             if each.kind != BACKUP and each.id in lacking
+        ]
+
+    def _only_on_follower(self) -> list[tuple[str, Snapshot]]:
+        """The primary must fetch those first, so they count as lacking there."""
+        exchange = self._exchange
+        if self._volume.third is None or self._keeper.is_loading:
+            return []
+        only = {each.id for each in exchange.of_follower.snapshots}
+        only -= {each.id for each in self._keeper.index.snapshots}
+        if exchange.is_current:
+            only -= {each.id for each in exchange.theirs.snapshots}
+        return [
+            (self._volume.node, each)
+            for each in (exchange.known() if only else ())
+            if each.kind != BACKUP and each.id in only
         ]
 
     def _lacking_in_pair(self) -> list[tuple[str, Snapshot]]:

@@ -73,7 +73,8 @@ class Supply:
             if exchange.peer is None or exchange.peer.name not in exchange.holders(snapshot_id):
                 break
             # A release that does not know `length` holds no snapshot 0, and so refuses.
-            answer = exchange.ask(offset, {"id": snapshot_id, "base": 0, "length": length})
+            body = {"id": snapshot_id, "base": 0, "length": length}
+            answer = exchange.ask(exchange.peer, offset, body)
             until_s = volume.now + volume.timeouts.peer_timeout_s
             yield lambda: answer() or not exchange.is_current or volume.now > until_s  # noqa: B023
             if not answer() or answer.value.error:

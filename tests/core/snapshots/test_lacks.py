@@ -33,7 +33,7 @@ class Scene:
         """Add gamma, which holds no snapshot. Return its listing."""
         self.volume.third = SimpleNamespace(name="gamma", is_established=is_in_sync)
         listing = SimpleNamespace(snapshots=(), is_fetching=False, needs_anchor=False)
-        self.exchange.of_guest = self.exchange.of_third = listing
+        self.exchange.of_guest = self.exchange.of_third = self.exchange.of_follower = listing
         return listing
 
     def fetch(self, *, needs_anchor=False):
@@ -93,6 +93,13 @@ def test_a_lack_on_the_follower_is_reported():
     scene = Scene("nobody")
     scene.add_follower()
     assert scene.reported_after(LONG_S) == ["gamma"]
+
+
+def test_a_snapshot_that_only_the_follower_holds_is_reported_for_the_primary():
+    scene = Scene("alpha")
+    scene.exchange.theirs.snapshots = ()
+    scene.add_follower().snapshots = (scene.snapshot,)
+    assert scene.reported_after(LONG_S) == ["alpha"]
 
 
 def test_a_long_fetch_of_the_follower_is_not_reported():

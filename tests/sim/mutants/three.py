@@ -12,6 +12,11 @@ def _bug(name: str, case: str, edit: Edit, *also: Edit, rules: frozenset[Rule] =
     return Mutant(name, *edit, rules, case=case, cases="tests.sim.three.cases", also=also)
 
 
+def _snapshot_bug(name: str, case: str, edit: Edit) -> Mutant:
+    cases = "tests.sim.three.snapshot_cases"
+    return Mutant(name, *edit, frozenset({Rule.SNAPSHOT_KEPT}), case=case, cases=cases)
+
+
 _FOLLOWER_MAY_BE_PROMOTED = Edit("_follower_refusal", "not volume.record.is_follower", "True")
 _ANY_NODE_SERVES_ITS_GUEST = Edit(
     "VolumeState.may_serve_third", "return is_serving and", "return not is_serving or"
@@ -264,5 +269,26 @@ MUTANTS: tuple[Mutant, ...] = (
         "change-peer-forgets-intents",
         "a_change_of_peer_keeps_the_intents_for_the_former_one",
         Edit("Third.change_peer", "if volume.record.crashed:", "if False:"),
+    ),
+    # Snapshots.
+    _snapshot_bug(
+        "never-fetch-from-the-follower",
+        "the_members_fetch_a_snapshot_that_only_the_follower_holds",
+        Edit("Exchange._wanted", "(self.peer, self._volume.third)", "(self.peer,)"),
+    ),
+    _snapshot_bug(
+        "keep-a-name-that-the-follower-has-for-a-newer-snapshot",
+        "the_older_snapshot_is_renamed_if_only_the_follower_holds_the_newer",
+        Edit("Exchange._edit", " or self._renamed(self.of_follower, deleted)", ""),
+    ),
+    _snapshot_bug(
+        "follower-drops-what-the-members-lack",
+        "the_members_fetch_a_snapshot_that_only_the_follower_holds",
+        Edit(
+            "Exchange._edit",
+            "if (each.id in deleted or",
+            "if (volume.record.is_follower and self.is_current and not self.theirs.snapshots"
+            " or each.id in deleted or",
+        ),
     ),
 )

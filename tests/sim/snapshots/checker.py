@@ -98,12 +98,17 @@ class Checker:
         return self._digests is not None and self._digests.has_had_damage(node)
 
     def on_loss(self, node: Node) -> None:
-        """A node has lost snapshots, and perhaps the list of the deleted ones. Its peer has not."""
-        other = self._world.other(node)
-        if not self._world.is_spare(node):
-            kept = _stored_ids(other)
-            self.taken = {name: number for name, number in self.taken.items() if number in kept}
+        """A node has lost snapshots, and perhaps the list of the deleted ones. No other has."""
+        world = self._world
         self.deleted.clear()
+        if world.trio is not None:
+            others = [each for each in world.every.values() if each is not node]
+        elif world.is_spare(node):
+            return
+        else:
+            others = [world.other(node)]
+        kept = {snapshot_id for other in others for snapshot_id in _stored_ids(other)}
+        self.taken = {name: number for name, number in self.taken.items() if number in kept}
 
     def on_stored(self, node: Node, before_id: int) -> None:
         """The node has stored a generation. `before_id` is the mark of the one before."""
@@ -243,30 +248,27 @@ class Checker:
     # What must hold once all is well.
 
     def unsettled(self) -> str:
-        """Return what the two nodes have yet to do, or ""."""
+        """Return what the replicas have yet to do, or ""."""
+        world = self._world
+        nodes = (world.nodes if world.trio is None else world.every).values()
         held = []
-        for node in self._world.nodes.values():
+        for node in nodes:
             keeper = node.core.snapshots.keeper
             if keeper.is_busy or keeper.holdings.has_work:
                 return f"{node.name} is busy"
             if any(not each.name and each.kind == IMAGE for each in keeper.index.snapshots):
                 return f"{node.name} keeps an image"
             held.append({each.id: each.name for each in keeper.index.snapshots})
-        nodes = self._world.nodes.values()
         # A snapshot that is damaged where it is held cannot be fetched.
         damaged = {each for node in nodes for each in node.core.snapshots.exchange.damaged}
         is_lost = any(node.core.verification.findings.lost for node in nodes)
         if all(node.snapshots.bytes_max > 1 << 30 for node in nodes) and not is_lost:
             sound = [{k: name for k, name in each.items() if k not in damaged} for each in held]
-            if sound[0] != sound[1] or "" in sound[0].values():
-                return f"the nodes hold {held[0]} and {held[1]}"
+            if any(each != sound[0] for each in sound) or "" in sound[0].values():
+                return f"the nodes hold {' and '.join(map(str, held))}"
             for node in nodes:
                 if doubted := set(node.core.snapshots.keeper.index.doubted) - damaged:
                     return f"{node.name} doubts {sorted(doubted)} for ever"
-        if self._world.trio is not None:
-            # Each node gives up snapshots at its own limit, so the third may have the last copy.
-            index = self._world.trio.third.core.snapshots.keeper.index
-            held.append({each.id: each.name for each in index.snapshots})
         for name, snapshot_id in self.taken.items():
             if all(snapshot_id not in each for each in held):
                 return f"{name} was taken, and is gone"

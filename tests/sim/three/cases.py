@@ -134,7 +134,7 @@ class Three:
 
 
 @contextlib.contextmanager
-def in_sync(*, verbose: bool = False) -> Iterator[Three]:
+def in_sync(*, verbose: bool = False, snapshot_bytes: int = 0) -> Iterator[Three]:
     geometry = Geometry(size_bytes=2 * MIB)
     drawn = plan_of(2, ("three",))
     policy = replace(drawn.policies[0], lease_s=4.0, prefer="")
@@ -147,6 +147,7 @@ def in_sync(*, verbose: bool = False) -> Iterator[Three]:
         slow=(1.0, 1.0),
         opening=(),
         policies=(policy, policy),
+        snapshot_bytes=snapshot_bytes,
     )
     with applied(geometry):
         yield Three(Scenario(plan, verbose=verbose))
