@@ -279,7 +279,7 @@ def run_command(
 
 @main.command("scale")
 @options.ONLY
-@click.option("--repetitions", type=click.IntRange(1, 50), default=3, show_default=True)
+@options.repetitions(3)
 @click.option(
     "--seconds",
     "runtime_s",
@@ -308,7 +308,7 @@ def scale_command(
 
 @main.command("failover")
 @options.ONLY
-@click.option("--repetitions", type=click.IntRange(1, 50), default=5, show_default=True)
+@options.repetitions(5)
 @click.option(
     "--saturated-seconds",
     "saturated_s",

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any, TypeVar
 
 import click
 
@@ -12,6 +14,8 @@ from bench import contenders
 from tests.support.daemon import ROOT
 
 OUTPUT = ROOT / "build/bench"
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 def _pattern(_context: click.Context, _option: click.Parameter, text: str) -> str:
@@ -51,6 +55,13 @@ def _results(context: click.Context, option: click.Parameter, path: Path | None)
 def results_path(suite_name: str, is_part: bool = False) -> Path:
     """Return where results go by default; a part of a suite never replaces a whole one."""
     return OUTPUT / f"{suite_name}{'-part' if is_part else ''}.json"
+
+
+def repetitions(default: int) -> Callable[[_Command], _Command]:
+    """Return the option `--repetitions`."""
+    return click.option(
+        "--repetitions", type=click.IntRange(1, 50), default=default, show_default=True
+    )
 
 
 ONLY = click.option(

@@ -55,10 +55,23 @@ class LaunchedNode(Node):
         return [*self.launcher, *super().repld_command()]
 
 
-class Repl(Contender):
-    """Two nodes that mirror, or one alone; from this checkout or from another one."""
+class Ours(Contender):
+    """A program of this project, from this checkout or from another one."""
 
     kind = Kind.OURS
+
+    def __init__(self, root: Path = ROOT) -> None:
+        self._root = root
+
+    def missing(self) -> str:
+        return ""
+
+    def version(self) -> str:
+        return commit_of(self._root)
+
+
+class Repl(Ours):
+    """Two nodes that mirror, or one alone."""
 
     def __init__(
         self,
@@ -71,19 +84,13 @@ class Repl(Contender):
         options: tuple[str, ...] = (),
         launcher: tuple[str, ...] = (),
     ) -> None:
+        super().__init__(root)
         self.key = key
         self.title = title
         self.replicated = replicated
         self._tls = tls
         self._options = options
-        self._root = root
         self._launcher = launcher
-
-    def missing(self) -> str:
-        return ""
-
-    def version(self) -> str:
-        return commit_of(self._root)
 
     @contextlib.contextmanager
     def serve(self, place: Place) -> Iterator[Served]:
@@ -185,20 +192,10 @@ def wait_in_sync(nodes: list[Node]) -> None:
         node.wait_volume(is_in_sync, "is in sync", VOLUME)
 
 
-class NbdServer(Contender):
+class NbdServer(Ours):
     """`python -m nbdserver FILE`: what our NBD server costs without any replication."""
 
-    kind = Kind.OURS
     key, title, replicated = "nbdserver", "nbdserver (ours, plain file)", False
-
-    def __init__(self, root: Path = ROOT) -> None:
-        self._root = root
-
-    def missing(self) -> str:
-        return ""
-
-    def version(self) -> str:
-        return commit_of(self._root)
 
     @contextlib.contextmanager
     def serve(self, place: Place) -> Iterator[Served]:

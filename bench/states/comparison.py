@@ -10,8 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench import cells, fio, machine
+from bench import cells, fio, lane_share, machine
 from bench.contender import Contender, Place, Served
+from bench.contenders.ours import VOLUME, Repl
 from bench.copies import require_equal
 from bench.operations.figure import Figure
 from bench.runner import DISK_DEADLINE_S
@@ -58,6 +59,16 @@ class Comparison:
         with ThreadPoolExecutor(len(commands)) as threads:
             list(threads.map(lambda command: fio.run(command, DISK_DEADLINE_S), commands))
         machine.await_idle_disk(self.folder)
+
+
+def pair_with(*options: str, launcher: tuple[str, ...] = ()) -> Callable[[Path], Repl]:
+    """Return what makes a version's mirrored pair, with these lines in its volume's settings."""
+    return lambda root: Repl("", "", replicated=True, root=root, options=options, launcher=launcher)
+
+
+def watch_lane(up: Mapping[str, Served]) -> lane_share.Watch:
+    """Begin to count the requests of the new version's lanes."""
+    return lane_share.Watch(up[NEW].nodes, VOLUME)
 
 
 def uris_of(up: Mapping[str, Served]) -> dict[str, str]:

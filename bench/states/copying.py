@@ -17,7 +17,7 @@ from pathlib import Path
 
 from bench import cells, fio, lane_share, rounds
 from bench.contender import Served
-from bench.contenders.ours import VOLUME, Repl
+from bench.contenders.ours import VOLUME
 from bench.operations import resync_priority
 from bench.operations.figure import Figure
 from bench.processes import ContenderBroke
@@ -29,8 +29,10 @@ from bench.states.comparison import (
     WRITES,
     Comparison,
     compared,
+    pair_with,
     rates_of,
     uris_of,
+    watch_lane,
 )
 from repl.api.client import Client
 from repl.api.cluster_commands import ClusterMove
@@ -58,13 +60,9 @@ def during_a_resync(comparison: Comparison) -> list[Figure]:
     The target applies to `resync_priority = "clients"`, the only pace that release 0.4 has. The
     default, `balanced`, takes up to half of the client's time on purpose, and is only reported.
     """
-
-    def pair(root: Path) -> Repl:
-        return Repl("", "", replicated=True, root=root)
-
     client_bytes = comparison.size_bytes // 2
     missed_bytes = comparison.size_bytes * 2
-    with comparison.serving(pair, client_bytes + missed_bytes) as up:
+    with comparison.serving(pair_with(), client_bytes + missed_bytes) as up:
         comparison.fill(uris_of(up).values(), client_bytes + missed_bytes)
         primaries = {key: served.nodes[0] for key, served in up.items()}
         for node in primaries.values():
@@ -108,7 +106,7 @@ def _beside_a_resync(
             last = resync_priority.counts_of(primary)
         copied[key].append(resync_priority.rates_between(first, last).resync / 1e6)
 
-    lane = lane_share.Watch(up[NEW].nodes, VOLUME)
+    lane = watch_lane(up)
     rates = _take_turns(load, uris_of(up), size_bytes, round_count, resumed, lane)
     # A resync can rest for a whole turn, so only its mean over all turns says something.
     means = {key: [statistics.mean(each)] for key, each in copied.items()}

@@ -5,23 +5,23 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 
-from bench import cells, fio, lane_share, rounds
+from bench import cells, fio, rounds
 from bench.contender import Served
-from bench.contenders.ours import VOLUME, Repl
+from bench.contenders.ours import VOLUME
 from bench.operations.figure import Figure
 from bench.processes import ContenderBroke
 from bench.states.comparison import (
     DEFAULT_STATE_MIN,
-    NEW,
     WARM_UP_S,
     WRITES,
     Comparison,
     compared,
+    pair_with,
     rates_of,
     require_mirrored,
     uris_of,
+    watch_lane,
 )
 from repl.api.client import Client
 from repl.api.commands import SnapshotCreate
@@ -40,13 +40,9 @@ def to_a_region(comparison: Comparison) -> list[Figure]:
 
     Regions do not widen here. With the default, they would do so after some dozens of such writes.
     """
-
-    def pair(root: Path) -> Repl:
-        return Repl("", "", replicated=True, root=root, options=("wide_intents = false",))
-
-    with comparison.serving(pair, len(WRITES) * PART_BYTES) as up:
+    with comparison.serving(pair_with("wide_intents = false"), len(WRITES) * PART_BYTES) as up:
         _region_round(up)  # this allocates the blocks
-        lane = lane_share.Watch(up[NEW].nodes, VOLUME)
+        lane = watch_lane(up)
         taken = [_region_round(up) for _ in range(comparison.rounds)]
         shares = lane.in_words()
         require_mirrored(up)
@@ -83,16 +79,12 @@ def after_a_snapshot(comparison: Comparison) -> list[Figure]:
 
     Each load gets a new snapshot, and fio repeats no block before it has written all of them.
     """
-
-    def pair(root: Path) -> Repl:
-        return Repl("", "", replicated=True, root=root)
-
     size_bytes = comparison.size_bytes
     figures = []
-    with comparison.serving(pair, size_bytes) as up:
+    with comparison.serving(pair_with(), size_bytes) as up:
         uris = uris_of(up)
         comparison.fill(uris.values(), size_bytes)
-        lane = lane_share.Watch(up[NEW].nodes, VOLUME)
+        lane = watch_lane(up)
         for number, (title, load) in enumerate(WRITES):
             for served in up.values():
                 Client(str(served.nodes[0].control)).run(SnapshotCreate(name=f"s{number}"), VOLUME)

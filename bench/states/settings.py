@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bench import cells, rounds
 from bench.contender import Served
-from bench.contenders.ours import VOLUME, WRITEBACK, NbdServer, Repl
+from bench.contenders.ours import VOLUME, WRITEBACK, NbdServer
 from bench.operations.figure import Figure
 from bench.processes import ContenderBroke
 from bench.states.comparison import (
@@ -19,6 +19,7 @@ from bench.states.comparison import (
     WARM_UP_S,
     Comparison,
     compared,
+    pair_with,
     rates_of,
     require_mirrored,
     uris_of,
@@ -32,21 +33,13 @@ NO_IO_URING = (sys.executable, "-P", str(Path(__file__).with_name("no_io_uring.p
 
 def writeback(comparison: Comparison) -> list[Figure]:
     """Measure pairs with `cache = "writeback"`."""
-
-    def pair(root: Path) -> Repl:
-        return Repl("", "", replicated=True, root=root, options=(WRITEBACK,))
-
-    with comparison.serving(pair, _size_bytes(comparison)) as up:
+    with comparison.serving(pair_with(WRITEBACK), _size_bytes(comparison)) as up:
         return _measure(comparison, up, {"Writeback": uris_of(up)})
 
 
 def without_io_uring(comparison: Comparison) -> list[Figure]:
     """Measure pairs whose daemons may not use io_uring, as in most containers."""
-
-    def pair(root: Path) -> Repl:
-        return Repl("", "", replicated=True, root=root, launcher=NO_IO_URING)
-
-    with comparison.serving(pair, _size_bytes(comparison)) as up:
+    with comparison.serving(pair_with(launcher=NO_IO_URING), _size_bytes(comparison)) as up:
         for served in up.values():
             for node in served.nodes:
                 if node.volume(VOLUME)["disk_io"]["engine"] == "io_uring":
@@ -56,11 +49,7 @@ def without_io_uring(comparison: Comparison) -> list[Figure]:
 
 def export_any(comparison: Comparison) -> list[Figure]:
     """Measure pairs with `export = "any"`, with a client on each node."""
-
-    def pair(root: Path) -> Repl:
-        return Repl("", "", replicated=True, root=root, options=('export = "any"',))
-
-    with comparison.serving(pair, _size_bytes(comparison)) as up:
+    with comparison.serving(pair_with('export = "any"'), _size_bytes(comparison)) as up:
         forwarded = {key: served.nodes[1].uri(VOLUME) for key, served in up.items()}
         return _measure(comparison, up, {"On the primary": uris_of(up), "Forwarded": forwarded})
 
