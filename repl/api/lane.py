@@ -1,98 +1,147 @@
-"""The lane in words: its line in the status, and why a request takes the Python path."""
+"""The lane in words: its lines in the status, and why a request takes the Python path."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from repl.api.schema import LaneStatus
 from repl.api.summaries import Line
 
-#: A volume in its steady state reaches this share. Below it, the status explains the reason.
+
+class Reason(NamedTuple):
+    """Why requests miss the lane, for an operator who has never heard of it."""
+
+    #: A clause that can follow "because".
+    cause: str
+    advice: str = "No action is needed."
+
+
+#: A volume in its steady state reaches this share. Below it, the status adds the advice.
 USUAL_SHARE: Final = 0.95
-#: Every reason in `LaneStatus`, with its meaning and its remedy. The reference lists them.
+#: Every reason in `LaneStatus`. The reference lists them.
 REASONS: Final = {
     # The worker does not use the lane.
-    "off": "The volume has `lane = false`, or the daemon's environment has `REPL_LANE=off`; "
-    "remove that to use the lane.",
-    "not_built": "This installation lacks the C modules; install the Debian package, or install "
-    "again with a C compiler and Python's headers.",
-    "writeback": "The backing is used through the page cache; the lane needs "
-    '`cache = "direct"` and a filesystem that allows direct I/O.',
-    "no_io_uring": "The kernel or a sandbox refuses io_uring; allow it, and restart the volume.",
-    "forwarding": 'The volume has `export = "any"`, which keeps its clients\' requests in Python; '
-    'use `"primary"` if speed matters more.',
+    "off": Reason(
+        "it is turned off",
+        "To turn it on, remove `lane = false` from the volume's settings, and `REPL_LANE=off` from "
+        "the daemon's environment.",
+    ),
+    "not_built": Reason(
+        "repl was installed without its C modules",
+        "Install the Debian package, or install again with a C compiler and Python's headers.",
+    ),
+    "writeback": Reason(
+        "the backing is used through the page cache",
+        'Set `cache = "direct"`, and use a filesystem that allows direct I/O.',
+    ),
+    "no_io_uring": Reason(
+        "the kernel or a sandbox refuses io_uring", "Allow io_uring, and restart the volume."
+    ),
+    "forwarding": Reason(
+        'the volume has `export = "any"`',
+        'Set `export = "primary"` if clients need not connect to a secondary.',
+    ),
     # The client's requests.
-    "command": "The request is a trim, a zeroing or a block status, or has a flag other than FUA, "
-    "which is normal during `mkfs` or `fstrim`.",
-    "size": "The request is over 1 MiB, covers a part of a sector, or writes the volume's last "
-    "byte; align the client's requests, and limit their size.",
-    "limit": "More than 32 clients are busy, or too many requests are in flight; use fewer "
-    "connections or shorter queues.",
-    "new_writer": "A client's first write waits until no write of an earlier connection can take "
-    "effect, which needs no action.",
-    "pin": "The write changes one of the few blocks whose checksums identify the backing, which "
-    "needs no action.",
-    "intent_slots": "Writes are scattered over more extents than can have write intents at once; "
-    "`wide_intents = true` on both nodes avoids that.",
+    "command": Reason(
+        "they were discards, zeroings or other special commands",
+        "That is normal during `mkfs` or `fstrim`.",
+    ),
+    "size": Reason(
+        "they were over 1 MiB, not aligned to the disk's sectors, or wrote the volume's last byte",
+        "Align the client's requests, and limit their size to 1 MiB.",
+    ),
+    "limit": Reason(
+        "over 32 clients were busy, or too many requests were in flight",
+        "Use fewer connections or shorter queues.",
+    ),
+    "new_writer": Reason(
+        "a new client's first write must be ordered after those of earlier connections"
+    ),
+    "pin": Reason("they changed one of the few blocks by which repl recognises its disk"),
+    "intent_slots": Reason(
+        "writes were scattered over more regions than the write-intent bitmap tracks at once",
+        "Set `wide_intents = true` on all nodes of the volume.",
+    ),
     # The link and the disk.
-    "link": "Writes wait for the link to another replica; if that lasts, the link limits the "
-    "volume's speed.",
-    "slow": "A request took over 0.1 s, so Python took over to apply the timeouts; if that is "
-    "frequent, check the disks and the link.",
-    "disk_full": "A write has found no free space; free some under the backing.",
-    "disk_error": "The disk has returned an error, or a repaired sector must be read back; check "
-    "the disk.",
-    "damage": "A replica has damaged or differing blocks, so requests are checked against their "
-    "list; heal them with `replctl verify VOL --heal`.",
+    "link": Reason(
+        "the link to another replica was full", "If that lasts, the link limits the volume's speed."
+    ),
+    "slow": Reason(
+        "a request took over 0.1 s", "If that lasts, check the disks of all replicas and the link."
+    ),
+    "disk_full": Reason("a write found no free space", "Free some in the backing's filesystem."),
+    "disk_error": Reason(
+        "the disk returned an error, or a repaired sector had to be read back", "Check the disk."
+    ),
+    "damage": Reason(
+        "a replica has damaged or differing blocks",
+        "Heal them with `replctl verify VOL --heal`.",
+    ),
     # The volume's state.
-    "role": "The node's role is changing, or its replica is not in service; this ends when the "
-    "volume is served again.",
-    "frozen": "The primary holds requests back, as after the loss of its peer; the status says "
-    "what it waits for.",
-    "lease": "The primary waits for its lease to be renewed; if that is frequent, check the link "
-    "and etcd.",
-    "generation": "The primary is storing a new generation, or a replica has just joined or "
-    "left, which needs no action.",
-    "member": "A replica that writes wait for is connecting or being resynced; this ends when it "
-    "is in sync.",
-    "growth": "The volume's size is changing; this ends with the grow.",
-    "snapshot": "Writes wait while a snapshot is being taken or changed, which needs no action.",
-    "undo": "An undo version is kept whole, so each write first saves the old block; "
-    "this lasts for as long as `replctl undo list` shows it as whole.",
-    "resting": "The volume was idle, and Python takes the first requests after a pause, which "
-    "needs no action.",
+    "role": Reason(
+        "this node was changing its role, or its replica was not in service",
+        "That ends when the volume is served again.",
+    ),
+    "frozen": Reason(
+        "the primary held requests back, as for a snapshot or after the loss of its peer",
+        "If that lasts, `replctl status` says what it waits for.",
+    ),
+    "lease": Reason(
+        "the primary waited for the renewal of its lease",
+        "If that lasts, check the link and etcd.",
+    ),
+    "generation": Reason("a replica had just joined or left, or the primary had changed"),
+    "member": Reason(
+        "a replica that writes wait for was connecting or being resynced",
+        "That ends when it is in sync.",
+    ),
+    "growth": Reason("the volume was being resized"),
+    "snapshot": Reason("a snapshot was being taken or changed"),
+    "undo": Reason(
+        "each write must first save the old block for an undo version",
+        "That lasts for as long as `replctl undo list` shows that version as whole.",
+    ),
+    "resting": Reason("they were the first after an idle time"),
     # The hand-over between the two paths.
-    "control_frame": "The write arrived behind another message of the peer, such as a ping or "
-    "resync data, which needs no action.",
-    "closed": "A connection of a client or a peer has ended, which needs no action.",
-    "recalled": "The write began in the lane, and Python finished it to keep it in order with "
-    "other work, which needs no action.",
+    "control_frame": Reason(
+        "they arrived behind another message of the primary, such as a ping or resync data"
+    ),
+    "closed": Reason("the connection of a client or a peer ended"),
+    "recalled": Reason("they had to be ordered with other work, such as a resync or a checkpoint"),
 }
 
 
 def lines(lane: LaneStatus) -> Iterator[Line]:
     """Yield the lane's state, its recent share, and the main reason for the Python path."""
-    share, reason = lane["recent_share"], lane["recent_reason"]
+    share = lane["recent_share"]
+    reason = lane["recent_reason"]
     if lane["state"] == "unavailable":
-        yield "Lane", f"unavailable: {lane['why_unavailable']}"
-        yield from _explanation(lane["why_unavailable"])
+        yield "Lane", "unavailable: all requests take a slower path, which is as safe"
+        yield from _explain("The fast path cannot run", lane["why_unavailable"], advises=True)
     elif lane["state"] != "on":
-        yield "Lane", lane["state"]
+        yield "Lane", f"{lane['state']}: all requests take a slower path, which is as safe"
+        yield "", "To use the fast path, remove lane = false from the volume's settings."
     elif share is None:
-        yield "Lane", "on, no requests yet"
+        yield "Lane", "on: the fast path has had no requests yet"
     elif not reason:
-        yield "Lane", "on, all recent requests"
+        yield "Lane", "on: all recent requests took the fast path"
     else:
         # Rounded down, so that 100 % never stands beside a reason.
         percent = math.floor(share * 1000) / 10
-        yield "Lane", f"on, {percent:g} % of recent requests; most often declined for: {reason}"
-        if share < USUAL_SHARE:
-            yield from _explanation(reason)
+        is_usual = share >= USUAL_SHARE
+        rating = "which is normal" if is_usual else "and the others a slower one that is as safe"
+        yield "Lane", f"on: {percent:g} % of recent requests took the fast path, {rating}"
+        yield from _explain("Most often, requests missed it", reason, advises=not is_usual)
 
 
-def _explanation(reason: str) -> Iterator[Line]:
-    """Yield nothing for a reason of a later release."""
-    if reason in REASONS:
-        yield "", REASONS[reason].replace("`", "")
+def _explain(subject: str, code: str, *, advises: bool) -> Iterator[Line]:
+    """Yield a reason in words. For one of a later release, yield only its code."""
+    if code not in REASONS:
+        yield "", f"{subject} for the reason {code}."
+        return
+    reason = REASONS[code]
+    yield "", f"{subject} because {reason.cause} ({code}).".replace("`", "")
+    if advises:
+        yield "", reason.advice.replace("`", "")

@@ -204,7 +204,8 @@ def _event_codes() -> Iterator[str]:
 
 
 def _lane_reasons() -> Iterator[str]:
-    yield _table(("Reason", "Meaning"), [(f"`{name}`", text) for name, text in REASONS.items()])
+    rows = [(f"`{code}`", reason.cause, reason.advice) for code, reason in REASONS.items()]
+    yield _table(("Reason", "Requests miss the lane because", "What to do"), rows)
 
 
 def _metrics() -> Iterator[str]:

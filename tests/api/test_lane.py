@@ -13,5 +13,6 @@ def test_exactly_the_reasons_of_the_worker_are_explained():
 
 @pytest.mark.parametrize("reason", Decline)
 def test_the_reference_has_the_reason(reason):
-    row = f"| `{reason.value}` | {REASONS[reason.value]} |"
+    cause, advice = REASONS[reason.value]
+    row = f"| `{reason.value}` | {cause} | {advice} |"
     assert row in (PAGES / "status.md").read_text()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.api.lane import lines
+from repl.api.lane import REASONS, lines
 from repl.api.schema import LaneStatus, conform
 from tests.cli import recorded
 from tests.cli.conftest import labelled
@@ -30,8 +30,8 @@ def status_with(lane):
 )
 def test_verbose_shows_the_share_and_the_reason(daemon, replctl, lane, shown):
     daemon.serve_status(status_with(lane))
-    line = labelled(replctl("status", "-v").out)["Lane"]
-    assert all(each in line for each in shown), line
+    text = replctl("status", "-v").out.partition("   Lane ")[2]
+    assert all(each in " ".join(text.split()) for each in shown), text
 
 
 @pytest.mark.parametrize("lane", [LOW, UNAVAILABLE, OFF])
@@ -47,15 +47,21 @@ def test_a_daemon_without_a_lane_gets_no_line(daemon, replctl):
     assert "Lane" not in labelled(replctl("status", "-v").out)
 
 
+def text_of(lane):
+    return " ".join(text for _label, text in lines(conform(LaneStatus, lane)))
+
+
 @pytest.mark.parametrize(
-    ("lane", "is_explained"),
-    [
-        (LOW, True),
-        (UNAVAILABLE, True),
-        (HIGH, False),
-        (LOW | {"recent_reason": "of_a_later_release"}, False),
-    ],
+    ("lane", "code"), [(LOW, "size"), (HIGH, "pin"), (UNAVAILABLE, "writeback")]
 )
-def test_a_known_reason_is_explained_if_it_costs_speed(lane, is_explained):
-    _first, *explanation = lines(conform(LaneStatus, lane))
-    assert bool(explanation) is is_explained
+def test_a_reason_is_given_in_words(lane, code):
+    assert REASONS[code].cause in text_of(lane)
+
+
+@pytest.mark.parametrize(("lane", "is_advised"), [(LOW, True), (HIGH, False)])
+def test_advice_is_given_only_if_the_reason_costs_speed(lane, is_advised):
+    assert (REASONS[lane["recent_reason"]].advice in text_of(lane)) is is_advised
+
+
+def test_a_reason_of_a_later_release_is_shown_by_its_code():
+    assert "of_a_later_release" in text_of(LOW | {"recent_reason": "of_a_later_release"})

@@ -42,6 +42,16 @@ def test_older_requests_count_only_in_the_totals():
     assert (status["carried"], status["declined"]) == (4, {"size": 600, "pin": 1})
 
 
+def test_a_lane_that_was_turned_on_again_is_not_reported_as_off():
+    scene = Scene()
+    scene.share.reason = Decline.OFF
+    scene.share.on_python(600, 0, 0)
+    scene.report.status(0, None, False)
+    scene.at(1)
+    status = scene.at(2, carried=3)
+    assert (status["recent_share"], status["recent_reason"]) == (1, "")
+
+
 def test_steady_traffic_pushes_an_old_reason_out():
     scene = Scene()
     scene.at(0, member=1000)

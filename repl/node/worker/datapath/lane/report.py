@@ -37,10 +37,14 @@ class LaneReport:
         self._seen_carried = 0
         self._seen_declined: Counter[Decline] = Counter()
         self._periods: deque[_Period] = deque()
+        self._was_enabled = True
 
     def status(self, now_s: float, unavailable: Decline | None, is_enabled: bool) -> LaneStatus:
         """Take in the requests since the last call, and return the status."""
         self._take_new_requests(now_s)
+        if is_enabled and not self._was_enabled:
+            self._periods.clear()  # they would tell the operator to turn the lane on
+        self._was_enabled = is_enabled
         carried = 0
         declined: Counter[Decline] = Counter()
         for period in self._periods:
