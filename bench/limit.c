@@ -15,6 +15,8 @@
  *   --checksums      Both nodes compute the CRC32C of each payload.
  *   --kernel-thread  A kernel thread starts each disk operation.
  *   --periodic-sync  The primary syncs after 4,096 writes without a flush.
+ *   --stream-syncs   Both nodes sync after each 256 MiB. A stream needs a commit of write intents
+ *                    that often, and a commit flushes the disk's cache.
  *   --checks         A node looks for a writeback error and a truncation after each batch of reads,
  *                    and after each sync.
  *   --structured     A client that asks gets its reads as structured replies, which cost it more
@@ -71,6 +73,7 @@ enum {
     RING_ENTRIES = 2 * SLOTS,
     POLL_NS = 300000,
     WRITES_PER_SYNC = 4096,
+    STREAM_BYTES_PER_SYNC = 256 << 20,
     PERIODIC_SYNC_COOKIE = SLOTS,
     RECEIPT_BIT = 1 << 16,  /* in the cookie of a reply that is only a receipt */
     MARKER_BYTES = 16,
@@ -134,7 +137,7 @@ static int file_fd;
 static uint64_t file_bytes;
 static bool is_direct, is_secondary;
 static struct {
-    bool receipts, checksums, kernel_thread, periodic_sync, checks, structured;
+    bool receipts, checksums, kernel_thread, periodic_sync, stream_syncs, checks, structured;
 } costs;
 static struct connection clients[CLIENTS_MAX], peer = {.fd = -1};
 static struct slot slots[SLOTS];
@@ -258,7 +261,8 @@ static void submit(void)
 
 /* The costs of the product's rules. */
 
-static int unsynced_writes;
+static uint64_t unsynced_writes;
+static uint64_t unsynced_bytes;
 static struct {
     int writeback_fd, memory_fd;
     unsigned char *marker;
@@ -284,12 +288,17 @@ static void queue_sync(uint64_t cookie)
 {
     queue_entry(IORING_OP_FSYNC, cookie)->fsync_flags = IORING_FSYNC_DATASYNC;
     unsynced_writes = 0;
+    unsynced_bytes = 0;
 }
 
-/* Count a queued write, and queue the periodic sync if that is due. */
-static void count_write(void)
+/* Count a queued write, and queue a sync if one is due. */
+static void count_write(uint32_t length)
 {
-    if (costs.periodic_sync && !is_secondary && ++unsynced_writes == WRITES_PER_SYNC)
+    unsynced_writes++;
+    unsynced_bytes += length;
+    bool has_many = costs.periodic_sync && !is_secondary && unsynced_writes == WRITES_PER_SYNC;
+    bool has_much = costs.stream_syncs && unsynced_bytes >= STREAM_BYTES_PER_SYNC;
+    if (has_many || has_much)
         queue_sync(PERIODIC_SYNC_COOKIE);
 }
 
@@ -378,7 +387,7 @@ static void start_direct(struct slot *slot)
     entry->len = be32toh(slot->request.length);
     entry->off = be64toh(slot->request.offset);
     if (type == NBD_CMD_WRITE)
-        count_write();
+        count_write(entry->len);
 }
 
 /* In the page cache, the flushes of one receive share a sync, as the product's do. */
@@ -647,6 +656,8 @@ static bool add_cost(const char *option)
         costs.kernel_thread = true;
     else if (!strcmp(option, "--periodic-sync"))
         costs.periodic_sync = true;
+    else if (!strcmp(option, "--stream-syncs"))
+        costs.stream_syncs = true;
     else if (!strcmp(option, "--checks"))
         costs.checks = true;
     else if (!strcmp(option, "--structured"))

@@ -16,7 +16,15 @@ SOURCE = ROOT / "bench/limit.c"
 BUILD_FOLDER = ROOT / "build/bench"
 COMPILE = ("gcc", "-O2", "-Wall", "-Wextra", "-Werror")
 #: The program's options that each add the cost of one of our rules.
-COSTS = ("receipts", "checksums", "kernel-thread", "periodic-sync", "checks", "structured")
+COSTS = (
+    "receipts",
+    "checksums",
+    "kernel-thread",
+    "periodic-sync",
+    "stream-syncs",
+    "checks",
+    "structured",
+)
 
 
 def compiled() -> Path:
