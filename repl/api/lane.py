@@ -97,6 +97,10 @@ REASONS: Final = {
         "a replica that writes wait for was connecting or being resynced",
         "That ends when it is in sync.",
     ),
+    "resync": Reason(
+        "this replica was being resynced, and saved each block before it was overwritten",
+        "That ends when it is in sync.",
+    ),
     "growth": Reason("the volume was being resized"),
     "snapshot": Reason("a snapshot was being taken or changed"),
     "undo": Reason(

@@ -63,3 +63,13 @@ def unsent_write_bytes(parts: Parts) -> int:
 def resync_weight(parts: Parts) -> int:
     """Return how many bytes a resync sends for each byte of client writes, on a full link."""
     return 3 if parts.state.throttle.own.priority is ResyncPriority.REDUNDANCY else 1
+
+
+def free_backlog_bytes(parts: Parts) -> int | None:
+    """Return how much clients may write before they must wait for a resync's target.
+
+    None means that no resync limits them.
+    """
+    sources = [session.source for session in parts.session_list if session.source is not None]
+    limits = [source.pace.backlog.free_bytes for source in sources]
+    return min([limit for limit in limits if limit is not None], default=None)

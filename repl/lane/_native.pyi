@@ -77,8 +77,6 @@ class Stepper(Rules):
     def answer(self) -> list[tuple[Any, ...]]:
         """Return the replies that may leave at the time of the last `tick`."""
     def used_slots(self) -> int: ...
-    def waits_patiently(self) -> bool:
-        """Return whether a frame that the lane does not know must wait, and is not declined yet."""
     def needs_core(self) -> bool:
         """Return whether the run must end."""
 

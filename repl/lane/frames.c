@@ -116,10 +116,7 @@ static bool take_header(Rules *rules, Stream *stream)
         return begin_frame(rules, stream, at);
     if (type == FRAME_ACK && is_intact(stream, at, NULL, 0))
         return take_ack(rules, stream, at);
-    /* Declining it now would also give Python all frames that wait, and it would fall behind. */
-    stream->is_starved = rules->grant.inbound.is_patient && rules_has_waiting(rules);
-    if (!stream->is_starved)
-        rules_decline(rules, stream->index, DECLINE_CONTROL_FRAME);
+    rules_decline(rules, stream->index, DECLINE_CONTROL_FRAME);
     return false;
 }
 

@@ -104,8 +104,8 @@ static bool take_writes(Grant *grant, PyObject *fields)
     if (fields == Py_None)
         return true;
     PyObject *peer, *guest;
-    if (!PyArg_Parse(fields, "(K(LL)OO)", &grant->number, &grant->credit_bytes,
-                     &grant->waiting_bytes_max, &peer, &guest))
+    if (!PyArg_Parse(fields, "(K(LLL)OO)", &grant->number, &grant->credit_bytes,
+                     &grant->waiting_bytes_max, &grant->aging_bytes, &peer, &guest))
         return false;
     grant->may_write = true;
     return take_link(&grant->links[0], peer) && take_link(&grant->links[1], guest);
@@ -115,17 +115,15 @@ static bool take_inbound(Inbound *inbound, PyObject *fields)
 {
     if (fields == Py_None)
         return true;
-    int must_wait, is_patient;
-    if (!PyArg_Parse(fields, "(ippKKKKKKK)", &inbound->link, &must_wait, &is_patient,
-                     &inbound->generation, &inbound->last_seq, &inbound->applied_seq,
-                     &inbound->durable_seq, &inbound->received_seq, &inbound->sync_seq,
-                     &inbound->sync_wanted_seq))
+    int must_wait;
+    if (!PyArg_Parse(fields, "(ipKKKKKKK)", &inbound->link, &must_wait, &inbound->generation,
+                     &inbound->last_seq, &inbound->applied_seq, &inbound->durable_seq,
+                     &inbound->received_seq, &inbound->sync_seq, &inbound->sync_wanted_seq))
         return false;
     if (inbound->link < 0 || inbound->link >= LINKS)
         return refuse("frames");
     inbound->is_open = true;
     inbound->must_wait = must_wait;
-    inbound->is_patient = is_patient;
     return true;
 }
 

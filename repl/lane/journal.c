@@ -13,6 +13,9 @@ static PyObject *tuple_of(const uint64_t *numbers, int count)
         else
             Py_CLEAR(tuple);
     }
+    /* Numbers form no cycle, so the garbage collector need not visit thousands of these. */
+    if (tuple)
+        PyObject_GC_UnTrack(tuple);
     return tuple;
 }
 

@@ -80,8 +80,6 @@ typedef struct {
     bool is_open;
     /* Frames of the core have yet to reach the disk's queue. */
     bool must_wait;
-    /* Another kind of frame may wait until those before it have begun. */
-    bool is_patient;
     int link;
     uint64_t generation;
     uint64_t last_seq;
@@ -114,6 +112,8 @@ typedef struct {
     /* The payload that the links take now, and the largest write that may wait for more. */
     int64_t credit_bytes;
     int64_t waiting_bytes_max;
+    /* What the links must deliver in this run before their windows grow. */
+    int64_t aging_bytes;
     Link links[LINKS];
     Inbound inbound;
     Syncs syncs;

@@ -79,9 +79,6 @@ static bool has_credit(Rules *rules, const Slot *slot)
     /* Small writes must not keep overtaking a larger one. */
     if (length <= rules->grant.credit_bytes && !rules->journal.wants_credit)
         return true;
-    /* If this run has used the credit up, a new measurement will probably find more. */
-    if (rules->journal.begun.count)
-        rules->needs_core = true;
     if (length > rules->grant.waiting_bytes_max && !rules->journal.begun.count)
         rules_decline(rules, slot->header.stream, DECLINE_LINK);
     else
@@ -193,14 +190,34 @@ static void begin_request(Rules *rules, Slot *slot)
         begin_flush(rules, slot);
 }
 
+/* Return whether a write has begun in this run, and so has used this run's credit. */
+static bool is_of_this_run(const Rules *rules, const Slot *slot)
+{
+    return slot->number > rules->grant.number - (uint64_t)rules->journal.begun.count;
+}
+
+/* Return whether a write in flight may give credit back. */
+static bool expects_refund(const Rules *rules)
+{
+    for (const Slot *slot = rules->slots.oldest; slot; slot = slot->newer) {
+        if (is_of_this_run(rules, slot))
+            return true;
+    }
+    return false;
+}
+
 void clients_advance(Rules *rules)
 {
+    rules->journal.wants_credit = false;
     for (Slot *slot = rules->slots.oldest; slot; slot = slot->newer) {
         if (slot->stage == STAGE_WAITING)
             begin_request(rules, slot);
         if (slot->header.kind == KIND_WRITE)
             advance_write(rules, slot);
     }
+    /* If this run has used the credit up, a new measurement will probably find more. */
+    if (rules->journal.wants_credit && rules->journal.begun.count && !expects_refund(rules))
+        rules->needs_core = true;
 }
 
 static bool is_finished(Rules *rules, const Slot *slot)
@@ -216,17 +233,23 @@ static bool is_finished(Rules *rules, const Slot *slot)
 
 /* Take back the credit of a write that has left all links. It was spent in this run only if the
  * write began in it. Otherwise the grant's measurement has dealt with it.
+ *
+ * A send window also grows by what has just been delivered (repl/link/send_window.py).
  */
 static void refund_credit(Rules *rules, const Slot *slot)
 {
     Grant *grant = &rules->grant;
-    if (slot->number <= grant->number - (uint64_t)rules->journal.begun.count)
+    if (!is_of_this_run(rules, slot))
         return;
     for (int index = 0; index < LINKS; index++) {
         if (grant->links[index].acked_seq < slot->seqs[index])
             return;
     }
-    grant->credit_bytes += (int64_t)slot->header.length;
+    int64_t length = (int64_t)slot->header.length;
+    int64_t replaced_bytes = length < grant->aging_bytes ? length : grant->aging_bytes;
+    int64_t growth_bytes = length - replaced_bytes;
+    grant->aging_bytes -= replaced_bytes;
+    grant->credit_bytes += length + growth_bytes;
 }
 
 void rules_answer(Rules *rules)
@@ -280,7 +303,7 @@ bool rules_on_ack(Rules *rules, int index, uint64_t applied, uint64_t durable, u
         link->received_seq = received;
 
     /* What the peer has received has left the window, so a new measurement finds more credit. */
-    if (rules->journal.wants_credit)
+    if (rules->journal.wants_credit && !expects_refund(rules))
         rules->needs_core = true;
     if (reaches(applied, link->wake_acked_seq) || reaches(durable, link->wake_durable_seq))
         rules->needs_core = true;

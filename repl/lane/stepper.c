@@ -192,12 +192,6 @@ static PyObject *used_slots(Stepper *self, PyObject *Py_UNUSED(unused))
     return PyLong_FromLong(self->base.rules.slots.used);
 }
 
-static PyObject *waits_patiently(Stepper *self, PyObject *Py_UNUSED(unused))
-{
-    const Rules *rules = &self->base.rules;
-    return PyBool_FromLong(rules->grant.inbound.is_patient && rules_has_waiting(rules));
-}
-
 static PyObject *needs_core(Stepper *self, PyObject *Py_UNUSED(unused))
 {
     return PyBool_FromLong(self->base.rules.needs_core);
@@ -215,7 +209,6 @@ static PyMethodDef methods[] = {
     {"advance", METHOD(advance), METH_NOARGS, NULL},
     {"answer", METHOD(answer), METH_NOARGS, NULL},
     {"used_slots", METHOD(used_slots), METH_NOARGS, NULL},
-    {"waits_patiently", METHOD(waits_patiently), METH_NOARGS, NULL},
     {"needs_core", METHOD(needs_core), METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -84,6 +84,11 @@ class SendWindow:
         return self.size_bytes > self._least_bytes * 5 // 4
 
     @property
+    def earned_bytes(self) -> int:
+        """The part of the window that is above its allowance."""
+        return max(0, self.size_bytes - self._least_bytes)
+
+    @property
     def _least_bytes(self) -> int:
         # A receiver may delay its TCP acknowledgement by 40 ms until it has two segments.
         return max(self._allowance_bytes, self._two_segments_bytes)

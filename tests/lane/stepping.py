@@ -54,7 +54,7 @@ def writes(
 
 def frames(stream: dict[str, Any] | None = None, **changes: Any) -> Grant:
     """Return the grant of a secondary. `stream` has changes to its `FrameGrant`."""
-    inbound = FrameGrant(PEER, False, False, GENERATION, 0, 0, 0, 0, 0, 0)._replace(**stream or {})
+    inbound = FrameGrant(PEER, False, GENERATION, 0, 0, 0, 0, 0, 0)._replace(**stream or {})
     return NOTHING._replace(frames=inbound, blocks=BLOCKS)._replace(**changes)
 
 

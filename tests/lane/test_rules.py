@@ -265,6 +265,41 @@ def test_credit_comes_back_for_a_write_of_this_run_that_has_left_the_link(
     assert ("write" in lane.round()) == is_refunded
 
 
+@pytest.mark.parametrize(("aging_blocks", "writes_after"), [(0, 4), (1, 3), (2, 2), (9, 2)])
+def test_credit_grows_by_what_the_run_delivers_beyond_the_aging_part_of_the_window(
+    aging_blocks: int, writes_after: int
+) -> None:
+    lane = Lane(writes(LINK, credit=Credit(2 * BLOCK, 2 * BLOCK, aging_blocks * BLOCK)))
+    slots = [lane.write(number * BLOCK) for number in range(8)]
+    assert lane.round().count("write") == 2
+    lane.end(slots[0])
+    lane.end(slots[1])
+    lane.rules.ack(PEER, 2, 0, 0)
+    assert lane.round() == ["reply", "reply"]
+    assert lane.round().count("write") == writes_after
+
+
+def test_a_run_goes_on_while_credit_may_come_back() -> None:
+    lane = Lane(writes(LINK, credit=Credit(BLOCK, BLOCK)))
+    lane.write()
+    lane.write(BLOCK)
+    lane.round()
+    lane.rules.ack(PEER, 0, 0, 1)
+    lane.round()
+    assert not lane.rules.needs_core()
+
+
+def test_a_run_ends_when_its_credit_is_used_up_and_none_can_come_back() -> None:
+    lane = Lane(writes(LINK._replace(is_awaited=False), credit=Credit(BLOCK, BLOCK)))
+    slot = lane.write()
+    lane.write(BLOCK)
+    lane.round()
+    lane.end(slot)
+    assert lane.round() == ["reply"]
+    lane.round()
+    assert lane.rules.needs_core()
+
+
 def test_a_write_beyond_the_window_is_declined() -> None:
     lane = Lane(writes(credit=Credit(BLOCK, BLOCK)))
     lane.write(0, 2 * BLOCK)

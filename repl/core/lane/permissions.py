@@ -56,6 +56,10 @@ def against_frames(volume: VolumeState) -> Decline | None:
         return Decline.ROLE
     if volume.lease.is_resting:
         return Decline.RESTING
+    if volume.record.inconsistent and volume.gate.saves:
+        # The primary does not wait for this node, so thousands of writes can arrive during one
+        # save. Python saves them all at once, and the lane only as many as it has slots.
+        return Decline.RESYNC
     return _against_changes(volume)
 
 

@@ -91,16 +91,15 @@ class Bitmap:
         """Call `mark` for each (offset, length). Return the blocks that were clear, as ranges."""
         if _in_c is None:
             return self._mark_spans_slowly(spans)
-        shift = self.block_shift
         pages_before = len(self._pages)
-        added: list[tuple[int, int]] = []
-        for page_no, first, end in _in_c.mark(
-            self._pages, self.page_bytes, shift, self.bits, spans
-        ):
-            self.count += end - first
-            self._in_page[page_no] = self._in_page.get(page_no, 0) + end - first
+        added: list[tuple[int, int]]
+        added, counts = _in_c.mark(
+            self._pages, self.page_bytes, self.block_shift, self.size_bytes, spans
+        )
+        for page_no, count in counts.items():
+            self.count += count
+            self._in_page[page_no] = self._in_page.get(page_no, 0) + count
             self._changed.add(page_no)
-            added.append((first << shift, min(end << shift, self.size_bytes) - (first << shift)))
         if len(self._pages) != pages_before:
             self._order = None
         return added
@@ -457,3 +456,18 @@ def _erase(page: bytearray, start: int, stop: int) -> int:
     left = part & ~(((1 << (stop - start)) - 1) << (start - first * 8))
     page[first:last] = left.to_bytes(last - first, "little")
     return part.bit_count() - left.bit_count()
+
+
+def number_regions(
+    table: dict[int, int], shift: int, spans: list[tuple[int, int]], first_number: int
+) -> None:
+    """Number the ranges (offset, length), and enter each number for all of that range's regions.
+
+    A region has 2 to the power of `shift` bytes.
+    """
+    if _in_c is not None:
+        _in_c.number_regions(table, shift, spans, first_number)
+        return
+    for number, (offset, length) in enumerate(spans, first_number):
+        for region in range(offset >> shift, ((offset + length - 1) >> shift) + 1):
+            table[region] = number

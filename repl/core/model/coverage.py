@@ -92,7 +92,7 @@ class Coverage:
         were_covered = self.uncovered.mark_spans(spans)
         if self._outgoing is not None:
             self._outgoing.mark_spans(were_covered)
-        if self._untabled_bytes >= 0:
+        if self._untabled_bytes >= 0 and self.tabled.count < self.tabled.bits:
             shift = self.uncovered.block_shift
             for offset, length in were_covered:
                 self._count(offset, length, -(-length >> shift))

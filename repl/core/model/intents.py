@@ -12,7 +12,7 @@ bitmap knows nothing of regions.
 
 from __future__ import annotations
 
-from repl.core.model.bitmap import Bitmap
+from repl.core.model.bitmap import Bitmap, number_regions
 from repl.core.model.coverage import Coverage
 
 #: The number of intent slots: the most regions that may be hot (4 GiB with regions of 1 MiB). A
@@ -141,15 +141,9 @@ class Intents:
         """Like `touch`, for the consecutive writes that the lane has begun in hot regions."""
         if self.coverage is not None and self.coverage.is_on:
             self.coverage.on_changes(spans)
-        hot, shift = self.hot, self.shift
-        regions_before = len(hot)
-        for number, (offset, length) in enumerate(spans, first_number):
-            first = offset >> shift
-            last = (offset + length - 1) >> shift
-            hot[first] = number
-            if last > first:
-                hot.update(dict.fromkeys(range(first, last + 1), number))
-        assert len(hot) == regions_before, "data before its intent"
+        regions_before = len(self.hot)
+        number_regions(self.hot, self.shift, spans, first_number)
+        assert len(self.hot) == regions_before, "data before its intent"
 
     def _ahead_regions(self, first: int, extents: int) -> int:
         """Return how far to mark ahead of a stream: about as far as it is hot behind `first`."""

@@ -7,6 +7,7 @@ it the core catches up from a `Journal`. The C code reads and builds these tuple
 from __future__ import annotations
 
 import enum
+from operator import itemgetter
 from typing import NamedTuple, Protocol
 
 from repl.core.model.differences import Span
@@ -32,6 +33,7 @@ class Decline(enum.Enum):
     DAMAGE = "damage"
     GENERATION = "generation"
     MEMBER = "member"
+    RESYNC = "resync"
     GROWTH = "growth"
     INTENT_SLOTS = "intent_slots"
     SNAPSHOT = "snapshot"
@@ -67,6 +69,9 @@ class Credit(NamedTuple):
     free_bytes: int = 1 << 50
     #: A write up to this size waits in the lane for more. A larger one goes to Python.
     waiting_bytes_max: int = 0
+    #: The part of the windows that earlier deliveries have earned, and that may expire during the
+    #: run. Once the run has delivered as much, each further byte makes the windows larger.
+    aging_bytes: int = 1 << 50
 
 
 class Conditions(NamedTuple):
@@ -118,9 +123,6 @@ class FrameGrant(NamedTuple):
     link: int
     #: The core still holds earlier frames back, so none may begin.
     must_wait: bool
-    #: This node is a resync's target outside the in-sync set, so no client and no lease waits for
-    #: it. Its frames may wait long in the lane, and other frames wait behind them.
-    is_patient: bool
     generation: int
     last_seq: int
     applied_seq: int
@@ -220,6 +222,12 @@ class Journal(NamedTuple):
     wants_sync: bool
     #: The clients' writes that have begun in the lane, and are still there.
     writes_in_flight: int
+
+
+def total_bytes(spans: list[Span]) -> int:
+    """Return the sum of the lengths in one of a journal's lists."""
+    total: int = sum(map(itemgetter(1), spans))
+    return total
 
 
 class Carrier(Protocol):

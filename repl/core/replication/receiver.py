@@ -268,7 +268,6 @@ class Receiver:
         return FrameGrant(
             link,
             has_waiting_frames or self.backlog > 0,
-            self._peer.phase is _TARGET and self._volume.record.inconsistent,
             self._generation(),
             self._last_seq,
             self.applied_seq,
@@ -332,6 +331,8 @@ class Receiver:
 
         Called at the end of each turn. It also requests the intent commit for a held frame.
         """
+        if not (self._last_seq or self._held):
+            return  # as in each turn of a primary
         if self._held and self._volume.gate.is_on:
             self._announce_ahead()
         if self._awaits_intents:

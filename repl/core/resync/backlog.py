@@ -9,6 +9,7 @@ The limit guards no data. It uses the same freeze as any other wait of the clien
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import Final
 
@@ -17,6 +18,7 @@ from repl.core.state.volume_state import Peer
 
 #: A write counts as its length and this much more, for what the target spends on each.
 WRITE_COST_BYTES = 28 << 10
+SMALL_WRITE_BYTES: Final = 4 << 10
 #: The longest length that counts. A trim is long, but has no payload.
 LENGTH_BYTES_MAX: Final = 1 << 20
 #: Clients stop waiting for a target that has applied nothing for this long.
@@ -35,6 +37,15 @@ class Backlog:
         self._bytes = 0
         self._limit_bytes: int | None = None
         self.holds_clients = False
+
+    @property
+    def free_bytes(self) -> int | None:
+        """The payload of the small writes that it takes to reach the limit; None without one."""
+        if self._limit_bytes is None:
+            return None
+        cost_bytes = SMALL_WRITE_BYTES + WRITE_COST_BYTES
+        writes = math.ceil((self._limit_bytes - self._bytes) / cost_bytes)
+        return max(0, writes) * SMALL_WRITE_BYTES
 
     def on_write(self, seq: int, length: int) -> None:
         """Count a write whose last frame is `seq`. At the limit, hold the requests that follow."""

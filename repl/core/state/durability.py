@@ -17,7 +17,7 @@ from typing import Final
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.intents import Intents
-from repl.core.model.lane import Journal
+from repl.core.model.lane import Journal, total_bytes
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.pins import Pins, PinTable
 from repl.core.model.record import (
@@ -336,8 +336,9 @@ class Unsynced:
 
     def add_all(self, spans: list[tuple[int, int]]) -> None:
         """Like `add`, for writes of at most one extent's length each."""
-        self.written_bytes += sum([length for _offset, length in spans])
-        self._extents.update([offset >> _EXTENT_SHIFT for offset, _length in spans])
+        self.written_bytes += total_bytes(spans)
+        if len(self._extents) << _EXTENT_SHIFT < BACKGROUND_SYNC_BYTES:  # more make no difference
+            self._extents.update([offset >> _EXTENT_SHIFT for offset, _length in spans])
 
     def add_unknown(self) -> None:
         """Record that the backing may hold unsynced data which this count has not seen."""

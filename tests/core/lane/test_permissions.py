@@ -126,6 +126,18 @@ def test_writes_need_a_settled_member(world: World, force: Force, facts: dict[st
     assert _permit(world.alpha.core).refusal is Decline.MEMBER
 
 
+@pytest.mark.parametrize(
+    ("is_inconsistent", "saves", "why"),
+    [(True, True, Decline.RESYNC), (True, False, None), (False, True, None)],
+)
+def test_frames_are_refused_on_a_resync_target_that_saves_old_blocks(
+    world: World, force: Force, is_inconsistent: bool, saves: bool, why: Decline | None
+) -> None:
+    force(world.beta.core, "state.record.inconsistent", is_inconsistent)
+    force(world.beta.core, "state.gate.saves", saves)
+    assert _permit(world.beta.core).refusal is why
+
+
 def test_writes_are_refused_beside_a_named_guest_that_no_flush_awaits(
     world: World, force: Force
 ) -> None:

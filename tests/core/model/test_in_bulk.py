@@ -105,6 +105,7 @@ def _all_hot() -> Intents:
 
 
 @SEEDS
+@pytest.mark.usefixtures("either_marking")
 def test_on_carried_is_touch_for_each(seed: int) -> None:
     spans = _spans(random.Random(seed), 12)
     bulk = _all_hot()

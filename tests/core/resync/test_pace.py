@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from repl.core import link_queries
 from repl.core.model.budget import CELLS, Budget
 from repl.core.model.throttle import ResyncPriority
 from repl.core.resync import backlog, pace
@@ -75,6 +76,18 @@ def test_the_queue_of_other_background_work_does_not_lengthen_a_guaranteed_rest(
 
 
 # Clients that wait.
+
+
+def test_clients_are_held_back_after_just_the_writes_that_the_backlog_has_space_for():
+    timed = TimedPair(REDUNDANCY)
+    timed.run(0.5)
+    free_bytes = timed.alpha.volume.query(link_queries.free_backlog_bytes)
+    timed.slowness = 1e9
+    timed.depth = SATURATING
+    timed.run(0.5)
+    unapplied = timed.alpha.volume.state.peers["beta"].recent
+    assert timed.unanswered
+    assert sum(length for _seq, _offset, length in unapplied) == free_bytes
 
 
 def test_a_short_resync_holds_no_client_back(monkeypatch):

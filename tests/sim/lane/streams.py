@@ -177,8 +177,7 @@ class LinkStream(Stream):
             del self._input[:HEADER_BYTES]
             return True
         if header.type not in _FRAME_KINDS:
-            if not self._rules.waits_patiently():
-                self._decline(Decline.CONTROL_FRAME)
+            self._decline(Decline.CONTROL_FRAME)
             return False
         if self._filling is None:
             self._filling = self._rules.admit(

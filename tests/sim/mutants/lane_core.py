@@ -389,7 +389,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "lane-leaves-its-regions-old",
         "Intents.on_carried",
-        "hot[first] = number",
+        "number_regions(self.hot, self.shift, spans, first_number)",
         "pass",
         Rule.ORDER,
         script="lane-ack-ends-a-checkpoint",
@@ -584,7 +584,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "lane-keeps-a-slow-request",
         "Handover.catch_up",
-        "outcome.oldest_age_s > (PATIENT_AGE_S_MAX if self._is_patient else AGE_S_MAX)",
+        "outcome.oldest_age_s > AGE_S_MAX",
         "False",
         unit_tests=_CATCHING_UP,
     ),

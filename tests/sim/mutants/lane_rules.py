@@ -458,8 +458,15 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "lane-refunds-the-credit-of-an-earlier-run",
         "rules_clients.c:refund_credit",
-        "slot->number <= grant->number - (uint64_t)rules->journal.begun.count",
+        "!is_of_this_run(rules, slot)",
         "false",
+        unit_tests=_RULES,
+    ),
+    mutant(
+        "lane-widens-the-window-for-what-only-replaces-older-deliveries",
+        "rules_clients.c:refund_credit",
+        "length - replaced_bytes",
+        "length",
         unit_tests=_RULES,
     ),
     mutant(

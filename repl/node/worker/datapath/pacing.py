@@ -24,7 +24,7 @@ from repl.core.model.outbox import CopyJob
 from repl.core.resync.backlog import SILENT_S
 from repl.core.volume import Volume
 from repl.link.connection import PeerConnection
-from repl.link.send_window import ALLOWANCE_BYTES_MAX
+from repl.link.send_window import ALLOWANCE_BYTES_MAX, HORIZON_S_MAX
 from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.node.worker.datapath.split_writes import WaitingWrites, payload_bytes
 
@@ -129,6 +129,14 @@ class Pacer:
 
     def lane_credit(self) -> Credit:
         """Return what the lane may send now. The core's outbox must be empty."""
+        credit = self._credit_of_links()
+        backlog_bytes: int | None = self._volume.query(link_queries.free_backlog_bytes)
+        if backlog_bytes is None:
+            return credit
+        # Python takes a larger write, and then holds the following ones back.
+        return Credit(min(credit.free_bytes, backlog_bytes), 0)
+
+    def _credit_of_links(self) -> Credit:
         if self._load.credit_bytes <= self._window_bytes // 2:
             self._measure()
         free_bytes = self._load.credit_bytes
@@ -142,7 +150,11 @@ class Pacer:
             return Credit(free_bytes if self._writes.is_empty else 0, 0)
         if not self._writes.is_empty:
             return Credit(0, UNLIMITED_BYTES)
-        return Credit(free_bytes, self._window_bytes)
+        peer = self._peers.get(self._receiver)
+        # Only deliveries within a horizon make a window grow, so a run must be no longer than that.
+        if newcomer is not None or peer is None or peer.window.horizon_s < HORIZON_S_MAX:
+            return Credit(free_bytes, self._window_bytes)
+        return Credit(free_bytes, self._window_bytes, peer.window.earned_bytes)
 
     def await_credit(self) -> None:
         """Measure again soon, because a write waits in the lane for more credit."""

@@ -6,6 +6,7 @@ import pytest
 
 from nbdserver.protocol import NBD_CMD_FLUSH, NBD_CMD_READ
 from nbdserver.requests import Request
+from repl.core.model.lane import Credit
 from repl.core.model.link_load import LinkLoad
 from repl.core.resync.backlog import SILENT_S
 from repl.link.send_window import SendWindow
@@ -53,6 +54,8 @@ class Scene:
             "link_load": self.load,
             "receiver_of_writes": "beta",
             "follower_of_writes": "",
+            "newcomer_of_writes": "",
+            "free_backlog_bytes": None,
             "unsent_write_bytes": 0,
             "resync_weight": 1,
         }
@@ -218,3 +221,20 @@ def test_a_rollback_is_woken_when_the_window_opens(scene):
     assert scene.load.is_awaited
     scene.deliver(8 * KIB)
     assert not scene.load.is_awaited
+
+
+def test_the_lane_may_send_no_more_than_a_resyncs_backlog_takes(scene):
+    scene.facts["free_backlog_bytes"] = 8 * KIB
+    assert scene.pacer.lane_credit() == Credit(8 * KIB, 0)
+
+
+def test_the_lane_learns_which_part_of_the_window_may_expire(scene):
+    window = scene.links["beta"].window
+    window.update(0.0, 0, 0)
+    window.update(0.05, CHUNK, CHUNK)
+    assert scene.pacer.lane_credit().aging_bytes == CHUNK
+
+
+def test_the_lane_does_not_widen_a_window_whose_horizon_may_be_shorter_than_a_run(scene):
+    scene.links["beta"].window.set_lease(0.5)
+    assert scene.pacer.lane_credit().aging_bytes == Credit().aging_bytes

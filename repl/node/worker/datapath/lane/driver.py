@@ -23,7 +23,7 @@ from nbdserver.latency import BOUNDS_S, RequestLatency
 from nbdserver.requests import Request
 from repl.core import wire
 from repl.core.lane.access import Permit
-from repl.core.model.lane import Credit, Decline, Journal
+from repl.core.model.lane import Credit, Decline, Journal, total_bytes
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.volume import Volume
 from repl.core.wire import Frame
@@ -429,7 +429,7 @@ class LaneDriver:
         if why is Decline.SLOW and handover.has_withdrawn_read:
             self.share.on_slow_reads(journal.now_s)
         if journal.begun and self._volume.is_primary:
-            host.pacer.on_carried(sum([length for _offset, length in journal.begun]))
+            host.pacer.on_carried(total_bytes(journal.begun))
         self._has_asked = self._has_asked or bool(journal.unmarked or journal.unsaved)
         self._has_unparsed_input = any(each.has_unparsed_input for each in traffic)
         if outcome.wants_credit:

@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 
 #: A request that has been in the lane for this long goes to Python, which has the timeouts.
 AGE_S_MAX = 0.1
-#: The same under `FrameGrant.is_patient`. A target's commits wait behind the resync's syncs.
-PATIENT_AGE_S_MAX = 1.0
 
 
 class Handover:
@@ -55,7 +53,6 @@ class Handover:
         self._epoch: tuple[object, ...] = ()
         self._link_names = ("", "")
         self._carries_frames = False
-        self._is_patient = False
         #: False only if the lane is known to hold no request.
         self.may_hold_requests = False
         #: The disk operations of the recalled writes, by slot.
@@ -89,7 +86,6 @@ class Handover:
         If that hands requests to Python, return False. The caller must then run a turn, take the
         withdrawn requests, and ask the core again.
         """
-        self._is_patient = permit.grant.frames is not None and permit.grant.frames.is_patient
         if permit.epoch != self._epoch:
             if self.empty_lane():
                 return False
@@ -107,7 +103,7 @@ class Handover:
         # Not `journal.reads`: those have only begun, which they also do on a disk that hangs.
         self._disk.ended += outcome.carried + len(journal.written)
         why = self._volume.catch_up(journal)
-        if outcome.oldest_age_s > (PATIENT_AGE_S_MAX if self._is_patient else AGE_S_MAX):
+        if outcome.oldest_age_s > AGE_S_MAX:
             why = Decline.SLOW
         if why is not None:
             self.empty_lane()
