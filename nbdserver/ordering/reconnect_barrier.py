@@ -97,12 +97,25 @@ class ReconnectBarrier:
         self._barrier = WriteBarrier(loop, leave_s)
         self._waiting: list[tuple[set[Connection], Callable[[], None]]] = []
 
-    def begin(self, connection: Connection) -> None:
-        """Start serving `connection` as soon as the clients that have left are finished."""
+    def begin(self, connection: Connection, group: str = "") -> None:
+        """Start serving `connection` as soon as the clients that have left are finished.
+
+        With `writers = "one"`, it competes only with the connections of its `group`.
+        """
         connection.on_idle = self._on_idle
-        self._barrier.add(connection)
+        self._barrier.add(connection, group)
         self.when_clear(connection.start)
         self.connections.add(connection)
+
+    def dismiss(self, group: str, reason: str, then: Callable[[], None]) -> None:
+        """Close a group's connections. Call `then` once their requests have ended, or at once."""
+        leaving = self._barrier.connections_of(group)
+        if not leaving:
+            then()
+            return
+        self._waiting.append((leaving, then))
+        for connection in list(leaving):
+            connection.abandon(reason)
 
     def on_foreign_writer(self, then: Callable[[], None]) -> None:
         """Prepare for the first write of a client of another server of the same storage.

@@ -19,7 +19,8 @@ With `writers = "many"`, two rules apply:
 
 With `writers = "one"`, nothing depends on the network. A connection's first write resets the
 previous writer and waits for that writer's requests in the backend. A connection that is older than
-the newest writer may keep reading, but is reset if it writes.
+the newest writer may keep reading, but is reset if it writes. The owner can put connections into
+groups. Each group then has a writer of its own, and nothing orders the writes of different groups.
 
 Everything here runs on the loop's thread. Once a connection has passed the barrier, it has no cost
 per request.
@@ -61,6 +62,7 @@ class _Client:
     """
 
     connection: Connection
+    group: str
     began_at: int
     #: When its first write passed the barrier, and when its current hold began.
     wrote_at: int | None = None
@@ -97,13 +99,13 @@ class WriteBarrier:
         #: write.
         self._held: dict[_Client, _FirstWrite | None] = {}
         self._probes: dict[_Client, _Probe] = {}
-        #: With `writers = "one"`: `began_at` of the newest writer, kept after it disconnects.
-        self._newest_writer_at = 0
+        #: With `writers = "one"`: `began_at` of each group's newest writer, even after it has left.
+        self._newest_writer_at: dict[str, int] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, connection: Connection) -> None:
+    def add(self, connection: Connection, group: str = "") -> None:
         """Guard the writes of a connection that has not started yet."""
-        self._clients[connection] = _Client(connection, next(self._sequence))
+        self._clients[connection] = _Client(connection, group, next(self._sequence))
         connection.write_gate = self._on_write
 
     def remove(self, connection: Connection) -> None:
@@ -111,6 +113,10 @@ class WriteBarrier:
         client = self._clients.pop(connection)
         self._held.pop(client, None)
         self._probes.pop(client, None)
+
+    def connections_of(self, group: str) -> set[Connection]:
+        """Return the group's connections that are open, or have requests in the backend."""
+        return {each.connection for each in self._clients.values() if each.group == group}
 
     def on_foreign_writer(self) -> None:
         """Apply rule 2, or evict the one writer, for a new writer on another server."""
@@ -149,12 +155,12 @@ class WriteBarrier:
         writers = [
             other
             for other in self._clients.values()
-            if other.wrote_at is not None or other in self._held
+            if other.group == client.group and (other.wrote_at is not None or other in self._held)
         ]
-        if client.began_at < self._newest_writer_at:
+        if client.began_at < self._newest_writer_at.get(client.group, 0):
             _reset(client, "the export allows one writer, and a newer connection has written")
         else:
-            self._newest_writer_at = client.began_at
+            self._newest_writer_at[client.group] = client.began_at
             for other in writers:
                 name = client.connection.peer_name
                 _reset(other, f"the export allows one writer, which is now {name}")

@@ -164,7 +164,9 @@ def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
         verb = "rebuilding" if move["is_replacement"] else "moving"
         states.append(f"{verb} from {move['leaving']} to {move['to']}")
     states += [f"{volume['percent']} %"] if volume["percent"] is not None else []
-    states += [describe_hold(volume["holder"])] if volume["holder"] else []
+    if holder := volume["holder"]:
+        second = volume.get("second_holder")
+        states.append(describe_hold(f"{holder} and {second}" if second else holder))
     states += ["in the files"] if volume["id"] is None else []
     return volume["name"], volume["level"], size, volume["primary"] or "-", nodes, ", ".join(states)
 

@@ -299,11 +299,12 @@ class Acquire(
     timeout_s=40,
     needs_caller=True,
 ):
-    """Let only this node's device use the volume. A node that holds it already keeps its number."""
+    """Let a node's device use the volume. A node that holds it already keeps its number."""
 
     node: Annotated[str, "the node that is to hold the volume"] = ""
     force: Annotated[bool, "true to take it from another holder, and to close all clients"] = False
     stale: Annotated[int, "a number that the node holds and replaces by a new one, or 0"] = 0
+    beside: Annotated[str, "for a migration: the only other holder, which keeps its hold"] = ""
 
 
 class Release(

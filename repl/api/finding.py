@@ -41,6 +41,7 @@ CAUSES: Final = {
     "services": "The services have failed, are held, or would not start on a node.",
     "data-lost": "Data is damaged on every replica.",
     "two-of-three": "Two of three replicas are in sync, so the volume is still redundant.",
+    "two-holders": "Two nodes have held the volume for longer than a migration should take.",
     "no-failover": "An automatic failover would not work now.",
     "no-forwarding": "The peer takes no forwarded requests.",
     "standby": "A standby gets no new backups.",

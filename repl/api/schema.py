@@ -351,10 +351,16 @@ class RollbackStatus(TypedDict):
 
 
 class HolderStatus(TypedDict):
-    """The node whose device alone may use the volume."""
+    """A node whose device may use the volume."""
 
     node: Annotated[str, "Its name."]
     number: Annotated[int, "It grows with each new holder."]
+
+
+class SecondHolderStatus(HolderStatus):
+    """The node that holds the volume beside the first, during a migration."""
+
+    since_s: Annotated[int, "When it got its number, in seconds since 1970."]
 
 
 class StandbyStatus(TypedDict):
@@ -788,6 +794,10 @@ class VolumeStatus(TypedDict):
         ]
     ]
     holder: NotRequired[Annotated[HolderStatus | None, "Null unless a node has acquired it."]]
+    second_holder: NotRequired[
+        Annotated[SecondHolderStatus | None, "The newer of two holders. Otherwise null."]
+    ]
+    has_migrated: NotRequired[Annotated[bool, "True if its holder is the one that stayed of two."]]
     undo: NotRequired[Annotated[UndoStatus, "Its discarded versions."]]
     disk_io: NotRequired[Annotated[DiskIoStatus, "How the worker reads and writes the backing."]]
     lane: NotRequired[Annotated[LaneStatus, "Its native path for ordinary requests."]]
@@ -1015,6 +1025,7 @@ class ListedVolume(TypedDict):
     nodes: Annotated[list[str], "The nodes of its replicas."]
     primary: Annotated[str | None, "The node that serves it."]
     holder: Annotated[str | None, "The node that has it attached."]
+    second_holder: NotRequired[Annotated[str | None, "The newer of two holders in a migration."]]
     is_redundant: NotRequired[
         Annotated[bool, "The primary and the secondary report it in sync and undamaged."]
     ]

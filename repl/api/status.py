@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from repl.api.schema import (
+    HolderStatus,
     NodeStatus,
     PeerStatus,
     ProblemStatus,
@@ -160,6 +161,11 @@ def primary_services(volume: VolumeStatus) -> str | None:
         return services["state"]
     has_primary = any(peer["role"] == "primary" for peer in volume["peers"])
     return services["peer_state"] if has_primary else None
+
+
+def holders_of(volume: VolumeStatus) -> list[HolderStatus]:
+    """Return the volume's holders, oldest first. There are two during a migration."""
+    return [each for each in (volume.get("holder"), volume.get("second_holder")) if each]
 
 
 def holder_client(node: str) -> str:

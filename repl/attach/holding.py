@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from repl.api.client import Client, holder_socket_path
 from repl.api.commands import Acquire, Release, Route
 from repl.api.schema import HolderStatus
-from repl.api.status import read_node, read_volume
+from repl.api.status import holders_of, read_node, read_volume
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.monitor.history import Generation, Lineage
 from repl.attach.monitor.holder_link import Replica
@@ -35,14 +35,24 @@ class AnyVolumes(DaemonVolumes):
     """The daemon as `attach` and `mount` see it. `role` chooses the way to the volume."""
 
     def __init__(
-        self, client: Client, *, take_over: bool = False, promote: bool = False, keep: bool = False
+        self,
+        client: Client,
+        *,
+        take_over: bool = False,
+        promote: bool = False,
+        keep: bool = False,
+        hold: bool = False,
+        beside: str = "",
     ) -> None:
+        """`hold` asks for a hold even on the primary's node. `beside` is the holder to join."""
         super().__init__(client)
         self._keep = keep
         self._take_over = take_over
         self._promote = promote
-        #: Another node's hold, which must end before the local replica is attached.
-        self._rival: HolderStatus | None = None
+        self._needs_hold = hold or bool(beside)
+        self._beside = beside
+        #: The holds of other nodes, which must end before the local replica is attached.
+        self._rivals: list[HolderStatus] = []
         #: What the monitor of a hold is told. Empty for a device on the local replica.
         self.settings: dict[str, Any] = {}
         #: The volume's setting, which its device follows.
@@ -54,42 +64,77 @@ class AnyVolumes(DaemonVolumes):
     def role(self, volume: str) -> str:
         """Return "primary" if the volume can be attached as it is."""
         status = read_volume(self._client.volume(volume))
-        holder, self.spin = status.get("holder"), status.get("spin", False)
+        holders = holders_of(status)
+        self.spin = status.get("spin", False)
         node = read_node(self._client.status())
-        me, has_replica = node["node"], any(each["name"] == volume for each in node["volumes"])
+        me = node["node"]
+        has_replica = any(each["name"] == volume for each in node["volumes"])
         # A service of the volume must not outlast the primary role.
         is_service = os.environ.get("REPL_VOLUME") == volume
-        is_mine = holder is not None and holder["node"] == me and not is_service
-        if self._keep and not is_mine:
+        own = None if is_service else _hold_of(me, holders)
+        if self._keep and own is None:
             why = "--keep-hold needs a hold that this node has already"
             raise Refused(
                 f"{me} does not hold {volume}.", why, "leave out --keep-hold", code="NOT_ATTACHED"
             )
+        if own is not None and len(holders) > 1 and self._folder(volume).load() is not None:
+            # No `acquire` follows for a device that exists, so the primary cannot refuse a mount.
+            raise _held(volume, me, holders)
         # The secondary of a catalogue's volume uses it as any other node of the cluster does.
         is_remote = status.get("in_catalogue") and status["export"]["primary"] not in (None, me)
-        if has_replica and not is_mine and (self._promote or is_service or not is_remote):
-            if holder is not None and not self._take_over:
-                held = reason("held", holder=holder["node"], volume=volume)
-                if (fenced := holder["node"].removeprefix(FENCED)) != holder["node"]:
-                    held = reason("held-fenced", holder=fenced, volume=volume)
-                raise Refused(f"Cannot attach {volume} on {me}.", *held.words, code="VOLUME_HELD")
-            self._rival = holder
+        may_be_local = has_replica and own is None and not self._needs_hold
+        if may_be_local and (self._promote or is_service or not is_remote):
+            if holders and not self._take_over:
+                raise _held(volume, me, holders)
+            self._rivals = holders
             return super().role(volume)
         if self._promote and not has_replica:
             why = "this node uses the volume over the network"
             raise UsageError(f"{me} has no replica of {volume}.", why, "leave out --promote")
-        stale = holder["number"] if holder is not None and is_mine else 0
-        self.settings = {"hold": {"node": me, "force": self._take_over, "stale": stale}}
-        self.settings["hold"] |= {"keep": True} if self._keep else {}
+        stale = 0 if own is None else own["number"]
+        hold: dict[str, Any] = {"node": me, "force": self._take_over, "stale": stale}
+        if self._keep:
+            hold["keep"] = True
+        if self._beside:
+            hold["beside"] = self._beside
+        self.settings = {"hold": hold}
         return "primary"
 
     def address(self, volume: str) -> str:
         if self.settings:
             return str(self._folder(volume).tunnel_socket)
-        if (rival := self._rival) is not None:
-            self._client.run(Release(node=rival["node"], number=rival["number"]), volume)
-            self._rival = None
+        while self._rivals:
+            self._release(volume, self._rivals.pop())
         return super().address(volume)
+
+    def confirm_device(self, volume: str) -> None:
+        """Apply the options to a device that exists already. Raises ReplError.
+
+        With `take_over`, the hold of a second node ends, and this node's device keeps working.
+        """
+        record = self._folder(volume).load()
+        if record is None or not (self._needs_hold or (self._take_over and record.holder)):
+            return
+        me = self._client.status()["node"]
+        holders = holders_of(read_volume(self._client.volume(volume)))
+        own = _hold_of(me, holders)
+        if own is None or own["number"] != record.holder:
+            if not self._needs_hold:
+                return
+            why = f"its device {record.device} has no hold"
+            advice = f"stop what uses it, then:  replctl detach {volume}, and repeat the command"
+            raise Refused(f"Cannot attach {volume} on {me}.", why, advice, code="VOLUME_HELD")
+        other = next((each for each in holders if each is not own), None)
+        if other is None and self._beside:
+            words = reason("no-holder-to-join", holder=self._beside, volume=volume).words
+            raise Refused(f"Cannot attach {volume} on {me}.", *words, code="NOT_ATTACHED")
+        if other is not None and self._take_over:
+            self._release(volume, other)
+        elif other is not None and other["node"] != self._beside:
+            raise _held(volume, me, holders)
+
+    def _release(self, volume: str, holder: HolderStatus) -> None:
+        self._client.run(Release(node=holder["node"], number=holder["number"]), volume)
 
     def other_clients(
         self, volume: str, own_pid: int, own_clients: int, *, demoting: bool = False
@@ -109,35 +154,75 @@ class AnyVolumes(DaemonVolumes):
         """
         if self._folder(volume).load() is not None:
             return False
-        holder = read_volume(self._client.volume(volume)).get("holder")
-        if holder is None or holder["node"] != self._client.status()["node"]:
+        holders = holders_of(read_volume(self._client.volume(volume)))
+        own = _hold_of(self._client.status()["node"], holders) if holders else None
+        if own is None:
             return False
-        self._client.run(Release(node=holder["node"], number=holder["number"]), volume)
+        self._release(volume, own)
         return True
+
+
+def _hold_of(node: str, holders: list[HolderStatus]) -> HolderStatus | None:
+    return next((each for each in holders if each["node"] == node), None)
+
+
+def _held(volume: str, me: str, holders: list[HolderStatus]) -> Refused:
+    """Return the refusal that the primary would give for these holders."""
+    first = holders[0]["node"]
+    if len(holders) > 1:
+        held = reason("held-by-two", holder=first, second=holders[1]["node"], volume=volume)
+    elif first.startswith(FENCED):
+        held = reason("held-fenced", holder=first.removeprefix(FENCED), volume=volume)
+    else:
+        held = reason("held", holder=first, volume=volume)
+    return Refused(f"Cannot attach {volume} on {me}.", *held.words, code="VOLUME_HELD")
 
 
 class Hold:
     """Implements `Holds` for a monitor. As its `Daemon`, it leaves every check to the primary."""
 
     def __init__(
-        self, client: Client, volume: str, node: str, force: bool, stale: int, keep: bool = False
+        self,
+        client: Client,
+        volume: str,
+        node: str,
+        force: bool,
+        stale: int,
+        keep: bool = False,
+        beside: str = "",
     ) -> None:
         self._keep = keep
         self._client = client
         self._volume = volume
-        self._acquire = Acquire(node=node, force=force, stale=stale)
+        self._node = node
+        self._force = force
+        self._stale = stale
+        self._beside = beside
 
     def route(self) -> tuple[TlsFiles | None, list[Replica]]:
         return route_to(self._client, self._volume)
 
     def acquire(self) -> tuple[int, str]:
-        found = _at_the_primary(lambda: self._client.run(self._acquire, self._volume))
+        try:
+            return self._acquire(self._stale)
+        except Refused as refusal:
+            if refusal.code != "HOLD_LOST" or self._keep:
+                raise
+        # A replica that is behind still shows a hold that this node has lost meanwhile.
+        return self._acquire(stale=0)
+
+    def _acquire(self, stale: int) -> tuple[int, str]:
+        if self._beside:
+            command = Acquire(node=self._node, stale=stale, beside=self._beside)
+        else:
+            command = Acquire(node=self._node, stale=stale, force=self._force)
+        found = _at_the_primary(lambda: self._client.run(command, self._volume))
         return found["number"], found["ticket"]
 
     def release(self, number: int) -> None:
         if self._keep:
             return
-        release = Release(node=self._acquire.node, number=number)
+        release = Release(node=self._node, number=number)
         _at_the_primary(lambda: self._client.run(release, self._volume, RELEASE_S))
 
     def lineage(self, volume: str) -> Lineage:

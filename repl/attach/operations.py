@@ -71,9 +71,15 @@ def attach(
     take_over: bool = False,
     keep_hold: bool = False,
     no_partitions: bool = False,
+    hold: bool = False,
+    beside: str = "",
 ) -> Attachment:
-    """Return the volume's attachment, which is made if this node has none."""
-    volumes = AnyVolumes(client, take_over=take_over, keep=keep_hold)
+    """Return the volume's attachment, which is made if this node has none.
+
+    hold: become the holder even on the primary's node.
+    beside: the holder that keeps its hold, for a migration.
+    """
+    volumes = AnyVolumes(client, take_over=take_over, keep=keep_hold, hold=hold, beside=beside)
     here = attachments(client, volumes, {"no_partitions": no_partitions})
     here.check_allowed()
     _await_creation(client, volume)
@@ -85,6 +91,8 @@ def attach(
             if role != "primary":
                 raise not_primary(volume, role, f"replctl promote {volume}")
             found = here.attach(volume, volumes.address(volume), "attach", dead_after_s, driver)
+        else:
+            volumes.confirm_device(volume)
         return _with_partitions_settled(found, no_partitions)
 
 
@@ -198,6 +206,7 @@ def mount(
         if not is_by_creation:
             _refuse_mkfs_device(client, request.volume)
             _refuse_hidden_device(client, request.volume)
+            volumes.confirm_device(request.volume)
 
     if not is_by_creation:
         _await_creation(client, request.volume)

@@ -370,9 +370,14 @@ class Acquire:
     stale: int = 0
     #: The names of the clients that are connected now, other than a holder's.
     clients: tuple[str, ...] = ()
+    #: For a migration: the holder that keeps its hold.
+    beside: str = ""
 
     def apply(self, parts: Parts, number: int) -> None:
-        parts.holding.acquire(number, self.node, self.force, self.stale, self.clients)
+        if self.beside:
+            parts.holding.acquire_beside(number, self.node, self.beside, self.stale)
+        else:
+            parts.holding.acquire(number, self.node, self.force, self.stale, self.clients)
 
 
 @dataclass

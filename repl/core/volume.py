@@ -778,7 +778,7 @@ class Volume:
         state, stored, hello = self.state, self.stored_record, self.peer_hello
         task = state.role_task
         serving = self.serving and (task is None or task not in (Task.DEMOTING, Task.LEAVING))
-        serving = serving and not state.record.hold.node  # its device uses no gateway
+        serving = serving and not state.record.is_held  # its device uses no gateway
         forwards = None if hello is None and state.peers else bool(hello and hello.forwards)
         return GatewayView(
             serving,

@@ -81,6 +81,7 @@ class Publishing:
             if node:
                 # In this order, because a fence can take the place of the hold until that ends.
                 left = self._run(Release(node=node), name)["volume"].get("holder")
-                if left and left["node"] == fence_of(node):
+                # A request without a node is for all nodes, and so for a second holder too.
+                if left and (left["node"] == fence_of(node) or not request.node_id):
                     self._run(Release(node=left["node"], number=left["number"]), name)
         return {}

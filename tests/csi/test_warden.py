@@ -11,7 +11,7 @@ import pytest
 from repl.attach import registry
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Phase, Record
-from repl.core.model.holder import HOLDER_CHARACTERS_MAX, Hold
+from repl.core.model.holder import HOLDER_CHARACTERS_MAX, Holds
 from repl.csi.publishing import Publishing
 from repl.csi.warden import main, objects, rules
 from repl.messages.fences import fence_of
@@ -36,8 +36,8 @@ def test_pods_move_and_no_rule_breaks_under_random_faults(count):
         (rules.Scene, "is_lost", "not node.is_up", "True", "living node"),
         (rules.Scene, "is_lost", "not node.is_ready", "True", "living node"),
         (rules.Scene, "why_waiting", "self.volumes[name].is_paused", "False", "paused"),
-        (Hold, "after_fence", "self == meant", "True", "newer hold"),
-        (Hold, "after_fence", "fence_of(self.node)", "''", "old attachment"),
+        (Holds, "after_fence", "meant not in self.current", "False", "newer hold"),
+        (Holds, "after_fence", "fence_of(meant.node)", "''", "old attachment"),
         (Publishing, "controller_publish_volume", "fence_of(node)", "''", "old attachment"),
         (Publishing, "controller_unpublish_volume", "fence_of(node)", "''", "convergence"),
     ],

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 from repl.api.commands import Acquire
-from repl.core.model.holder import Hold
+from repl.core.model.holder import Hold, Holds
 from repl.csi import protocol
 from repl.csi.calls import CallFailed, Turns
 from repl.csi.publishing import Publishing
@@ -90,8 +90,11 @@ class World:
 
     def fence(self, name, meant):
         before = self.holds[name]
-        if name in self.unserved or (after := before.after_fence(meant)) is None:
+        holds = Holds((before,) if before.node else (), before.number)
+        fenced = holds.after_fence(meant, before.number + 1)
+        if name in self.unserved or fenced is None:
             return False
+        after = fenced.first
         if after != before:
             require(before == meant, "newer hold", name)
             require(name not in "de", "kept pod", name)

@@ -56,6 +56,8 @@ class Client:
         self.node: Node | None = None
         self.in_flight: dict[Op, None] = {}
         self.active = False
+        #: The node of a holder's device, or "".
+        self.holder = ""
         #: Its connection may be forwarded. Otherwise it stays on the primary, like a device.
         self.rides = load.rides == 1.0
         #: Why a gateway closed its last connection.

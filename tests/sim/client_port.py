@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from repl.core.model.holder import Dismissal
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.ledger import WRITES, Op, OpKind
@@ -29,6 +30,8 @@ _EVENTS = {
 }
 #: How often a read finds its blocks in the cache, and is answered within the turn.
 CACHED = 0.7
+#: How often the requests of a dismissed holder are counted.
+_DISMISSAL_POLL_S = 0.003
 
 
 class ClientPort:
@@ -240,11 +243,30 @@ class ClientPort:
             raise Violation(Rule.OPS, f"{self._node.name}: {op} was let go of twice")
         client = cast("Client", op.owner)
         if client.holds(op):
-            self.clients.remove(client)
-            client.detached()
-            if self._lane is not None:
-                self._lane.close_clients(client)
+            self.close(client)
         self.free(op)
+
+    def close(self, client: Client) -> None:
+        """Close one client's connection without an answer."""
+        self.clients.remove(client)
+        client.detached()
+        if self._lane is not None:
+            self._lane.close_clients(client)
+
+    def dismiss(self, dismissal: Dismissal) -> None:
+        """Close one holder's connections, and tell the core when their requests have ended."""
+        node = self._node
+        for client in [each for each in self.clients if each.holder == dismissal.node]:
+            self.close(client)
+        left = [op for op in self._in_flight if getattr(op.owner, "holder", "") == dismissal.node]
+
+        def look() -> None:
+            if self._in_flight.isdisjoint(left):
+                node.core.holding.on_dismissed(dismissal)
+            else:
+                node.later(_DISMISSAL_POLL_S, look)
+
+        node.later(0.0, look)
 
     def reject(self, op: Op) -> None:
         """A write has changed nothing, and gets an error."""

@@ -52,6 +52,7 @@ FEATURES: dict[str, Callable[[Plan], Plan]] = {
     "moves": moves.with_moves,
     "three": three.with_three,
     "holders": holders.with_holders,
+    "migrations": holders.with_migrations,
     "pacing": lambda plan: replace(plan, is_paced=True),
     "rest": resting.with_rest,
     "lane": with_lane,
@@ -73,8 +74,9 @@ _DRAWS: tuple[dict[str, float], ...] = (
     {"rest": 0.5},
     {"three": 0.25},
 )
-#: It has a random stream of its own.
+#: These have random streams of their own. Only a seed with holders draws migrations.
 _LANE_CHANCE = 0.5
+_MIGRATIONS_CHANCE = 0.6
 #: A volume with three replicas has none of these, or moves its replicas in another way.
 _NOT_WITH_THREE = frozenset({"pacemaker", "forwarding", "rest", "moves"})
 #: With more features than this, one round has as many steps as several otherwise.
@@ -101,6 +103,9 @@ def features_of(seed: int, wanted: Iterable[str] = ()) -> frozenset[str]:
             features.add(name)
     if random.Random(f"has lane {seed}").random() < _LANE_CHANCE:
         features.add("lane")
+    has_migrations = random.Random(f"has migrations {seed}").random() < _MIGRATIONS_CHANCE
+    if has_migrations and "holders" in features:
+        features.add("migrations")
     return frozenset(features)
 
 
@@ -121,7 +126,7 @@ def plan_of(seed: int, features: Iterable[str] | None = None) -> Plan:
     lies = actions.drawn(lie=True) if "lies" in names else []
     plan = make_plan(seed, actions.drawn(lie=False), lies, actions.drawn(lie=False, aimed=True))
     plan = replace(plan, features=tuple(sorted(drawn)))
-    has_many = len(names - {"lane"}) > _FEW
+    has_many = len(names - {"lane", "migrations"}) > _FEW
     if has_many and plan.geometry.size_bytes > 8 << 20:
         plan = replace(plan, geometry=replace(plan.geometry, size_bytes=(4 << 20) + 512))
     for name, add in FEATURES.items():

@@ -1,6 +1,7 @@
 """Seeds in which devices of other nodes acquire the volume, and take it from each other.
 
-In the plan's second round, such devices are the only clients.
+In the plan's second round, such devices are the only clients. With migrations, a device also joins
+another one, and both write until one of them leaves.
 """
 
 from __future__ import annotations
@@ -10,38 +11,63 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from repl.core import actions
-from repl.core.model.holder import Hold, Ticket
+from repl.core.model.holder import Hold, Holds, Ticket
 from repl.core.model.verdict import Verdict
+from repl.messages.fences import fence_of
 from tests.sim.client import Client, Load
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.ledger import WRITES, Ledger, Op, OpKind
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
+    from repl.core.parts import Parts
     from tests.sim.node import Node
     from tests.sim.plan import Plan, Step
     from tests.sim.scenario import Scenario
     from tests.sim.world import World
 
 NAMES = ("gamma", "delta")
+#: With a third node, a command can meet two other holders.
+MIGRATION_NAMES = (*NAMES, "epsilon")
+
+Command = actions.Acquire | actions.Release | actions.Fence
 
 
 def with_holders(plan: Plan) -> Plan:
     return replace(plan, holders=True)
 
 
+def with_migrations(plan: Plan) -> Plan:
+    return replace(plan, holders=True, migrations=True)
+
+
 class Device(Client):
     """One attachment. Like a kernel, it caches what it wrote, and overlaps no write in flight."""
 
-    def __init__(self, world: World, load: Load, granter: Node) -> None:
+    def __init__(self, world: World, load: Load, granter: Node, hold: Hold) -> None:
         super().__init__(world, replace(load, resend=True, roams=True, rides=0.0))
         record = granter.core.record
-        self.ticket = Ticket(record.hold, record.volume_id, record.generation.counter)
+        self.ticket = Ticket(hold, record.volume_id, record.generation.counter)
+        self.holder = hold.node
         self.line = granter.ledger
         #: A later command has ended its hold.
         self.is_fenced = False
         self.has_failed = False
+        #: The devices that have held the volume beside it. They may overwrite what it has cached.
+        self.partners: list[Device] = []
+        #: How often a node has closed its connection.
+        self.closures = 0
+        self._written: set[int] = set()
         self._cache: dict[int, bytes] = {}
+
+    def detached(self) -> None:
+        self.closures += 1
+        super().detached()
+
+    def vanish(self) -> None:
+        closures = self.closures
+        super().vanish()
+        self.closures = closures
 
     def _is_taken_by(self, node: Node) -> bool:
         if self.has_failed or not node.serving:
@@ -59,6 +85,8 @@ class Device(Client):
             return  # at the other one of two primaries
         image, name = node.data.image, self.ticket.hold
         for offset, cached in self._cache.items():
+            if any(offset in partner._written for partner in self.partners):
+                continue
             if image[offset : offset + SECTOR_BYTES] != cached:
                 text = f"{name} reconnects to {node.name}, which differs from its cache at {offset}"
                 raise Violation(Rule.HOLDER, text)
@@ -74,6 +102,7 @@ class Device(Client):
             return Op(op.number, OpKind.READ, op.offset, op.length, False)
         for offset in range(op.offset, end, SECTOR_BYTES):
             self._cache.pop(offset, None)
+            self._written.add(offset)
         return op
 
     def answered(self, op: Op) -> None:
@@ -82,6 +111,52 @@ class Device(Client):
         for place in range(0, len(op.payload) if op.acked else 0, SECTOR_BYTES):
             self._cache[op.offset + place] = op.payload[place : place + SECTOR_BYTES]
         super().answered(op)
+
+
+class Watched:
+    """A command that notes what it finds when it reaches the core."""
+
+    def __init__(self, action: Command, node: Node, devices: list[Device]) -> None:
+        self.action = action
+        self._node = node
+        self._devices = devices
+        self.before = Holds()
+        #: The devices that were connected to the node, each with its `closures`.
+        self.connected: dict[Device, int] = {}
+
+    def apply(self, parts: Parts, number: int) -> None:
+        self.before = parts.state.record.holds
+        self.connected = {each: each.closures for each in self._devices if each.node is self._node}
+        self.action.apply(parts, number)
+
+    def check_outcome(self, after: Holds) -> None:
+        """Check that a granted command has ended the holds that it should, and no other."""
+        action = self.action
+        node = action.hold.node if isinstance(action, actions.Fence) else action.node
+        others_before = [hold for hold in self.before.current if hold.node != node]
+        others_after = [hold for hold in after.current if hold.node not in (node, fence_of(node))]
+        own = self.before.of(node)
+        if isinstance(action, actions.Release) and own and action.only not in (0, own.number):
+            is_right = after == self.before
+        elif not isinstance(action, actions.Acquire):
+            kept = [hold for hold in others_before if hold.node != fence_of(node)]
+            is_right = node not in after.nodes and others_after == kept
+        elif action.beside:
+            is_joined = [hold.node for hold in others_before] == [action.beside]
+            is_right = is_joined and node in after.nodes and others_after == others_before
+        else:
+            is_right = after.nodes == [node] and (action.force or not others_before)
+        if not is_right:
+            raise Violation(Rule.HOLDER, f"{action} has made {after} of {self.before}")
+
+    def check_connections(self, after: Holds) -> None:
+        """Check that a device whose hold goes on was not disconnected by the command."""
+        if self._node.gateway_port is not None:
+            return  # a simulated gateway serves no device, and closes it in the end
+        for device, closures in self.connected.items():
+            if device.ticket.hold in after.current and device.closures != closures:
+                text = f"{self.action} has closed the connection of {device.ticket.hold}"
+                raise Violation(Rule.HOLDER, text)
 
 
 class Holders:
@@ -95,50 +170,76 @@ class Holders:
         self.devices: list[Device] = []
         self._round = 0
 
-    def command(
-        self, node: Node, action: actions.Acquire | actions.Release | actions.Fence
-    ) -> list[Verdict]:
+    def command(self, node: Node, action: Command) -> list[Verdict]:
         """Give a command. Its verdict is added to the result."""
         verdicts: list[Verdict] = []
+        watched = Watched(action, node, self.devices)
 
         def answered(verdict: Verdict) -> None:
             verdicts.append(verdict)
             if verdict.ok:
-                hold = node.core.record.hold
-                if isinstance(action, actions.Fence) and hold.node == action.hold.node:
-                    raise Violation(Rule.HOLDER, f"a fence is confirmed beside {hold}")
-                self._on_granted(node)
+                holds = node.core.record.holds
+                watched.check_outcome(holds)
+                watched.check_connections(holds)
+                self._check_stored(node, watched.before)
+                self._fence_devices(node)
+                if holds.current:
+                    self._on_granted(node, holds.current[-1])
 
         node.say(f"is told: {action}")
-        node.command(action, answered)
+        node.command(watched, answered)
         return verdicts
 
-    def _on_granted(self, node: Node) -> None:
-        record, other = node.core.record, self._world.other(node)
-        hold = record.hold
-        if other.node_id in record.generation.members and other.ledger is node.ledger:
-            theirs = other.stored_facts()
-            stored = theirs.generation.holder_number if theirs.lineage else 0
-            if stored < hold.number and not theirs.inconsistent and theirs.lineage:
-                raise Violation(Rule.HOLDER, f"{hold} is granted before {other.name} has stored it")
+    def _check_stored(self, node: Node, before: Holds) -> None:
+        """Check that the other member, which could be promoted now, has stored the change."""
+        record = node.core.record
+        holds = record.holds
+        other = self._world.other(node)
+        if other.node_id not in record.generation.members or other.ledger is not node.ledger:
+            return
+        theirs = other.stored_facts()
+        if theirs.inconsistent or not theirs.lineage:
+            return
+        ended = set(before.current).difference(holds.current)
+        is_behind = theirs.holds.last_number < holds.last_number
+        if is_behind or ended.intersection(theirs.holds.current):
+            raise Violation(Rule.HOLDER, f"{holds} is granted before {other.name} has stored it")
+
+    def _fence_devices(self, node: Node) -> None:
+        """From now on, no write may land from a device whose hold has ended."""
+        holds = node.core.record.holds
         for device in self.devices:
-            if device.ticket.hold != hold and device.line is node.ledger:
+            if device.ticket.hold not in holds.current and device.line is node.ledger:
                 device.is_fenced = True
                 if any(op.owner is device for op in node.client_port.writes):
-                    raise Violation(Rule.HOLDER, f"{hold} is granted before a drain")
-        earlier = [each for line, each in self._grants if line is node.ledger]
-        if not hold.node or earlier[-1:] == [hold]:
-            return
-        if any(each.number >= hold.number for each in earlier):
-            raise Violation(Rule.HOLDER, f"{hold} is granted after {earlier[-1]}")
-        self._grants.append((node.ledger, hold))
-        if hold.node in NAMES and not any(
-            each.ticket.hold.node == hold.node and each.active for each in self.devices
-        ):
-            self._attach(node)
+                    raise Violation(Rule.HOLDER, f"{holds} is granted before a drain")
 
-    def _attach(self, node: Node) -> None:
-        device = Device(self._world, self._scenario.plan.load, node)
+    def _on_granted(self, node: Node, newest: Hold) -> None:
+        """Check the number of a new hold, and give it a device."""
+        earlier = [each for line, each in self._grants if line is node.ledger]
+        holds = node.core.record.holds
+        if earlier[-1:] == [newest] or (holds.was_shared and newest in earlier):
+            return
+        is_newest = newest.number == holds.last_number
+        if is_newest and any(each.number >= newest.number for each in earlier):
+            raise Violation(Rule.HOLDER, f"{newest} is granted after {earlier[-1]}")
+        self._grants.append((node.ledger, newest))
+        if self._scenario.plan.migrations:
+            has_device = any(each.ticket.hold == newest and each.active for each in self.devices)
+        else:
+            has_device = self._has_device(newest.node)
+        if newest.node in MIGRATION_NAMES and not has_device:
+            self._attach(node, newest)
+
+    def _has_device(self, name: str) -> bool:
+        return any(each.holder == name and each.active for each in self.devices)
+
+    def _attach(self, node: Node, hold: Hold) -> None:
+        device = Device(self._world, self._scenario.plan.load, node, hold)
+        for other in self.devices:
+            if other.ticket.hold in node.core.record.holds.current:
+                other.partners.append(device)
+                device.partners.append(other)
         self.devices.append(device)
         self._scenario.clients.append(device)
         self._world.clock.after(0.0, device.start)
@@ -151,6 +252,10 @@ class Holders:
         nodes = [node for node in world.nodes.values() if node.serving]
         if not nodes:
             return
+        if self._scenario.plan.migrations:
+            node = choice.choice(nodes)
+            self.command(node, self._step_of_migration(node))
+            return
         node, name = choice.choice(nodes), choice.choice(NAMES)
         record = node.core.record
         if (dice := choice.random()) < 0.15:
@@ -158,9 +263,37 @@ class Holders:
             fence = actions.Fence(record.volume_id, Hold(meant, record.hold.number))
             self.command(node, fence if dice < 0.1 else actions.Release(name))
             return
-        has_device = any(each.ticket.hold.node == name and each.active for each in self.devices)
-        stale = 0 if has_device or record.hold.node != name else record.hold.number
+        stale = self._stale(name, record.holds)
         self.command(node, actions.Acquire(name, choice.random() < 0.4, stale))
+
+    def _stale(self, name: str, holds: Holds) -> int:
+        """Return the number of a hold whose device is gone, or 0."""
+        own = holds.of(name)
+        return 0 if own is None or self._has_device(name) else own.number
+
+    def _step_of_migration(self, node: Node) -> Command:
+        """Draw a command. Most are the next step of a migration, and the others interfere."""
+        choice = self._choice
+        record = node.core.record
+        holds = record.holds
+        name = choice.choice(MIGRATION_NAMES)
+        holder = choice.choice(holds.current) if holds.current else Hold(name)
+        stale = self._stale(name, holds)
+        dice = choice.random()
+        if dice < 0.15 or holder.node not in MIGRATION_NAMES or not holds.current:
+            return actions.Acquire(name, choice.random() < 0.5, stale)
+        if dice < 0.2:
+            return actions.Fence(record.volume_id, holder)
+        if dice < 0.25:
+            return actions.Release(name)
+        if holds.second is not None and dice < 0.7:
+            return actions.Release(holder.node, holder.number)
+        if name == holder.node:
+            return actions.Acquire(name, False, stale)
+        own = holds.of(name)
+        if own is not None and choice.random() < 0.3:
+            stale = own.number  # a new attachment shuts out one that still runs
+        return actions.Acquire(name, stale=stale, beside=holder.node)
 
     def dismiss_clients(self) -> list[Client]:
         """End the ordinary clients, and return them."""
@@ -194,7 +327,8 @@ class Holders:
             if (node := world.primary()) is not None:
                 verdicts = self.command(node, actions.Release(node.core.record.hold.node))
                 scenario.run(2.0)
-                if verdicts and verdicts[0].ok and all(each.has_failed for each in self.devices):
+                is_free = verdicts and verdicts[0].ok and not node.stored_facts().is_held
+                if is_free and all(each.has_failed for each in self.devices):
                     self.devices.clear()
                     return
         raise Violation(Rule.CONVERGENCE, "the hold does not end, or a device outlives it")

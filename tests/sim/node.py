@@ -705,6 +705,8 @@ class Node:
             self.client_port.abandon()
         for op in box.forget:
             (self.snapshots if self._is_own(op) else self.client_port).forget(cast(Op, op))
+        if box.dismissal is not None:
+            self.client_port.dismiss(box.dismissal)
         for op in box.rejected or ():
             self.client_port.reject(cast(Op, op))
         for name, reason, _ending in box.drop:

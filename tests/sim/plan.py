@@ -93,6 +93,8 @@ class Plan:
     three: bool = False
     #: In a further round, the only clients are devices that take the volume from each other.
     holders: bool = False
+    #: Those devices also join each other, as for a migration.
+    migrations: bool = False
     #: Background work follows the node's budget, and an idle volume dozes.
     is_paced: bool = False
     #: An idle volume may rest.

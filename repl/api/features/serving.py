@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 from typing import Final
 
 from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings, from_problem, from_worker
 from repl.api.schema import VolumeStatus
 from repl.api.status import (
+    holder_client,
+    holders_of,
     is_forwarding,
-    is_holder_client,
     is_restoring,
     is_resuming,
     is_rolling_back,
@@ -22,6 +24,8 @@ from repl.messages.fences import FENCED
 
 #: The most clients that are named for one route.
 _NAMES_MAX = 8
+#: After this long, a second holder is probably left over from a migration that has failed.
+MIGRATION_S_MAX: Final = 3600
 
 
 def _worker(volume: VolumeStatus) -> Findings:
@@ -65,7 +69,26 @@ def _recovery(volume: VolumeStatus) -> Findings:
         yield Finding(CRITICAL, "no-replica", advice["why"], advice["next"])
 
 
-RULES: Final = (_worker, _service, _recovery)
+def _two_holders(volume: VolumeStatus) -> Findings:
+    second = volume.get("second_holder")
+    if not (second and volume["serving"]):
+        return
+    held_s = time.time() - second["since_s"]
+    if held_s > MIGRATION_S_MAX:
+        name = volume["name"]
+        nodes = " and ".join(each["node"] for each in holders_of(volume))
+        what = f"{nodes} have both held it for {units.describe_duration(held_s)}"
+        advice = (
+            f"unless a migration still runs, on the node without the guest:  replctl detach {name}"
+        )
+        why = (
+            f"{what}, so each of them can write. If one of them is dead, end its hold on the "
+            f"other:  replctl attach {name} --take-over"
+        )
+        yield Finding(DEGRADED, "two-holders", what, advice, why)
+
+
+RULES: Final = (_worker, _service, _recovery, _two_holders)
 
 
 def absent_worker(volume: VolumeStatus) -> str:
@@ -105,13 +128,17 @@ def device_line(volume: VolumeStatus) -> str:
 
 
 def holder_line(volume: VolumeStatus) -> str:
-    """Return the node that holds the volume; "" if none does."""
-    if (found := volume.get("holder")) is None:
+    """Return the nodes that hold the volume; "" if none does."""
+    nodes = [each["node"] for each in holders_of(volume)]
+    if not nodes:
         return ""
-    if found["node"].startswith(FENCED):
-        return f"none; {found['node'].removeprefix(FENCED)} is fenced off it"
-    is_away = volume["serving"] and not any(map(is_holder_client, volume["client_names"]))
-    return f"attached on {found['node']}" + (", which is not connected" if is_away else "")
+    if nodes[0].startswith(FENCED):
+        return f"none; {nodes[0].removeprefix(FENCED)} is fenced off it"
+    described = []
+    for node in nodes:
+        is_away = volume["serving"] and holder_client(node) not in volume["client_names"]
+        described.append(f"{node}, which is not connected" if is_away else node)
+    return "attached on " + "; for a migration also on ".join(described)
 
 
 def clients_line(volume: VolumeStatus) -> str:

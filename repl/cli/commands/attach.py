@@ -73,6 +73,18 @@ driver_option = click.option(
     help="For a virtual machine's disk: make no devices of its partitions, and keep udev from "
     "activating LVM or RAID in it.",
 )
+@click.option(
+    "--hold",
+    is_flag=True,
+    help="Become the holder of VOL even if this node is its primary. The device then outlasts a "
+    "failover, and another node can join it with --beside.",
+)
+@click.option(
+    "--beside",
+    metavar="NODE",
+    help="For a live migration to this node: hold VOL together with NODE, its only holder. Both "
+    "can write until one of them detaches.",
+)
 @dead_after_option
 @driver_option
 @take_over_options
@@ -82,6 +94,8 @@ def attach(
     session: Session,
     volume: str,
     no_partitions: bool,
+    hold: bool,
+    beside: str | None,
     dead_after_s: float,
     driver: str | None,
     take_over: bool,
@@ -101,6 +115,7 @@ def attach(
     operations.attachments(session.client).check_allowed()
     if is_snapshot(volume):
         _refuse_for_snapshot(volume, {"--take-over": take_over, "--keep-hold": keep_hold})
+        _refuse_for_snapshot(volume, {"--hold": hold, "--beside": beside is not None})
         source = click.get_current_context().get_parameter_source("dead_after_s")
         if source is ParameterSource.DEFAULT:
             dead_after_s = SNAPSHOT_DEAD_AFTER_S
@@ -109,8 +124,17 @@ def attach(
         )
         _report(session, found)
         return
+    if beside == "":
+        why = "it needs the node that holds the volume"
+        raise UsageError("--beside is empty.", why, f"replctl status {volume}")
+    if beside and take_over:
+        why = f"--beside keeps the hold of {beside}, and --take-over ends it"
+        raise UsageError("--beside does not go with --take-over.", why, "leave out one of the two")
     if take_over:
-        confirm_take_over(volume, confirm, f"replctl attach {volume}")
+        command = f"replctl attach {volume}"
+        command += " --hold" if hold else ""
+        command += " --no-partitions" if no_partitions else ""
+        confirm_take_over(volume, confirm, command)
     found = operations.attach(
         session.client,
         volume,
@@ -119,6 +143,8 @@ def attach(
         take_over=take_over,
         keep_hold=keep_hold,
         no_partitions=no_partitions,
+        hold=hold,
+        beside=beside or "",
     )
     _report(session, found)
 

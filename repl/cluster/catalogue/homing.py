@@ -1,7 +1,8 @@
 """When a primary returns to the node of the volume's holder, whose requests then stay local.
 
 The return is an ordinary switch, so no mistake here costs data. It undoes only what has happened
-during the hold: a node that attaches a volume as its secondary does not draw the primary.
+during the hold: a node that attaches a volume as its secondary does not draw the primary. A
+node that stays after a migration does.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ class Sight:
     is_chosen: bool
     #: The holder's node has a replica in sync, a failover would work, and nothing forbids a switch.
     is_ready: bool
+    #: The holder is the one that stayed of two.
+    has_migrated: bool = False
 
 
 def may_take(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
@@ -56,13 +59,17 @@ class Homing:
         self._wait_s, self._tried_s = STEADY_S, -math.inf
 
     def observe(self, now_s: float, sight: Sight | None) -> bool:
-        """Return whether to switch to the holder's node now. `sight` is None without a holder."""
+        """Return whether to switch to the holder's node now.
+
+        `sight` is None without a holder, and while two nodes hold the volume.
+        """
         if sight is None or self._first is None or sight.holder != self._first.holder:
             self._first, self._ready_s = sight, math.inf
             self._is_displaced = self._is_chosen = False
         if sight is None or self._first is None:
             return False
         self._is_displaced |= not sight.is_ready or sight.generation != self._first.generation
+        self._is_displaced |= sight.has_migrated
         self._is_chosen = sight.is_primary and (self._is_chosen or sight.is_chosen)
         is_wanted = sight.is_primary and self._is_displaced and not self._is_chosen
         self._ready_s = min(self._ready_s, now_s) if is_wanted and sight.is_ready else math.inf

@@ -445,7 +445,7 @@ def set_state(view: ClusterView, node: str, state: NodeState) -> NodeEntry:
             advice = f"replctl import {name} && replctl node drain {node} --replicas"
             raise Refused(what, why, advice, code="NODE_IN_USE")
         for report in (view.reports[each] for each in view.reports if view.is_up(each)):
-            for name in (r.name for r in report.replicas.values() if r.holder == node):
+            for name in (r.name for r in report.replicas.values() if node in r.holders):
                 advice = f"on {node}, unmount {name}, or:  replctl detach {name}"
                 raise Refused(what, f"it has {name} attached", advice, code="NODE_IN_USE")
     return replace(entry, state=state)

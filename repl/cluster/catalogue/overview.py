@@ -252,6 +252,7 @@ def _summary(
         "nodes": list(reports),
         "primary": primary,
         "holder": (best and best.holder) or None,
+        "second_holder": (best and best.second_holder) or None,
         "in_sync": bool(known) and all(each.is_in_sync for each in known.values()),
         "is_redundant": len(known) == len(reports) > 1
         and all(

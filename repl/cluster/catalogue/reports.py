@@ -97,6 +97,8 @@ class ReplicaReport:
     is_promotable: bool = False
     #: The code with which `promote` would then be refused, or "".
     promotion: str = ""
+    #: The node that has it attached beside `holder`, for a migration, or "".
+    second_holder: str = ""
     #: The remaining fields are set only with three replicas. `is_in_sync` then concerns `peer`.
     #: The members of its generation, the primary first, and that generation's follower or "".
     members: tuple[str, ...] = ()
@@ -114,6 +116,10 @@ class ReplicaReport:
     def named(self) -> tuple[str, ...]:
         """With three replicas: the nodes that its generation lists."""
         return (*self.members, self.follower) if self.follower else self.members
+
+    @property
+    def holders(self) -> tuple[str, ...]:
+        return tuple(node for node in (self.holder, self.second_holder) if node)
 
     @property
     def is_stopped(self) -> bool:

@@ -279,7 +279,7 @@ def surplus(view: ClusterView, volume: VolumeEntry, report: ReplicaReport | None
             not placement.shares_zone(view, *volume.nodes_without(node)),
             is_behind,
             view.state_of(node) is not NodeState.ACTIVE,
-            node not in (primary.holder, volume.settings.get("prefer")),
+            node not in (*primary.holders, volume.settings.get("prefer")),
             node not in primary.members,
             node != primary.members[0],
         )

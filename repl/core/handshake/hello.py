@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
-from repl.core.model.holder import HOLDER_CHARACTERS_MAX
+from repl.core.model.holder import HOLDER_CHARACTERS_MAX, are_marks_possible
 from repl.core.model.lineage import STANDBY_CHARACTERS_MAX, Generation, Line, Lineage, Origin
 from repl.core.model.placement import Placement
 from repl.core.model.record import VolumeRecord
@@ -103,6 +103,8 @@ class Hello:
     is_to_third: bool = False
     #: Whether the sender would be no source for that third node now, even if it is primary.
     only_asks: bool = False
+    #: Whether the sender keeps the marks of a second holder.
+    shares_holds: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -171,6 +173,7 @@ def build(
         standbys=snapshots,
         moves=True,
         follows=True,
+        shares_holds=True,
         has_three=bool(placement.others),
         is_to_third=is_to_third,
         only_asks=only_asks,
@@ -189,6 +192,8 @@ def generation_to_json(generation: Generation) -> dict[str, Any]:
         "standby": generation.standby,
         "holder": generation.holder,
         "holder_number": generation.holder_number,
+        "second_holder": generation.second_holder,
+        "shared_number": generation.shared_number,
         "line": generation.line.id,
         "parent_line": generation.line.parent,
         "root_line": generation.line.root,
@@ -221,6 +226,12 @@ def generation_from_fields(fields: Fields) -> Generation:
     follower = fields.number("follower") if fields.has("follower") else 0
     if follower in members:
         raise PeerError("a generation's follower is a member too")
+    holder = _holder_name(fields, "holder")
+    holder_number = _holder_number(fields, "holder_number") or 0
+    second_holder = _holder_name(fields, "second_holder")
+    shared_number = _holder_number(fields, "shared_number") or 0
+    if not are_marks_possible(holder, holder_number, second_holder, shared_number):
+        raise PeerError("a generation's holders and their numbers do not fit together")
     return Generation(
         follower=follower,
         counter=counter,
@@ -233,11 +244,17 @@ def generation_from_fields(fields: Fields) -> Generation:
         permit=fields.text("permit", 400),
         rollback_to=fields.number("rollback_to") if fields.has("rollback_to") else 0,
         standby=fields.text("standby", STANDBY_CHARACTERS_MAX) if fields.has("standby") else "",
-        holder=fields.text("holder", HOLDER_CHARACTERS_MAX) if fields.has("holder") else "",
-        holder_number=_holder_number(fields, "holder_number") or 0,
+        holder=holder,
+        holder_number=holder_number,
+        second_holder=second_holder,
+        shared_number=shared_number,
         line=Line(*(fields.number(key) if fields.has(key) else 0 for key in _LINE_KEYS)),
         followed=fields.text("followed", STANDBY_CHARACTERS_MAX) if fields.has("followed") else "",
     )
+
+
+def _holder_name(fields: Fields, key: str) -> str:
+    return fields.text(key, HOLDER_CHARACTERS_MAX) if fields.has(key) else ""
 
 
 def _holder_number(fields: Fields, key: str) -> int | None:
@@ -309,6 +326,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["moves"] = True
     if hello.follows:
         body["follows"] = True
+    if hello.shares_holds:
+        body["shares_holds"] = True
     if hello.has_three:
         body["three"] = True
     if hello.is_to_third:
@@ -370,6 +389,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         standbys=fields.has("standbys") and fields.flag("standbys"),
         moves=fields.has("moves") and fields.flag("moves"),
         follows=fields.has("follows") and fields.flag("follows"),
+        shares_holds=fields.has("shares_holds") and fields.flag("shares_holds"),
         has_three=fields.has("three") and fields.flag("three"),
         is_to_third=fields.has("to_third") and fields.flag("to_third"),
         only_asks=fields.has("only_asks") and fields.flag("only_asks"),

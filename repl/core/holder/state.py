@@ -9,5 +9,5 @@ class HolderState:
     def __init__(self) -> None:
         #: Whether a command acquires or releases the volume.
         self.has_command = False
-        #: Whether that command changes the holder. No client is served meanwhile.
+        #: Whether that command changes the holds and keeps none. No client is served meanwhile.
         self.is_changing = False

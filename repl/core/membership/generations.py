@@ -17,7 +17,7 @@ from repl.core.handshake import hello as hellos
 from repl.core.handshake.decision import Action
 from repl.core.membership import identity, promotion
 from repl.core.membership.permits import Permits
-from repl.core.model.holder import Hold
+from repl.core.model.holder import Holds
 from repl.core.model.lineage import FORCED_ORIGINS, Generation, Line, Origin, extend
 from repl.core.model.outbox import MapName
 from repl.core.model.states import ChangeKind, Phase
@@ -46,8 +46,8 @@ class Generations:
         self._rollback_to: int | None = None
         #: The same for the text of a standby.
         self._standby: str | None = None
-        #: The same for the holder.
-        self._hold: Hold | None = None
+        #: The same for the holds.
+        self._holds: Holds | None = None
         #: The line of the backup that a standby holds, for its activation.
         self.followed_line = 0
         #: The id of a generation that is being stored while writes go on, or 0.
@@ -543,14 +543,16 @@ class Generations:
             for peer in volume.peers.values()
         )
 
-    def renew(self, rollback_to: int, standby: str, then: Step, hold: Hold | None = None) -> None:
+    def renew(self, rollback_to: int, standby: str, then: Step, holds: Holds | None = None) -> None:
         """Start a generation with the same set and these marks. No write may be in flight.
 
         `then` is also called if this node has ceased to be primary, and nothing was changed.
         """
         assert self.may_renew
         self._begin(ChangeKind.RENEW)
-        self._rollback_to, self._standby, self._hold = rollback_to, standby, hold
+        self._rollback_to = rollback_to
+        self._standby = standby
+        self._holds = holds
         self._sync(lambda: self._renew_synced(then))
 
     def _renew_synced(self, then: Step) -> None:
@@ -607,10 +609,11 @@ class Generations:
         assert volume.syncs.ended > self._syncs_before, "sync-first rule: no sync has ended"
         added = {*members} - {*record.generation.members, record.node_id}
         assert not added or origin is Origin.JOINED, "join rule: only a join adds a member"
-        hold = record.hold if self._hold is None else self._hold
-        assert hold.number >= record.hold.number, "holder rule: the number goes back"
+        holds = record.holds if self._holds is None else self._holds
+        assert holds.last_number >= record.holds.last_number, "holder rule: the number goes back"
         # The holder's cache may then differ from the volume. An operator's word is no proof.
-        ends_hold = bool(self._rollback_to) or origin in FORCED_ORIGINS
+        if self._rollback_to or origin in FORCED_ORIGINS:
+            holds = holds.keeping()
         new_id, line, followed = (
             volume.random_id(),
             record.generation.line,
@@ -635,8 +638,10 @@ class Generations:
                 record.generation.rollback_to if self._rollback_to is None else self._rollback_to
             ),
             standby=record.generation.standby if self._standby is None else self._standby,
-            holder="" if ends_hold else hold.node,
-            holder_number=hold.number,
+            holder=holds.first.node,
+            holder_number=holds.last_number,
+            second_holder=holds.second.node if holds.second else "",
+            shared_number=holds.first.number if holds.was_shared else 0,
             line=line,
             followed=followed,
             follower=follower,
@@ -659,7 +664,7 @@ class Generations:
         decided.
         """
         self._volume.generation_change = self._rollback_to = self._standby = None
-        self._hold = None
+        self._holds = None
         self._step = None
         then()
         self._volume.hooks.on_handshakes_unblocked()

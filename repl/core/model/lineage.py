@@ -14,6 +14,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
+from repl.core.model.holder import Hold, Holds
+
 #: The minimum number of recent generations that a lineage keeps, regardless of their age.
 LINEAGE_KEPT = 64
 #: The most characters in `Generation.standby`, and what an ancestor keeps of them.
@@ -80,20 +82,34 @@ class Generation:
     rollback_to: int = 0
     #: What a standby follows and holds, as a text that the core does not read. Otherwise empty.
     standby: str = ""
-    #: The node that alone may use the volume, or "". `VolumeRecord.hold` says whether that counts.
+    #: The node that may use the volume, or "". `VolumeRecord.holds` says whether that counts.
     holder: str = ""
-    #: It grows with each new holder, and stays when a hold ends.
+    #: The last number that was issued. It grows with each new holder, and stays when a hold ends.
     holder_number: int = 0
     line: Line = FIRST_LINE
     #: The former `standby` of an activated volume, until its store knows of the activation.
     followed: str = ""
     #: The node id of the third replica, which gets every write and has no vote. 0 for none.
     follower: int = 0
+    #: The node that holds the volume beside `holder`, or "". Its number is `holder_number`.
+    second_holder: str = ""
+    #: The number of `holder` if it has or had a second holder beside it. Otherwise 0.
+    shared_number: int = 0
 
     def __post_init__(self) -> None:
         assert self.id > 0 and self.counter > 0, self
         assert self.members == tuple(sorted(set(self.members))) and self.members, self
         assert self.follower not in self.members, self
+
+    @property
+    def holds(self) -> Holds:
+        """The holds that these marks describe."""
+        if not self.holder:
+            return Holds((), self.holder_number)
+        current = [Hold(self.holder, self.shared_number or self.holder_number)]
+        if self.second_holder:
+            current.append(Hold(self.second_holder, self.holder_number))
+        return Holds(tuple(current), self.holder_number, bool(self.shared_number))
 
     @property
     def named(self) -> tuple[int, ...]:

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from repl.core.model.failover import FailoverMessage
 from repl.core.model.fitness import Probe
 from repl.core.model.growth import GrowthJob
+from repl.core.model.holder import Dismissal
 from repl.core.model.pins import PinTable
 from repl.core.model.record import VolumeRecord
 from repl.core.model.snapshot_jobs import SnapshotJob
@@ -156,6 +157,7 @@ class Outbox:
         "copies",
         "cut_device_off",
         "disk",
+        "dismissal",
         "drop",
         "forget",
         "growth",
@@ -199,6 +201,8 @@ class Outbox:
         self.abandon_clients = False
         #: Requests of disconnected clients that were never carried out. Release their payloads.
         self.forget: list[Op] = []
+        #: The holder whose connections are to be closed, while those of another one stay open.
+        self.dismissal: Dismissal | None = None
         #: Writes that fail with EIO, by the partial-write rule. None while there is none.
         self.rejected: list[Op] | None = None
         #: Connections to close: (peer, reason, ending).
@@ -250,5 +254,7 @@ class Outbox:
         if self.notes or self.changed or self.wake_s or self.resized or self.cut_device_off:
             return False
         if self.rejected or self.messages or self.verify or self.snapshots or self.growth:
+            return False
+        if self.dismissal is not None:
             return False
         return self.commit is None and self.keep is None and self.probe is None and not self.closed

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, Bitmap
 from repl.core.model.coverage import EXTENT_SHIFT
-from repl.core.model.holder import Hold
+from repl.core.model.holder import Hold, Holds
 from repl.core.model.lineage import Generation, Line, Lineage, mark_answered, with_lines
 
 #: Size limit of a dirty bitmap. Larger volumes use a larger block size to stay within it.
@@ -120,7 +120,7 @@ class VolumeRecord:
     moved_to: str = ""
     #: The id of the generation in which it did, until it is known to have stored that. Then 0.
     move_generation: int = 0
-    #: The number of a holder whose acknowledged writes this replica may have lost with its power.
+    #: The last number of holds whose acknowledged writes this replica may have lost with its power.
     voided_holder: int = 0
     #: With three replicas: which of the two other nodes is the peer. Otherwise empty.
     peer_name: str = ""
@@ -146,13 +146,24 @@ class VolumeRecord:
         return bool(self.lineage) and self.lineage[0].follower == self.node_id
 
     @property
-    def hold(self) -> Hold:
-        """The current hold. One that a power loss has voided names no node."""
+    def is_held(self) -> bool:
+        """Whether a node or a fence holds the volume."""
         if not self.lineage:
-            return Hold()
+            return False
         current = self.lineage[0]
-        is_void = current.holder_number == self.voided_holder
-        return Hold("" if is_void else current.holder, current.holder_number)
+        return bool(current.holder) and current.holder_number != self.voided_holder
+
+    @property
+    def holds(self) -> Holds:
+        """The current holds. Those that a power loss has voided are left out."""
+        if self.is_held:
+            return self.lineage[0].holds
+        return Holds((), self.lineage[0].holder_number if self.lineage else 0)
+
+    @property
+    def hold(self) -> Hold:
+        """The oldest of the current holds. It names no node if there is none."""
+        return self.holds.first
 
     @property
     def line(self) -> Line:
@@ -201,7 +212,7 @@ class VolumeRecord:
         voids_hold = rebooted and not self.clean and self.hold.node
         return replace(
             self,
-            voided_holder=self.hold.number if voids_hold else self.voided_holder,
+            voided_holder=self.holds.last_number if voids_hold else self.voided_holder,
             clean=False,
             is_eager=False,
             boot_id=boot_id,

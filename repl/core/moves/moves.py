@@ -258,6 +258,8 @@ class Moves(Feature):
             return volume.reason("move-needs-repair")
         elif lacking := self._snapshots.exchange.lacking_on_guest():
             return guest.reason("newcomer-lacks-snapshots", names=lacking)
+        elif not volume.hooks.may_join(guest):
+            return guest.reason("newcomer-forgets-marks")
         is_changing = volume.is_changing_generation and not self._is_frozen
         is_changing = is_changing or self._holder.has_command
         is_held = (

@@ -6,6 +6,15 @@ TEMPLATES = {
     "held": "{holder} holds {volume}, and a volume is attached on one node at a time "
     "→ unmount and detach it on {holder}; if {holder} is dead, repeat the command with "
     "--take-over, which loses the writes that {holder} has not synced",
+    "held-by-two": "{holder} and {second} both hold {volume}, for a migration "
+    "→ wait until it has ended; if it has failed, detach {volume} on the node without the guest; "
+    "if that node is dead, on the other one:  replctl attach {volume} --take-over",
+    "no-holder-to-join": "{holder} does not hold {volume}, so no guest can migrate from there "
+    "→ check the name of the source; it must have attached {volume} with --hold: " + STATUS,
+    "keeps-one-holder": "{peer} runs a version of repld that would forget a second holder "
+    "→ upgrade {peer}, then repeat the command",
+    "newcomer-forgets-marks": "{peer} runs a version of repld that would forget the holder; "
+    "upgrade {peer}",
     "held-fenced": "{holder} is fenced off {volume}, and the fence holds the volume "
     "→ wait until Kubernetes has deleted that attachment; or repeat the command with --take-over",
     "used-by-clients": "{node} serves it to other clients: {names:, } → stop them; or close them "

@@ -12,10 +12,12 @@ from repl.core.volume import Volume
 _TICKET: Final = re.compile(r"([0-9a-f]{1,16})-([0-9]{1,19})-([0-9]{1,19})")
 
 
-def issue(volume: Volume) -> str:
-    """Return the ticket of the volume's present holder."""
+def issue(volume: Volume, node: str) -> str:
+    """Return the ticket of a node whose hold is stored."""
     record = volume.stored_record
-    return f"{record.volume_id:x}-{record.hold.number}-{record.generation.counter}"
+    hold = record.holds.of(node)
+    assert hold is not None, "a ticket for a node without a hold"
+    return f"{record.volume_id:x}-{hold.number}-{record.generation.counter}"
 
 
 def judge(volume: Volume, node: str, text: str) -> Verdict:

@@ -355,7 +355,7 @@ class ServedVolume:
         if self.forwarding is not None:
             self.forwarding.on_volume_changed()
             backend = self.forwarding.backend
-            if backend.clients and self._engine and self._engine.volume.record.hold.node:
+            if backend.clients and self._engine and self._engine.volume.record.is_held:
                 self._loop.call_soon(backend.abandon_clients)
             core = None if self._engine is None else self._engine.volume
             if core and core.query(queries.settled_peer) != self.forwarding.peer_name:
@@ -431,7 +431,7 @@ class ServedVolume:
         if engine.volume.serving or backend is not None:
             self._tally.count_attached()
         if backend is None:
-            engine.add_client(connection)
+            engine.add_client(connection, holder[0] if holder else "")
         else:
             backend.add_client(connection, client.primary_only)
 

@@ -12,6 +12,7 @@ HOME = Sight("alpha", 1, is_primary=False, is_chosen=False, is_ready=True)
 AWAY = replace(HOME, generation=2, is_primary=True)
 DOWN = replace(AWAY, is_ready=False)
 CHOSEN = replace(AWAY, is_chosen=True)
+MIGRATED = replace(AWAY, has_migrated=True)
 
 
 def attempts(sights, until_s=200):
@@ -37,6 +38,9 @@ CASES = {
     "a choice ends with the role": ({0: CHOSEN, 1: HOME, 10: AWAY, 41: HOME}, [40]),
     "a choice ends with the hold": ({0: CHOSEN, 1: None, 2: DOWN, 10: AWAY, 41: HOME}, [40]),
     "released": ({0: DOWN, 1: AWAY, 20: None}, []),
+    "migrated to the secondary": ({0: None, 10: MIGRATED, 41: HOME}, [40]),
+    "a further migration begins": ({0: MIGRATED, 20: None}, []),
+    "a choice after a migration": ({0: MIGRATED, 5: replace(MIGRATED, is_chosen=True)}, []),
     "another holder": ({0: DOWN, 1: replace(AWAY, holder="gamma")}, []),
 }
 

@@ -36,7 +36,7 @@ class Pair:
     def acquire(self, name="gamma", **options):
         assert self.tell(self.alpha, Acquire(name, **options)) == ""
         record = self.alpha.core.record
-        return Ticket(record.hold, record.volume_id, record.generation.counter)
+        return Ticket(record.holds.of(name), record.volume_id, record.generation.counter)
 
     def judge(self, node, ticket):
         """Return the first verdict's code that is not a passing one."""

@@ -88,6 +88,12 @@ class DeviceWriter:
         wait_for(lambda: self.error or self.acknowledged >= goal, DEADLINE_S, "further writes")
         assert self.error is None
 
+    def stop(self, deadline_s: float) -> None:
+        """Wait for the write in flight, and close the device."""
+        self._stop.set()
+        self._thread.join(deadline_s)
+        assert not self._thread.is_alive(), "a write does not end"
+
     def __enter__(self) -> DeviceWriter:
         self._thread.start()
         return self

@@ -119,6 +119,9 @@ class GatewayPort(ClientPort):
             # A frozen process finds the end of the connection right behind its last requests.
             self._in_turn(lambda: self._notice([session]))
 
+    def close(self, client: Client) -> None:
+        client.leave()
+
     def _end_session(self, client: Client) -> Session:
         self.clients.remove(client)
         session = self._sessions.pop(client)

@@ -1603,14 +1603,15 @@ MUTANTS: tuple[Mutant, ...] = (
             (
                 "confirm-a-fence-that-leaves-the-hold",
                 "Holding.fence",
-                "volume.record.hold.after_fence(meant)",
-                "volume.record.hold",
+                "volume.record.holds.after_fence(meant, self._new_number())",
+                "volume.record.holds",
             ),
             (
                 "admit-any-holder",
                 "Holding.judge_client",
-                "if hold == ticket.hold and hold.node:",
-                "if hold.node:",
+                "if is_held:",
+                "if holds.current and not volume.is_withheld:\n            return granted()\n"
+                "        if is_held:",
             ),
             (
                 "keep-the-holder-through-a-power-loss",

@@ -151,7 +151,10 @@ def _generation_line(entry: dict[str, Any]) -> str:
     if entry["standby"]:
         line += " standby"
     if entry["holder"]:
-        line += f" holder {entry['holder']} number {entry['holder_number']}"
+        number = entry.get("shared_number") or entry["holder_number"]
+        line += f" holder {entry['holder']} number {number}"
+    if entry.get("second_holder"):
+        line += f" and {entry['second_holder']} number {entry['holder_number']}"
     return f"{line} ({entry['permit']})" if entry["permit"] else line
 
 

@@ -31,7 +31,7 @@ from repl.core.model.record import (
 from repl.disk.replica.metadata.record_json import FormatError, from_json, to_json
 from repl.disk.replica.stamp import Stamp
 
-FORMAT_VERSION = 12
+FORMAT_VERSION = 13
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
@@ -305,6 +305,8 @@ def _migrate(fields: Any, version: int) -> None:
     if version < 12 and isinstance(record := fields.get("facts"), dict):
         record["peer_name"] = ""
         _add_to_each(record.get("lineage"), {"follower": 0})
+    if version < 13 and isinstance(record := fields.get("facts"), dict):
+        _add_to_each(record.get("lineage"), {"second_holder": "", "shared_number": 0})
 
 
 def _add_to_each(objects: Any, keys: dict[str, Any]) -> None:

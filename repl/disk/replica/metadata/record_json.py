@@ -11,6 +11,7 @@ import dataclasses
 import enum
 from typing import Any, TypeVar
 
+from repl.core.model.holder import are_marks_possible
 from repl.core.model.lineage import Generation
 from repl.core.model.record import VolumeRecord
 from repl.system.typed_json import JsonReader, Mismatch, field_types
@@ -53,6 +54,9 @@ def _check_generation(fields: dict[str, Any], where: str) -> None:
         raise FormatError(f"{where}.members is not an ascending, non-empty list of node ids")
     if fields["follower"] in members:
         raise FormatError(f"{where}.follower is a member too")
+    marks = (fields[key] for key in ("holder", "holder_number", "second_holder", "shared_number"))
+    if not are_marks_possible(*marks):
+        raise FormatError(f"{where} has holders and numbers that do not fit together")
 
 
 def _check_record(fields: dict[str, Any], where: str) -> None:

@@ -190,13 +190,15 @@ class Duties:
         by = ""
         if is_primary:  # the status may follow the promotion's reply
             by, worker.promoted_by = worker.promoted_by, ""
-        if (holder := status.get("holder")) and holder["node"] != self._node:
+        holder = None if status.get("second_holder") else status.get("holder")
+        if holder is not None and holder["node"] != self._node:
             is_chosen = bool(by) and not by.startswith(BY)
             replicas = status.get("replicas")
             has_data = not replicas or holder["node"] in replicas["in_sync"]
             is_ready = _is_sound(status) and has_data and may_take(view, entry, holder["node"])
             generation = status["generation"]["counter"]
-            sight = Sight(holder["node"], generation, is_primary, is_chosen, is_ready)
+            has_migrated = status.get("has_migrated", False)
+            sight = Sight(holder["node"], generation, is_primary, is_chosen, is_ready, has_migrated)
         if not homing.observe(now_s, sight) or name in self.running:
             return
         verify = unfinished_verify(status)

@@ -11,10 +11,11 @@ from typing import Final
 
 import repl
 from repl.api import progress
-from repl.api.schema import VolumeStatus
+from repl.api.schema import HolderStatus, VolumeStatus
 from repl.api.status import (
     failover_blockers,
     has_diverged,
+    holders_of,
     is_connected,
     is_in_charge,
     is_in_sync,
@@ -150,7 +151,8 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         next=_next_step(status),
         services=services["state"] if services and services["state"] != "none" else "",
         user=_user_of(status),
-        holder=_holder_of(status),
+        holder=_node_of(status.get("holder")),
+        second_holder=_node_of(status.get("second_holder")),
         move=move["state"] if move else "",
         move_why=move.get("why", "") if move else "",
         fetched_bytes=snapshots["used_bytes"]
@@ -278,8 +280,7 @@ def _next_step(status: VolumeStatus) -> str:
     return step if len(step) <= STEP_CHARACTERS_MAX else f"replctl status {status['name']}"
 
 
-def _holder_of(status: VolumeStatus) -> str:
-    holder = status.get("holder")
+def _node_of(holder: HolderStatus | None) -> str:
     return holder["node"] if holder else ""
 
 
@@ -294,8 +295,8 @@ def _user_of(status: VolumeStatus) -> str:
         return f"clients hold it: {', '.join(status['client_names'][:8])}"
     if is_service:
         return ""
-    if holder := _holder_of(status):
-        return f"it is {describe_hold(holder)}"
+    if holders := " and ".join(each["node"] for each in holders_of(status)):
+        return f"it is {describe_hold(holders)}"
     return "it is attached" if status.get("attachment") else ""
 
 

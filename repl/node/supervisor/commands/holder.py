@@ -11,7 +11,7 @@ from repl.cluster.catalogue.entries import NodeState
 from repl.config.addresses import Address
 from repl.config.settings import Config, PeerSettings
 from repl.link import preamble
-from repl.messages.errors import NoSuchThing, Refused
+from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import current_record
 from repl.node.supervisor.commands.call import Call, handles
@@ -29,6 +29,8 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
     if call.member and call.member.copy.view().state_of(command.node) is NodeState.REMOVED:
         why, advice = f"{command.node} is removed", f"replctl node resume {command.node}"
         raise Refused(what, why, advice, code="ATTACH_IMPOSSIBLE")
+    if command.beside:
+        _check_migration(call, command, what)
     if primary := await primary_elsewhere(call):
         return await call.remote_nodes.run(primary, command, name, caller_fd=call.caller_fd)
     if config.volumes[name].is_creating or call.worker.is_closing:
@@ -41,6 +43,11 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
         advice = f"use it on {me}, or take that service out of its `start`"
         raise Refused(what, why, advice, code="VOLUME_HELD")
     record = current_record(Path(config.node.control).parent, name)
+    if record is not None and command.beside:
+        why = f"{me} has it attached without a hold, as {record.device}, and no node can join that"
+        advice = f"stop the guest, then on {me}:  replctl detach {name}"
+        advice += f" && replctl attach {name} --hold"
+        raise Refused(what, why, advice, code="VOLUME_HELD")
     if record is not None and not command.force:
         advice = f"unmount and detach it on {me}; or repeat the command with --take-over, which "
         advice += f"loses the writes that {me} has not synced"
@@ -50,6 +57,28 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
         # A monitor of an older release would reconnect once the hold has ended.
         record.guardian.signal(record.force_signal)
     return result
+
+
+def _check_migration(call: Call, command: Acquire, what: str) -> None:
+    """Raise ReplError if `beside` is misused, or if a node of the volume would not keep it."""
+    if command.force:
+        why = "`beside` keeps the other node's hold, and `force` ends it"
+        raise UsageError(what, why, "leave out one of the two")
+    if command.beside == command.node:
+        why = f"{command.node} cannot hold it beside itself"
+        raise UsageError(what, why, "name the node that the guest comes from")
+    nodes = sorted([call.config.node.name, *call.config.peers])
+    if command.beside not in nodes:
+        why = f"there is no node {command.beside!r}; the nodes are: {', '.join(nodes)}"
+        raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
+    if call.member is None:
+        return
+    # The primary checks the peers that are connected. The catalogue also knows those that are down.
+    view = call.member.copy.view()
+    reporting = [node for node in call.member.locate(call.name) if node in view.reports]
+    if old := view.older_than_0_5(reporting):
+        why = f"{old[0]} runs a version of repld that would forget a second holder"
+        raise Refused(what, why, f"upgrade {old[0]}, then repeat the command", code="PEER_TOO_OLD")
 
 
 @handles(Release)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -36,6 +36,19 @@ LOOK_S: Final = 2.0
 
 #: Runs a command of the whole node on the named node, which may be this one.
 RunOn = Callable[[str, Command], Awaitable[JsonObject]]
+
+
+@contextlib.asynccontextmanager
+async def frozen_on_all(
+    holders: Sequence[HolderStatus], volume: str, run_on: RunOn
+) -> AsyncIterator[FreezeOutcome]:
+    """Do as `frozen_on` for each holder. In a migration, either of the two may be writing."""
+    outcome = FreezeOutcome()
+    async with contextlib.AsyncExitStack() as thaws:
+        parts = [await thaws.enter_async_context(frozen_on(it, volume, run_on)) for it in holders]
+        yield outcome
+    outcome.has_filesystem = all(part.has_filesystem for part in parts)
+    outcome.doubts[:0] = [doubt for part in parts for doubt in part.doubts]
 
 
 @contextlib.asynccontextmanager

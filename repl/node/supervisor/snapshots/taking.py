@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.api.commands import SnapshotDelete, SnapshotHold, SnapshotRelease
+from repl.api.status import holders_of
 from repl.config.settings import VolumeSettings
 from repl.messages.errors import Refused, ReplError
 from repl.messages.fences import fenced_node
@@ -22,7 +23,7 @@ from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots import freezing
 from repl.node.supervisor.snapshots.freezing import FREEZE_S, FreezeOutcome
-from repl.node.supervisor.snapshots.holder_freezes import RunOn, frozen_on
+from repl.node.supervisor.snapshots.holder_freezes import RunOn, frozen_on_all
 from repl.node.supervisor.worker_process import WorkerProcess
 
 #: How long each of the two programs may run.
@@ -89,11 +90,12 @@ async def take(
 async def _freeze(
     subject: Subject, thaws: contextlib.AsyncExitStack, run_on: RunOn
 ) -> FreezeOutcome:
-    site, holder = subject.services.site, (await subject.worker.await_volume()).get("holder")
-    if holder is not None and (fenced := fenced_node(holder["node"])):
+    site = subject.services.site
+    holders = holders_of(await subject.worker.await_volume())
+    if holders and (fenced := fenced_node(holders[0]["node"])):
         outcome = FreezeOutcome(doubts=[f"{fenced} was fenced off it"])
-    elif holder is not None:
-        outcome = await thaws.enter_async_context(frozen_on(holder, site.volume, run_on))
+    elif holders:
+        outcome = await thaws.enter_async_context(frozen_on_all(holders, site.volume, run_on))
     elif site.attachment() is None:
         outcome = FreezeOutcome()
     else:
@@ -106,7 +108,7 @@ async def _freeze(
             raise _failure(subject, f"its filesystem cannot be frozen: {why}") from error
 
     def check_holder() -> None:
-        if subject.worker.last_volume().get("holder") != holder:
+        if holders_of(subject.worker.last_volume()) != holders:
             outcome.doubts.append("its holder has changed meanwhile")
 
     thaws.callback(check_holder)

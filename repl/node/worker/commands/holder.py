@@ -25,13 +25,16 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
         names = [name for name in served.client_names() if not is_holder_client(name)]
         if served.forwarding is not None and served.forwarding.backend.gateway.peer_clients:
             names.append("clients of the other node")
-        action = actions.Acquire(command.node, command.force, command.stale, tuple(names[:8]))
+        action = actions.Acquire(
+            command.node, command.force, command.stale, tuple(names[:8]), command.beside
+        )
         verdict = await call.ask(action)
-        hold = volume.stored_record.hold
-        if verdict.ok and hold.node != command.node:
+        if not verdict.ok:
+            return verdict
+        hold = volume.stored_record.holds.of(command.node)
+        if hold is None:
             return refused("VOLUME_BUSY", reason("changing"))
-        if verdict.ok:
-            result.update(number=hold.number, ticket=tickets.issue(volume))
+        result.update(number=hold.number, ticket=tickets.issue(volume, command.node))
         return verdict
 
     what = f"Cannot attach {served.name} on {command.node}"
@@ -66,4 +69,4 @@ async def admit(call: Call, command: Admit) -> JsonObject:
     if verdict.code == "VOLUME_BUSY" and volume.is_resting:
         call.data_path.run_turn(volume.rest.wake)  # the device asks again, and that needs a lease
     require_granted(f"{call.here} does not serve {command.node}", verdict)
-    return {"size_bytes": volume.served_bytes, "ticket": tickets.issue(volume)}
+    return {"size_bytes": volume.served_bytes, "ticket": tickets.issue(volume, command.node)}

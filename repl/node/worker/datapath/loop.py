@@ -44,6 +44,7 @@ from repl.core import wire
 from repl.core.actions import VolumeAction
 from repl.core.model.failover import FailoverMessage, PacemakerView, RegisterResult
 from repl.core.model.fitness import Ailment
+from repl.core.model.holder import Dismissal
 from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
 from repl.core.model.pins import PinTable
 from repl.core.model.states import Ending
@@ -385,14 +386,17 @@ class DataPath:
 
     # Clients (nbdserver's Backend).
 
-    def add_client(self, connection: Connection) -> None:
-        """Serve a negotiated client, once no request of a closed connection can take effect."""
+    def add_client(self, connection: Connection, holder: str = "") -> None:
+        """Serve a negotiated client, once no request of a closed connection can take effect.
+
+        `holder` is the node of a holder's device.
+        """
         if not self.volume.serving:
             connection.abandon("this node is not primary any more")
             return
         self.clients.add(connection)
         self.lane.watch(connection)
-        self._reconnect_barrier.begin(connection)
+        self._reconnect_barrier.begin(connection, holder)
         self._on_change()
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
@@ -638,6 +642,8 @@ class DataPath:
             self._applier.sync_asked()
         if box.abandon_clients or box.forget:
             self._abandon(box)
+        if box.dismissal is not None:
+            self._dismiss(box.dismissal)
         if box.rejected is not None:
             self._reject(cast("list[Request]", box.rejected))
         for name, reason, ending in box.drop:
@@ -772,6 +778,13 @@ class DataPath:
             if connection is not None:
                 connection.abandon("the volume is not served here any more")
                 connection.reply(request)
+
+    def _dismiss(self, dismissal: Dismissal) -> None:
+        def report() -> None:
+            on_dismissed = self.volume.holding.on_dismissed
+            self._loop.call_soon(self.run_turn, lambda: on_dismissed(dismissal))
+
+        self._reconnect_barrier.dismiss(dismissal.node, "its hold is ending", report)
 
     def _reject(self, requests: list[Request]) -> None:
         for request in requests:
