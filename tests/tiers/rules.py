@@ -69,6 +69,7 @@ ALONE = (
     "e2e/csi/test_pods.py",
     "e2e/systemd/test_init_system.py",
     "e2e/systemd/test_cluster_systemd.py",
+    "e2e/systemd/test_host_storage.py",
     "e2e/systemd/test_debian_package.py",
     "deploy/test_systems.py",
 )
@@ -87,6 +88,7 @@ FOR_RELEASE = (
 UNDIVIDED = (
     "e2e/csi/test_pods.py",
     "e2e/systemd/test_debian_package.py",
+    "e2e/systemd/test_host_storage.py",
     "e2e/systemd/test_init_system.py",
     "e2e/mounts/test_kernel_nbd.py",
 )
