@@ -446,7 +446,9 @@ class HolderThaw(
     cut: Annotated[str, "the name of the freeze"] = ""
 
 
-class SnapshotExport(Command, verb="snapshot-export", route="", result="id size_bytes older"):
+class SnapshotExport(
+    Command, verb="snapshot-export", route="", result="id size_bytes older doubted"
+):
     """Describe a snapshot that this node can serve."""
 
     name: str

@@ -1095,6 +1095,15 @@ class HoldStatus(TypedDict):
     frozen: Annotated[str, "Why its requests wait or fail; empty if they do not."]
 
 
+class SnapshotDeviceStatus(TypedDict):
+    """A read-only device of a snapshot on this node."""
+
+    volume: Annotated[Word, "The volume's name."]
+    snapshot: Annotated[Word, "The snapshot's name."]
+    device: Annotated[str, "The device's path."]
+    frozen: Annotated[str, "Why its reads wait or fail; empty if they do not."]
+
+
 class MemberStatus(TypedDict):
     """This node in the cluster's catalogue."""
 
@@ -1115,6 +1124,9 @@ class NodeStatus(TypedDict):
     uptime_s: Annotated[float, "How long the daemon has run."]
     events: Annotated[EventCounts, "The counters of events."]
     volumes: Annotated[list[VolumeStatus], "The configured volumes."]
+    snapshot_devices: NotRequired[
+        Annotated[list[SnapshotDeviceStatus], "The snapshots that are attached on this node."]
+    ]
     missing_volumes: NotRequired[
         Annotated[list[ProblemStatus], "One for each peer that dials for volumes that it lacks."]
     ]

@@ -12,7 +12,7 @@ from typing import TextIO
 from repl.api import copies, explanations, headline, health, progress, summaries
 from repl.api.features import replication, serving
 from repl.api.finding import Finding, Level
-from repl.api.schema import PeerStatus, VolumeStatus
+from repl.api.schema import NodeStatus, PeerStatus, VolumeStatus
 from repl.api.status import (
     has_diverged,
     is_connected,
@@ -58,6 +58,7 @@ def render_status(
     if verbose:
         _add_lines(page, cells, details.of_node(node))
     _add_lines(page, cells, explanations.of_node(node))
+    _add_lines(page, cells, _snapshot_devices(node))
     volumes = node["volumes"]
     if worst_first:
         volumes = [volume for volume, _verdict in health.worst_first(volumes)]
@@ -113,6 +114,12 @@ def _add_lines(page: Page, cells: int, lines: Iterable[Line]) -> None:
             page.add(_INDENT + label)
         shown = "" if len(label) > cells else label
         page.add(f"{_INDENT}{shown:{cells}}  ", text, BOLD if label == "Next" else "")
+
+
+def _snapshot_devices(node: NodeStatus) -> Iterable[Line]:
+    for each in node.get("snapshot_devices", ()):
+        text = f"{each['volume']}@{each['snapshot']} is attached read-only as {each['device']}"
+        yield "Snapshot", f"{text}; its reads wait: {each['frozen']}" if each["frozen"] else text
 
 
 def _replicas(node: str, volume: VolumeStatus) -> Iterable[Line]:

@@ -7,11 +7,11 @@ import re
 from functools import lru_cache
 from pathlib import Path
 
-from repl.api.schema import AttachmentStatus, HoldStatus
+from repl.api.schema import AttachmentStatus, HoldStatus, SnapshotDeviceStatus
 from repl.attach.drivers.kernel import KernelDriver
 from repl.attach.drivers.loop_device import binding_of
 from repl.attach.host.mounts import parse_mounts
-from repl.attach.registry import Folder, Phase, Record, folders
+from repl.attach.registry import Folder, Phase, Record, folders, is_snapshot
 from repl.system.boot import shared_boot_id
 
 #: Each status of each volume looks for a record, and making the paths would cost the most.
@@ -45,6 +45,21 @@ def holds_on(run: Path) -> list[HoldStatus]:
         if record.holder and is_current and record.guardian.boot_id == shared_boot_id():
             frozen = record.frozen or ("" if record.guardian.alive else "its monitor has died")
             found.append({"volume": record.volume, "device": record.device, "frozen": frozen})
+    return found
+
+
+def snapshot_devices_on(run: Path) -> list[SnapshotDeviceStatus]:
+    """Return the read-only devices of snapshots."""
+    found: list[SnapshotDeviceStatus] = []
+    for folder in folders(run):
+        record = device_record(run, folder.volume) if is_snapshot(folder.volume) else None
+        if record is None:
+            continue
+        volume, _, snapshot = record.volume.partition("@")
+        frozen = record.frozen if record.guardian.alive else "its monitor has died"
+        found.append(
+            {"volume": volume, "snapshot": snapshot, "device": record.device, "frozen": frozen}
+        )
     return found
 
 

@@ -42,7 +42,7 @@ from repl.node.ipc import Message
 from repl.node.logs import log_event, logger
 from repl.node.supervisor import commands, file_work
 from repl.node.supervisor.arbiter import EtcdArbiter
-from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.attachment_status import attachment_of, snapshot_devices_on
 from repl.node.supervisor.catalogue import advising
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
@@ -424,6 +424,7 @@ class Supervisor:
     def _node_status(self, volumes: Iterable[VolumeStatus]) -> NodeStatus:
         status = self._own_status()
         status["volumes"] = [self._shown(v) for v in volumes if v["name"] in self.workers]
+        status["snapshot_devices"] = snapshot_devices_on(Path(self._config.node.control).parent)
         if self._member is not None:
             status["cluster"] = self._member.status()
         findings = [each.to_entry() for each in health.of_node(status)]

@@ -94,9 +94,13 @@ def test_a_snapshot_is_a_read_only_device_until_it_is_detached():
         with pytest.raises(PermissionError), open(device, "r+b", buffering=0) as file:
             file.write(bytes(512))
         assert attach(beta) == device
+        shown = {"volume": "r0", "snapshot": "old", "device": device, "frozen": ""}
+        assert beta.status()["snapshot_devices"] == [shown]
+        assert device in beta.ctl_ok("status", "r0")
         assert code_of(beta, SnapshotDelete(name="old")) == "SNAPSHOT_IN_USE"
         beta.ctl_ok("detach", NAME)
         assert not link.is_symlink()
+        assert not beta.status()["snapshot_devices"]
         delete(beta, "old")
 
 
