@@ -56,6 +56,10 @@ REASONS: Final = {
         "over 32 clients were busy, or too many requests were in flight",
         "Use fewer connections or shorter queues.",
     ),
+    "backlog": Reason(
+        "a client read its replies more slowly than the disk delivered them",
+        "That is normal for large reads. The client or its network limits the speed.",
+    ),
     "new_writer": Reason(
         "a new client's first write must be ordered after those of earlier connections"
     ),

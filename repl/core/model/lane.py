@@ -45,6 +45,7 @@ class Decline(enum.Enum):
     PIN = "pin"
     LINK = "link"
     LIMIT = "limit"
+    BACKLOG = "backlog"
     NEW_WRITER = "new_writer"
     CONTROL_FRAME = "control_frame"
     CLOSED = "closed"

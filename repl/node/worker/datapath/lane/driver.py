@@ -104,7 +104,7 @@ class LaneDriver:
         self.unavailable = _unavailable(host)
         #: The volume's setting. It may change at any time.
         self.is_enabled = True
-        self.share = LaneShare(self.unavailable or Decline.ROLE)
+        self.share = LaneShare(self.unavailable or Decline.RESTING)
         self._lane: _native.Lane | None = None
         self._handover: Handover
         #: The open streams, by their number and by their connection.
@@ -313,6 +313,9 @@ class LaneDriver:
                 self._close_streams()
                 return True
             if stream.is_lent and not stream.connection.may_lend_input:
+                if isinstance(stream, ClientStream):
+                    has_backlog = not stream.connection.sends_directly
+                    self.share.reason = Decline.BACKLOG if has_backlog else Decline.LIMIT
                 self._handover.withdraw(stream.index)
                 self._resubmit()
                 stream.return_input()

@@ -18,7 +18,7 @@ from repl.core.model.lane import Conditions, Credit, Decline, Journal
 from repl.core.model.outbox import ApplyJob, DiskJob, Op, WriteKind
 from repl.core.volume import Volume
 from repl.core.wire import Type
-from repl.lane.types import Handed, Kind, Outcome
+from repl.lane.types import Handed, Kind, Outcome, Timed
 from repl.node.worker.datapath.client_writes import ClientWriter
 from repl.node.worker.datapath.peer_writes import Applier
 
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 #: A request that has been in the lane for this long goes to Python, which has the timeouts.
 AGE_S_MAX = 0.1
+#: The durations that end with an operation of the disk. The journal has the writes.
+_ON_DISK = (Timed.READ, Timed.SYNC)
 
 
 class Handover:
@@ -100,8 +102,10 @@ class Handover:
         journal = Journal._make(self._rules.journal())
         outcome = Outcome._make(self._rules.outcome())
         self.may_hold_requests = outcome.oldest_age_s >= 0
-        # Not `journal.reads`: those have only begun, which they also do on a disk that hangs.
-        self._disk.ended += outcome.carried + len(journal.written)
+        # Not `journal.reads` or `outcome.carried`: on a disk that hangs, reads still begin, and a
+        # flush with nothing to sync is still answered.
+        reads_and_syncs = [count for timed, count, _ in outcome.durations if timed in _ON_DISK]
+        self._disk.ended += sum(reads_and_syncs) + len(journal.written)
         why = self._volume.catch_up(journal)
         if outcome.oldest_age_s > AGE_S_MAX:
             why = Decline.SLOW

@@ -232,6 +232,38 @@ def test_a_read_that_hangs_in_the_lane_is_no_progress_of_the_disk(
     run_pair(on_disk(setup, "alpha", disk.mount), scenario)
 
 
+def test_a_flush_with_nothing_to_sync_is_no_progress_of_the_disk(setup: Setup) -> None:
+    async def scenario(pair: Pair) -> None:
+        client = await warm_client(pair)
+        await pair.ask(client, FLUSH)
+        alpha = pair.alpha
+        gains = []
+        # Background work of the disk may fall into some of the rounds.
+        while len(gains) < 5:
+            carried = alpha.share.carried
+            ended = alpha.engine.disk.ended
+            await pair.ask(client, FLUSH)
+            if alpha.share.carried > carried:
+                gains.append(alpha.engine.disk.ended - ended)
+        assert min(gains) == 0
+
+    run_pair(setup, scenario)
+
+
+def test_requests_behind_unread_replies_are_put_down_to_that(setup: Setup) -> None:
+    async def scenario(pair: Pair) -> None:
+        client = await warm_client(pair)
+        client.end.pause_reading()
+        client.ask(read(0, MIB), cuts=False)
+        await pair.until(lambda: not client.connection.sends_directly, "the socket is full")
+        before = pair.alpha.share.declined.copy()
+        client.ask(read(0), cuts=False)
+        await pair.until(lambda: pair.alpha.share.declined != before, "Python takes the read")
+        assert pair.alpha.share.declined - before == {Decline.BACKLOG: 1}
+
+    run_pair(dataclasses.replace(setup, has_small_buffers=True), scenario)
+
+
 def test_after_a_pause_a_read_in_the_lane_waits_until_the_peer_confirms(
     setup: Setup, disk: FailingDisk
 ) -> None:
