@@ -20,6 +20,7 @@ VERBS = {
     "delete": "delete:delete",
     "undelete": "delete:undelete",
     "persistent-volumes": "persistent_volumes:persistent_volumes",
+    "guest": "guest:guest",
     "import": "catalogue:import_",
     "node": "catalogue:node",
     "disk": "catalogue:disk",
@@ -88,6 +89,7 @@ TASKS = {
     "Recovery": {
         "undelete, undo": "Get back a deleted volume, or overwritten data.",
         "persistent-volumes": "Bind restored volumes to their claims in Kubernetes.",
+        "guest": "Take the disks of a libvirt guest from a failed node.",
         "resync, splitbrain": "Steer a resync, or keep one of two diverged replicas.",
         "report, metadata": "Collect facts for a bug report.",
     },

@@ -1,0 +1,76 @@
+"""Tell an incoming migration from any other start of a guest.
+
+libvirt calls the hook with `prepare` in both cases. Before a migration it also calls it with
+`migrate`, but that alone proves nothing: after an offline migration, or one that fails early, no
+further call follows, and the next `prepare` is an ordinary start. To mistake that for a migration
+would run the guest on two nodes. So `migrate` leaves a note, and `prepare` checks all of these:
+
+- The XML has the note's token. libvirt discards the XML of a migration that has failed.
+- The guest's stored definition is unchanged. An offline migration stores the XML, with the token.
+- The note is recent, and no earlier `prepare` has seen it.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from repl.libvirt.domain import Domain
+from repl.messages.errors import ReplError
+
+#: Both calls belong to one request to libvirt, which at most probes QEMU between them.
+NOTE_LIFETIME_S: Final = 60.0
+
+
+class Arrivals:
+    """The notes of announced migrations, in `RUN/arriving/UUID`.
+
+    definitions: the folder in which libvirt stores each guest's definition as `NAME.xml`.
+    """
+
+    def __init__(self, run: Path, definitions: Path) -> None:
+        self._folder = run / "arriving"
+        self._definitions = definitions
+
+    def announce(self, domain: Domain) -> str:
+        """Note that a migration of the guest begins, and return its token. Raises ReplError."""
+        token = secrets.token_hex(16)
+        try:
+            note = {"facts": self._facts(domain, token), "time_s": time.monotonic()}
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            (self._folder / domain.uuid).write_text(json.dumps(note))
+        except OSError as error:
+            raise ReplError(
+                f"The migration of the guest {domain.argument} cannot be noted.",
+                f"{error.filename or self._folder}: {error.strerror}",
+                "check that the daemon runs on the destination:  replctl status",
+                code="ATTACH_FAILED",
+            ) from error
+        return token
+
+    def take(self, domain: Domain) -> bool:
+        """Remove the guest's note, and return whether this start is the announced migration."""
+        path = self._folder / domain.uuid
+        try:
+            text = path.read_bytes()
+            path.unlink()
+            note = json.loads(text)
+            is_recent: bool = 0 <= time.monotonic() - note["time_s"] <= NOTE_LIFETIME_S
+            return is_recent and note["facts"] == self._facts(domain, domain.token)
+        except (OSError, ValueError, KeyError, TypeError):
+            return False
+
+    def _facts(self, domain: Domain, token: str) -> dict[str, Any]:
+        """Return what must be the same at both calls. Raises OSError."""
+        # In a wrong folder, no definition would ever seem to change. libvirt makes the folder itself
+        # only for its first guest.
+        self._definitions.parent.stat()
+        try:
+            stored = (self._definitions / f"{domain.name}.xml").stat()
+            definition = [stored.st_ino, stored.st_mtime_ns]
+        except FileNotFoundError:
+            definition = None
+        return {"name": domain.name, "token": token, "definition": definition}

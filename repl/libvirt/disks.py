@@ -1,0 +1,273 @@
+"""Attach, release and take over the volumes of one guest.
+
+Each device is a hold, also on the primary's node, so it outlasts a failover and can be fenced.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from repl.api.client import NODES_AWAY, Client
+from repl.api.cluster_commands import ClusterList
+from repl.api.commands import FailedDevices
+from repl.api.status import holders_of, read_node, read_volume
+from repl.attach import operations
+from repl.attach.holding import Hold
+from repl.attach.registry import LINKS_NAME, Folder, failed_uses, folders, forget_use, note_use
+from repl.libvirt.domain import Domain
+from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.fences import describe_hold
+
+#: The file in an attachment's folder that has the UUID of its guest. It goes with the device.
+GUEST_NAME: Final = "guest"
+#: How many nodes are asked for their failed devices at a time.
+THREADS: Final = 16
+#: How long a guest waits for the daemon and the primaries, as at a boot or during a failover.
+PRIMARY_WAIT_S: Final = 30.0
+POLL_PAUSE_S: Final = 0.3
+
+
+class GuestDisks:
+    """The volumes of a guest, as this node sees them. Each method raises ReplError."""
+
+    def __init__(self, client: Client, run: Path, domain: Domain) -> None:
+        self._client = client
+        self._run = run
+        self._domain = domain
+        #: With a volume's name, this names the guest's use of it in `note_use`.
+        self._use_prefix = f"libvirt/{domain.uuid}/"
+
+    def volumes(self) -> list[str]:
+        """Return the volumes that the guest's XML names."""
+        return self._domain.volumes(self._run / LINKS_NAME)
+
+    def attach(self, *, is_migration: bool) -> None:
+        """Give the guest a new device for each volume.
+
+        All volumes are checked before the first is attached. After a failure, libvirt calls the
+        hook again, and `release` removes the devices that were made.
+        """
+        volumes = self.volumes()
+        if not volumes:
+            return
+        self._await_primaries(volumes)
+        node = read_node(self._client.status())["node"]
+        others = {}
+        for volume in volumes:
+            self._check_device(volume)
+            others[volume] = [each for each in self._holders(volume) if each != node]
+        if is_migration:
+            source = self._only_holder(others)
+            self._check_no_fenced_copy(node, source)
+        else:
+            source = ""
+            self._check_no_other_holder(node, others)
+        for volume in volumes:
+            # An earlier device may have partitions or a cache. This is refused while it is in use.
+            # A migration also ends a hold that a crash has left here, and then joins anew.
+            if is_migration or Folder(self._run, volume).load() is not None:
+                self._detach(volume)
+            operations.attach(self._client, volume, hold=True, beside=source, no_partitions=True)
+            self._claim(volume)
+
+    def release(self) -> list[ReplError]:
+        """Detach the guest's volumes and end this node's holds. Return what has failed.
+
+        The XML has the disks that were plugged in later, and the claims have those that were
+        unplugged. The devices of other guests stay, and so do those that are no holds.
+        """
+        volumes = [
+            folder.volume for folder in folders(self._run) if _guest_of(folder) == self._domain.uuid
+        ]
+        # With such an XML, `attach` has made no device.
+        with contextlib.suppress(UsageError):
+            volumes += [each for each in self.volumes() if each not in volumes]
+        failures = []
+        for volume in volumes:
+            try:
+                self._check_device(volume)
+            except Refused:
+                continue
+            try:
+                self._detach(volume)
+            except NoSuchThing:
+                continue
+            except ReplError as error:
+                failures.append(error)
+                forget_use(self._run, self._use_prefix + volume)
+        for target in failed_uses(self._run):
+            if target.startswith(self._use_prefix):
+                forget_use(self._run, target)
+        return failures
+
+    def take_over(self) -> None:
+        """Make this node the only holder of each volume. A device that it has keeps working."""
+        volumes = self.volumes()
+        self._await_primaries(volumes)
+        node = read_node(self._client.status())["node"]
+        # A volume that is missing or in use here stops the command before it has fenced any node.
+        for volume in volumes:
+            self._client.volume(volume)
+            self._check_device(volume)
+        for volume in volumes:
+            Hold(self._client, volume, node, force=True, stale=0).acquire()
+
+    def _await_primaries(self, volumes: list[str]) -> None:
+        """Wait a while until each volume has a primary. If one has none, the next step says why."""
+        deadline_s = time.monotonic() + PRIMARY_WAIT_S
+        for volume in volumes:
+            while not self._has_primary(volume) and time.monotonic() < deadline_s:
+                time.sleep(POLL_PAUSE_S)
+
+    def _has_primary(self, volume: str) -> bool:
+        try:
+            return read_volume(self._client.volume(volume))["export"]["primary"] is not None
+        except ReplError as error:
+            if isinstance(error, DaemonUnreachable) or error.code in NODES_AWAY:
+                return False
+            raise
+
+    def _holders(self, volume: str) -> list[str]:
+        return [hold["node"] for hold in holders_of(read_volume(self._client.volume(volume)))]
+
+    def _check_device(self, volume: str) -> None:
+        """Raise Refused if this node has a device of the volume that is not for this guest."""
+        folder = Folder(self._run, volume)
+        record = folder.load()
+        if record is None:
+            return
+        guest = _guest_of(folder)
+        if guest and guest != self._domain.uuid:
+            raise self._used_by(volume, guest)
+        if not record.holder:
+            raise Refused(
+                f"The guest {self._domain.argument} cannot use {volume}.",
+                "this node has attached it without a hold, and a failover would end that device",
+                f"stop its users, and start the guest again after:  replctl detach {volume}",
+                code="DEVICE_IN_USE",
+            )
+
+    def _check_no_other_holder(self, node: str, others: dict[str, list[str]]) -> None:
+        held = [
+            f"{volume} is {describe_hold(holder)}"
+            for volume, holders in others.items()
+            for holder in holders
+        ]
+        if held:
+            guest = self._domain.argument
+            raise Refused(
+                f"The guest {guest} cannot start on {node}.",
+                ", and ".join(held),
+                "if the guest runs there, migrate it or shut it down. If that node has failed, "
+                f"take the disks over, which loses the guest's unsynced writes. On {node}:  "
+                f"replctl guest take-over {guest}",
+                code="VOLUME_HELD",
+            )
+
+    def _only_holder(self, others: dict[str, list[str]]) -> str:
+        """Return the one other node that holds all volumes, as a source does. Raises Refused."""
+        guest = self._domain.argument
+        what = f"The guest {guest} cannot migrate to this node."
+        for volume, holders in others.items():
+            if not holders:
+                raise Refused(
+                    what,
+                    f"no other node holds {volume}, so the guest's device has failed or is no hold",
+                    f"shut the guest down, and start it again:  virsh start {guest}",
+                    code="HOLD_LOST",
+                )
+        nodes = sorted({holder for holders in others.values() for holder in holders})
+        if len(nodes) > 1:
+            raise Refused(
+                what,
+                f"its volumes are attached on several nodes: {', '.join(nodes)}",
+                "wait until the other migration has ended. If one of those nodes has failed, run "
+                f"this on the node where the guest runs:  replctl guest take-over {guest}",
+                code="VOLUME_HELD",
+            )
+        return nodes[0]
+
+    def _check_no_fenced_copy(self, node: str, holder: str) -> None:
+        """Raise Refused if the guest also exists on a node that has lost its disks.
+
+        libvirt does not name a migration's source. If it were that node, the old guest would get
+        a working disk beside the new one.
+        """
+
+        def has_fenced_copy(name: str) -> bool:
+            try:
+                failed = self._client.run(FailedDevices(node=name)).get("targets", {})
+            except ReplError:
+                return False  # a node that has just failed must not prevent every migration
+            return any(target.startswith(self._use_prefix) for target in failed)
+
+        listed = self._client.run(ClusterList())["nodes"]
+        names = [each["name"] for each in listed if each["up"]]
+        names = [name for name in names if name not in (node, holder)]
+        with ThreadPoolExecutor(THREADS) as pool:
+            answers = list(pool.map(has_fenced_copy, names))
+        for name, is_found in zip(names, answers, strict=True):
+            if is_found:
+                guest = self._domain.argument
+                raise Refused(
+                    f"The guest {guest} cannot migrate to this node.",
+                    f"{holder} holds its volumes, and an older copy of it is left on {name}",
+                    f"end that copy, whose disks have failed. On {name}:  virsh destroy {guest}",
+                    code="HOLD_LOST",
+                )
+
+    def _detach(self, volume: str) -> None:
+        """Remove this node's device and its hold, if it has them."""
+        try:
+            result = operations.detach(self._client, volume)
+        except Refused as refusal:
+            if refusal.code == "NOT_ATTACHED":
+                return
+            raise
+        for warning in result.get("warnings", ()):
+            raise ReplError(
+                f"{volume} is detached, but not released.",
+                warning,
+                f"replctl status {volume}",
+                code="VOLUME_HELD",
+            )
+
+    def _claim(self, volume: str) -> None:
+        """Record that the device is this guest's. Of two guests that start at once, one fails."""
+        folder = Folder(self._run, volume)
+        try:
+            # A symbolic link gets its name and its content in one step.
+            (folder.path / GUEST_NAME).symlink_to(self._domain.uuid)
+            # Unlike the link, this outlives a device that fails.
+            forget_use(self._run, self._use_prefix + volume)
+            if (record := folder.load()) is not None:
+                note_use(self._run, self._use_prefix + volume, record)
+        except FileExistsError:
+            raise self._used_by(volume, _guest_of(folder)) from None
+        except OSError as error:
+            raise ReplError(
+                f"{volume} could not be attached.",
+                f"{folder.path}: {error.strerror}",
+                f"see {folder.log_path}",
+                code="ATTACH_FAILED",
+            ) from error
+
+    def _used_by(self, volume: str, other_uuid: str) -> Refused:
+        return Refused(
+            f"The guest {self._domain.argument} cannot use {volume}.",
+            f"it is attached on this node for the guest with the UUID {other_uuid}",
+            f"shut that guest down. If it no longer uses the volume:  replctl detach {volume}",
+            code="DEVICE_IN_USE",
+        )
+
+
+def _guest_of(folder: Folder) -> str:
+    """Return the UUID of the guest for which the hook has made the device, or ""."""
+    try:
+        return str((folder.path / GUEST_NAME).readlink())
+    except OSError:
+        return ""

@@ -1,0 +1,227 @@
+"""`replctl guest`: the hook joins a holder only for a migration, and never takes a volume over."""
+
+import io
+import os
+import sys
+
+import pytest
+
+from repl.attach import operations
+from repl.attach.host.processes import ProcessId
+from repl.attach.registry import Folder, Phase, Record, failed_uses
+from repl.libvirt import disks
+from repl.messages.errors import Refused
+from tests.cli import recorded
+from tests.libvirt.domains import OTHER_UUID, UUID, disk, domain_xml
+
+
+class Host:
+    """The node alpha with the volumes a and b. Its devices are only records."""
+
+    def __init__(self, run, daemon, replctl, monkeypatch):
+        self.run = run
+        self._daemon = daemon
+        self._replctl = replctl
+        self._monkeypatch = monkeypatch
+        #: The options with which each volume was attached.
+        self.attached = {}
+        #: The volumes whose `detach` is refused.
+        self.busy = set()
+        monkeypatch.setattr(operations, "attach", self._attach)
+        monkeypatch.setattr(operations, "detach", self._detach)
+        self.set_holders(a=[], b=[])
+        nodes = [{"name": name, "up": True} for name in ("alpha", "beta", "gamma")]
+        daemon.on("GET", "/v1/cluster", (200, {"nodes": nodes}))
+
+    def set_holders(self, **holders):
+        volumes = []
+        for name, nodes in holders.items():
+            holds = [{"node": node, "number": 1} for node in nodes] + [None, None]
+            second = holds[1] and holds[1] | {"since_s": 1.0}
+            volumes.append(recorded.volume(name, holder=holds[0], second_holder=second))
+        self._daemon.serve_status(recorded.status(*volumes))
+
+    def add_device(self, volume, holder=1):
+        folder = Folder(self.run, volume)
+        folder.path.mkdir(parents=True)
+        monitor = ProcessId.of(os.getpid())
+        folder.save(Record(volume, "fuse", monitor, "attach", Phase.ATTACHED, holder=holder))
+
+    def devices(self):
+        return [name for name in "ab" if Folder(self.run, name).load()]
+
+    def _attach(self, _client, volume, **options):
+        self.attached[volume] = options
+        self.add_device(volume)
+
+    def _detach(self, _client, volume):
+        if volume in self.busy:
+            raise Refused(f"{volume} is in use.", code="DEVICE_IN_USE")
+        if volume not in self.devices():
+            raise Refused(f"{volume} is not attached.", code="NOT_ATTACHED")
+        Folder(self.run, volume).remove()
+        return {}
+
+    def xml(self, volumes="ab", **options):
+        return domain_xml(*(disk(self.run / "devices" / name) for name in volumes), **options)
+
+    def hook(self, operation, xml=None):
+        self._monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(xml or self.xml())))
+        return self._replctl("guest", "hook", operation, "--definitions", str(self.run))
+
+    def migrate_in(self):
+        return self.hook("prepare", self.hook("migrate").out.encode())
+
+
+@pytest.fixture
+def host(tmp_path, daemon, replctl, monkeypatch):
+    return Host(tmp_path, daemon, replctl, monkeypatch)
+
+
+@pytest.mark.parametrize("operation", ["migrate", "prepare", "release"])
+def test_guest_without_volumes_needs_no_daemon_and_keeps_its_xml(host, daemon, operation):
+    result = host.hook(operation, domain_xml(disk("/dev/sda")))
+    assert (result.exit_status, result.out, daemon.requests) == (0, "", [])
+
+
+def test_start_attaches_each_volume_as_a_hold_without_partitions(host):
+    host.set_holders(a=[], b=["alpha"])
+    assert host.hook("prepare").exit_status == 0
+    options = {"hold": True, "beside": "", "no_partitions": True}
+    assert host.attached == {"a": options, "b": options}
+
+
+@pytest.mark.parametrize("holders", [["beta"], ["beta", "alpha"], ["alpha", "beta"]])
+def test_start_attaches_nothing_while_another_node_holds_one_volume(host, holders):
+    host.set_holders(a=[], b=holders)
+    result = host.hook("prepare")
+    assert (result.exit_status, host.attached) == (5, {})
+    assert "[VOLUME_HELD]" in result.err
+    assert result.err.endswith("replctl guest take-over web\n")
+
+
+def test_start_waits_for_a_primary(host, daemon, monkeypatch):
+    monkeypatch.setattr(disks, "POLL_PAUSE_S", 0.0)
+    # Without a primary, a replica may not know yet that the other node has released the volume.
+    apart = recorded.volume("a", holder={"node": "beta", "number": 1})
+    apart["export"]["primary"] = None
+    daemon.on("GET", "/v1/volumes/a", (200, apart), (200, apart), (200, recorded.volume("a")))
+    assert host.hook("prepare").exit_status == 0
+
+
+def test_announcement_of_a_migration_attaches_nothing(host):
+    host.set_holders(a=["beta"], b=["beta"])
+    assert (host.hook("migrate").exit_status, host.attached) == (0, {})
+
+
+def test_incoming_migration_joins_the_holder(host):
+    host.set_holders(a=["beta"], b=["beta", "alpha"])
+    assert host.migrate_in().exit_status == 0
+    assert [options["beside"] for options in host.attached.values()] == ["beta", "beta"]
+
+
+@pytest.mark.parametrize(
+    ("holders", "code"),
+    [
+        ([], "HOLD_LOST"),
+        (["alpha"], "HOLD_LOST"),
+        (["gamma"], "VOLUME_HELD"),
+        (["beta", "gamma"], "VOLUME_HELD"),
+    ],
+)
+def test_migration_is_refused_unless_one_other_node_holds_all_volumes(host, holders, code):
+    host.set_holders(a=["beta"], b=holders)
+    assert f"[{code}]" in host.migrate_in().err
+    assert host.attached == {}
+
+
+@pytest.mark.parametrize(("uuid", "exit_status"), [(UUID, 5), (OTHER_UUID, 0)])
+def test_only_a_fenced_copy_of_the_same_guest_prevents_a_migration(host, daemon, uuid, exit_status):
+    host.set_holders(a=["beta"], b=["beta"])
+    daemon.on("POST", "/v1/failed-devices", (200, {"targets": {f"libvirt/{uuid}/a": "a"}}))
+    assert host.migrate_in().exit_status == exit_status
+
+
+def test_device_without_a_hold_is_refused_and_stays(host):
+    host.add_device("b", holder=0)
+    assert "[DEVICE_IN_USE]" in host.hook("prepare").err
+    assert host.hook("release").exit_status == 0
+    assert host.devices() == ["b"]
+
+
+def test_device_of_another_guest_is_refused_and_stays(host):
+    host.hook("prepare", host.xml("b", uuid=OTHER_UUID))
+    assert "[DEVICE_IN_USE]" in host.hook("prepare").err
+    assert host.hook("release").exit_status == 0
+    assert host.devices() == ["b"]
+
+
+def test_idle_device_is_replaced_by_one_without_partitions(host):
+    host.add_device("a")
+    assert host.hook("prepare").exit_status == 0
+    assert host.attached["a"]["no_partitions"]
+
+
+def test_release_detaches_plugged_and_unplugged_disks(host):
+    host.hook("prepare", host.xml("a"))
+    host.add_device("b")
+    assert host.hook("release", host.xml("b")).exit_status == 0
+    assert (host.devices(), failed_uses(host.run)) == ([], {})
+
+
+def test_release_continues_after_a_failure_and_reports_it(host):
+    host.hook("prepare")
+    host.busy.add("a")
+    assert "[DEVICE_IN_USE]" in host.hook("release").err
+    assert host.devices() == ["a"]
+
+
+@pytest.fixture
+def virsh(host, daemon, monkeypatch):
+    """A `virsh` that knows the guest web, whose volumes beta holds."""
+    (host.run / "web.xml").write_bytes(host.xml())
+    program = host.run / "virsh"
+    program.write_text(f"#!/bin/sh\nexec /bin/cat {host.run}/web.xml\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(host.run))
+    host.set_holders(a=["beta"], b=["beta"])
+    for name in "ab":
+        daemon.on("POST", f"/v1/volumes/{name}/acquire", (200, {"number": 2, "ticket": ""}))
+    return program
+
+
+def forced(daemon):
+    return [(path, body["node"]) for _, path, body in daemon.requests if body and body["force"]]
+
+
+@pytest.mark.parametrize("name", ["web", UUID])
+def test_takeover_takes_every_volume_of_the_guest(virsh, daemon, replctl, name):
+    assert replctl("guest", "take-over", name, "--confirm", name).exit_status == 0
+    assert forced(daemon) == [(f"/v1/volumes/{each}/acquire", "alpha") for each in "ab"]
+
+
+def test_takeover_needs_a_confirmation(virsh, daemon, replctl):
+    assert (replctl("guest", "take-over", "web").exit_status, forced(daemon)) == (7, [])
+
+
+def test_takeover_refuses_a_number_that_virsh_takes_for_another_guest(virsh, daemon, replctl):
+    assert replctl("guest", "take-over", "7", "--confirm", "7").exit_status == 2
+    assert forced(daemon) == []
+
+
+def test_takeover_takes_nothing_if_one_volume_is_missing(virsh, host, daemon, replctl):
+    (host.run / "web.xml").write_bytes(host.xml("ac"))
+    assert replctl("guest", "take-over", "web", "--confirm", "web").exit_status != 0
+    assert forced(daemon) == []
+
+
+def test_takeover_of_an_unknown_guest_quotes_libvirt(virsh, replctl):
+    virsh.write_text("#!/bin/sh\necho 'error: failed to get domain' >&2\nexit 1\n")
+    result = replctl("guest", "take-over", "web", "--confirm", "web")
+    assert result.exit_status == 2
+    assert "failed to get domain" in result.err
+
+
+def test_takeover_without_virsh_names_the_missing_tool(virsh, replctl):
+    virsh.unlink()
+    assert "[TOOL_MISSING]" in replctl("guest", "take-over", "web", "--confirm", "web").err
