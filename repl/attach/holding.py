@@ -61,6 +61,10 @@ class AnyVolumes(DaemonVolumes):
     def _folder(self, volume: str) -> Folder:
         return Folder(Path(self._client.socket_path).absolute().parent, volume)
 
+    def _has_device(self, volume: str) -> bool:
+        record = self._folder(volume).load()
+        return record is not None and record.guardian.alive
+
     def role(self, volume: str) -> str:
         """Return "primary" if the volume can be attached as it is."""
         status = read_volume(self._client.volume(volume))
@@ -77,7 +81,8 @@ class AnyVolumes(DaemonVolumes):
             raise Refused(
                 f"{me} does not hold {volume}.", why, "leave out --keep-hold", code="NOT_ATTACHED"
             )
-        if own is not None and len(holders) > 1 and self._folder(volume).load() is not None:
+        wants_no_change = not (self._beside or self._take_over)
+        if len(holders) > 1 and wants_no_change and self._has_device(volume):
             # No `acquire` follows for a device that exists, so the primary cannot refuse a mount.
             raise _held(volume, me, holders)
         # The secondary of a catalogue's volume uses it as any other node of the cluster does.

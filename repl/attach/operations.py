@@ -26,7 +26,7 @@ from repl.api.status import read_volume
 from repl.attach.attachments import Attachment, Attachments, not_primary
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.holding import AnyVolumes
-from repl.attach.host import partitions, systemd
+from repl.attach.host import page_cache, partitions, systemd
 from repl.attach.host.host import ENDING_SIGNALS, Host
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
 from repl.attach.monitor_start import start_monitor, volumes_with_services
@@ -93,7 +93,11 @@ def attach(
             found = here.attach(volume, volumes.address(volume), "attach", dead_after_s, driver)
         else:
             volumes.confirm_device(volume)
-        return _with_partitions_settled(found, no_partitions)
+        found = _with_partitions_settled(found, no_partitions)
+        if beside:
+            # The search for partitions has cached blocks that the other holder may still change.
+            page_cache.drop(found.device)
+        return found
 
 
 def attach_snapshot(

@@ -1,5 +1,6 @@
 """Two nodes hold a volume of the catalogue for a migration, with real devices and over TLS."""
 
+import json
 import mmap
 import os
 import signal
@@ -114,6 +115,7 @@ def test_both_devices_outlast_a_failover_a_snapshot_and_a_grow(nodes):
         devices = [Path(source), Path(target)]
         wait_for(lambda: set(map(stack.size_bytes, devices)) == {80 * MIB}, DEADLINE_S, "the size")
         writer.wait_acknowledged()
+    # This reads through the page cache, which must have kept nothing from the attach.
     writer.ledger.judge_file(Path(target))
     assert read_far(source) == b"after the failover"
 
@@ -139,7 +141,7 @@ def test_a_takeover_by_one_holder_fences_the_other_and_keeps_its_own_device(node
     assert holders(secondary) == [secondary.name]
 
 
-def test_a_crashed_holder_of_two_can_only_join_again_or_leave(nodes):
+def test_a_crashed_holder_of_two_needs_an_option_to_attach_again(nodes):
     primary, secondary = create(nodes)
     gamma = nodes["gamma"]
     attach(gamma)
@@ -151,7 +153,12 @@ def test_a_crashed_holder_of_two_can_only_join_again_or_leave(nodes):
         crash(gamma)
         gamma.ctl_ok("detach", "r0")
         writer.wait_acknowledged()
-    assert holders(primary) == [secondary.name]
+        assert holders(primary) == [secondary.name]
+        attach(gamma, "--beside", secondary.name)
+        crash(gamma)
+        write_far(attach(gamma, *TAKE_OVER), b"alone")
+        wait_for(lambda: writer.error, DEADLINE_S, "the other device fails")
+    assert holders(primary) == ["gamma"]
 
 
 def test_two_holders_are_shown_and_keep_everything_else_out(nodes):
@@ -170,7 +177,7 @@ def test_two_holders_are_shown_and_keep_everything_else_out(nodes):
         (gamma, ("mount", "r0", str(mount_point(gamma)), "--mkfs", "ext4"), "VOLUME_HELD"),
         (primary, ("snapshot", "rollback", "r0", "before", "--confirm", "r0"), "ROLLBACK_CLIENTS"),
         (primary, ("delete", "r0", "--confirm", "r0"), "VOLUME_IN_USE"),
-        (primary, ("node", "remove", "gamma", "--confirm", "gamma"), "NODE_IN_USE"),
+        (primary, ("node", "remove", "gamma"), "NODE_IN_USE"),
     ):
         assert refusal(node, *words)["code"] == code, words
     assert holders(primary) == [secondary.name, "gamma"]
@@ -181,7 +188,8 @@ def test_a_wrong_source_is_refused_and_changes_no_hold(nodes):
     gamma = nodes["gamma"]
 
     def code_beside(source):
-        return refusal(gamma, "attach", "r0", *BY_FUSE, "--beside", source)["code"]
+        done = gamma.ctl("--json", "attach", "r0", *BY_FUSE, "--beside", source)
+        return json.loads(done.stdout)["error"]["code"]
 
     assert code_beside(primary.name) == "NOT_ATTACHED"
     assert code_beside("nowhere") == "NO_SUCH_PEER"
