@@ -50,6 +50,20 @@ class ClusterList(
     """Describe all nodes and volumes. The result is a [ClusterStatus](#clusterstatus)."""
 
 
+class OwnedList(
+    Command,
+    verb="owned",
+    route="GET /v1/cluster/owned",
+    result="node stale volumes",
+    runs_in=_SUPERVISOR,
+):
+    """List the volumes that have an owner's label, with `name`, `id`, `owner` and `size_bytes`.
+
+    Unlike `list`, it reads only the catalogue, and so stays quick with many volumes. After a grow,
+    `size_bytes` follows within seconds.
+    """
+
+
 class FateList(
     Command, verb="fates", route="GET /v1/cluster/fates", result="volumes", runs_in=_SUPERVISOR
 ):
@@ -71,6 +85,7 @@ class ClusterCreate(
     backings: Annotated[str, "lines of NODE=DEVICE"] = ""
     filesystem: Annotated[str, "`ext4` or `xfs` to make one"] = ""
     pvc: Annotated[str, "its claim in Kubernetes, as for `replctl set --claim`"] = ""
+    owner: Annotated[str, "its owner's label, as for `replctl set --owner`"] = ""
     allow_degraded: Annotated[bool, "true to start on one replica if no two nodes are ready"] = (
         False
     )
@@ -85,6 +100,7 @@ class ClusterSet(
     settings: _Settings = ""
     confirm: Annotated[bool, "true to go on although that drops snapshots"] = False
     pvc: Annotated[str | None, "its new claim in Kubernetes, or empty for none"] = None
+    owner: Annotated[str | None, "its new owner's label, or empty for none"] = None
     dry_run: DryRun = False
 
 

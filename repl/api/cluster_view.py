@@ -201,13 +201,19 @@ def claim_of(subject: Mapping[str, Any]) -> str:
     return f"{pvc['namespace']}/{pvc['name']}" if (pvc := subject.get("pvc")) else ""
 
 
-def with_claims(
+def with_labels(
     heads: tuple[str, ...], rows: list[tuple[str, ...]], subjects: Sequence[Mapping[str, Any]]
 ) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
-    """Add the column CLAIM to a table, if the subject of any row has one."""
-    if not any(claims := list(map(claim_of, subjects))):
-        return heads, rows
-    return (*heads, "CLAIM"), [(*row, c or "-") for row, c in zip(rows, claims, strict=True)]
+    """Add the columns CLAIM and OWNER to a table, each if the subject of any row has one."""
+    columns = {
+        "CLAIM": [claim_of(each) for each in subjects],
+        "OWNER": [each.get("owner", "") for each in subjects],
+    }
+    for head, cells in columns.items():
+        if any(cells):
+            heads = (*heads, head)
+            rows = [(*row, cell or "-") for row, cell in zip(rows, cells, strict=True)]
+    return heads, rows
 
 
 def explanations(cluster: ClusterStatus) -> list[tuple[str, str, str]]:

@@ -543,9 +543,9 @@ class BackupDue(Command, verb="backup-due", result="", runs_in=SUPERVISOR):
 
 
 class BackupTable(
-    Command, verb="backup-table", result="settings pvc", runs_in=SUPERVISOR, is_local=True
+    Command, verb="backup-table", result="settings pvc owner", runs_in=SUPERVISOR, is_local=True
 ):
-    """Return the keys of the volume's table, without its placement, and its claim."""
+    """Return the keys of the volume's table without its placement, its claim, and its label."""
 
 
 # Restoring a backup.

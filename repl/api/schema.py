@@ -1041,6 +1041,7 @@ class ListedVolume(TypedDict):
     source: Annotated[str, "The `--from` with which it was created; may be empty."]
     move: Annotated[ListedMove | None, "Null unless a replica moves."]
     pvc: NotRequired[Annotated[ListedPvc | None, "Its claim in Kubernetes, if it has one."]]
+    owner: NotRequired[Annotated[str, "The label by which Proxmox knows it; may be empty."]]
 
 
 class ListedKept(TypedDict):
@@ -1050,6 +1051,7 @@ class ListedKept(TypedDict):
     id: Annotated[str, "The id of that volume. All its copies share it."]
     copy_id: NotRequired[Annotated[str, "The id of this copy, which `list --deleted` shows."]]
     pvc: NotRequired[Annotated[ListedPvc | None, "Its claim in Kubernetes, if it has one."]]
+    owner: NotRequired[Annotated[str, "The owner's label of that volume; may be empty."]]
     node: Annotated[Word, "The node that keeps it."]
     up: Annotated[bool, "False if that node is down, so that this is its last report."]
     cause: Annotated[Word, "`deleted`, `retired` by a move or a rebuild, or `found`."]

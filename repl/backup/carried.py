@@ -25,7 +25,7 @@ _AFTER_DATA: Final = ("snapshots", "snapshot_size")
 
 
 def of_volume(client: Client, volume: str) -> dict[str, Any]:
-    """Return `settings`, `pvc` and `replicas` of the manifest. A daemon of 0.3 tells nothing."""
+    """Return the manifest's `settings`, `pvc`, `owner` and `replicas`. Release 0.3 tells none."""
     try:
         table = client.run(BackupTable(), volume)
     except ReplError as error:
@@ -36,6 +36,7 @@ def of_volume(client: Client, volume: str) -> dict[str, Any]:
     return {
         "settings": without_secrets(table["settings"]),
         "pvc": table.get("pvc", ""),
+        "owner": table.get("owner", ""),
         "replicas": replicas["wanted"] if replicas else 2,
     }
 

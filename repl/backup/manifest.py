@@ -26,7 +26,7 @@ _TIME_S_MAX: Final = calendar.timegm((9999, 12, 31, 23, 59, 59))
 _READER: Final = JsonReader(takes_any_integer=True)
 _SHOWN: Final = (
     *("id", "volume", "made_at_s", "size_bytes", "snapshot_name", "snapshot_id", "node"),
-    *("volume_id", "read_bytes", "stored_bytes", "line", "parent_line"),
+    *("volume_id", "read_bytes", "stored_bytes", "line", "parent_line", "owner"),
 )
 
 
@@ -82,6 +82,8 @@ class Manifest:
     settings: dict[str, Any] = dataclasses.field(default_factory=dict, repr=False)
     #: The volume's PersistentVolumeClaim, or "".
     pvc: str = ""
+    #: The label by which Proxmox knows the volume, or "".
+    owner: str = ""
     #: How many replicas the volume was to have. Up to release 0.4, that is not recorded.
     replicas: int = 2
 

@@ -62,6 +62,8 @@ class SettingsRestore:
         if not backup.position:
             volume.notes.append("its backup is of release 0.3, and carries no settings.")
         volume.has_pvc = bool(entry.get("pvc")) or self._give_pvc(volume, backup.pvc)
+        if backup.owner and not entry.get("owner"):
+            self._give_owner(volume, backup.owner)
         if backup.replicas > len(entry["nodes"]):
             self._lacking_third.append(volume)
         lacking = {k: v for k, v in backup.settings.items() if k not in entry["settings"]}
@@ -83,6 +85,12 @@ class SettingsRestore:
             _fail(volume, [], Refused(what, _cause(error), error.next_step, code=error.code))
             return False
         return bool(pvc)
+
+    def _give_owner(self, volume: VolumeRestore, label: str) -> None:
+        """Record the owner's label. It follows the data, so that no guest gets a blank disk."""
+        if error := self._refusal(volume.name, [], owner=label):
+            what = f"The owner's label of {volume.name} is not recorded."
+            _fail(volume, [], Refused(what, _cause(error), error.next_step, code=error.code))
 
     def _refusal(self, name: str, words: list[str], **more: str) -> ReplError | None:
         arguments = {"name": name, "settings": "\n".join(words), **more}

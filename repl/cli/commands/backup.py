@@ -203,13 +203,13 @@ _TITLES = ("ID", "VOLUME", "NODE", "TAKEN", "SIZE", "ADDED", "LINE")
 @pass_session
 def list_(session: Session, /, **where: Any) -> None:
     """List the backups, oldest first. ADDED is what a backup sent to the store."""
-    from repl.api.cluster_view import with_claims
+    from repl.api.cluster_view import with_labels
     from repl.backup import upkeep
 
     found, damaged, warnings = upkeep.list_backups(stores.resolve(session, **where).open())
     unreadable = [each.key.partition("/")[2] for each in damaged]
     session.object({"backups": found, "damaged": unreadable, "warnings": warnings})
-    titles, cells = with_claims(_TITLES, list(map(_row, found)), found)
+    titles, cells = with_labels(_TITLES, list(map(_row, found)), found)
     rows = [titles, *cells]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows if found else ():

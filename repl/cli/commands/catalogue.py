@@ -224,6 +224,12 @@ def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
     help="Record its claim in Kubernetes, or none with ''. You may append ,ext4 or ,xfs or ,block "
     "and then ,ReadWriteOncePod.",
 )
+@click.option(
+    "--owner",
+    metavar="LABEL",
+    help="Record the label by which Proxmox knows it, such as proxmox/repl/vm-100-disk-0, or none "
+    "with ''.",
+)
 @click.option("--confirm", metavar="VOL", help="Go on although snapshots are dropped.")
 @previews.DRY_RUN
 @waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with replicas=")
@@ -234,6 +240,7 @@ def set_(
     name: str,
     settings: tuple[str, ...],
     claim: str | None,
+    owner: str | None,
     confirm: str | None,
     dry_run: bool,
     **waiting: Any,
@@ -251,7 +258,9 @@ def set_(
     arguments: dict[str, Any] = {"name": name, "settings": _lines(settings)}
     if claim is not None:
         arguments["pvc"] = claim
-    elif not settings:
+    if owner is not None:
+        arguments["owner"] = owner
+    if not settings and claim is None and owner is None:
         raise click.UsageError("Missing argument 'KEY=VALUE...'.")
     if dry_run:
         preview(session, commands.ClusterSet, **arguments)

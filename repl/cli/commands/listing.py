@@ -66,7 +66,7 @@ def list_(session: Session, name: str | None, shows_all: bool, deleted: bool, ch
             lines += [*_table(disk_view.HEADS, rows), ""]
     if shown:
         rows = [cluster_view.volume_row(cluster, each) for each in shown]
-        lines += _table(*cluster_view.with_claims(cluster_view.VOLUME_HEADS, rows, shown))
+        lines += _table(*cluster_view.with_labels(cluster_view.VOLUME_HEADS, rows, shown))
     if len(shown) < len(volumes):
         lines.append(f"and {len(volumes) - len(shown)} more healthy volumes:  replctl list --all")
     for names, why, advice in cluster_view.explanations(cluster):
@@ -96,7 +96,7 @@ def _list_deleted(session: Session, reply: dict[str, Any], name: str | None) -> 
     kept, lines = cluster["deleted"], ["The wastebasket is empty."]
     if kept:
         rows = list(map(cluster_view.kept_row, kept))
-        lines = _table(*cluster_view.with_claims(cluster_view.KEPT_HEADS, rows, kept))
+        lines = _table(*cluster_view.with_labels(cluster_view.KEPT_HEADS, rows, kept))
     for each in (each for each in kept if each["why"]):
         lines += ["", f"{each['name']}: {each['why']}"]
         lines += [f"Next  {each['next']}"] if each["next"] else []

@@ -240,6 +240,10 @@ class VolumeEntry:
     pvc: str = ""
     #: The entry's counter at the last change of `pvc`.
     pvc_counter: int = 0
+    #: The label by which another system knows the volume, or "". See `owners`.
+    owner: str = ""
+    #: The entry's counter at the last change of `owner`.
+    owner_counter: int = 0
     #: Its last replica was added to a pair, and has not been in sync yet. Only for display.
     is_growing: bool = False
     #: One of its three replicas is to go. The primary chooses which.
@@ -341,12 +345,15 @@ def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
     """Return the newer copy, with the fields that must outlast a write by an older release.
 
     Without `born_s`, a live volume would lie behind the horizon. Without `provenance`, a spared
-    replica would expire.
+    replica would expire. Without `owner`, Proxmox would no longer find a guest's disk.
     """
     best, born_s = newer(one, other), max(one.born_s, other.born_s)
     pvc_counter, pvc = max((one.pvc_counter, one.pvc), (other.pvc_counter, other.pvc))
     if best.provenance is None and (provenance := one.provenance or other.provenance):
         best = replace(best, provenance=provenance)
+    labelled = max(one, other, key=lambda each: (each.owner_counter, each.owner))
+    if (best.owner_counter, best.owner) != (labelled.owner_counter, labelled.owner):
+        best = replace(best, owner=labelled.owner, owner_counter=labelled.owner_counter)
     if (best.born_s, best.pvc_counter, best.pvc) == (born_s, pvc_counter, pvc):
         return best
     return replace(best, born_s=born_s, pvc_counter=pvc_counter, pvc=pvc)

@@ -10,7 +10,15 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from repl.cluster.catalogue import degraded, keys, leftovers, placement, rebuilding, replica_count
+from repl.cluster.catalogue import (
+    degraded,
+    keys,
+    leftovers,
+    owners,
+    placement,
+    rebuilding,
+    replica_count,
+)
 from repl.cluster.catalogue.entries import (
     Creation,
     Deletion,
@@ -46,6 +54,7 @@ class NewVolume:
     source_nodes: Sequence[str] = ()
     allows_degraded: bool = False
     pvc: str = ""
+    owner: str = ""
     #: `[cluster] replicas`, which counts unless `changes` has that key.
     default_replicas: int = 2
 
@@ -91,6 +100,7 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
     volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=creation)
     volume = replace(volume, filesystem=creation.filesystem, source=creation.source)
     volume = with_pvc(volume, order.pvc)
+    volume = owners.labelled(view.catalogue, volume, order.owner)
     if order.replicas == 3:
         replica_count.require_compatible(volume)
         replica_count.require_upgraded(view, name)
@@ -183,6 +193,7 @@ def _created_again(old: VolumeEntry, order: NewVolume, wanted: list[str]) -> Vol
         keys.edited(old.name, old.settings, order.changes) == old.settings
         and (old.size_bytes, old.source) == (order.size_bytes, order.creation.source)
         and order.creation.filesystem in ("", old.filesystem)
+        and order.owner in ("", old.owner)
         and keys.replicas_in(old.name, order.changes, order.default_replicas)
         in (None, old.wanted_replicas)
         and {*wanted} <= {*old.nodes}

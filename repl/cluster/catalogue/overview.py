@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from repl.cluster.catalogue import forgetting, recovery, redundancy, survivors
+from repl.cluster.catalogue import forgetting, owners, recovery, redundancy, survivors
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport, primaries_among
 from repl.messages import pvc
@@ -53,6 +53,7 @@ def _of_wastebaskets(view: ClusterView) -> list[dict[str, Any]]:
             "id": f"{each.kept.entry_id:016x}",
             "copy_id": f"{each.kept.id:016x}",
             "pvc": pvc.to_json(each.kept.pvc),
+            "owner": owners.last_label(view.catalogue, each.kept.entry_id),
             "node": node,
             "up": view.is_up(node),
             "cause": each.kept.cause.value,
@@ -170,6 +171,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         "filesystem": entry.filesystem,
         "source": entry.source,
         "pvc": pvc.to_json(entry.pvc),
+        "owner": entry.owner,
         "settings": dict(entry.settings),
     }
 
@@ -270,5 +272,6 @@ def _summary(
         "filesystem": "",
         "source": "",
         "pvc": None,
+        "owner": "",
         "settings": {},
     }

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from repl.cluster.catalogue import kept_copies, keys, orders, placement, replica_count
+from repl.cluster.catalogue import kept_copies, keys, orders, owners, placement, replica_count
 from repl.cluster.catalogue.entries import (
     NodeState,
     PlacedReplica,
@@ -344,6 +344,12 @@ def revive(
         volume, third_notes = _with_third_replica(view, volume, kept, random_id)
         room_notes += third_notes
     settings, notes = _usable_settings(view, volume, kept)
+    try:
+        label = owners.last_label(view.catalogue, kept.entry_id)
+        volume = owners.labelled(view.catalogue, volume, label)
+    except Refused as refusal:
+        advice = f"To give it another:  replctl set {name} --owner LABEL"
+        notes.append(f"It has no owner's label, because {refusal.why}. {advice}")
     if not choice.is_current and (store := kept.settings.get("backup", {}).get("store")):
         notes.append(f"A backup may be newer than this copy:  replctl backup list {store}")
     return replace(volume, settings=settings), [*_spared_notes(view, choice), *room_notes, *notes]

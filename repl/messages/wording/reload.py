@@ -18,8 +18,9 @@ CODES = {
         remedy="End the use that the message names, then repeat the command.",
     ),
     "VOLUME_EXISTS": Code(
-        error="The configuration already has a volume or a file of that name.",
-        remedy="Choose another name. If the old volume is no longer needed, `replctl delete VOL` "
+        error="The configuration already has a volume or a file of that name, or another "
+        "volume has that owner's label.",
+        remedy="Choose another. If the old volume is no longer needed, `replctl delete VOL` "
         "deletes it with its data. For a volume of the files, run `replctl volume remove VOL`.",
     ),
     "CONFIG_NOT_EDITED": Code(

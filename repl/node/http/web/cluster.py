@@ -82,7 +82,7 @@ def view_of_cluster(cluster: ClusterStatus) -> JsonObject:
     ]
     volumes = cluster["volumes"]
     rows = [cluster_view.volume_row(cluster, each) for each in volumes]
-    heads, rows = cluster_view.with_claims(cluster_view.VOLUME_HEADS, rows, volumes)
+    heads, rows = cluster_view.with_labels(cluster_view.VOLUME_HEADS, rows, volumes)
     return {
         "verdict": {
             "level": cluster_view.level(cluster).name.lower(),

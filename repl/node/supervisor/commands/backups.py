@@ -95,4 +95,8 @@ async def show_table(call: Call, _command: BackupTable) -> JsonObject:
     entry = call.member.copy.catalogue.volumes.get(entry_id) if call.member else None
     table = entry.settings if entry else call.config.volume_tables.get(call.name, {})
     settings = {key: value for key, value in table.items() if key not in PLACED_KEYS}
-    return {"settings": settings, "pvc": entry.pvc if entry else ""}
+    return {
+        "settings": settings,
+        "pvc": entry.pvc if entry else "",
+        "owner": entry.owner if entry else "",
+    }

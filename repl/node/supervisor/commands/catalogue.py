@@ -15,7 +15,16 @@ from repl.api.commands import Grow, JsonObject, SnapshotList
 from repl.api.schema import SnapshotEntry
 from repl.attach.mount.filesystems import MAKERS
 from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import consequences, effects, expiry, keys, orders, overview, placement
+from repl.cluster.catalogue import (
+    consequences,
+    effects,
+    expiry,
+    keys,
+    orders,
+    overview,
+    owners,
+    placement,
+)
 from repl.cluster.catalogue.consequences import ChangeSettings, Seen
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import Creation, Deletion, NodeState, VolumeEntry
@@ -76,6 +85,13 @@ async def read_cluster(member: Member) -> JsonObject:
     stale = stale or await ordering.await_first_heartbeats(member)
     found = {"node": member.node, "stale": stale, "voters": member.voters()}
     return found | overview.of_cluster(member.copy.view())
+
+
+@handles(commands.OwnedList)
+async def list_owned(call: Call, _command: commands.OwnedList) -> JsonObject:
+    member = ordering.member_of(call, "replctl status")
+    stale = await member.try_refresh(with_reports=False)
+    return {"node": member.node, "stale": stale, "volumes": owners.listing(member.copy.catalogue)}
 
 
 @handles(commands.ClusterCreate)
@@ -204,6 +220,7 @@ def _new_volume(command: commands.ClusterCreate, source: SnapshotEntry | None) -
         source["nodes"] if source else (),
         command.allow_degraded,
         command.pvc,
+        command.owner,
     )
 
 
@@ -248,6 +265,8 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
 
     def edited(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
         changed = orders.change_with_replicas(view, volume, changes, default_replicas, random_id)
+        if command.owner is not None:
+            changed = owners.labelled(view.catalogue, changed, command.owner)
         return changed if command.pvc is None else orders.with_pvc(changed, command.pvc)
 
     if command.dry_run:
@@ -272,7 +291,8 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         return changed
 
     entry, is_changed = await _changed(member, command, old, decide)
-    if command.pvc is not None and not changes:  # no node has anything to apply
+    is_labelling = command.pvc is not None or command.owner is not None
+    if is_labelling and not changes:  # no node has anything to apply
         return ordering.result(member.copy.view(), entry, [], is_changed)
     notes = [] if command.only_wait else keys.idle_removals(old, changes)
     notes += expiry.notes(old.name, backups)
