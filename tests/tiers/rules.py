@@ -101,6 +101,7 @@ CLUSTERS = (
     "e2e/failover/",
     "e2e/lane/test_lane_cluster.py",
     "e2e/pacemaker/",
+    "e2e/proxmox/",
     "e2e/recipes/",
 )
 

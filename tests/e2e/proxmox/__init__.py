@@ -1,0 +1,1 @@
+"""The Proxmox plugin against real daemons."""

@@ -1,0 +1,92 @@
+"""A cluster whose nodes each have the Proxmox storage `repl`, and direct I/O on its disks."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import mmap
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.holder.scene import attaching_nodes
+from tests.support.cluster import install_programs
+from tests.support.listing import wait_all_up, wait_listed
+from tests.support.nodes import Nodes
+from tests.support.proxmox import PluginError, ProxmoxCluster, Storage
+
+BLOCK_BYTES = 4096
+
+
+@dataclass
+class Site:
+    """The nodes, and Proxmox's view of its guests."""
+
+    nodes: Nodes
+    proxmox: ProxmoxCluster = field(default_factory=ProxmoxCluster)
+    _guest_ids: Iterator[int] = field(default_factory=lambda: itertools.count(100))
+
+    def storage(self, node: str) -> Storage:
+        return Storage(node, self.nodes[node].control, self.nodes.folder / "bin", self.proxmox)
+
+    def new_guest(self, node: str = "alpha") -> int:
+        guest = next(self._guest_ids)
+        self.place(guest, node)
+        return guest
+
+    def place(self, guest: int, node: str, lock: str = "") -> None:
+        """Put a guest's configuration on a node."""
+        self.proxmox.guests[guest] = {"node": node, "lock": lock}
+
+    def holders(self, volume: str) -> list[str]:
+        """Return the nodes that hold a volume, by its primary's own status."""
+        primary = wait_listed(self.nodes["alpha"], volume, lambda each: each["primary"])["primary"]
+        status = self.nodes[primary].volume(volume)
+        holds = (status["holder"], status.get("second_holder"))
+        return [each["node"] for each in holds if each]
+
+
+@contextlib.contextmanager
+def running_site(count: int) -> Iterator[Site]:
+    with attaching_nodes(count) as nodes:
+        install_programs(nodes.folder / "bin")
+        nodes.start()
+        wait_all_up(nodes.all)
+        yield Site(nodes)
+
+
+def refusal(action: Callable[..., object], *arguments: object, **options: object) -> PluginError:
+    with pytest.raises(PluginError) as raised:
+        action(*arguments, **options)
+    return raised.value
+
+
+@contextlib.contextmanager
+def opened(device: Path) -> Iterator[int]:
+    """Keep a device open, as QEMU does."""
+    descriptor = os.open(device, os.O_RDWR | os.O_DIRECT)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def write_to(descriptor: int, text: bytes) -> None:
+    """Write the first block, past the page cache."""
+    with mmap.mmap(-1, BLOCK_BYTES) as aligned:
+        aligned.write(text)
+        os.pwrite(descriptor, aligned, 0)
+
+
+def write(device: Path, text: bytes) -> None:
+    with opened(device) as descriptor:
+        write_to(descriptor, text)
+
+
+def read(device: Path) -> bytes:
+    """Return the text in the first block. It uses the page cache, as some guests' disks do."""
+    with device.open("rb") as file:
+        return file.read(BLOCK_BYTES).rstrip(b"\0")

@@ -1,0 +1,155 @@
+"""Which node the plugin lets write to a disk: at a start, in a migration, and after a failure."""
+
+import pytest
+
+from tests.e2e.proxmox.scene import opened, read, refusal, write, write_to
+
+pytestmark = [pytest.mark.timeout(600)]
+
+
+@pytest.fixture
+def guest(site):
+    return site.new_guest("alpha")
+
+
+@pytest.fixture
+def disk(site, alpha, guest):
+    """A disk that is active on alpha, its guest's node."""
+    name = alpha.alloc(guest)
+    write(alpha.activate(name), b"by alpha")
+    yield name
+    site.proxmox.has_quorum = True
+
+
+def test_a_live_migration_leaves_the_disk_to_its_target(site, alpha, guest, disk):
+    beta = site.storage("beta")
+    site.place(guest, "alpha", lock="migrate")
+    with opened(alpha.path(disk)) as source:
+        device = beta.activate(disk, migrated_from="alpha")
+        write_to(source, b"during the migration")
+    with opened(device) as target:
+        site.place(guest, "beta")
+        alpha.deactivate(disk)
+        assert read(device) == b"during the migration"
+        write_to(target, b"by beta")
+    assert site.holders(disk) == ["beta"]
+
+
+def test_a_node_that_lacks_the_guest_is_refused_and_learns_the_holder(site, alpha, disk):
+    error = refusal(site.storage("beta").activate, disk)
+    assert error.code == "VOLUME_HELD"
+    assert "alpha" in str(error)
+    write(alpha.path(disk), b"still by alpha")
+
+
+def test_a_recovered_guest_fences_its_former_node(site, alpha, guest, disk):
+    with opened(alpha.path(disk)) as former:
+        site.place(guest, "gamma")
+        device = site.storage("gamma").activate(disk)
+        with pytest.raises(OSError, match=r"Errno"):
+            write_to(former, b"too late")
+    assert read(device) == b"by alpha"
+
+
+@pytest.mark.slow
+def test_a_node_without_quorum_takes_no_disk(site, guest, disk):
+    site.place(guest, "beta")
+    site.proxmox.has_quorum = False
+    assert refusal(site.storage("beta").activate, disk).code == "VOLUME_HELD"
+    assert site.holders(disk) == ["alpha"]
+
+
+@pytest.mark.slow
+def test_a_migration_from_a_node_that_is_not_the_holder_is_refused(site, disk):
+    error = refusal(site.storage("beta").activate, disk, migrated_from="gamma")
+    assert error.code == "VOLUME_HELD"
+    assert site.holders(disk) == ["alpha"]
+
+
+@pytest.mark.slow
+def test_a_cancelled_migration_leaves_the_source_writing(site, alpha, disk):
+    beta = site.storage("beta")
+    with opened(alpha.path(disk)) as source:
+        beta.activate(disk, migrated_from="alpha")
+        beta.deactivate(disk)
+        write_to(source, b"after the cancellation")
+    assert site.holders(disk) == ["alpha"]
+
+
+@pytest.mark.slow
+def test_repeated_activations_during_a_migration_keep_both_holds(site, alpha, guest, disk):
+    site.place(guest, "alpha", lock="migrate")
+    for _ in range(2):
+        site.storage("beta").activate(disk, migrated_from="alpha")
+        alpha.activate(disk)
+    assert site.holders(disk) == ["alpha", "beta"]
+
+
+@pytest.mark.slow
+def test_a_backup_after_a_failed_migration_fences_the_target_but_not_the_guest(site, alpha, disk):
+    with opened(alpha.path(disk)) as source:
+        site.storage("beta").activate(disk, migrated_from="alpha")
+        alpha.activate(disk)
+        write_to(source, b"during the backup")
+    assert site.holders(disk) == ["alpha"]
+
+
+@pytest.mark.slow
+def test_the_manuals_command_lets_a_guest_migrate_again_after_its_target_died(site, alpha, disk):
+    gamma = site.storage("gamma")
+    with opened(alpha.path(disk)) as source:
+        site.storage("beta").activate(disk, migrated_from="alpha")
+        assert refusal(gamma.activate, disk, migrated_from="alpha").code == "VOLUME_HELD"
+        options = ("--no-partitions", "--hold", "--take-over", "--confirm", disk)
+        site.nodes["alpha"].ctl_ok("attach", disk, *options)
+        write_to(source, b"undisturbed")
+        assert read(gamma.activate(disk, migrated_from="alpha")) == b"undisturbed"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node", ["beta", "gamma"])
+def test_a_guest_that_is_recovered_amid_a_migration_has_the_last_write(
+    site, alpha, guest, disk, node
+):
+    read(site.storage("beta").activate(disk, migrated_from="alpha"))
+    write(alpha.path(disk), b"the last write")
+    site.place(guest, node)
+    assert read(site.storage(node).activate(disk)) == b"the last write"
+    assert site.holders(disk) == [node]
+
+
+@pytest.mark.slow
+def test_a_guest_that_returns_to_a_fenced_node_gets_a_working_device(site, alpha, guest, disk):
+    site.place(guest, "beta")
+    write(site.storage("beta").activate(disk), b"by beta")
+    site.place(guest, "alpha")
+    assert read(alpha.activate(disk)) == b"by beta"
+
+
+@pytest.mark.slow
+def test_deactivating_an_open_disk_is_refused(site, alpha, disk):
+    with opened(alpha.path(disk)) as guest:
+        assert refusal(alpha.deactivate, disk).code == "DEVICE_IN_USE"
+        write_to(guest, b"afterwards")
+
+
+@pytest.mark.slow
+def test_deactivating_on_another_node_changes_nothing(site, disk):
+    site.storage("beta").deactivate(disk)
+    assert site.holders(disk) == ["alpha"]
+
+
+@pytest.mark.slow
+def test_another_node_cannot_free_or_roll_back_a_running_guests_disk(site, alpha, disk):
+    beta = site.storage("beta")
+    alpha.on_disk("volume_snapshot", disk, "before")
+    assert refusal(beta.free, disk).code == "VOLUME_HELD"
+    assert refusal(beta.on_disk, "volume_snapshot_rollback", disk, "before").code == "VOLUME_HELD"
+    assert site.holders(disk) == ["alpha"]
+
+
+@pytest.mark.slow
+def test_the_guests_node_frees_a_disk_that_a_former_node_still_holds(site, guest, disk):
+    site.place(guest, "beta")
+    site.storage("beta").free(disk)
+    assert site.storage("beta").sizes(guest) == {}
