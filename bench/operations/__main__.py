@@ -24,6 +24,7 @@ LONG_NAMES = (
     "deletions",
     "volumes",
     "holders",
+    "proxmox",
     "drbd",
     "resync_priority",
     "rebuild",
