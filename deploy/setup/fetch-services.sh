@@ -3,17 +3,20 @@
 # the packages instead would start their services. tests/support/lab_packages.py lays the files over
 # a test's own view of the system. Costs a few milliseconds when they are there already.
 #
-#   fetch-services.sh FOLDER
+#   fetch-services.sh FOLDER [PACKAGE...]
 #
+# Given packages, it unpacks those instead.
 # apt chooses what this machine lacks, so FOLDER is of no use on another machine.
 set -euo pipefail
 
-readonly PACKAGES=(
+PACKAGES=(
     corosync pacemaker pacemaker-cli-utils resource-agents crmsh pcs
     libxml2-utils kmod psmisc iputils-arping
     nfs-ganesha nfs-ganesha-vfs rpcbind libnfs-utils samba smbclient
     tgt libiscsi-bin qemu-block-extra postgresql postgresql-client drbd-utils
 )
+(($# == 1)) || PACKAGES=("${@:2}")
+readonly PACKAGES
 
 say() { printf 'set-up: %s\n' "$*" >&2; }
 is_complete() { [[ -f $folder/complete && $(<"$folder/complete") == "${PACKAGES[*]}" ]]; }
@@ -38,7 +41,7 @@ download() {
         "${PACKAGES[@]}" >>"$work/log" 2>&1
 }
 
-say "fetching Pacemaker and the recipes' servers (up to 100 MB); nothing is installed"
+say "fetching the packages for $1 (up to 100 MB); nothing is installed"
 # The lists may be missing, or older than the archive.
 if ! download && ! { update && download; }; then
     tail -n 5 "$work/log" >&2

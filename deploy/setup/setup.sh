@@ -4,7 +4,7 @@
 #   setup.sh demo    the project (editable, in .venv), the Debian packages of the demo, etcd in .cache
 #   setup.sh         also the tests' packages and the C modules; in .cache a kernel, NBD clients, Pacemaker and the recipes' servers
 #   setup.sh slow    also promtool, MinIO and SeaweedFS in .cache
-#   setup.sh release also those, Chromium, buildah, and in .cache Kubernetes and conda-forge's Python and etcd
+#   setup.sh release also those, Chromium, buildah, and in .cache Kubernetes, libvirt and conda-forge's Python and etcd
 #   setup.sh bench   also the servers that the benchmarks compare with, and their plotting tools
 #   setup.sh deb     only the tools that build the Debian package
 #   setup.sh fuzz    also the coverage-guided fuzzer
@@ -225,6 +225,7 @@ if [[ ${1-} == release ]]; then
     deploy/setup/fetch-conda.sh .cache/conda-python python python3
     deploy/setup/fetch-conda.sh .cache/conda-etcd etcd etcd
     deploy/setup/fetch-kubernetes.sh .cache/kubernetes
+    deploy/setup/fetch-services.sh .cache/libvirt libvirt-daemon-system libvirt-clients
     add_extra browser || fail "pip could not install the browser tests' packages (above)"
 fi
 if [[ ${1-} == bench ]]; then

@@ -36,15 +36,55 @@ class GuestFailed(AssertionError):
     """The guest could not do what it was asked, or says nothing any more."""
 
 
-class EmulatedMachine:
+class AgentChannel:
+    """The connection to a guest's agent, and the logs of its console and its QEMU."""
+
+    def __init__(self, channel: socket.socket, log: Path, qemu_log: Path) -> None:
+        self._channel = channel
+        self._log = log
+        self._qemu_log = qemu_log
+        self._received = b""
+
+    def ask(self, question: str, *arguments: Any, deadline_s: float = ANSWER_DEADLINE_S) -> Any:
+        """Have the agent do something and return its answer. Raises GuestFailed."""
+        line = json.dumps({"ask": question, "with": arguments})
+        self._channel.settimeout(deadline_s)
+        self._channel.sendall(line.encode() + b"\n")
+        return self._answer(deadline_s)
+
+    def log_tail(self) -> str:
+        """Return the end of what the guest's kernel and programs said."""
+        text = self._log.read_text(errors="replace") if self._log.exists() else ""
+        tail = "\n".join(text.splitlines()[-LOG_TAIL_LINES:])
+        said = self._qemu_log.read_text(errors="replace")
+        return f"--- end of the guest's console\n{tail}\n{said}---"
+
+    def _answer(self, deadline_s: float) -> Any:
+        ends = time.monotonic() + deadline_s
+        while b"\n" not in self._received:
+            try:
+                self._channel.settimeout(max(ends - time.monotonic(), 0.001))
+                part = self._channel.recv(1 << 16)
+            except TimeoutError:
+                raise GuestFailed(f"no answer within {deadline_s:g} s\n{self.log_tail()}") from None
+            if not part:
+                raise GuestFailed(f"the guest is gone\n{self.log_tail()}")
+            self._received += part
+        line, _, self._received = self._received.partition(b"\n")
+        answer = json.loads(line)
+        if "error" in answer:
+            raise GuestFailed(f"{answer['error']}\n{answer['trace']}")
+        return answer["answer"]
+
+
+class EmulatedMachine(AgentChannel):
     """A running guest."""
 
     def __init__(self, process: subprocess.Popen[bytes], folder: Path) -> None:
         self._process = process
         self._folder = folder
-        self._channel = connect_to_guest(process, folder / "agent.sock", folder / "qemu.log")
-        self._log = folder / "console.log"
-        self._received = b""
+        channel = connect_to_guest(process, folder / "agent.sock", folder / "qemu.log")
+        super().__init__(channel, folder / "console.log", folder / "qemu.log")
 
     @classmethod
     @contextmanager
@@ -99,36 +139,12 @@ class EmulatedMachine:
                     raise GuestFailed(f"{name}: {reply['error']}\n{self.log_tail()}")
         return reply["return"]
 
-    def ask(self, question: str, *arguments: Any, deadline_s: float = ANSWER_DEADLINE_S) -> Any:
-        """Have the agent do something and return its answer. Raises GuestFailed."""
-        line = json.dumps({"ask": question, "with": arguments})
-        self._channel.settimeout(deadline_s)
-        self._channel.sendall(line.encode() + b"\n")
-        return self._answer(deadline_s)
 
-    def log_tail(self) -> str:
-        """Return the end of what the guest's kernel and programs said."""
-        text = self._log.read_text(errors="replace") if self._log.exists() else ""
-        tail = "\n".join(text.splitlines()[-LOG_TAIL_LINES:])
-        said = (self._folder / "qemu.log").read_text(errors="replace")
-        return f"--- end of the guest's console\n{tail}\n{said}---"
-
-    def _answer(self, deadline_s: float) -> Any:
-        ends = time.monotonic() + deadline_s
-        while b"\n" not in self._received:
-            try:
-                self._channel.settimeout(max(ends - time.monotonic(), 0.001))
-                part = self._channel.recv(1 << 16)
-            except TimeoutError:
-                raise GuestFailed(f"no answer within {deadline_s:g} s\n{self.log_tail()}") from None
-            if not part:
-                raise GuestFailed(f"the guest is gone\n{self.log_tail()}")
-            self._received += part
-        line, _, self._received = self._received.partition(b"\n")
-        answer = json.loads(line)
-        if "error" in answer:
-            raise GuestFailed(f"{answer['error']}\n{answer['trace']}")
-        return answer["answer"]
+def kernel_line() -> str:
+    """Return the command line of the guest's kernel."""
+    # What does not name a module's parameter goes to the first process, `=` into its environment.
+    variables = [f"{name}={value}" for name, value in guest_image.environment().items()]
+    return " ".join(["console=ttyS0", "quiet", "panic=-1", *FAST_EMULATION, *variables])
 
 
 def _command(kernel: Path, folder: Path) -> list[str]:
@@ -136,12 +152,9 @@ def _command(kernel: Path, folder: Path) -> list[str]:
     qemu = shutil.which("qemu-system-x86_64")
     if qemu is None:
         raise FileNotFoundError("qemu-system-x86_64 is not installed here: make setup")
-    # What does not name a module's parameter goes to the first process, `=` into its environment.
-    variables = [f"{name}={value}" for name, value in guest_image.environment().items()]
-    kernel_line = ["console=ttyS0", "quiet", "panic=-1", *FAST_EMULATION, *variables]
     command = [qemu, "-machine", "q35", "-accel", "tcg", "-cpu", "max", "-m", str(MEMORY_MIB)]
     command += ["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]
-    command += ["-kernel", str(kernel), "-initrd", str(image), "-append", " ".join(kernel_line)]
+    command += ["-kernel", str(kernel), "-initrd", str(image), "-append", kernel_line()]
     command += ["-serial", f"file:{log}", "-serial", f"unix:{port},server=on,wait=off"]
     command += ["-qmp", f"unix:{folder}/qmp.sock,server=on,wait=off"]
     command += ["-netdev", "user,id=host,ipv6=off"]

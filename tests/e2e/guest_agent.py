@@ -135,6 +135,17 @@ def write_synced(path: Path, content: bytes) -> None:
         os.fsync(file.fileno())
 
 
+def damaged_files(folder: str, writer: Writer, synced: int) -> list[str]:
+    wrong = []
+    for number in range(synced):
+        path = Path(folder) / f"{number:06d}"
+        if not path.exists():
+            wrong.append(f"{path} is missing")
+        elif path.read_bytes() != writer.content(number):
+            wrong.append(f"{path} differs")
+    return wrong
+
+
 class Agent:
     """The commands, by name. Each result must be serializable as JSON."""
 
@@ -269,14 +280,11 @@ class Agent:
     def damaged(self, folder: str) -> list[str]:
         """Compare every synced file with what was written; return those that differ."""
         assert self._writer is not None
-        wrong = []
-        for number in range(self._writer.synced):
-            path = Path(folder) / f"{number:06d}"
-            if not path.exists():
-                wrong.append(f"{path} is missing")
-            elif path.read_bytes() != self._writer.content(number):
-                wrong.append(f"{path} differs")
-        return wrong
+        return damaged_files(folder, self._writer, self._writer.synced)
+
+    def damaged_of_another(self, folder: str, file_bytes: int, synced: int) -> list[str]:
+        """Do as `damaged`, for the files that the writer of another guest has synced."""
+        return damaged_files(folder, Writer(folder, file_bytes, 0.0), synced)
 
     def kernel_log(self) -> str:
         buffer = ctypes.create_string_buffer(LOG_BYTES)

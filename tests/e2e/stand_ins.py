@@ -176,7 +176,11 @@ def systemctl(*arguments):
                 action(unit)
 
 
-def ssh(address, *words):
+def ssh(*arguments):
+    # libvirt gives options, and ends them with "--".
+    if arguments[0].startswith("-"):
+        arguments = arguments[arguments.index("--") + 1 :]
+    address, *words = arguments
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(str(Path(__file__).with_name(socket.gethostbyname(address))))
         socket.send_fds(connection, [" ".join(words).encode()], [0, 1, 2])
@@ -198,7 +202,9 @@ def init(address):
             status = subprocess.call(command.decode(), shell=True, **named)
             for stream in streams:
                 os.close(stream)
-            connection.send(str(status).encode())
+            # libvirt ends its `ssh` without waiting for the status.
+            with contextlib.suppress(BrokenPipeError):
+                connection.send(str(status).encode())
 
 
 if __name__ == "__main__":

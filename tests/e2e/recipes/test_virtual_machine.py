@@ -1,4 +1,4 @@
-"""A running Linux guest keeps every synced file through failovers, switches and live migrations.
+"""A Linux guest on an NBD disk keeps every synced file through failovers and live migrations.
 
 `pytest -s` shows the pauses that the guest saw.
 """
@@ -120,9 +120,9 @@ def assert_replicas_hold_one_clean_filesystem(cluster, volume):
 
 
 def test_libvirts_domain_has_the_arguments_of_the_page():
-    domain = ElementTree.parse(EXAMPLES / "virtual-machine/domain.xml")
+    domain = ElementTree.parse(EXAMPLES / "nbd-virtual-machine/domain.xml")
     passed = [each.get("value") for each in domain.iterfind("{*}commandline/{*}arg")]
-    assert passed == disk_arguments("virtual-machine")
+    assert passed == disk_arguments("nbd-virtual-machine")
 
 
 @pytest.mark.parametrize(
@@ -136,8 +136,8 @@ def test_libvirts_domain_has_the_arguments_of_the_page():
 def test_guest_keeps_running_through_a_failover_of_its_disk(kind, move):
     with kind.make() as cluster:
         cluster.site.run("alpha", "ln -s c cluster")
-        follow(cluster, "virtual-machine")
-        guest = Guest(cluster, "virtual-machine", cluster.client)
+        follow(cluster, "nbd-virtual-machine")
+        guest = Guest(cluster, "nbd-virtual-machine", cluster.client)
         cluster.wait_ready()
         victim = cluster.serving("vm")
         with guest.riding_through("power cut"):
@@ -162,11 +162,11 @@ def is_client_silent(machine):
 
 def test_guest_migrates_between_the_nodes_and_rides_through_their_changes():
     with EtcdCluster.make() as cluster:
-        follow(cluster, "live-migration")
+        follow(cluster, "nbd-live-migration")
         cluster.wait_ready()
         home = cluster.primary("guest")
         away = cluster.site.machines[NODES[home.name == NODES[0]]]
-        guest = Guest(cluster, "live-migration", home)
+        guest = Guest(cluster, "nbd-live-migration", home)
         for event, machine in (("migration to the secondary", away), ("migration back", home)):
             with guest.riding_through(event):
                 guest.migrate(machine)

@@ -132,6 +132,8 @@ def assert_complete(guest):
         ls perl5/PVE/Storage/Custom/ReplPlugin.pm perl5/PVE/Storage/Custom/Repl/Daemon.pm
         grep -q 'LESSER GENERAL' doc/repl/copyright
         for agent in repl mount; do /usr/lib/ocf/resource.d/repl/$agent meta-data; done
+        echo "<domain><name>a</name><uuid>$(cat /proc/sys/kernel/random/uuid)</uuid></domain>" |
+            /etc/libvirt/hooks/qemu.d/repl a prepare begin -
         systemctl is-enabled repl-verify.timer
         systemctl start repl-verify.service
         touch /etc/udev/rules.d/63-repl-backings.rules
