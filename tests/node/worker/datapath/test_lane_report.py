@@ -88,3 +88,20 @@ def test_the_status_fits_the_schema():
 
 def test_the_status_of_an_older_release_has_no_lane():
     assert "lane" not in conform(VolumeStatus, closed_volume("data", 1, (), None, 1))
+
+
+def test_a_lane_that_is_refused_again_and_again_asks_ever_less_often():
+    share = LaneShare(Decline.ROLE)
+    rests_s = []
+    for now_s in range(6):
+        share.on_refused(Decline.RESYNC, now_s)
+        rests_s.append(share.rests_until_s - now_s)
+    assert rests_s == pytest.approx([0.005, 0.01, 0.02, 0.04, 0.05, 0.05])
+
+
+def test_a_lane_that_has_carried_a_request_since_asks_again_soon():
+    share = LaneShare(Decline.ROLE)
+    share.on_refused(Decline.FROZEN, 0)
+    share.on_carried(1)
+    share.on_refused(Decline.FROZEN, 1)
+    assert share.rests_until_s == pytest.approx(1.005)

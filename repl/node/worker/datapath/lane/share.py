@@ -14,7 +14,8 @@ REST_REQUESTS: Final = 64
 #: At most so many carried requests count against later declined ones.
 BALANCE_MAX: Final = 512
 REST_S: Final = 0.05
-#: While the core permits nothing, it is asked again after this time.
+#: While the core permits nothing, it is asked again after this time. Asking costs as much as
+#: several requests, so the time doubles with each further refusal, up to `REST_S`.
 REFUSED_REST_S: Final = 0.005
 #: The disk does a slow read twice, which takes up to half of a busy disk's time. So if reads are
 #: slow again this soon after the last ones, or after the rest for those, the lane rests long.
@@ -33,11 +34,14 @@ class LaneShare:
         #: Until this time, the lane is given no input.
         self.rests_until_s = 0.0
         self._balance = 0
+        self._refused_rest_s = REFUSED_REST_S
         self._slow_until_s = -math.inf
 
     def on_carried(self, requests: int) -> None:
         """Count requests that the lane has carried to their end."""
         self.carried += requests
+        if requests:
+            self._refused_rest_s = REFUSED_REST_S
         self._balance = min(self._balance + requests, BALANCE_MAX)
 
     def on_python(self, requests: int, other_frames: int, now_s: float) -> None:
@@ -59,7 +63,8 @@ class LaneShare:
     def on_refused(self, reason: Decline, now_s: float) -> None:
         """Record that the core permits nothing."""
         self.reason = reason
-        self.rests_until_s = max(self.rests_until_s, now_s + REFUSED_REST_S)
+        self.rests_until_s = max(self.rests_until_s, now_s + self._refused_rest_s)
+        self._refused_rest_s = min(2 * self._refused_rest_s, REST_S)
 
     def on_slow_reads(self, now_s: float) -> None:
         """Record that Python repeats reads which have been in the lane for too long."""
