@@ -36,7 +36,7 @@ SMALL_BYTES_MAX: Final = 1024
 #: The kernel does not announce that data was acknowledged, so a full window is polled. The interval
 #: starts at `POLL_S_MIN` and doubles, up to the horizon divided by `POLLS_PER_HORIZON`.
 POLL_S_MIN: Final = 0.001
-POLLS_PER_HORIZON: Final = 8
+POLLS_PER_HORIZON: Final = 8.0
 #: A window that is not full is measured less often while a carrier runs, which each timer stops.
 CARRIED_POLLS_PER_HORIZON: Final = 2.5
 #: How often a busy connection asks the kernel for its round trip and its segment size.
@@ -104,7 +104,7 @@ class FramedSocket(ABC):
         self._limit_bytes = 0
         self._path_due_s = 0.0
         self._poll_s = POLL_S_MIN
-        self._polls_per_horizon: float = POLLS_PER_HORIZON
+        self._polls_per_horizon = POLLS_PER_HORIZON
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_s = math.inf
         tune(sock, peer_timeout_s)

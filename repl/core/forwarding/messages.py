@@ -8,6 +8,7 @@ primary is the host, and the other one is the guest. A session begins with four 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from repl.core.model.lineage import Lineage
 
@@ -124,7 +125,7 @@ class Forward:
     """A request of the guest. `writes` says whether it changes the given range."""
 
     number: int
-    op: object
+    op: Any
     writes: bool
     offset: int
     length: int
@@ -135,7 +136,7 @@ class Reply:
     """The host's reply to the request `number`."""
 
     number: int
-    result: object
+    result: Any
 
 
 @dataclass(slots=True, eq=False)

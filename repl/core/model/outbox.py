@@ -16,6 +16,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Hashable
 from dataclasses import dataclass, field
+from typing import Any
 
 from repl.core.model.failover import FailoverMessage
 from repl.core.model.fitness import Probe
@@ -121,7 +122,7 @@ class ApplyJob:
     offset: int
     length: int
     flags: int
-    payload: object
+    payload: Any
 
 
 @dataclass(slots=True, eq=False)
@@ -138,7 +139,7 @@ class SendJob:
     length: int
     generation: int
     flags: int
-    source: object
+    source: Any
 
 
 class Outbox:
