@@ -1,5 +1,6 @@
 """`attach VOL@SNAPSHOT`: a read-only device that has that snapshot's data, or gives an error."""
 
+import contextlib
 import json
 import mmap
 import os
@@ -23,7 +24,7 @@ from tests.support.attached import (
     shell,
     traces_of,
 )
-from tests.support.daemon import MIB, ROOT, wait_for
+from tests.support.daemon import MIB, ROOT, VolumeSpec, wait_for
 from tests.support.released import RELEASE_0_4, released_tree
 
 pytestmark = pytest.mark.timeout(600)
@@ -199,6 +200,31 @@ def test_a_node_without_a_replica_reads_from_any_copy_but_never_from_a_successor
         assert_reads_fail(device, lambda: replace_unnoticed(gamma, server, primary))
         wait_for(lambda: not traces.left(), DEADLINE_S, "the device is gone")
         assert first_mib(attach(gamma)) != data
+
+
+@pytest.mark.slow
+def test_a_device_moves_on_when_its_node_deletes_the_snapshot_to_free_space():
+    with attaching_nodes(2) as nodes:
+        alpha, beta = nodes
+        nodes.share(alpha, beta, VolumeSpec(size_bytes=16 * MIB))
+        alpha.volumes = (VolumeSpec(size_bytes=16 * MIB, options=('snapshot_size = "10MiB"',)),)
+        alpha.write_config()
+        nodes.start()
+        primary, _secondary = wait_ready(alpha, beta)
+        write(primary, (0, 16 * MIB))
+        data = take_snapshot(primary)
+        device = attach(alpha)
+        assert server_of(alpha) == "alpha"
+        write(primary, (0, 16 * MIB))
+        wait_for(lambda: alpha.events("SNAPSHOT_GIVEN_UP"), what="alpha has no copy")
+
+        def read_or_fail():
+            with contextlib.suppress(OSError):
+                return first_mib(device)
+            return None
+
+        assert wait_for(read_or_fail, DEADLINE_S, "a read succeeds") == data
+        assert server_of(alpha) == "beta"
 
 
 @pytest.mark.slow
