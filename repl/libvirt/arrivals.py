@@ -65,8 +65,8 @@ class Arrivals:
 
     def _facts(self, domain: Domain, token: str) -> dict[str, Any]:
         """Return what must be the same at both calls. Raises OSError."""
-        # In a wrong folder, no definition would ever seem to change. libvirt makes the folder itself
-        # only for its first guest.
+        # In a wrong folder, no definition would ever seem to change. The folder itself may not
+        # exist before libvirt's first guest.
         self._definitions.parent.stat()
         try:
             stored = (self._definitions / f"{domain.name}.xml").stat()

@@ -79,6 +79,8 @@ FOR_RELEASE = (
     "e2e/mounts/test_kernel_nbd.py",
     "e2e/growth/test_grow_kernel_nbd.py",
     "e2e/manual/test_from_drbd.py",
+    "e2e/recipes/test_libvirt.py",
+    "e2e/recipes/test_libvirt_calls.py",
     "e2e/recipes/test_virtual_machine.py",
     "e2e/web/test_browser.py",
     "e2e/web/test_cluster_page.py",
@@ -88,6 +90,7 @@ FOR_RELEASE = (
 #: The tests of each share an emulated machine or a package, which every part would build again.
 UNDIVIDED = (
     "e2e/csi/test_pods.py",
+    "e2e/recipes/test_libvirt_calls.py",
     "e2e/systemd/test_debian_package.py",
     "e2e/systemd/test_host_storage.py",
     "e2e/systemd/test_init_system.py",
