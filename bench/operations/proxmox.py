@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import statistics
 import time
+from functools import partial
 from pathlib import Path
 
 from bench.operations.figure import Figure
 from repl.api.client import Client
 from repl.api.cluster_commands import ClusterCreate
-from tests.support.daemon import MIB, Node
+from repl.messages.errors import ReplError
+from tests.support.daemon import MIB, Node, wait_for
 from tests.support.listing import wait_all_up, wait_healthy
 from tests.support.nodes import Nodes
 from tests.support.proxmox import Storage
@@ -49,15 +51,25 @@ def measure(_directory: Path) -> list[Figure]:
 
 
 def _create_disks(node: Node, numbers: range) -> None:
-    client = Client(str(node.control))
     names = [f"vm-{100 + number}-disk-0" for number in numbers]
     for first in range(0, len(names), CREATED_AT_ONCE):
         batch = names[first : first + CREATED_AT_ONCE]
         for name in batch:
-            label = f"proxmox/repl/{name}"
-            client.run(ClusterCreate(name=name, size_bytes=4 * MIB, owner=label, wait_s=0))
+            wait_for(partial(_begin_creation, node, name), DEADLINE_S)
         for name in batch:
             wait_healthy(node, name, DEADLINE_S)
+
+
+def _begin_creation(node: Node, name: str) -> bool:
+    """Return False if etcd is too busy, as it may be while workers start on the same machine."""
+    request = ClusterCreate(name=name, size_bytes=4 * MIB, owner=f"proxmox/repl/{name}", wait_s=0)
+    try:
+        Client(str(node.control)).run(request)
+    except ReplError as error:
+        if error.code in ("CATALOGUE_UNAVAILABLE", "ORDER_UNCERTAIN"):
+            return False
+        raise
+    return True
 
 
 def _listing_ms(node: Node, count: int) -> list[float]:

@@ -1,10 +1,13 @@
-"""The plugin while a node or etcd is away."""
+"""The plugin while a node or etcd is away, and beside a daemon of an older release."""
 
 import pytest
 
 from tests.e2e.proxmox.scene import read, refusal, running_site, write
 from tests.support.daemon import wait_for
 from tests.support.listing import cluster_of, wait_healthy
+from tests.support.nodes import Nodes
+from tests.support.proxmox import Storage
+from tests.support.released import RELEASE_0_4, released_tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -42,3 +45,12 @@ def test_without_etcd_disks_are_listed_and_deactivated_but_not_deleted(site, alp
     assert list(alpha.sizes()) == [disk]
     alpha.deactivate(disk)
     assert not device.exists()
+
+
+def test_a_daemon_of_release_0_4_is_named_as_too_old():
+    with Nodes.make(1) as nodes:
+        alpha = nodes["alpha"]
+        alpha.root = released_tree(RELEASE_0_4)
+        nodes.start()
+        storage = Storage("alpha", alpha.control)
+        assert refusal(storage.on_storage, "activate_storage", {}).code == "DAEMON_TOO_OLD"

@@ -40,6 +40,7 @@ my $BLOCK_BYTES = 4096;
 my $VOLUME_BYTES_MIN = 1 << 20;
 
 # Proxmox aborts a creation or a deletion after 60 s. These leave time to remove a failed creation.
+my $LISTING_WAIT_S = 8;
 my $CREATE_WAIT_S = 35;
 my $DELETE_WAIT_S = 5;
 # How long a guest's start waits for a primary, as after a boot of the whole cluster.
@@ -104,7 +105,8 @@ sub on_add_hook ($class, $storeid, $scfg, @) {
 sub activate_storage ($class, $storeid, $scfg, @) {
     if (!$scfg->{shared}) {
         my $why = 'Proxmox would copy its disks at a migration, and then delete the originals';
-        fail('USAGE', "The storage $storeid must be shared.", $why, "pvesm set $storeid --shared 1");
+        my $next = "pvesm set $storeid --shared 1";
+        fail('USAGE', "The storage $storeid must be shared.", $why, $next);
     }
     my $node = daemon($scfg)->get('cluster/owned')->{node};
     if ($node ne this_node()) {
@@ -178,7 +180,7 @@ sub volume_size_info ($class, $scfg, $storeid, $volname, $timeout = undef, @) {
 }
 
 sub find_free_diskname ($class, $storeid, $scfg, $vmid, @) {
-    my $disks = disks_in(fresh(daemon($scfg)->get('cluster/owned')), $storeid);
+    my $disks = disks_in(current(daemon($scfg), 'cluster/owned'), $storeid);
     my $index = 0;
     $index++ while $disks->{"vm-$vmid-disk-$index"};
     return "vm-$vmid-disk-$index";
@@ -209,8 +211,10 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $volname, $size_kib, @
     my $name = $class->name_for_guest($volname, $vmid);
 
     my $daemon = daemon($scfg);
-    my $cluster = fresh($daemon->get('cluster'));
-    fail('VOLUME_EXISTS', "$storeid:$name exists already.") if disks_in($cluster, $storeid)->{$name};
+    my $cluster = current($daemon, 'cluster');
+    if (disks_in($cluster, $storeid)->{$name}) {
+        fail('VOLUME_EXISTS', "$storeid:$name exists already.", '', "pvesm list $storeid");
+    }
     my %request = (
         name => free_volume_name($cluster, $name),
         owner => label($storeid, $name),
@@ -231,7 +235,8 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $volname, $size_kib, @
 # Create a volume, with a replica on this node if that has enough free space.
 sub create_volume ($daemon, %request) {
     my $create_here = sub { $daemon->post('cluster/create', %request, nodes => this_node()) };
-    my $begun = unless_code(['NO_PLACE'], $create_here) // $daemon->post('cluster/create', %request);
+    my $begun = unless_code(['NO_PLACE'], $create_here);
+    $begun //= $daemon->post('cluster/create', %request);
     my $result = $daemon->post(
         'cluster/create',
         identity($begun->{entry}),
@@ -518,7 +523,8 @@ sub snapshots ($daemon, $volume) {
 
 # Export and import.
 
-sub volume_export_formats ($class, $scfg, $storeid, $volname, $snapshot, $base, $with_snapshots, @) {
+sub volume_export_formats ($class, $scfg, $storeid, $volname, $snapshot, @options) {
+    my ($base, $with_snapshots) = @options;
     return defined $base || $with_snapshots ? () : ($STREAM_FORMAT);
 }
 
@@ -606,13 +612,18 @@ sub disk_in ($listing, $storeid, $volname) {
 
 # Return a disk for a request that changes something. An outdated label may be another guest's now.
 sub current_disk ($daemon, $storeid, $volname) {
-    return disk_in(fresh($daemon->get('cluster/owned')), $storeid, $volname);
+    return disk_in(current($daemon, 'cluster/owned'), $storeid, $volname);
 }
 
-sub fresh ($listing) {
-    return $listing if !$listing->{stale};
-    my $what = "The cluster's catalogue cannot be read.";
-    return fail('CATALOGUE_UNAVAILABLE', $what, $listing->{stale}, 'replctl failover status');
+# Return a listing that the daemon has just read from etcd. Outwait a slow etcd or a restart.
+sub current ($daemon, $route) {
+    my $read = sub {
+        my $listing = $daemon->get($route);
+        return $listing if !$listing->{stale};
+        my $what = "The cluster's catalogue cannot be read.";
+        return fail('CATALOGUE_UNAVAILABLE', $what, $listing->{stale}, 'replctl failover status');
+    };
+    return patiently($LISTING_WAIT_S, \@UNSETTLED, $read);
 }
 
 # Return the name of a disk's volume. Only an old copy of the catalogue can bring a second one.

@@ -37,6 +37,10 @@ sub fail ($code, $what, $why = '', $next = '') {
     die "$text [$code]\n";
 }
 
+sub unreachable ($what, $why = '') {
+    return fail('DAEMON_UNREACHABLE', $what, $why, 'systemctl status repld');
+}
+
 sub has_code ($error, $codes) {
     my ($code) = $error =~ /\[([A-Z_]+)\]\n\z/ or return 0;
     return any { $_ eq $code } $codes->@*;
@@ -91,7 +95,7 @@ sub post ($self, $route, %arguments) {
 sub request ($self, $line, $body, $timeout_s) {
     my $path = $self->{socket_path};
     my $socket = IO::Socket::UNIX->new(Type => SOCK_STREAM, Peer => $path, Timeout => $timeout_s)
-        or fail('DAEMON_UNREACHABLE', "No repld responds on $path.", "$!", 'systemctl status repld');
+        or unreachable("No repld responds on $path.", "$!");
 
     # With HTTP/1.0, the response ends when the daemon closes the connection.
     my $request = "$line HTTP/1.0\r\nContent-Length: " . length($body) . "\r\n\r\n$body";
@@ -99,7 +103,7 @@ sub request ($self, $line, $body, $timeout_s) {
     my $response = $self->read_all($socket, $timeout_s);
 
     my ($status, $text) = $response =~ m{\AHTTP/1\.\d (\d+) .*?\r\n\r\n(.*)\z}s
-        or fail('DAEMON_UNREACHABLE', "repld on $path closed the connection.", '', 'replctl status');
+        or unreachable("repld on $path closed the connection.");
     if ($line eq 'GET /v1/cluster/owned' && $status == 404) {
         my $next = 'upgrade the package, then:  systemctl restart repld';
         fail('DAEMON_TOO_OLD', 'The running repld is older than the plugin.', '', $next);
@@ -118,8 +122,7 @@ sub read_all ($self, $socket, $timeout_s) {
         next if !defined $count && $!{EINTR};
         return $response if !$count;
     }
-    my $what = "repld on $self->{socket_path} sent no response for $timeout_s s.";
-    return fail('DAEMON_UNREACHABLE', $what, '', 'systemctl status repld');
+    return unreachable("repld on $self->{socket_path} sent no response for $timeout_s s.");
 }
 
 # Run replctl without a shell, and return its result. It has time limits of its own.
@@ -135,9 +138,7 @@ sub replctl ($self, @arguments) {
 
 # Return the JSON object in `$text`, or die with the error that it describes.
 sub result_in ($text, $source) {
-    if (($text // '') !~ /\A\{.*\}\s*\z/s) {
-        fail('DAEMON_UNREACHABLE', "$source gave no complete result.", '', 'replctl status');
-    }
+    unreachable("$source gave no complete result.") if ($text // '') !~ /\A\{.*\}\s*\z/s;
     my $result = decode_json($text);
     fail($result->{error}->@{qw(code what why next)}) if $result->{error};
     return $result;
