@@ -22,6 +22,7 @@ from tests.e2e.recipes.test_virtual_machine import (
     BAD_NEWS,
     FILE_BYTES,
     MAKE_IMAGE,
+    MIGRATABLE_MEMORY_KIB,
     PROGRESS_DEADLINE_S,
     PROGRESS_FILES,
     REST_S,
@@ -37,6 +38,11 @@ AGENT_SOCKET = "var/lib/libvirt/qemu/agent.sock"
 LOGS = "var/log/libvirt/qemu"
 SECTOR_BYTES = 512
 GROWN_BYTES = 2048 * MIB
+#: Starts QEMU with `MIGRATABLE_MEMORY_KIB`, which libvirt would round up to whole MiB.
+EMULATOR = f"""#!/bin/bash
+set -- "${{@/:{emulated.MEMORY_MIB * MIB}/:{MIGRATABLE_MEMORY_KIB * 1024}}}"
+exec qemu-system-x86_64 "$@" -m {MIGRATABLE_MEMORY_KIB}k
+"""
 #: Without a source of random numbers, the guest's Python does not start.
 PROCESSOR = """<cpu mode="custom" check="none">
     <model>qemu64</model>
@@ -44,6 +50,7 @@ PROCESSOR = """<cpu mode="custom" check="none">
 </cpu>"""
 #: The agent of `tests/e2e/guest_agent.py` needs two serial ports and a network card.
 AGENT_DEVICES = f"""<devices>
+    <emulator>/{BOOT}/emulator</emulator>
     <serial type="file"><source path="/{LOGS}/console.log"/><target port="0"/></serial>
     <serial type="unix">
         <source mode="bind" path="/{AGENT_SOCKET}"/>
@@ -64,7 +71,8 @@ def bootable_domain():
     system = domain.find("os")
     ElementTree.SubElement(system, "kernel").text = f"/{BOOT}/vmlinuz"
     ElementTree.SubElement(system, "initrd").text = f"/{BOOT}/initramfs"
-    ElementTree.SubElement(system, "cmdline").text = emulated.kernel_line()
+    # On a busy machine, the kernel's check of its timer can fail.
+    ElementTree.SubElement(system, "cmdline").text = f"no_timer_check {emulated.kernel_line()}"
     devices = domain.find("devices")
     devices.remove(devices.find("console"))
     devices.extend(ElementTree.fromstring(AGENT_DEVICES))
@@ -79,6 +87,8 @@ def hosts():
         linux = guest_image.DEFAULT_LINUX
         shutil.copy(guest_image.kernel(linux), alpha / BOOT)
         guest_image.build(alpha / BOOT / "initramfs", linux, guest_image.Additions(["dd"]))
+        (alpha / BOOT / "emulator").write_text(EMULATOR)
+        (alpha / BOOT / "emulator").chmod(0o755)
         shutil.copytree(alpha / BOOT, beta / BOOT, dirs_exist_ok=True)
         (alpha / "domain.xml").write_bytes(bootable_domain())
         hosts.site.run("alpha", MAKE_IMAGE)

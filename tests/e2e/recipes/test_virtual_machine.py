@@ -13,7 +13,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.e2e.emulated import EmulatedMachine
+from tests.e2e.emulated import MEMORY_MIB, EmulatedMachine
 from tests.e2e.readme_blocks import NODES
 from tests.e2e.recipes.cluster import EXAMPLES, EtcdCluster, PacemakerCluster
 from tests.support.daemon import ROOT, wait_for
@@ -30,6 +30,9 @@ mkfs.ext4 -q -N 32768 -E lazy_itable_init=0 guest.raw 256M
 debugfs -w -R 'set_super_value mount_opts commit=600,no_prefetch_block_bitmaps' guest.raw
 qemu-img convert -O qcow2 guest.raw guest.qcow2
 """
+#: If the size is a multiple of 256 KiB, the emulation of QEMU 7.2 misses some writes to memory
+#: during a migration, and the guest's kernel may crash on the destination.
+MIGRATABLE_MEMORY_KIB = MEMORY_MIB * 1024 - 8
 BAD_NEWS = re.compile(r"I/O error|EXT4-fs (error|warning)")
 
 
@@ -60,7 +63,7 @@ class Guest:
     def _start_qemu(self, machine, *options):
         self._starts += 1
         folder = self._cluster.site.folder / f"qemu{self._starts}"
-        options = [*disk_arguments(self._recipe), *options]
+        options = [*disk_arguments(self._recipe), "-m", f"{MIGRATABLE_MEMORY_KIB}k", *options]
         running = self._cluster.cleanups.enter_context(contextlib.ExitStack())
         qemu = running.enter_context(EmulatedMachine.boot(folder, options, popen=machine.popen))
         return qemu, running
