@@ -35,6 +35,7 @@ CORE_MAY_IMPORT = {
     "itertools",
     "json",
     "math",
+    "operator",
     "re",
     "struct",
     "typing",
