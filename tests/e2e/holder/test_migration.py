@@ -125,19 +125,19 @@ def test_a_takeover_by_one_holder_fences_the_other_and_keeps_its_own_device(node
     _primary, secondary = create(nodes)
     gamma = nodes["gamma"]
     source, target = (gamma, secondary) if hung == "source" else (secondary, gamma)
-    devices = {source: attach(source), target: attach(target, "--beside", source.name)}
+    devices = {source.name: attach(source), target.name: attach(target, "--beside", source.name)}
     monitor_pid = traces_of(gamma).record.guardian.pid
-    with DeviceWriter(devices[gamma], 1) as fenced:
+    with DeviceWriter(devices["gamma"], 1) as fenced:
         fenced.wait_acknowledged(BLOCKS)
         os.kill(monitor_pid, signal.SIGSTOP)
         try:
-            assert attach(secondary, *TAKE_OVER) == devices[secondary]
-            with DeviceWriter(devices[secondary], 2) as staying:
+            assert attach(secondary, *TAKE_OVER) == devices[secondary.name]
+            with DeviceWriter(devices[secondary.name], 2) as staying:
                 staying.wait_acknowledged(BLOCKS)
         finally:
             os.kill(monitor_pid, signal.SIGCONT)
         wait_for(lambda: fenced.error, DEADLINE_S, "the fenced device fails")
-    staying.ledger.judge_file(Path(devices[secondary]))
+    staying.ledger.judge_file(Path(devices[secondary.name]))
     assert holders(secondary) == [secondary.name]
 
 
