@@ -248,7 +248,8 @@ class Holders:
         choice, world = self._choice, self._world
         if number != self._round:
             return
-        world.clock.after(choice.choice((0.05, 1.0, 6.0)), lambda: self._meddle(number))
+        pauses_s = (0.05, 0.3, 1.0, 2.0) if self._scenario.plan.migrations else (0.05, 1.0, 6.0)
+        world.clock.after(choice.choice(pauses_s), lambda: self._meddle(number))
         nodes = [node for node in world.nodes.values() if node.serving]
         if not nodes:
             return
@@ -286,6 +287,9 @@ class Holders:
             return actions.Fence(record.volume_id, holder)
         if dice < 0.25:
             return actions.Release(name)
+        if dice < 0.32:
+            anyone = choice.choice([each for each in MIGRATION_NAMES if each != name])
+            return actions.Acquire(name, stale=stale, beside=anyone)
         if holds.second is not None and dice < 0.7:
             return actions.Release(holder.node, holder.number)
         if name == holder.node:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.mutants import lane_core, lane_rules, three, three_damage
+from tests.sim.mutants import lane_core, lane_rules, migrations, three, three_damage
 from tests.sim.mutants.mutant import DATA, FORK, Mutant, mutant
 from tests.sim.violation import Rule
 
@@ -1621,6 +1621,7 @@ MUTANTS: tuple[Mutant, ...] = (
             ),
         )
     ),
+    *migrations.MUTANTS,
     # Moves.
     mutant(
         "swap-without-a-release",
