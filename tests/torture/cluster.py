@@ -25,6 +25,7 @@ from tests.support.ledger_client import RestingClient
 from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.nodes import ClusterNode, Nodes
 from tests.torture import priorities
+from tests.torture.guest import GUEST, migrating_guest
 from tests.torture.lane import SWITCHED_SHARE, LaneWatch
 from tests.torture.pod import POD, running_pod
 from tests.torture.replica_counts import Change, ReplicaCounts, judge
@@ -247,7 +248,8 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
         ctl(nodes.all[0], "snapshot", "create", VOLUMES[0], "first")
         ctl(nodes.all[0], "backup", "init", str(nodes.folder / "store"), "--no-key")
         ledgers[POD] = ledgers[STANDBY] = Ledger(1024, seed=seed)
-        for name in (POD, STANDBY):
+        ledgers[GUEST] = Ledger(1024, seed=seed)
+        for name in (POD, STANDBY, GUEST):
             ctl(nodes.all[0], "create", name, "4MiB", counts.setting())
         _update_standby(nodes, is_first=True)
         volumes = judge(nodes, ledgers)
@@ -271,6 +273,9 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 if not os.geteuid():
                     stack.enter_context(running_pod(nodes, ledgers[POD], dice, counts.setting()))
                     this.done["pod"] += 1
+                    guest_dice = random.Random(f"{seed}/{number}/guest")
+                    guest = migrating_guest(nodes, ledgers[GUEST], guest_dice, this.done)
+                    stack.enter_context(guest)
                 clone_dice = random.Random(f"{seed}/{number}/clone")
                 if clone_dice.random() < CLONED_SHARE:
                     stack.enter_context(_stranger(clone_dice.choice(nodes.all)))
