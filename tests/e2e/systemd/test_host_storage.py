@@ -14,7 +14,7 @@ import pytest
 
 from tests.e2e.readme_blocks import steps_in
 from tests.e2e.systemd.test_init_system import add_daemon, for_each, journal_shown
-from tests.e2e.systemd_machine import BUILD_DEADLINE_S, DEADLINE_S, SystemdMachine
+from tests.e2e.systemd_machine import BUILD_DEADLINE_S, DEADLINE_S, SLOW_CLOCK, SystemdMachine
 from tests.support import probes
 from tests.support.attached import partition_table
 from tests.support.daemon import MIB, ROOT
@@ -28,6 +28,8 @@ REPLICATED = ("plain", "vault")
 DRIVERS = {"parted": "kernel-nbd", "whole": "fuse"}
 #: The name of a systemd unit could not have these characters.
 SNAPSHOT = "whole@a+b"
+#: On a busy host, an emulated daemon needs minutes to start.
+PATIENT_UNIT = "[Service]\nTimeoutStartSec=infinity\nWatchdogSec=0\n"
 #: Types the passphrase. An emulated processor would take minutes to derive a key in the usual way.
 TYPIST = """
 cryptsetup() {
@@ -87,7 +89,7 @@ def folder():
 def machine(folder):
     if probes.no_systemd_guest():
         pytest.skip("only root on x86-64 can build the guest")
-    with SystemdMachine.boot(folder, {"new": ROOT}, spare_bytes=1024 * MIB) as guest:
+    with SystemdMachine.boot(folder, {"new": ROOT}, (), SLOW_CLOCK, 1024 * MIB) as guest:
         with journal_shown(guest):
             set_up(guest)
         yield guest
@@ -106,6 +108,8 @@ def set_up(guest):
         follow(guest, step)
     guest.write("/etc/repl/repld.toml", config("alpha", "beta", 7790, 7791))
     add_daemon(guest, "beta", config("beta", "alpha", 7791, 7790))
+    for unit in ("repld", "beta"):
+        guest.write(f"/etc/systemd/system/{unit}.service.d/patience.conf", PATIENT_UNIT)
     guest.run(
         """sed -i /^StateDirectory=/d /etc/systemd/system/beta.service
         mkdir /var/beta
