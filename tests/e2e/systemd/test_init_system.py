@@ -258,6 +258,19 @@ def test_reboot_unmounts_first_and_waits_for_no_timeout(guest):
     assert 0 < int(late) < int(daemon)
 
 
+def test_reboot_stops_the_guests_of_proxmox_before_their_devices(guest):
+    # Without an order, the monitor would have unmounted the volume long before this write.
+    guest.write(
+        "/etc/systemd/system/pve-guests.service",
+        "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=true\nTimeoutStopSec=infinity\n"
+        "ExecStop=sleep 20\nExecStop=cp /root/sample /mnt/r0/at-shutdown\n",
+    )
+    guest.run("systemctl daemon-reload; systemctl start pve-guests")
+    mount_all(guest, ["r0"])
+    guest.reboot()
+    assert_stored(guest, "at-shutdown", ["r0"])
+
+
 def test_stop_of_the_daemon_unmounts_first_and_syncs_what_is_busy(guest):
     mount_all(guest)
     guest.run(
