@@ -105,6 +105,11 @@ REASONS: Final = {
         "this replica was being resynced, and saved each block before it was overwritten",
         "That ends when it is in sync.",
     ),
+    "resync_pace": Reason(
+        "the primary slowed its clients down so that a resync could keep up",
+        'That ends with the resync. With `resync_priority = "clients"` they do not wait, and the '
+        "resync takes much longer.",
+    ),
     "growth": Reason("the volume was being resized"),
     "snapshot": Reason("a snapshot was being taken or changed"),
     "undo": Reason(
@@ -114,7 +119,7 @@ REASONS: Final = {
     "resting": Reason("they were the first after an idle time"),
     # The hand-over between the two paths.
     "control_frame": Reason(
-        "they arrived behind another message of the primary, such as a ping or resync data"
+        "they arrived behind another message of a peer, such as a ping or resync data"
     ),
     "closed": Reason("the connection of a client or a peer ended"),
     "recalled": Reason("they had to be ordered with other work, such as a resync or a checkpoint"),

@@ -165,6 +165,12 @@ class Parts:
         """The open split-brains, by peer name."""
         return {name: each.split for name, each in self.sessions.items() if each.split is not None}
 
+    @property
+    def is_held_by_backlog(self) -> bool:
+        """Whether new requests wait until a resync's target has applied more writes."""
+        sources = [session.source for session in self.session_list if session.source is not None]
+        return any(source.pace.backlog.holds_clients for source in sources)
+
     # `moves.Wiring`, where these methods are described.
 
     def on_guest_changed(self) -> None:

@@ -121,8 +121,7 @@ def _replicas(parts: Parts) -> dict[str, Any] | None:
 
 def _is_frozen(parts: Parts) -> bool:
     """Return whether new requests wait, other than for a moment beside a resync."""
-    sources = [session.source for session in parts.session_list if session.source is not None]
-    return parts.writes.frozen and not any(each.pace.backlog.holds_clients for each in sources)
+    return parts.writes.frozen and not parts.is_held_by_backlog
 
 
 def _generation(volume: VolumeState) -> dict[str, Any]:

@@ -20,7 +20,7 @@ def against_reads(parts: Parts) -> Decline | None:
     if parts.introduction.forwards:
         return Decline.FORWARDING
     if volume.unconfirmed_peers or not parts.writes.takes_requests:
-        return Decline.FROZEN
+        return Decline.RESYNC_PACE if parts.is_held_by_backlog else Decline.FROZEN
     if volume.lease.is_resting:
         return Decline.RESTING
     if volume.lease.reads_wait:

@@ -34,6 +34,7 @@ class Decline(enum.Enum):
     GENERATION = "generation"
     MEMBER = "member"
     RESYNC = "resync"
+    RESYNC_PACE = "resync_pace"
     GROWTH = "growth"
     INTENT_SLOTS = "intent_slots"
     SNAPSHOT = "snapshot"

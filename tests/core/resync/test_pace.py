@@ -6,6 +6,7 @@ import pytest
 
 from repl.core import link_queries
 from repl.core.model.budget import CELLS, Budget
+from repl.core.model.lane import Conditions, Decline
 from repl.core.model.throttle import ResyncPriority
 from repl.core.resync import backlog, pace
 from tests.core.pair_of_cores import BLOCK, SIZE
@@ -88,6 +89,11 @@ def test_clients_are_held_back_after_just_the_writes_that_the_backlog_has_space_
     unapplied = timed.alpha.volume.state.peers["beta"].recent
     assert timed.unanswered
     assert sum(length for _seq, _offset, length in unapplied) == free_bytes
+
+
+def test_requests_that_wait_for_the_backlog_miss_the_lane_for_the_resyncs_pace():
+    lane = holding_a_client().alpha.volume.lane
+    assert lane.permit(Conditions()).refusal is Decline.RESYNC_PACE
 
 
 def test_a_short_resync_holds_no_client_back(monkeypatch):

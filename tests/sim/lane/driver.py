@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from repl.core.lane.access import Permit
-from repl.core.model.lane import Credit, Journal
+from repl.core.model.lane import Credit, Decline, Journal
 from repl.lane.types import Handed, Outcome
 from repl.link.connection import PeerConnection
 from repl.node.worker.datapath.lane.driver import Host, LaneDriver
@@ -78,7 +78,10 @@ class SimulatedDriver(LaneDriver):
             # The Python path reads again, and meets the same error.
             "reader": SimpleNamespace(on_failed_elsewhere=lambda _request, _error: False),
             "pacer": SimpleNamespace(
-                lane_credit=self._credit, on_carried=_ignore, await_credit=_ignore
+                lane_credit=self._credit,
+                on_carried=_ignore,
+                await_credit=_ignore,
+                why_no_credit=Decline.LINK,
             ),
             "spin": SimpleNamespace(stop=_ignore),
             "latency": SimpleNamespace(on_applied=_ignore, peer=histogram, sync=histogram),

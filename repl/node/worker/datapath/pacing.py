@@ -18,7 +18,7 @@ from typing import Final
 from nbdserver.protocol import NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES
 from nbdserver.requests import Request
 from repl.core import link_queries
-from repl.core.model.lane import Credit
+from repl.core.model.lane import Credit, Decline
 from repl.core.model.link_load import PIECE_BYTES_MIN, UNLIMITED_BYTES, LinkLoad
 from repl.core.model.outbox import CopyJob
 from repl.core.resync.backlog import SILENT_S
@@ -67,6 +67,8 @@ class Pacer:
         self._resync_lead_bytes = 0
         #: By peer: the `delivered_bytes` at which a newcomer's next chunk is due.
         self._chunk_due_bytes: dict[str, int] = {}
+        #: What has limited the last `lane_credit`.
+        self.why_no_credit = Decline.LINK
 
     @property
     def is_waiting(self) -> bool:
@@ -131,8 +133,11 @@ class Pacer:
         """Return what the lane may send now. The core's outbox must be empty."""
         credit = self._credit_of_links()
         backlog_bytes: int | None = self._volume.query(link_queries.free_backlog_bytes)
+        self.why_no_credit = Decline.LINK
         if backlog_bytes is None:
             return credit
+        if backlog_bytes <= credit.free_bytes:
+            self.why_no_credit = Decline.RESYNC_PACE
         # Python takes a larger write, and then holds the following ones back.
         return Credit(min(credit.free_bytes, backlog_bytes), 0)
 

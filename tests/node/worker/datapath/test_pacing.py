@@ -6,7 +6,7 @@ import pytest
 
 from nbdserver.protocol import NBD_CMD_FLUSH, NBD_CMD_READ
 from nbdserver.requests import Request
-from repl.core.model.lane import Credit
+from repl.core.model.lane import Credit, Decline
 from repl.core.model.link_load import LinkLoad
 from repl.core.resync.backlog import SILENT_S
 from repl.link.send_window import SendWindow
@@ -226,6 +226,15 @@ def test_a_rollback_is_woken_when_the_window_opens(scene):
 def test_the_lane_may_send_no_more_than_a_resyncs_backlog_takes(scene):
     scene.facts["free_backlog_bytes"] = 8 * KIB
     assert scene.pacer.lane_credit() == Credit(8 * KIB, 0)
+
+
+def test_a_full_link_stays_the_reason_while_a_resyncs_backlog_has_space(scene):
+    scene.facts["free_backlog_bytes"] = 8 * KIB
+    scene.pacer.lane_credit()
+    scene.pacer.expire_credit()
+    scene.links["beta"].queued_bytes = scene.links["beta"].window_bytes
+    scene.pacer.lane_credit()
+    assert scene.pacer.why_no_credit is Decline.LINK
 
 
 def test_the_lane_learns_which_part_of_the_window_may_expire(scene):

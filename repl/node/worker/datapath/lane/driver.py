@@ -447,6 +447,8 @@ class LaneDriver:
 
         for _stream, number in outcome.declines:
             self.share.reason = REASONS[number] or permit.refusal or Decline.CONTROL_FRAME
+            if self.share.reason is Decline.LINK:
+                self.share.reason = host.pacer.why_no_credit
         self.share.reason = why or self.share.reason
         self._resubmit()
         for index, number in outcome.declines:

@@ -18,7 +18,7 @@ import pytest
 from nbdserver.limits import Limits
 from nbdserver.protocol import NBD_CMD_FLAG_FUA
 from nbdserver.terms import ReplyStyle
-from repl.core import wire
+from repl.core import link_queries, wire
 from repl.core.model.lane import Decline
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.replication.checkpoint import Checkpoints
@@ -246,6 +246,19 @@ def test_a_flush_with_nothing_to_sync_is_no_progress_of_the_disk(setup: Setup) -
             if alpha.share.carried > carried:
                 gains.append(alpha.engine.disk.ended - ended)
         assert min(gains) == 0
+
+    run_pair(setup, scenario)
+
+
+def test_a_write_beyond_a_resyncs_backlog_is_not_put_down_to_the_link(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(pair: Pair) -> None:
+        client = await warm_client(pair)
+        before = pair.alpha.share.declined.copy()
+        monkeypatch.setattr(link_queries, "free_backlog_bytes", lambda _parts: 0)
+        assert (await pair.ask(client, WRITES[0])).has_succeeded
+        assert pair.alpha.share.declined - before == {Decline.RESYNC_PACE: 1}
 
     run_pair(setup, scenario)
 
