@@ -263,7 +263,12 @@ def test_a_write_beyond_a_resyncs_backlog_is_not_put_down_to_the_link(
     run_pair(setup, scenario)
 
 
-def test_requests_behind_unread_replies_are_put_down_to_that(setup: Setup) -> None:
+def test_requests_behind_unread_replies_are_put_down_to_that(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # On a busy machine, the lane could otherwise go to sleep before it has seen the full socket.
+    monkeypatch.setattr("repl.node.worker.datapath.lane.driver.IDLE_S", 1000.0)
+
     async def scenario(pair: Pair) -> None:
         client = await warm_client(pair)
         client.end.pause_reading()
