@@ -1,6 +1,6 @@
 """Under real libvirt, a guest has its volumes exactly while it runs.
 
-The guests stay paused, so none boots. The tests share one cluster.
+The guests are paused, and have nothing to boot. The tests share one cluster.
 """
 
 import re
@@ -63,6 +63,8 @@ def test_guest_migrates_there_and_back_with_all_its_disks(hosts):
         hosts.output(source, MIGRATE.format(destination))
         assert [hosts.holders(volume) for volume in VOLUMES] == [[destination], [destination]]
         assert hosts.devices(source) == []
+        # QEMU 7.2 cannot migrate a guest that has not run since its last migration.
+        hosts.output(destination, "virsh resume guest && virsh suspend guest")
 
 
 def test_the_command_in_the_refusal_takes_all_disks_over(hosts):
