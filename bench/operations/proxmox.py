@@ -61,12 +61,12 @@ def _create_disks(node: Node, numbers: range) -> None:
 
 
 def _begin_creation(node: Node, name: str) -> bool:
-    """Return False if etcd is too busy, as it may be while workers start on the same machine."""
+    """Return False if etcd or a node is too busy, as while workers start on the same machine."""
     request = ClusterCreate(name=name, size_bytes=4 * MIB, owner=f"proxmox/repl/{name}", wait_s=0)
     try:
         Client(str(node.control)).run(request)
     except ReplError as error:
-        if error.code in ("CATALOGUE_UNAVAILABLE", "ORDER_UNCERTAIN"):
+        if error.code in ("CATALOGUE_UNAVAILABLE", "NO_PLACE", "ORDER_UNCERTAIN"):
             return False
         raise
     return True
