@@ -1,91 +1,82 @@
 """How long the Proxmox plugin takes to list 200 disks, relative to 10.
 
-Two nodes with TLS and three voters run on loopback, and each disk is a real volume with two
-replicas. Only the call of `list_images` is timed, without the start of Perl.
+Two clusters run side by side, each with one real node and three voters. The disks are entries of
+the catalogue whose replicas lie on other nodes. A listing reads only the catalogue, and the 400
+workers of so many replicas would saturate a small machine. Only the call of `list_images` is timed,
+without the start of Perl.
 """
 
 from __future__ import annotations
 
+import contextlib
 import statistics
 import time
-from functools import partial
+from collections.abc import Iterator
 from pathlib import Path
 
+from bench import rounds
 from bench.operations.figure import Figure
-from repl.api.client import Client
-from repl.api.cluster_commands import ClusterCreate
-from repl.messages.errors import ReplError
-from tests.support.daemon import MIB, Node, wait_for
-from tests.support.listing import wait_all_up, wait_healthy
+from repl.cluster.catalogue import encoding
+from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
+from tests.support.daemon import MIB, wait_for
+from tests.support.deletions import ENTRIES, publish
+from tests.support.listing import wait_all_up
 from tests.support.nodes import Nodes
 from tests.support.proxmox import Storage
 
 FEW = 10
 MANY = 200
-CREATED_AT_ONCE = 10
 ROUNDS = 7
 CALLS = 50
-#: An idle volume stops its timers after 10 s.
-SETTLED_S = 15
-DEADLINE_S = 300
 
 
 def measure(_directory: Path) -> list[Figure]:
-    """Return the times of both listings, their ratio, and the time of the storage's status."""
-    with Nodes.make(2, tls=True, lease_s=3) as nodes:
-        nodes.start()
-        wait_all_up(nodes.all)
-        alpha = nodes["alpha"]
-        _create_disks(alpha, range(FEW))
-        few_ms = _listing_ms(alpha, FEW)
-        _create_disks(alpha, range(FEW, MANY))
-        many_ms = _listing_ms(alpha, MANY)
-        status_ms = _status_ms(alpha)
-    ratios = [each / statistics.median(few_ms) for each in many_ms]
+    """Return the times of both listings, and their ratio within each round."""
+    with _storage_with(FEW) as few, _storage_with(MANY) as many:
+        storages = {"few": few, "many": many}
+        times_ms: dict[str, list[float]] = {key: [] for key in storages}
+        for key in rounds.order(storages, ROUNDS):
+            times_ms[key].append(_listing_ms(storages[key]))
+    pairs = zip(times_ms["many"], times_ms["few"], strict=True)
     return [
-        Figure(f"The Proxmox plugin lists {FEW} disks", few_ms, "ms"),
-        Figure(f"It lists {MANY} disks", many_ms, "ms"),
-        Figure(f"{MANY} disks ÷ {FEW}", ratios, at_most=2),
-        Figure(f"Its `status` with {MANY} disks", status_ms, "ms"),
+        Figure(f"The Proxmox plugin lists {FEW} disks", times_ms["few"], "ms"),
+        Figure(f"It lists {MANY} disks", times_ms["many"], "ms"),
+        Figure(f"{MANY} disks ÷ {FEW}", [longer / shorter for longer, shorter in pairs], at_most=2),
     ]
 
 
-def _create_disks(node: Node, numbers: range) -> None:
-    names = [f"vm-{100 + number}-disk-0" for number in numbers]
-    for first in range(0, len(names), CREATED_AT_ONCE):
-        batch = names[first : first + CREATED_AT_ONCE]
-        for name in batch:
-            wait_for(partial(_begin_creation, node, name), DEADLINE_S)
-        for name in batch:
-            wait_healthy(node, name, DEADLINE_S)
+@contextlib.contextmanager
+def _storage_with(disks: int) -> Iterator[Storage]:
+    """Yield the storage of a new cluster, once it lists that many disks."""
+    with Nodes.make(1, tls=True, lease_s=3) as nodes:
+        nodes.start()
+        wait_all_up(nodes.all)
+        entries = [_entry(number) for number in range(1, disks + 1)]
+        publish(nodes.voters, {ENTRIES + entry.key: encoding.encode(entry) for entry in entries})
+        storage = Storage("alpha", nodes["alpha"].control)
+
+        def lists_all() -> bool:
+            answer = storage.answer("list_images", storage.name, storage.config)
+            return len(answer["results"][0]) == disks
+
+        wait_for(lists_all, what=f"the plugin lists {disks} disks")
+        yield storage
 
 
-def _begin_creation(node: Node, name: str) -> bool:
-    """Return False if etcd or a node is too busy, as while workers start on the same machine."""
-    request = ClusterCreate(name=name, size_bytes=4 * MIB, owner=f"proxmox/repl/{name}", wait_s=0)
-    try:
-        Client(str(node.control)).run(request)
-    except ReplError as error:
-        if error.code in ("CATALOGUE_UNAVAILABLE", "NO_PLACE", "ORDER_UNCERTAIN"):
-            return False
-        raise
-    return True
+def _entry(number: int) -> VolumeEntry:
+    name = f"vm-{100 + number}-disk-0"
+    replicas = (
+        PlacedReplica("beta", 2 * number, "/srv/repl"),
+        PlacedReplica("gamma", 2 * number + 1, "/srv/repl"),
+    )
+    owner = f"proxmox/repl/{name}"
+    return VolumeEntry(
+        number, name, 4 * MIB, replicas, owner=owner, counter=1, born_s=int(time.time())
+    )
 
 
-def _listing_ms(node: Node, count: int) -> list[float]:
-    """Return the median time of a call in each round."""
-    time.sleep(SETTLED_S)
-    storage = Storage(node.name, node.control)
-    medians = []
-    for _ in range(ROUNDS):
-        answer = storage.answer("list_images", storage.name, storage.config, repetitions=CALLS)
-        assert len(answer["results"][0]) == count
-        medians.append(1000 * statistics.median(answer["seconds"]))
-    return medians
-
-
-def _status_ms(node: Node) -> list[float]:
-    """Return the time of each call. Proxmox makes one every 10 s, on each node."""
-    storage = Storage(node.name, node.control)
-    answer = storage.answer("status", storage.name, storage.config, repetitions=ROUNDS)
-    return [1000 * each for each in answer["seconds"]]
+def _listing_ms(storage: Storage) -> float:
+    """Return the median time of a call."""
+    answer = storage.answer("list_images", storage.name, storage.config, repetitions=CALLS)
+    seconds: list[float] = answer["seconds"]
+    return 1000 * statistics.median(seconds)
