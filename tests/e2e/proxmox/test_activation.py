@@ -79,10 +79,25 @@ def test_a_cancelled_migration_leaves_the_source_writing(site, alpha, disk):
 @pytest.mark.slow
 def test_repeated_activations_during_a_migration_keep_both_holds(site, alpha, guest, disk):
     site.place(guest, "alpha", lock="migrate")
-    for _ in range(2):
-        site.storage("beta").activate(disk, migrated_from="alpha")
-        alpha.activate(disk)
+    beta = site.storage("beta")
+    with opened(alpha.path(disk)):
+        for _ in range(2):
+            beta.activate(disk, migrated_from="alpha")
+            beta.activate(disk)
+            alpha.activate(disk)
     assert site.holders(disk) == ["alpha", "beta"]
+
+
+@pytest.mark.slow
+def test_a_start_that_skips_a_failed_migrations_lock_fences_the_source(site, alpha, guest, disk):
+    beta = site.storage("beta")
+    with opened(alpha.path(disk)) as former:
+        beta.activate(disk, migrated_from="alpha")
+        site.place(guest, "beta", lock="migrate")
+        device = beta.activate(disk)
+        with pytest.raises(OSError, match=r"Errno"):
+            write_to(former, b"too late")
+    assert read(device) == b"by alpha"
 
 
 @pytest.mark.slow

@@ -315,13 +315,19 @@ sub acquire ($daemon, $disk) {
     }
 
     # A running migration needs both holds, whatever else activates the disk meanwhile.
-    return if $own && @others && -e $daemon->device_path($volume) && is_migrating($disk);
+    my $may_be_migrating =
+        $own && @others && -e $daemon->device_path($volume) && is_migrating($disk);
+    return if $may_be_migrating && !has_guest($disk);
 
     if (@others) {
+
+        # The lock outlasts a failed migration, and a start can skip it. Only a guest that runs
+        # has the device open.
+        return if $may_be_migrating && !detach_if_unused($daemon, $volume);
         take_from($daemon, $disk, @others);
 
         # The device of a failed migration's target may have cached what the source then overwrote.
-        unless_code(['DEVICE_IN_USE'], sub { detach_leftover($daemon, $volume) }) if $own;
+        detach_if_unused($daemon, $volume) if $own;
     }
     $daemon->post("volumes/$volume/acquire", node => this_node());
     return;
@@ -349,7 +355,10 @@ sub take_from ($daemon, $disk, @holds) {
 
 # Without quorum, this node's view of the guests may be outdated.
 sub is_owner ($disk) {
-    return 0 if !PVE::Cluster::check_cfs_quorum(1);
+    return PVE::Cluster::check_cfs_quorum(1) && has_guest($disk);
+}
+
+sub has_guest ($disk) {
     PVE::Cluster::cfs_update(1);
     my $guest = PVE::Cluster::get_vmlist()->{ids}{ $disk->{vmid} };
     return $guest && $guest->{node} eq this_node();
@@ -421,6 +430,11 @@ sub detach ($daemon, $name) {
 sub detach_leftover ($daemon, $volume) {
     return if !-l $daemon->device_path($volume);
     return unless_code(['WRITES_LOST'], sub { detach($daemon, $volume) });
+}
+
+# Return whether this node is now without a device of the volume.
+sub detach_if_unused ($daemon, $volume) {
+    return unless_code(['DEVICE_IN_USE'], sub { detach_leftover($daemon, $volume); 1 });
 }
 
 # Growth.
