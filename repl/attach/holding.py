@@ -18,7 +18,7 @@ from repl.api.status import holders_of, read_node, read_volume
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.monitor.history import Generation, Lineage
 from repl.attach.monitor.holder_link import Replica
-from repl.attach.registry import Folder
+from repl.attach.registry import Folder, Record
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.fences import FENCED
 from repl.messages.wording.reasons import reason
@@ -124,11 +124,9 @@ class AnyVolumes(DaemonVolumes):
         holders = holders_of(read_volume(self._client.volume(volume)))
         own = _hold_of(me, holders)
         if own is None or own["number"] != record.holder:
-            if not self._needs_hold:
+            if not (self._needs_hold or record.guardian.alive):
                 return
-            why = f"its device {record.device} has no hold"
-            advice = f"stop what uses it, then:  replctl detach {volume}, and repeat the command"
-            raise Refused(f"Cannot attach {volume} on {me}.", why, advice, code="VOLUME_HELD")
+            raise _without_hold(volume, me, record.device)
         other = next((each for each in holders if each is not own), None)
         if other is None and self._beside:
             words = reason("no-holder-to-join", holder=self._beside, volume=volume).words
@@ -137,6 +135,16 @@ class AnyVolumes(DaemonVolumes):
             self._release(volume, other)
         elif other is not None and other["node"] != self._beside:
             raise _held(volume, me, holders)
+        if self._take_over:
+            # The status may be that of a replica which is behind, and could not ask its primary.
+            self._confirm_alone(volume, me, record)
+
+    def _confirm_alone(self, volume: str, me: str, record: Record) -> None:
+        """Raise ReplError unless the primary knows only the hold of this device."""
+        found = _at_the_primary(lambda: self._client.run(Acquire(node=me), volume))
+        if found["number"] != record.holder:
+            self._release(volume, {"node": me, "number": found["number"]})
+            raise _without_hold(volume, me, record.device)
 
     def _release(self, volume: str, holder: HolderStatus) -> None:
         self._client.run(Release(node=holder["node"], number=holder["number"]), volume)
@@ -169,6 +177,12 @@ class AnyVolumes(DaemonVolumes):
 
 def _hold_of(node: str, holders: list[HolderStatus]) -> HolderStatus | None:
     return next((each for each in holders if each["node"] == node), None)
+
+
+def _without_hold(volume: str, me: str, device: str) -> Refused:
+    why = f"its device {device} has no hold"
+    advice = f"stop what uses it, then:  replctl detach {volume}, and repeat the command"
+    return Refused(f"Cannot attach {volume} on {me}.", why, advice, code="VOLUME_HELD")
 
 
 def _held(volume: str, me: str, holders: list[HolderStatus]) -> Refused:

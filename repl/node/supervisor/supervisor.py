@@ -58,6 +58,7 @@ from repl.node.supervisor.monitoring.page import Page
 from repl.node.supervisor.nbd_listener import NbdListener, mkfs_socket_path
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_listener import PeerListener
+from repl.node.supervisor.present_holds import with_present_holds
 from repl.node.supervisor.relay import Relay
 from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.reloader import Reloader
@@ -365,7 +366,10 @@ class Supervisor:
 
     async def volume(self, name: str) -> VolumeStatus:
         relay = self._relay(name)
-        return await (self._advised(name, relay.volume()) if relay else self.volume_here(name))
+        volume = await (self._advised(name, relay.volume()) if relay else self.volume_here(name))
+        if self._config.cluster is None:
+            return volume
+        return await with_present_holds(volume, self.remote_nodes)
 
     async def run(self, command: Command, name: str = "", caller_fd: int | None = None) -> Message:
         if relay := self._relay(name, unless_joined=not command.is_local):
