@@ -34,6 +34,9 @@ from repl.disk.replica.stamp import Stamp
 FORMAT_VERSION = 13
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
+#: A generation's keys that are stored only with another value than this. So a long lineage that
+#: fitted into the record of an older version still fits.
+_OPTIONAL_MARKS = {"follower": 0, "second_holder": "", "shared_number": 0}
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
 PIECE_BYTES = 64 << 10
 #: The unit that a disk writes atomically. The marker and the intent pages rely on that.
@@ -228,7 +231,9 @@ def encode_superblock(superblock: Superblock) -> bytes:
 
     The result is decoded again as a check: an unreadable record must never replace a readable one.
     """
-    text = json.dumps(to_json(superblock.body), separators=(",", ":"))
+    fields = to_json(superblock.body)
+    _drop_unused_marks(fields["facts"]["lineage"])
+    text = json.dumps(fields, separators=(",", ":"))
     body = text.encode("ascii")
     if len(body) > SUPERBLOCK_BODY_BYTES_MAX:
         raise FormatError(f"a record of {len(body)} bytes; {SUPERBLOCK_BODY_BYTES_MAX} fit")
@@ -304,9 +309,22 @@ def _migrate(fields: Any, version: int) -> None:
         _add_to_each(record.get("peers"), {"is_copy_resumable": False})
     if version < 12 and isinstance(record := fields.get("facts"), dict):
         record["peer_name"] = ""
-        _add_to_each(record.get("lineage"), {"follower": 0})
-    if version < 13 and isinstance(record := fields.get("facts"), dict):
-        _add_to_each(record.get("lineage"), {"second_holder": "", "shared_number": 0})
+    if isinstance(record := fields.get("facts"), dict):
+        _add_unused_marks(record.get("lineage"))
+
+
+def _drop_unused_marks(lineage: list[dict[str, Any]]) -> None:
+    for generation in lineage:
+        for key, unused in _OPTIONAL_MARKS.items():
+            if generation[key] == unused:
+                del generation[key]
+
+
+def _add_unused_marks(lineage: Any) -> None:
+    for generation in lineage if isinstance(lineage, list) else ():
+        if isinstance(generation, dict):
+            for key, unused in _OPTIONAL_MARKS.items():
+                generation.setdefault(key, unused)
 
 
 def _add_to_each(objects: Any, keys: dict[str, Any]) -> None:
