@@ -337,6 +337,19 @@ class FailedDevices(
     node: Annotated[str, "the node to ask, or empty for this one"] = ""
 
 
+class DepartingGuests(
+    Command,
+    verb="departing-guests",
+    route="POST /v1/departing-guests",
+    result="guests",
+    runs_in=SUPERVISOR,
+    timeout_s=3,
+):
+    """List by UUID the libvirt guests whose migration from a node awaits its destination."""
+
+    node: Annotated[str, "the node to ask, or empty for this one"] = ""
+
+
 class Route(
     Command, verb="route", route="POST /v1/route", result="node tls replicas", runs_in=SUPERVISOR
 ):

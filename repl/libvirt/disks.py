@@ -13,18 +13,18 @@ from typing import Final
 
 from repl.api.client import NODES_AWAY, Client
 from repl.api.cluster_commands import ClusterList
-from repl.api.commands import FailedDevices
+from repl.api.commands import DepartingGuests, FailedDevices
 from repl.api.status import holders_of, read_node, read_volume
 from repl.attach import operations
 from repl.attach.holding import Hold
-from repl.attach.registry import LINKS_NAME, Folder, failed_uses, folders, forget_use, note_use
+from repl.attach.registry import LINKS_NAME, Folder, folders
 from repl.libvirt.domain import Domain
 from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, UsageError
 from repl.messages.fences import describe_hold
 
 #: The file in an attachment's folder that has the UUID of its guest. It goes with the device.
 GUEST_NAME: Final = "guest"
-#: How many nodes are asked for their failed devices at a time.
+#: How many nodes are asked for their departing guests at a time.
 THREADS: Final = 16
 #: How long a guest waits for the daemon and the primaries, as at a boot or during a failover.
 PRIMARY_WAIT_S: Final = 30.0
@@ -38,8 +38,6 @@ class GuestDisks:
         self._client = client
         self._run = run
         self._domain = domain
-        #: With a volume's name, this names the guest's use of it in `note_use`.
-        self._use_prefix = f"libvirt/{domain.uuid}/"
 
     def volumes(self) -> list[str]:
         """Return the volumes that the guest's XML names."""
@@ -62,7 +60,8 @@ class GuestDisks:
             others[volume] = [each for each in self._holders(volume) if each != node]
         if is_migration:
             source = self._only_holder(others)
-            self._check_no_fenced_copy(node, source)
+            self._check_is_source(source, volumes)
+            self._check_no_other_source(node, source)
         else:
             source = ""
             self._check_no_other_holder(node, others)
@@ -98,10 +97,6 @@ class GuestDisks:
                 continue
             except ReplError as error:
                 failures.append(error)
-                forget_use(self._run, self._use_prefix + volume)
-        for target in failed_uses(self._run):
-            if target.startswith(self._use_prefix):
-                forget_use(self._run, target)
         return failures
 
     def take_over(self) -> None:
@@ -191,34 +186,67 @@ class GuestDisks:
             )
         return nodes[0]
 
-    def _check_no_fenced_copy(self, node: str, holder: str) -> None:
-        """Raise Refused if the guest also exists on a node that has lost its disks.
+    def _check_is_source(self, holder: str, volumes: list[str]) -> None:
+        """Raise Refused unless the holder confirms that it is sending this guest, with its disks.
 
-        libvirt does not name a migration's source. If it were that node, the old guest would get
-        a working disk beside the new one.
+        libvirt does not name a migration's source. If it were a node that has lost the disks, its
+        old copy of the guest would get working disks beside the new one.
         """
+        guest = self._domain.argument
+        what = f"The guest {guest} cannot migrate to this node."
+        try:
+            is_source = self._is_departing_from(holder)
+            failed = self._client.run(FailedDevices(node=holder))["failed"]
+        except ReplError as error:
+            raise Refused(
+                what,
+                f"{holder} holds its volumes, and has not confirmed that it is the source. "
+                f"{error.what} {error.why}",
+                error.next_step,
+                code="VOLUME_HELD",
+            ) from error
+        if not is_source:
+            raise Refused(
+                what,
+                f"{holder} holds its volumes and is not migrating it, so this copy has lost them",
+                f"end this copy. On the migration's source:  virsh destroy {guest}",
+                code="HOLD_LOST",
+            )
+        # The holder may have taken the volumes back, after another copy has written to them.
+        if lost := [volume for volume in volumes if volume in failed]:
+            raise Refused(
+                what,
+                f"its device of {lost[0]} on {holder} has failed, so its memory is out of date",
+                f"on {holder}:  virsh destroy {guest} && virsh start {guest}",
+                code="HOLD_LOST",
+            )
 
-        def has_fenced_copy(name: str) -> bool:
+    def _check_no_other_source(self, node: str, holder: str) -> None:
+        """Raise Refused if two copies of the guest migrate at once. Either could be this one."""
+
+        def is_source(name: str) -> bool:
             try:
-                failed = self._client.run(FailedDevices(node=name)).get("targets", {})
+                return self._is_departing_from(name)
             except ReplError:
                 return False  # a node that has just failed must not prevent every migration
-            return any(target.startswith(self._use_prefix) for target in failed)
 
         listed = self._client.run(ClusterList())["nodes"]
         names = [each["name"] for each in listed if each["up"]]
         names = [name for name in names if name not in (node, holder)]
         with ThreadPoolExecutor(THREADS) as pool:
-            answers = list(pool.map(has_fenced_copy, names))
+            answers = list(pool.map(is_source, names))
         for name, is_found in zip(names, answers, strict=True):
             if is_found:
                 guest = self._domain.argument
                 raise Refused(
                     f"The guest {guest} cannot migrate to this node.",
-                    f"{holder} holds its volumes, and an older copy of it is left on {name}",
+                    f"{holder} holds its volumes, and {name} is migrating an older copy of it",
                     f"end that copy, whose disks have failed. On {name}:  virsh destroy {guest}",
                     code="HOLD_LOST",
                 )
+
+    def _is_departing_from(self, node: str) -> bool:
+        return self._domain.uuid in self._client.run(DepartingGuests(node=node))["guests"]
 
     def _detach(self, volume: str) -> None:
         """Remove this node's device and its hold, if it has them."""
@@ -242,10 +270,6 @@ class GuestDisks:
         try:
             # A symbolic link gets its name and its content in one step.
             (folder.path / GUEST_NAME).symlink_to(self._domain.uuid)
-            # Unlike the link, this outlives a device that fails.
-            forget_use(self._run, self._use_prefix + volume)
-            if (record := folder.load()) is not None:
-                note_use(self._run, self._use_prefix + volume, record)
         except FileExistsError:
             raise self._used_by(volume, _guest_of(folder)) from None
         except OSError as error:

@@ -11,3 +11,10 @@ def disk(path):
 def domain_xml(*devices, name="web", uuid=UUID, more=""):
     identity = f"<name>{name}</name><uuid>{uuid}</uuid>"
     return f"<domain>{identity}{more}<devices>{''.join(devices)}</devices></domain>".encode()
+
+
+def status_xml(uuid=UUID, job="migration out", phase="begin3", flags="0x101", more=""):
+    """Return libvirt's status file of a running guest, by default as a migration begins."""
+    job_element = f"<job type='none' async='{job}' phase='{phase}' flags='{flags}'/>"
+    domain = domain_xml(uuid=uuid, more=more).decode()
+    return f"<domstatus state='running' pid='7'>{job_element}{domain}</domstatus>"

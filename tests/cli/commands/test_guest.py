@@ -8,11 +8,17 @@ import pytest
 
 from repl.attach import operations
 from repl.attach.host.processes import ProcessId
-from repl.attach.registry import Folder, Phase, Record, failed_uses
+from repl.attach.registry import Folder, Phase, Record
 from repl.libvirt import disks
 from repl.messages.errors import Refused
 from tests.cli import recorded
 from tests.libvirt.domains import OTHER_UUID, UUID, disk, domain_xml
+
+SILENT = (503, {"message": "no answer"})
+
+
+def departing(*uuids):
+    return (200, {"guests": list(uuids)})
 
 
 class Host:
@@ -32,6 +38,11 @@ class Host:
         self.set_holders(a=[], b=[])
         nodes = [{"name": name, "up": True} for name in ("alpha", "beta", "gamma")]
         daemon.on("GET", "/v1/cluster", (200, {"nodes": nodes}))
+        daemon.on("POST", "/v1/failed-devices", (200, {"failed": {}}))
+        self.set_departures(holder=departing(UUID), third=departing())
+
+    def set_departures(self, *, holder, third):
+        self._daemon.on("POST", "/v1/departing-guests", holder, third)
 
     def set_holders(self, **holders):
         volumes = []
@@ -135,10 +146,35 @@ def test_migration_is_refused_unless_one_other_node_holds_all_volumes(host, hold
     assert host.attached == {}
 
 
-@pytest.mark.parametrize(("uuid", "exit_status"), [(UUID, 5), (OTHER_UUID, 0)])
-def test_only_a_fenced_copy_of_the_same_guest_prevents_a_migration(host, daemon, uuid, exit_status):
+@pytest.mark.parametrize(
+    ("holder", "third", "code"),
+    [
+        (departing(), SILENT, "HOLD_LOST"),
+        (departing(OTHER_UUID), departing(), "HOLD_LOST"),
+        (SILENT, departing(), "VOLUME_HELD"),
+        (departing(UUID), departing(UUID), "HOLD_LOST"),
+    ],
+)
+def test_migration_is_refused_unless_the_holder_alone_sends_the_guest(host, holder, third, code):
     host.set_holders(a=["beta"], b=["beta"])
-    daemon.on("POST", "/v1/failed-devices", (200, {"targets": {f"libvirt/{uuid}/a": "a"}}))
+    host.set_departures(holder=holder, third=third)
+    assert f"[{code}]" in host.migrate_in().err
+    assert host.attached == {}
+
+
+@pytest.mark.parametrize("third", [SILENT, departing(OTHER_UUID)])
+def test_third_node_that_does_not_send_the_guest_prevents_no_migration(host, daemon, third):
+    host.set_holders(a=["beta"], b=["beta"])
+    host.set_departures(holder=departing(UUID), third=third)
+    assert host.migrate_in().exit_status == 0
+    asked = [body["node"] for _, path, body in daemon.requests if path == "/v1/departing-guests"]
+    assert asked == ["beta", "gamma"]
+
+
+@pytest.mark.parametrize(("volume", "exit_status"), [("b", 5), ("other", 0)])
+def test_only_a_failed_device_of_the_guest_prevents_a_migration(host, daemon, volume, exit_status):
+    host.set_holders(a=["beta"], b=["beta"])
+    daemon.on("POST", "/v1/failed-devices", (200, {"failed": {volume: "it was force-detached"}}))
     assert host.migrate_in().exit_status == exit_status
 
 
@@ -166,7 +202,7 @@ def test_release_detaches_plugged_and_unplugged_disks(host):
     host.hook("prepare", host.xml("a"))
     host.add_device("b")
     assert host.hook("release", host.xml("b")).exit_status == 0
-    assert (host.devices(), failed_uses(host.run)) == ([], {})
+    assert host.devices() == []
 
 
 def test_release_continues_after_a_failure_and_reports_it(host):

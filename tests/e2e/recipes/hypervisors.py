@@ -1,4 +1,4 @@
-"""A cluster whose two nodes have the hook for libvirt, and optionally Debian's libvirt itself.
+"""A cluster whose nodes have the hook for libvirt, and optionally Debian's libvirt itself.
 
 Set-up unpacks libvirt into .cache, and each node lays it over its own view of /usr. So its daemon,
 accounts and files exist only inside the node's namespaces.
@@ -7,7 +7,7 @@ accounts and files exist only inside the node's namespaces.
 import contextlib
 from xml.etree import ElementTree
 
-from tests.e2e.readme_blocks import NODES, steps_in
+from tests.e2e.readme_blocks import MACHINES, NODES, steps_in
 from tests.e2e.recipes.cluster import EXAMPLES
 from tests.e2e.site import blank_site
 from tests.support.daemon import ROOT, wait_for
@@ -17,8 +17,8 @@ HOOK = "/etc/libvirt/hooks/qemu.d/repl"
 LIBVIRT = ROOT / ".cache/libvirt"
 COMMAND_DEADLINE_S = 120.0 * PATIENCE
 
-MAKE_CLUSTER = """
-replctl cluster init c alpha=10.0.0.1 beta=10.0.0.2 witness=10.0.0.3
+INIT_CLUSTER = "replctl cluster init c alpha=10.0.0.1 beta=10.0.0.2 witness=10.0.0.3"
+JOIN_CLUSTER = """
 replctl cluster join c/alpha.tgz
 ssh 10.0.0.2 replctl cluster join - <c/beta.tgz
 ssh 10.0.0.3 replctl cluster join - <c/witness.tgz
@@ -53,7 +53,7 @@ fi
 
 
 class Hypervisors:
-    """The nodes alpha and beta of a cluster with etcd."""
+    """The nodes alpha and beta of a cluster with etcd, and optionally its witness as a third."""
 
     def __init__(self, site, has_libvirt):
         self.site = site
@@ -61,14 +61,16 @@ class Hypervisors:
 
     @classmethod
     @contextlib.contextmanager
-    def make(cls, *, libvirt):
+    def make(cls, *, libvirt, three_nodes=False):
         with blank_site() as site:
-            site.run("alpha", MAKE_CLUSTER)
+            site.run("alpha", f"{INIT_CLUSTER} --three-nodes" if three_nodes else INIT_CLUSTER)
+            site.run("alpha", JOIN_CLUSTER)
             # As with the package, a daemon finds `replctl` on systemd's PATH.
             (site.folder / "sbin/replctl").symlink_to(site.folder / "venv/replctl")
             hosts = cls(site, libvirt)
-            for name in NODES:
-                site.run(name, "printf '10.0.0.1 alpha\\n10.0.0.2 beta\\n' >>/etc/hosts")
+            for name in MACHINES if three_nodes else NODES:
+                for other in site.machines.values():
+                    site.run(name, f"echo {other.address} {other.name} >>/etc/hosts")
                 site.run(name, f"install -D {ROOT}/deploy/libvirt/repl {HOOK}")
                 hosts._start_libvirt(name)
             yield hosts

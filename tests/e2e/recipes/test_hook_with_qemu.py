@@ -1,18 +1,19 @@
 """QEMU uses the hook's devices, also when a node dies during a migration.
 
-The tests call the hook as libvirt does. QEMU has the machine type `none`, so there is no guest, and
-its monitor does the writing.
+The tests call the hook and write the status file as libvirt does. QEMU has the machine type `none`,
+so there is no guest, and its monitor does the writing.
 """
 
 import json
+import shlex
 import subprocess
-import uuid
 from xml.etree import ElementTree
 
 import pytest
 
 from tests.e2e.readme_blocks import NODES
 from tests.e2e.recipes.hypervisors import HOOK, Hypervisors, example_domain
+from tests.libvirt.domains import UUID, status_xml
 from tests.support.daemon import MIB, wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -23,6 +24,8 @@ PORT = 4444
 PREPARE = f"{HOOK} guest prepare begin - <domain.xml"
 PREPARE_MIGRATION = f"{HOOK} guest migrate begin - <domain.xml | {HOOK} guest prepare begin -"
 RELEASE = f"{HOOK} guest release end - <domain.xml"
+STATUS_FILE = "/run/libvirt/qemu/guest.xml"
+BEGIN_MIGRATION = f"echo {shlex.quote(status_xml())} | install -D /dev/stdin {STATUS_FILE}"
 TAKE_OVER = "replctl guest take-over guest --confirm guest"
 
 
@@ -62,7 +65,7 @@ class Qemu:
 def hosts():
     with Hypervisors.make(libvirt=False) as hosts:
         domain = example_domain()
-        ElementTree.SubElement(domain, "uuid").text = str(uuid.uuid4())
+        ElementTree.SubElement(domain, "uuid").text = UUID
         for name in NODES:
             folder = hosts.site.machines[name].folder
             (folder / "domain.xml").write_bytes(ElementTree.tostring(domain))
@@ -81,6 +84,7 @@ def start(hosts, name):
 
 
 def await_migration(hosts, name):
+    hosts.output("alpha", BEGIN_MIGRATION)
     hosts.output(name, PREPARE_MIGRATION)
     machine = hosts.site.machines[name]
     return Qemu(machine, "-incoming", f"tcp:{machine.address}:{PORT}")
@@ -155,3 +159,9 @@ def test_rebooted_destination_cannot_start_the_guest_but_can_receive_it(hosts):
     assert hosts.holders("vm") == ["alpha", "beta"]
     source.write(0, 1)
     assert stored_byte(hosts, 0) == 1
+
+
+def test_destination_does_not_join_a_holder_that_sends_no_guest(hosts):
+    hosts.output("alpha", PREPARE)
+    assert "[HOLD_LOST]" in hosts.refusal("beta", PREPARE_MIGRATION)
+    assert hosts.holders("vm") == ["alpha"]

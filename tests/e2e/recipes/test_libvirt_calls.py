@@ -8,7 +8,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.e2e.readme_blocks import NODES
+from repl.config.kinds import PEER_PORT
+from tests.e2e.readme_blocks import MACHINES, NODES
 from tests.e2e.recipes.hypervisors import Hypervisors, add_disk, example_domain
 from tests.support.daemon import wait_for
 
@@ -18,6 +19,7 @@ RECIPE = "docs/recipes/virtual-machine.md"
 VOLUMES = ("vm", "extra")
 START = "virsh start guest --paused"
 MIGRATE = "virsh migrate --live --persistent guest qemu+ssh://{}/system"
+TAKE_OVER = "replctl guest take-over guest --confirm guest"
 REMOVE_GUESTS = """
 for each in $(virsh list --uuid); do virsh destroy $each; done
 for each in $(virsh list --all --uuid); do virsh undefine --managed-save $each; done
@@ -26,9 +28,9 @@ for each in $(virsh list --all --uuid); do virsh undefine --managed-save $each; 
 
 @pytest.fixture(scope="module")
 def shared_hosts():
-    with Hypervisors.make(libvirt=True) as hosts:
+    with Hypervisors.make(libvirt=True, three_nodes=True) as hosts:
         for volume in VOLUMES:
-            hosts.site.run("alpha", f"replctl create {volume} 16MiB")
+            hosts.site.run("alpha", f"replctl create {volume} 16MiB --nodes alpha,beta")
         hosts.site.wait_ready()
         yield hosts
 
@@ -37,9 +39,9 @@ def shared_hosts():
 def hosts(shared_hosts):
     """The cluster without guests. Their end must leave no device and no hold."""
     yield shared_hosts
-    for name in NODES:
+    for name in MACHINES:
         shared_hosts.output(name, REMOVE_GUESTS)
-    for name in NODES:
+    for name in MACHINES:
         assert shared_hosts.devices(name) == []
     for volume in VOLUMES:
         assert shared_hosts.holders(volume) == []
@@ -65,6 +67,54 @@ def test_guest_migrates_there_and_back_with_all_its_disks(hosts):
         assert hosts.devices(source) == []
         # QEMU 7.2 cannot migrate a guest that has not run since its last migration.
         hosts.output(destination, "virsh resume guest && virsh suspend guest")
+
+
+@pytest.mark.parametrize("options", ["", "--p2p", "--p2p --tunnelled", "--dname other"])
+def test_each_kind_of_migration_reaches_a_node_without_a_replica(hosts, options):
+    domain = example_domain()
+    domain.find("name").text = ".it's $(a) guest.xml"
+    define(hosts, "alpha", domain)
+    uuid = hosts.output("alpha", "virsh list --all --uuid")
+    hosts.output("alpha", f"virsh start --paused {uuid}")
+    hosts.output("alpha", f"virsh migrate --live {options} {uuid} qemu+ssh://witness/system")
+    assert hosts.holders("vm") == ["witness"]
+
+
+def start_on_alpha_and_define_on_beta(hosts):
+    define(hosts, "alpha", example_domain())
+    hosts.output("alpha", "virsh dumpxml guest | ssh beta virsh define /dev/stdin")
+    hosts.output("alpha", START)
+
+
+def test_fenced_copy_on_a_silent_node_cannot_migrate_to_a_third(hosts):
+    hosts.make_primary("vm", "beta")
+    start_on_alpha_and_define_on_beta(hosts)
+    hosts.output("beta", f"{TAKE_OVER} && {START}")
+    wait_for(lambda: hosts.devices("alpha") == [], what="the old device fails")
+    # libvirt and QEMU still get through.
+    hosts.site.machines["alpha"].drop_arriving([f"iifname eth0 tcp dport {PEER_PORT}"])
+    try:
+        refusal = hosts.refusal("alpha", MIGRATE.format("witness"))
+    finally:
+        hosts.mend()
+        hosts.site.wait_ready()
+    assert "is not migrating it" in refusal
+    assert (hosts.holders("vm"), hosts.devices("witness")) == (["beta"], [])
+
+
+def test_new_copy_migrates_while_the_fenced_one_is_left(hosts):
+    start_on_alpha_and_define_on_beta(hosts)
+    hosts.output("beta", f"{TAKE_OVER} && {START}")
+    hosts.output("beta", MIGRATE.format("witness"))
+    assert hosts.holders("vm") == ["witness"]
+
+
+def test_fenced_copy_cannot_migrate_after_its_node_has_taken_the_disks_back(hosts):
+    start_on_alpha_and_define_on_beta(hosts)
+    hosts.output("beta", TAKE_OVER)
+    wait_for(lambda: hosts.devices("alpha") == [], what="the old device fails")
+    hosts.output("alpha", TAKE_OVER)
+    assert "[HOLD_LOST]" in hosts.refusal("alpha", MIGRATE.format("witness"))
 
 
 def test_the_command_in_the_refusal_takes_all_disks_over(hosts):

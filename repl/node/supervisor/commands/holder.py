@@ -5,11 +5,20 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
-from repl.api.commands import Acquire, FailedDevices, Fence, JsonObject, Release, Route
+from repl.api.commands import (
+    Acquire,
+    DepartingGuests,
+    FailedDevices,
+    Fence,
+    JsonObject,
+    Release,
+    Route,
+)
 from repl.attach.registry import failed_devices, failed_uses
 from repl.cluster.catalogue.entries import NodeState
 from repl.config.addresses import Address
 from repl.config.settings import Config, PeerSettings
+from repl.libvirt.departures import STATUS_FOLDER, departing_guests
 from repl.link import preamble
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.node.supervisor import file_work
@@ -103,6 +112,13 @@ async def failed(call: Call, command: FailedDevices) -> JsonObject:
         return await call.remote_nodes.run(command.node, command, timeout_s=command.timeout_s)
     run = Path(call.config.node.control).parent
     return await file_work.run(lambda: {"failed": failed_devices(run), "targets": failed_uses(run)})
+
+
+@handles(DepartingGuests)
+async def departing(call: Call, command: DepartingGuests) -> JsonObject:
+    if command.node not in ("", call.config.node.name):
+        return await call.remote_nodes.run(command.node, command, timeout_s=command.timeout_s)
+    return {"guests": await file_work.run(departing_guests, STATUS_FOLDER)}
 
 
 @handles(Route)
