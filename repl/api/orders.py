@@ -66,7 +66,7 @@ def order(
         done = f" ({shown['percent']} %)" if shown["percent"] is not None else ""
         show(f"{shown['node']}: {shown['why']}{done}", percent)
         try:
-            reply = request(client, kind(**arguments, wait_s=REQUEST_S, only_wait=True))
+            reply = request(client, kind(**arguments | {"only_wait": True}, wait_s=REQUEST_S))
             answered_s = time.monotonic()
         except ReplError as error:
             if error.code not in ("CATALOGUE_UNAVAILABLE", "DAEMON_UNREACHABLE"):
