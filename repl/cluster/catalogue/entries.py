@@ -24,6 +24,8 @@ COUNTER_LEAP: Final = 1 << 32
 #: It precedes a backup's id in `Creation.source`. An older release would drop a field of its own,
 #: and then end the creation with a blank volume.
 BACKUP_SOURCE: Final = "backup "
+#: Likewise, it precedes the NODE:PATH of an image that a command imports.
+IMAGE_SOURCE: Final = "image "
 
 
 class NodeState(enum.Enum):
@@ -94,7 +96,8 @@ class Creation:
     filesystem: str = ""
     #: Wall-clock time, for display and for giving up.
     began_s: int = 0
-    #: VOLUME@SNAPSHOT to copy, or "", and that snapshot's id. See also `BACKUP_SOURCE`.
+    #: VOLUME@SNAPSHOT to copy, or "", and that snapshot's id. See also `BACKUP_SOURCE` and
+    #: `IMAGE_SOURCE`.
     source: str = ""
     source_id: str = ""
     #: Both nodes keep clients and services away until the creation ends. Release 0.3 does not.
@@ -292,6 +295,12 @@ class VolumeEntry:
         """The id of the backup for whose data the volume waits, or ""."""
         source = self.creation.source if self.creation else ""
         return source.removeprefix(BACKUP_SOURCE) if source.startswith(BACKUP_SOURCE) else ""
+
+    @property
+    def awaited_image(self) -> str:
+        """The NODE:PATH of the image for whose data the volume waits, or ""."""
+        source = self.creation.source if self.creation else ""
+        return source.removeprefix(IMAGE_SOURCE) if source.startswith(IMAGE_SOURCE) else ""
 
     @property
     def staying(self) -> str:
