@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+import time
+from typing import Any, Final
 
 import click
 
+from repl.api.cluster_commands import ClusterList
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
 from repl.api.features.snapshots import describe_rollback, describe_space
 from repl.api.snapshots import doubt_of, find_snapshot
@@ -19,11 +21,16 @@ from repl.attach.mount import image
 from repl.attach.operations import attachments
 from repl.cli import lost, parameters, previews
 from repl.cli.commands.grow import size_hint
-from repl.cli.output import Session, format_time, pass_session
+from repl.cli.output import Session, format_time, pass_session, write_words
 from repl.cli.progress_line import ProgressLine
-from repl.messages.errors import Refused, UsageError
+from repl.messages.errors import Refused, ReplError, UsageError
+from repl.messages.sanitize import one_line
 from repl.messages.units import format_size
 
+#: How many names `create` tries for the snapshots of one second.
+NAMES_TRIED_MAX: Final = 20
+
+_COLUMNS: Final = ("NAME", "TAKEN", "NODES", "HOLDS", "FREES")
 _NAME = click.argument("name", metavar="NAME")
 _DIRECTORY = click.argument("directory", metavar="DIR", type=parameters.DIRECTORY)
 
@@ -48,40 +55,102 @@ def snapshot() -> None:
 
 @snapshot.command(cls=_WithName)
 @click.argument("volumes", metavar="VOL[,VOL]…")
-@_NAME
+@click.argument("name", metavar="[NAME]", required=False)
 @pass_session
-def create(session: Session, volumes: str, name: str) -> None:
-    """Take the snapshot NAME. Several volumes are taken at one instant. Run it on any node."""
+def create(session: Session, volumes: str, name: str | None) -> None:
+    """Take the snapshot NAME. Several volumes are taken at one instant. Run it on any node.
+
+    Without NAME, it is called `manual-DATE-TIME`, in UTC. No schedule deletes it.
+    """
     first, *others = (parameters.VOLUME.convert(each, None, None) for each in volumes.split(","))
-    reply = session.client.run(SnapshotCreate(name=name, together=",".join(others)), first)
+    together = ",".join(others)
+    if name is None:
+        reply = _create_with_any_name(session, first, together)
+    else:
+        reply = session.client.run(SnapshotCreate(name=name, together=together), first)
     if not reply.get("doubt") and (doubt := doubt_of(session.client, first, reply)):
         reply |= {"doubt": doubt, "reason": "; ".join(filter(None, (reply["reason"], doubt)))}
     session.object(reply)
-    session.say(f"Snapshot {name} of {', '.join(reply['volumes'])} is taken.")
+    session.say(f"Snapshot {reply['name']} of {', '.join(reply['volumes'])} is taken.")
     if reply["reason"]:
         session.say(f"Note: {reply['reason']}.")
 
 
+def _create_with_any_name(session: Session, volume: str, together: str) -> dict[str, Any]:
+    """Take a snapshot that is named after the time. A further one in that second gets a number."""
+    stem = time.strftime("manual-%Y%m%d-%H%M%S", time.gmtime(time.time()))
+    attempt = 1
+    while True:
+        name = stem if attempt == 1 else f"{stem}-{attempt}"
+        try:
+            return session.client.run(SnapshotCreate(name=name, together=together), volume)
+        except ReplError as error:
+            if error.code != "SNAPSHOT_EXISTS" or attempt == NAMES_TRIED_MAX:
+                raise
+        attempt += 1
+
+
 @snapshot.command("list")
-@parameters.volume
+@parameters.optional_volume
 @pass_session
-def list_(session: Session, volume: str) -> None:
-    """List the snapshots of VOL, oldest first.
+def list_(session: Session, volume: str | None) -> None:
+    """List the snapshots of VOL, or of all volumes, oldest first.
 
     HOLDS is the space that a snapshot takes on this node, and FREES what deleting it would free.
+    If this node has no replica of the volume, both are from a node that has one.
     """
+    if volume is None:
+        _list_all(session)
+        return
     found = session.client.run(SnapshotList(), volume)
     session.object(found)
     if not found["snapshots"]:
-        session.say(
-            f"{volume} has no snapshots. To take one:  replctl snapshot create {volume} NAME"
-        )
+        session.say(f"{volume} has no snapshots. To take one:  replctl snapshot create {volume}")
         return
-    rows = [("NAME", "TAKEN", "NODES", "HOLDS", "FREES"), *map(_row, found["snapshots"])]
+    _print_table(session, [_COLUMNS, *map(_row, found["snapshots"])])
+    session.say(f"On {found['node']}: {describe_space(found['summary'])}")
+
+
+def _list_all(session: Session) -> None:
+    """List the snapshots of every volume that answers. Then fail if one has not."""
+    listings = []
+    failures: dict[str, ReplError] = {}
+    for name in _volume_names(session):
+        try:
+            listings.append(session.client.run(SnapshotList(), name) | {"volume": name})
+        except ReplError as error:
+            if error.code == "DAEMON_UNREACHABLE":
+                raise
+            failures[name] = error
+    unlisted = [{"volume": name, "error": error.to_json()} for name, error in failures.items()]
+    session.object({"volumes": listings, "unlisted": unlisted})
+    rows = [(found["volume"], *_row(each)) for found in listings for each in found["snapshots"]]
+    if rows:
+        _print_table(session, [("VOLUME", *_COLUMNS), *rows])
+    elif not failures:
+        session.say("No volume has a snapshot. To take one:  replctl snapshot create VOL")
+    for name, error in failures.items():
+        cause = one_line(f"{error.what} {error.why}".strip())
+        write_words(f"The snapshots of {name} are not listed. {cause}  [{error.code}]")
+    if failures:
+        raise click.exceptions.Exit(next(iter(failures.values())).exit_status)
+
+
+def _volume_names(session: Session) -> list[str]:
+    """Return the names of this node's volumes, and of those in the cluster's catalogue."""
+    status = session.client.status()
+    names = {each["name"] for each in status["volumes"]}
+    if status.get("cluster"):
+        # Only its own nodes answer for a volume in files, which has no id.
+        listed = session.client.run(ClusterList())["volumes"]
+        names.update(each["name"] for each in listed if each["id"])
+    return sorted(names)
+
+
+def _print_table(session: Session, rows: list[tuple[str, ...]]) -> None:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         session.data("  ".join(map(str.ljust, row, widths)).rstrip())
-    session.say(f"On {found['node']}: {describe_space(found['summary'])}")
 
 
 def _row(each: dict[str, Any]) -> tuple[str, ...]:
