@@ -551,6 +551,15 @@ class BackupForecast(
     keep: Annotated[str, "the counts of `keep`, as JSON text"] = "{}"
 
 
+class BackupList(
+    Command, verb="backup-list", route="", result="stores", runs_in=SUPERVISOR, timeout_s=20
+):
+    """List the volume's newest backups in each configured store, for the web page.
+
+    A store has its `name`, and either `error` or the result of the job `ListBackups`.
+    """
+
+
 class BackupDue(Command, verb="backup-due", result="", runs_in=SUPERVISOR):
     """Have the schedule look into its store now."""
 

@@ -148,6 +148,17 @@ class MakeBackup(Job):
 
 
 @dataclass(frozen=True)
+class ListBackups(Job):
+    """List a volume's newest backups. The result has `backups`, `has_more` and `unreadable`."""
+
+    task = "list the backups"
+    volume: str
+    url: str
+    key_file: str | None
+    credentials_file: str | None
+
+
+@dataclass(frozen=True)
 class ForecastExpiry(Job):
     """List the backups that only an earlier `keep` keeps. The result has `expiring`."""
 

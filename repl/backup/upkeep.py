@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Container, Sequence
-from typing import Any
+from itertools import islice
+from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import BackupDue
@@ -16,6 +17,9 @@ from repl.backup.observer import Observer
 from repl.backup.prune import Pruned, prune
 from repl.backup.store import Damaged, Store
 from repl.messages.errors import Refused, ReplError
+
+#: Each backup in a listing costs a request to the store.
+NEWEST_MAX: Final = 50
 
 
 def list_backups(store: Store) -> tuple[list[dict[str, Any]], list[Damaged], list[str]]:
@@ -42,6 +46,22 @@ def list_backups(store: Store) -> tuple[list[dict[str, Any]], list[Damaged], lis
     ]
     warnings += [f"backup {each.id} is damaged" for each in backups if each.id in lacking]
     return found, damaged, warnings + config_warnings(store)
+
+
+def newest_backups(store: Store, volume: str) -> dict[str, Any]:
+    """Return the summaries of a volume's newest backups, newest first. Only reads.
+
+    `has_more` is true if it has older ones. `unreadable` counts the damaged manifests on the way.
+    """
+    unreadable: list[Damaged] = []
+    backups = list(islice(store.manifests(unreadable.append, volume), NEWEST_MAX + 1))
+    damaged = proof.load(store, volume, int(time.time())).damaged
+    found = [each.summary() | {"is_damaged": each.id in damaged} for each in backups]
+    return {
+        "backups": found[:NEWEST_MAX],
+        "has_more": len(found) > NEWEST_MAX,
+        "unreadable": len(unreadable),
+    }
 
 
 def config_warnings(store: Store) -> list[str]:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from dataclasses import asdict
+from pathlib import Path
+from typing import Final
 
 from repl.api.cluster_commands import FateList
 from repl.api.commands import (
@@ -12,18 +15,25 @@ from repl.api.commands import (
     BackupExpiring,
     BackupForecast,
     BackupFound,
+    BackupList,
     BackupOnPeer,
     BackupProgress,
     BackupTable,
     JsonObject,
     StoreList,
 )
+from repl.api.jobs import ListBackups
 from repl.api.replicas import is_follower
 from repl.cluster.catalogue.keys import PLACED_KEYS
-from repl.messages.errors import NoSuchThing, UsageError
+from repl.config.backups import StoreSettings
+from repl.messages.errors import NoSuchThing, ReplError, TimedOut, UsageError
+from repl.node.supervisor.backups import child
 from repl.node.supervisor.commands import primary
 from repl.node.supervisor.commands.call import Call, handles
 from repl.system.typed_json import JsonReader
+
+#: How long a store may take to list a volume's backups.
+LISTING_S: Final = 15.0
 
 
 @handles(StoreList)
@@ -81,6 +91,28 @@ async def forecast_expiry(call: Call, command: BackupForecast) -> JsonObject:
         why = f"{call.config.node.name} has no store {command.store}"
         raise NoSuchThing(what, why, "add its [stores.NAME] table there", code="NO_SUCH_STORE")
     return {"expiring": await call.volumes[call.name].backups.forecast(store, keep)}
+
+
+@handles(BackupList)
+async def list_backups(call: Call, command: BackupList) -> JsonObject:
+    call.require_up(command)
+    listings = [_list_in(call, store) for store in call.config.stores.values()]
+    return {"stores": await asyncio.gather(*listings)}
+
+
+async def _list_in(call: Call, store: StoreSettings) -> JsonObject:
+    """Return one store's part of the listing. Its failure does not hide the other stores."""
+    job = ListBackups(call.name, store.url, store.key_file, store.credentials_file)
+    try:
+        async with asyncio.timeout(LISTING_S):
+            found = await child.run(Path(call.config.node.control), job)
+    except TimeoutError:
+        what = f"The store {store.name} has not answered."
+        step = f"replctl backup list {store.name}"
+        found = {"error": TimedOut(what, f"it had {LISTING_S:g} s", step).to_json()}
+    except ReplError as error:
+        found = {"error": error.to_json()}
+    return found | {"name": store.name}
 
 
 @handles(BackupDue)
