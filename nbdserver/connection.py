@@ -103,7 +103,6 @@ class Connection(Responder):
         "_held",
         "_idle_watchdog",
         "_in_budget_queue",
-        "_in_flight_bytes_max",
         "_in_flight_requests_max",
         "_in_turn",
         "_leftover",
@@ -184,6 +183,7 @@ class Connection(Responder):
         self.bytes_read = self.bytes_written = 0
         self._backend = backend
         self._limits = limits or Limits()
+        self._in_flight_requests_max = self._limits.in_flight_requests
         self._pool = ChunkPool(
             self._budget, self._limits.buffer_bytes, self._limits.spare_buffer_bytes
         )
@@ -330,6 +330,14 @@ class Connection(Responder):
         except Exception as bug:  # a server bug: close only this client
             self._on_bug(bug)
 
+    def set_backlogged(self, is_backlogged: bool) -> None:
+        """While set, take a further request only when none is in flight.
+
+        A backend that holds requests back can thus leave the rest in the client's socket. When it
+        is cleared, reading continues with the next reply.
+        """
+        self._in_flight_requests_max = 1 if is_backlogged else self._limits.in_flight_requests
+
     def send_reply_byte_early(self) -> bool:
         """Send a byte of the next reply now, for the client's TCP to acknowledge.
 
@@ -362,7 +370,7 @@ class Connection(Responder):
     @property
     def free_requests(self) -> int:
         """How many more requests may be in flight."""
-        return self._limits.in_flight_requests - self.requests_in_flight
+        return self._in_flight_requests_max - self.requests_in_flight
 
     @property
     def may_lend_input(self) -> bool:
@@ -634,7 +642,7 @@ class Connection(Responder):
         read_bytes_max = max(self._budget.free_bytes(self._pool), CHUNK_BYTES - self._charged_bytes)
         try:
             requests = reader.take_requests(
-                self._limits.in_flight_requests - self.requests_in_flight,
+                self._in_flight_requests_max - self.requests_in_flight,
                 self._limits.in_flight_bytes - self.bytes_in_flight,
                 read_bytes_max,
             )
@@ -724,7 +732,7 @@ class Connection(Responder):
             # Replies to BLOCK_STATUS and to refused requests were not charged in advance.
             self._update_charge()
         blocked = (
-            (self.requests_in_flight >= self._limits.in_flight_requests and "in_flight_requests")
+            (self.requests_in_flight >= self._in_flight_requests_max and "in_flight_requests")
             or (self.bytes_in_flight >= self._limits.in_flight_bytes and "in_flight_bytes")
             or (self._replies.unsent_bytes > self._limits.unsent_bytes and "unsent_bytes")
             or (self._writing and budget.used_bytes > budget.limit_bytes and "total_bytes")

@@ -43,6 +43,10 @@ REASONS: Final = {
         'the volume has `export = "any"`',
         'Set `export = "primary"` if clients need not connect to a secondary.',
     ),
+    "io_limit": Reason(
+        "the volume has an `iops_limit` or a `bandwidth_limit`",
+        "That costs processor time on the primary. Remove a limit that the volume does not need.",
+    ),
     # The client's requests.
     "command": Reason(
         "they were discards, zeroings or other special commands",

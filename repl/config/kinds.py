@@ -19,6 +19,7 @@ SIZE_BYTES_MIN = 1 << 20
 SIZE_BYTES_MAX = 64 << 40
 BLOCK_BYTES = 4096
 RATE_BYTES_PER_S_MAX = 1 << 60
+IOPS_MAX = 10**9
 #: A larger limit of space or of a count means the same, and would fit no frame or stored record.
 LIMIT_MAX = 1 << 60
 PEER_PORT, METRICS_PORT, NBD_PORT = 7790, 9790, 10809
@@ -206,6 +207,28 @@ def rate(text: str) -> int:
     return rate_bytes_per_s
 
 
+#: Other programs take 0 or "none" for that.
+_FOR_NO_LIMIT = "for no limit, remove the key (with replctl set, give it an empty value)"
+
+
+def _iops(value: Any, _place: KeyPosition) -> int:
+    if isinstance(value, str) and re.fullmatch(r"[0-9]{1,12}", value.strip()):
+        value = int(value)
+    if type(value) is not int or not 1 <= value <= IOPS_MAX:
+        raise ValueError(
+            f"must be a whole number of requests per second from 1 to {IOPS_MAX}, "
+            f"not {shown(value)}; {_FOR_NO_LIMIT}"
+        )
+    return value
+
+
+def _bandwidth(value: Any, _place: KeyPosition) -> int:
+    try:
+        return rate(str(value))
+    except ValueError as problem:
+        raise ValueError(f"{problem}; {_FOR_NO_LIMIT}") from None
+
+
 FLAG = Kind("`true` or `false`", _flag)
 NAME = Kind("a name", _name)
 NAMES = Kind("a list of names", _texts, placeholder=())
@@ -222,3 +245,5 @@ FINGERPRINT = Kind("64 hexadecimal digits, with or without colons; or a list", _
 SPACE = Kind('bytes, or text like `"4G"`', _space)
 SIZE = Kind('bytes, or text like `"10G"` or `"10GiB"`', _size, placeholder=0)
 RATE = Kind('text like `"100MB/s"` or `"200M"`', lambda value, _place: rate(_text(value)))
+IOPS = Kind("a whole number, at least 1", _iops)
+BANDWIDTH = Kind(RATE.form, _bandwidth)

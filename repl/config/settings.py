@@ -241,6 +241,23 @@ class VolumeSettings:
         "applies. See [Control a resync](../operations/daily.md#control-a-resync).",
         default="balanced",
     )
+    #: 0 for no limit.
+    iops_limit: int = setting(
+        kinds.IOPS,
+        "The most requests per second that all clients of the volume get together. Further "
+        "requests wait. Flushes do not count. See [I/O limits](../operations/io-limits.md).",
+        default=0,
+        default_text="no limit",
+    )
+    #: 0 for no limit.
+    bandwidth_bytes_max: int = setting(
+        kinds.BANDWIDTH,
+        "The most bytes per second that all clients of the volume read and write together. "
+        "Further requests wait. See [I/O limits](../operations/io-limits.md).",
+        name="bandwidth_limit",
+        default=0,
+        default_text="no limit",
+    )
     undo_bytes_max: int = setting(
         kinds.SPACE,
         "The most space in `state_dir` for the versions that a split-brain resolution, a "

@@ -18,6 +18,7 @@ from repl.api.schema import ThrottleStatus
 from repl.config.addresses import Address, parse_address
 from repl.config.settings import Config, TimeoutSettings, VolumeSettings
 from repl.core.model.failover import FailoverPolicy
+from repl.core.model.io_limits import IoLimits
 from repl.core.model.placement import Move, Placement
 from repl.link import origin
 from repl.node.ipc import Message
@@ -42,6 +43,8 @@ class WorkerVolume:
     digests: bool = True
     resync_rate_bytes_max: int = 0
     resync_priority: str = "balanced"
+    iops_limit: int = 0
+    bandwidth_bytes_max: int = 0
     export: str = "primary"
     undo_bytes_max: int = 4 << 30
     snapshot_dir: str = ""
@@ -119,6 +122,8 @@ class WorkerSettings:
     newcomer: WorkerPeer | None = None
     #: See `Placement.is_switching`.
     is_switching: bool = False
+    #: See `WorkerProcess.suspend_limits`.
+    are_limits_suspended: bool = False
     #: The supervisor's run id, and the host of `[node] listen`. See `repl.link.origin`.
     run_id: int = 0
     listen_peer_host: str = ""
@@ -134,6 +139,13 @@ class WorkerSettings:
     @property
     def peer_names(self) -> tuple[str, ...]:
         return () if self.peer is None else (self.peer.name,)
+
+    @property
+    def io_limits(self) -> IoLimits:
+        """The limits that apply to the clients' requests now."""
+        if self.are_limits_suspended:
+            return IoLimits()
+        return IoLimits(self.volume.iops_limit, self.volume.bandwidth_bytes_max)
 
     @property
     def placement(self) -> Placement:
@@ -185,6 +197,8 @@ class WorkerSettings:
                 digests=volume.digests,
                 resync_rate_bytes_max=volume.resync_rate_bytes_max,
                 resync_priority=volume.resync_priority,
+                iops_limit=volume.iops_limit,
+                bandwidth_bytes_max=volume.bandwidth_bytes_max,
                 export=volume.export,
                 undo_bytes_max=volume.undo_bytes_max,
                 snapshot_dir=volume.snapshot_dir,

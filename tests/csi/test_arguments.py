@@ -104,6 +104,8 @@ def test_every_parameter_is_a_setting_of_a_volume():
         "7",
         "10",
         "redundancy",
+        "500",
+        "50M",
         "3",
     ]
     names = [each.replace("PERIOD", "daily") for each in arguments.PARAMETERS]

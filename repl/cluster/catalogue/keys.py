@@ -40,6 +40,8 @@ _LISTS: Final = ("start", "clients", "snapshot_before", "snapshot_after")
 _NEW_IN_0_5: Final = {
     "resync_priority": "a resync from there makes way for clients",
     "lane": "all requests there take the Python path",
+    "iops_limit": "requests are not limited while the primary is there",
+    "bandwidth_limit": "requests are not limited while the primary is there",
 }
 _TABLE: Final = Table.of(VolumeSettings)
 #: The keys whose value is a duration.

@@ -26,6 +26,7 @@ class Decline(enum.Enum):
     WRITEBACK = "writeback"
     NO_IO_URING = "no_io_uring"
     FORWARDING = "forwarding"
+    IO_LIMIT = "io_limit"
     ROLE = "role"
     FROZEN = "frozen"
     RESTING = "resting"

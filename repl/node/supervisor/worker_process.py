@@ -19,7 +19,7 @@ import enum
 import json
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
@@ -191,6 +191,8 @@ class WorkerProcess:
         self._writeback_watch = WritebackWatch()
         self._arming_fds: tuple[int, ...] = ()
         self._ailments: list[Ailment] = []
+        #: The operations for which the volume's I/O limits are suspended.
+        self._limit_suspensions: set[Hashable] = set()
         #: While the volume is stopped and the daemon is not: the error for its commands.
         self.why_stopped: ReplError | None = None
         #: The supervisor sets one of these if the node has an arbiter.
@@ -244,7 +246,12 @@ class WorkerProcess:
         """
         before, self._times = self._settings, times
         volume = settings.volume.succeeding(before.volume)
-        self._settings = replace(settings, volume=volume, is_switching=before.is_switching)
+        self._settings = replace(
+            settings,
+            volume=volume,
+            is_switching=before.is_switching,
+            are_limits_suspended=bool(self._limit_suspensions),
+        )
         if (run := self._run) is not None:
             run.has_old_settings |= self._settings != before or run.takes_settings or not run.up
             self._send_settings(run)
@@ -254,6 +261,34 @@ class WorkerProcess:
         self._settings = replace(self._settings, is_switching=is_switching)
         if self._settings.newcomer is not None:
             self.reconfigure(self._settings, self._times)
+
+    def suspend_limits(self, operation: Hashable, is_running: bool) -> None:
+        """Let clients' requests pass the volume's I/O limits for as long as any operation runs.
+
+        Freezing, syncing or unmounting a filesystem writes its page cache out as a client. At the
+        limit, that could outlast the operation's timeout.
+        """
+        if is_running:
+            self._limit_suspensions.add(operation)
+        else:
+            self._limit_suspensions.discard(operation)
+        is_suspended = bool(self._limit_suspensions)
+        if is_suspended == self._settings.are_limits_suspended:
+            return
+        before = self._settings
+        self._settings = replace(before, are_limits_suspended=is_suspended)
+        if self._settings.io_limits != before.io_limits:
+            self.reconfigure(self._settings, self._times)
+
+    @contextlib.contextmanager
+    def limits_suspended(self) -> Iterator[None]:
+        """Apply `suspend_limits` to a block."""
+        operation = object()
+        self.suspend_limits(operation, is_running=True)
+        try:
+            yield
+        finally:
+            self.suspend_limits(operation, is_running=False)
 
     @property
     def has_old_settings(self) -> bool:

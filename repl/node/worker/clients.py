@@ -11,6 +11,7 @@ import dataclasses
 import socket
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import filterfalse
 from typing import Final, NamedTuple, cast
 
 from nbdserver.buffers import ByteBudget
@@ -128,8 +129,13 @@ class VolumeClients:
         kinds = (self._latency.read, self._latency.write, self._latency.flush)
         return sum(sum(each.counts()) for each in kinds), sum(each.sum_s for each in kinds)
 
-    def totals(self, connections: Collection[Connection]) -> VolumeNbdStatus:
-        """Return the counters, including those of open connections, and the bytes held now."""
+    def totals(
+        self, connections: Collection[Connection], is_limited: Callable[[Connection], bool]
+    ) -> VolumeNbdStatus:
+        """Return the counters, including those of open connections, and the bytes held now.
+
+        A client for which `is_limited` is true waits for an I/O limit, and so is not stalled.
+        """
         totals = self._counters.with_living(connections)
         # Avoid `dataclasses.asdict`: this runs many times a second, and `asdict` took a third of
         # the time to build the whole status.
@@ -137,7 +143,7 @@ class VolumeClients:
         return counters | {
             "limits": dict(totals.limits),
             "over_limit": self._over_limit,
-            "stalled_clients": self._stalled.count(connections),
+            "stalled_clients": self._stalled.count(filterfalse(is_limited, connections)),
             "bytes_held": self._budget.used_bytes,
         }
 

@@ -200,6 +200,7 @@ class ServedVolume:
             timed=self._clients.timed,
         )
         self._engine.lane.is_enabled = self.settings.volume.lane
+        self._engine.set_io_limits(self.settings.io_limits)
         self._lane_report = LaneReport(self._engine.lane.share)
         self._exports = SnapshotExports(self._engine)
         self._limit_snapshots(core)
@@ -226,6 +227,7 @@ class ServedVolume:
         core, rate = self._engine.volume, settings.volume.resync_rate_bytes_max
         core.set_failover_policy(settings.failover)
         self._engine.lane.is_enabled = settings.volume.lane
+        self._engine.set_io_limits(settings.io_limits)
         self._limit_snapshots(core)
         self._engine.command(
             actions.TakePlacement(settings.placement, "".join(settings.peer_names))
@@ -430,6 +432,8 @@ class ServedVolume:
             return
         if engine.volume.serving or backend is not None:
             self._tally.count_attached()
+        if client.primary_only:
+            engine.limiter.add_device(connection)
         if backend is None:
             engine.add_client(connection, holder[0] if holder else "")
         else:
@@ -589,7 +593,7 @@ class ServedVolume:
             "slow_turns": self._engine.slow_turns,
             "spin": self.settings.volume.spin,
             "spun_s": self._engine.spin.spun_s,
-            "nbd": self._clients.totals(self._connections()),
+            "nbd": self._clients.totals(self._connections(), self._engine.limiter.has_waiting),
             "latency": self._clients.latency(self._engine.latency),
         }
 

@@ -70,6 +70,13 @@ MISTAKES = [
     (*option("resync_rate_limit = 5"), "must be text in quotes, not 5"),
     (*option('resync_rate_limit = "5"'), "'5' has no unit; "),
     (*option('resync_rate_limit = "0B/s"'), "must be 1 to 2**60 bytes"),
+    (*option("iops_limit = 0"), "to 1000000000, not 0; for no limit, remove the key"),
+    (*option("iops_limit = 2.5"), "must be a whole number of requests per second"),
+    (*option('iops_limit = "5k"'), "must be a whole number of requests per second"),
+    (*option("iops_limit = true"), "must be a whole number of requests per second"),
+    (*option("bandwidth_limit = 100"), "'100' has no unit; "),
+    (*option('bandwidth_limit = "100Mbit/s"'), "may mean bits; give bytes per second"),
+    (*option('bandwidth_limit = "0M"'), "not 0; for no limit, remove the key"),
     (*option("clients = 7"), "volumes.r0.clients: must be a list"),
     (*option("[timeouts]\npeer_timeout_s = 0"), "seconds, not"),
 ]

@@ -205,6 +205,8 @@ def test_worker_gets_its_settings_and_its_events_reach_the_log(tmp_path: Path) -
                     "alone": "continue",
                     "resync_rate_bytes_max": 0,
                     "resync_priority": "balanced",
+                    "iops_limit": 0,
+                    "bandwidth_bytes_max": 0,
                     "export": "primary",
                     "cache": "direct",
                     "wide_intents": True,

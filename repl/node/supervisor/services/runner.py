@@ -214,6 +214,11 @@ class Runner:
         return self._started.get(service, State.STOPPED)
 
     @property
+    def is_changing(self) -> bool:
+        """Whether a start or a stop is due or under way."""
+        return self._is_working or self._is_stop_due or self._is_start_due
+
+    @property
     def has_started(self) -> bool:
         """Whether any service may be running."""
         return bool(self._started)
@@ -403,7 +408,7 @@ class Runner:
         return obstacles
 
     async def _settled(self) -> None:
-        while self._is_working or self._is_stop_due or self._is_start_due:
+        while self.is_changing:
             await self._changed.wait()
 
     def _notify(self) -> None:

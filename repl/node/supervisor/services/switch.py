@@ -351,7 +351,8 @@ class Switch:
                     break
                 await self._worker.changed(CLIENT_PAUSE_S)
             if drop_clients and not self._why_cut_off and self._site.attachment() is not None:
-                await sync_device(self._site, await self._status())
+                with self._worker.limits_suspended():
+                    await sync_device(self._site, await self._status())
             # The worker counts the client of a device until the disk has ended its requests.
             drop_clients |= bool(self._why_cut_off)
             return await self._request(

@@ -197,7 +197,8 @@ class VolumeServices:
         """Sync the volume's local device before it loses the volume. Return the warnings."""
         if self._site.attachment() is None:
             return []
-        return await local_device.sync_device(self._site, await self._worker.await_volume())
+        with self._worker.limits_suspended():
+            return await local_device.sync_device(self._site, await self._worker.await_volume())
 
     async def naming_device(self, refusal: Refused, verb: str) -> Refused:
         """Return the DEMOTE_CLIENTS refusal of `demote` or `stop`, with the local device."""
@@ -361,6 +362,7 @@ class VolumeServices:
 
     def _on_change(self) -> None:
         self._worker.set_ailments(reports.ailments_of(self._runner, self._site))
+        self._worker.suspend_limits(self, self._runner.is_changing)
         has_news = self._runner.services or self._moves_mounts
         if has_news and self._is_paired(self._worker.last_volume()):
             pause_s = REPORT_PAUSE_S if self._runner.services else PLAIN_REPORT_PAUSE_S

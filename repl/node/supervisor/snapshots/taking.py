@@ -63,6 +63,8 @@ async def take(
     )
     async with contextlib.AsyncExitStack() as afterwards:
         for each in subjects:
+            if _waits_for_client(each):
+                afterwards.enter_context(each.worker.limits_suspended())
             afterwards.push_async_callback(_run_after, each, name, remarks, on_after)
             if error := await _run(each, each.settings.snapshot_before, name):
                 raise _failure(each, f"its program snapshot_before has failed: {error}")
@@ -85,6 +87,13 @@ async def take(
             each.services.site.emit("SNAPSHOT_NOT_FROZEN", doubts[-1], name=name)
     reasons = [each["reason"] for each in results if isinstance(each, dict) and each["reason"]]
     return Taken(all(each.is_proven for each in outcomes), doubts, reasons + doubts + remarks)
+
+
+def _waits_for_client(subject: Subject) -> bool:
+    """Return whether a program or a freeze may write to the volume before the cut."""
+    has_device = subject.services.site.attachment() is not None
+    has_holder = bool(holders_of(subject.worker.last_volume()))
+    return bool(subject.settings.snapshot_before) or has_device or has_holder
 
 
 async def _freeze(

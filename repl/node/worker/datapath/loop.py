@@ -45,6 +45,7 @@ from repl.core.actions import VolumeAction
 from repl.core.model.failover import FailoverMessage, PacemakerView, RegisterResult
 from repl.core.model.fitness import Ailment
 from repl.core.model.holder import Dismissal
+from repl.core.model.io_limits import IoLimits
 from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
 from repl.core.model.pins import PinTable
 from repl.core.model.states import Ending
@@ -65,6 +66,7 @@ from repl.node.worker.datapath.client_writes import ClientWriter
 from repl.node.worker.datapath.growth import Grower
 from repl.node.worker.datapath.lane.driver import Host, LaneDriver
 from repl.node.worker.datapath.latency import ReplicaLatency
+from repl.node.worker.datapath.limiter import Limiter
 from repl.node.worker.datapath.own_writes import OwnWrites
 from repl.node.worker.datapath.pacing import Pacer
 from repl.node.worker.datapath.peer_writes import Applier
@@ -171,6 +173,7 @@ class DataPath:
         self.verify_host = VerifyHost(loop, volume, files, self.run_turn)
         self._resync_reader = ResyncReader(volume, backing, disk, failed, self.verify_host.expected)
         self._pacer = Pacer(volume, self._peers, self._resync_reader, self._feed)
+        self.limiter = Limiter(loop, self._begin_released)
         verified = volume.verification.job_done
         self._verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
         self.grower = Grower(loop, volume, files, self.run_turn)
@@ -302,7 +305,10 @@ class DataPath:
             self._requests, self.used_s = volume.requests, volume.now
             before, timed = self._last_timed, self._timed()
             self._last_timed = timed
-            volume.budget.on_clients(volume.now, span_s, timed[0] - before[0], timed[1] - before[1])
+            replies = timed[0] - before[0]
+            if self.limiter.is_on and not volume.serving:
+                replies = 0  # they were forwarded, and their latency includes the wait for a limit
+            volume.budget.on_clients(volume.now, span_s, replies, timed[1] - before[1])
 
     def _on_undo_begun(self, result: object, error: Exception | None) -> None:
         self._undos_beginning -= 1
@@ -352,6 +358,7 @@ class DataPath:
         if self._timer is not None:
             self._timer.cancel()
         self.abandon_clients()
+        self.limiter.take_all()  # this stops its timer
         for peer in [*self._peers.values(), *self._arrived.values()]:
             peer.close()
         self._prober.close()
@@ -400,17 +407,33 @@ class DataPath:
         self._on_change()
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
-        """Run a turn for a client's requests. Writes may have to wait for the link (`Pacer`)."""
+        """Run a turn for a client's requests. They may have to wait in `Limiter` and `Pacer`."""
         self.execute(requests, connection.requests_in_flight, connection.bytes_in_flight)
 
     def execute(self, requests: Sequence[Request], in_flight: int, size_bytes: int) -> None:
         """Like `submit`, for requests of any `Responder`. The numbers describe its load."""
         self._now()
-        self.lane.on_python_requests(len(requests))
+        if self.limiter.is_on:
+            self.lane.on_limited_requests(len(requests))
+            requests = self.limiter.admit(requests)
+            if not requests:
+                self.spin.stop()
+                self.run()
+                return
+        else:
+            self.lane.on_python_requests(len(requests))
         self._feed(self._pacer.admit(requests, not self._running))
         count = max(in_flight, len(self.volume.writes_in_flight))
         self.run()
         self.spin.after_turn(self.volume.now, count, size_bytes)
+
+    def set_io_limits(self, limits: IoLimits) -> None:
+        """Apply other limits to the clients' requests, also to those that wait."""
+        self.lane.is_limited = limits.has_any
+        self.limiter.set_limits(limits)
+
+    def _begin_released(self, requests: Sequence[Request]) -> None:
+        self.run_turn(lambda: self._feed(self._pacer.admit(requests, not self._running)))
 
     def _feed(self, requests: Sequence[Request]) -> None:
         volume, plain = self.volume, WriteKind.WRITE
@@ -446,6 +469,7 @@ class DataPath:
     def disconnected(self, connection: Connection) -> None:
         """Remove a disconnected client. Its requests in flight complete without a reply."""
         self.clients.discard(connection)
+        self.limiter.on_closed(connection)
         if not self.closed:
             self._loop.call_soon(self._on_change)
 
@@ -772,7 +796,7 @@ class DataPath:
         if box.abandon_clients:
             self.abandon_clients()
             # A write that began later could land behind a rollback, or under another holder.
-            forgotten = forgotten + self._pacer.take_all_writes()
+            forgotten = forgotten + self._pacer.take_all_writes() + self.limiter.take_all()
         for request in forgotten:
             connection = request.connection
             if connection is not None:

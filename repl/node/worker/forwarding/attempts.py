@@ -135,3 +135,11 @@ class Attempts(Responder):
 
     def fail(self, bug: Exception, requests: Sequence[Request] = ()) -> None:
         raise bug
+
+
+def original_of(request: Request) -> Request:
+    """Return the client's request for which `request` stands in, or else `request` itself."""
+    attempts = request.connection
+    if isinstance(attempts, Attempts) and isinstance(op := attempts.jobs[request].op, Request):
+        return op
+    return request

@@ -10,6 +10,7 @@ from typing import Final
 from repl.messages.events import Note
 from repl.node.worker.connector import Connector
 from repl.node.worker.datapath.loop import DataPath
+from repl.node.worker.forwarding.attempts import original_of
 from repl.node.worker.forwarding.backend import ForwardingBackend
 from repl.node.worker.forwarding.report import GatewayReport
 from repl.node.worker_settings import WorkerSettings
@@ -74,6 +75,7 @@ class Forwarding:
         """Take the volume's data path before its first hello, or None when it closes."""
         if data_path is not None:
             data_path.volume.enable_forwarding()
+            data_path.limiter.original_of = original_of
         self.backend.data_path = data_path
 
     def close(self) -> None:

@@ -104,6 +104,8 @@ class LaneDriver:
         self.unavailable = _unavailable(host)
         #: The volume's setting. It may change at any time.
         self.is_enabled = True
+        #: Whether the volume has an I/O limit, which only the Python path applies.
+        self.is_limited = False
         self.share = LaneShare(self.unavailable or Decline.RESTING)
         self._lane: _native.Lane | None = None
         self._handover: Handover
@@ -148,6 +150,11 @@ class LaneDriver:
         if self._volume.forwards:
             self.share.reason = Decline.FORWARDING  # a gateway's clients never wake the lane
         self._count_python(requests, 0)
+
+    def on_limited_requests(self, requests: int) -> None:
+        """Like `on_python_requests`, while the volume has an I/O limit."""
+        self.share.reason = Decline.IO_LIMIT
+        self.on_python_requests(requests)
 
     def on_python_frames(self, frames: list[Frame]) -> None:
         """Count a peer's frames that take the Python path."""
@@ -299,6 +306,8 @@ class LaneDriver:
         conditions = self._handover.conditions(obstacle, credit, host.backing.begin_sync())
         if not self.is_enabled:
             return self._volume.lane.permit_nothing(conditions, Decline.OFF)
+        if self.is_limited and self._volume.is_primary:
+            return self._volume.lane.permit_nothing(conditions, Decline.IO_LIMIT)
         permit = self._volume.lane.permit(conditions)
         for name in permit.link_names:
             if name and (name not in host.peers or host.peers[name].closed):
