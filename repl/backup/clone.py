@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from pathlib import Path
 
 from repl.api.commands import (
     RestoreBegin,
@@ -15,6 +16,7 @@ from repl.api.standby import COPY_ID
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage, Unreadable
 from repl.backup.apply import Target, Writer
+from repl.backup.progress_file import ProgressFile
 from repl.messages.errors import Refused
 from repl.system.images import filled
 
@@ -47,7 +49,13 @@ def _copy(target: Target, export: str, snapshot_id: str) -> None:
             writer = Writer(target.address, begun["export"])
             stack.callback(writer.close)
             client.run(RestoreWrite(ticket=begun["ticket"]), volume)
+            progress = ProgressFile(Path(client.socket_path).parent, volume)
+            stack.callback(progress.remove)
+            total_bytes = image.count_data_bytes()
+            done_bytes = 0
             for offset, data in image.pieces():
+                progress.write(done_bytes, total_bytes)
+                done_bytes += len(data)
                 for start, end in filled(data):
                     part = memoryview(data)[start:end]
                     writer.send(offset + start, len(part), part)

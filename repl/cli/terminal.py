@@ -33,9 +33,12 @@ class Terminal(Observer):
     @contextlib.contextmanager
     def running(self, name: str) -> Iterator[Callable[[int, int], None]]:
         with interruptible(), ProgressLine(plain=True) as line:
-            yield lambda done, total: line.show(
-                name, f"{self._amount(done)} of {self._amount(total)}", 100 * done / total
-            )
+            yield partial(self._show_amount, line, name)
+
+    def _show_amount(self, line: ProgressLine, name: str, done: int, total: int) -> None:
+        if total > 0:
+            percent = min(100 * done // total, 100)
+            line.show(name, f"{percent} %   {self._amount(done)} of {self._amount(total)}", percent)
 
     @contextlib.contextmanager
     def waiting(self, subject: str) -> Iterator[ShowLag]:

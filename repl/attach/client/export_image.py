@@ -80,6 +80,11 @@ class ExportImage(Image):
             for offset in range(start, start + length, PIECE_BYTES):
                 yield offset, self.read(offset, min(PIECE_BYTES, start + length - offset))
 
+    def count_data_bytes(self) -> int:
+        """Return how much `pieces` yields."""
+        extents = data_extents(self._address, self._name, self.size_bytes)
+        return sum(length for _start, length in extents)
+
     def on_tick(self) -> None:
         """Replace a lost connection, because only a connection keeps a snapshot from deletion."""
         if self._server is not None and select.select([self._server], [], [], 0)[0]:
