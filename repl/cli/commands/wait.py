@@ -1,8 +1,8 @@
 """`replctl wait VOL --for STATE`: return once the volume is in that state, or say why it is not.
 
-The command polls the daemon. It tolerates `UNREACHABLE_GRACE_S` without a response, so that it
-survives a restart of the daemon. At the start it tolerates `STARTING_GRACE_S`, because the daemon
-may just be starting.
+The command polls the daemon. With a timeout, it waits that long for the daemon too, as a script
+needs right after a boot. Without one, it tolerates `UNREACHABLE_GRACE_S` without a response, so
+that it survives a restart of the daemon, and at the start `STARTING_GRACE_S`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from repl.api.status import is_connected, is_resuming, read_volume
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.progress_line import ProgressLine
+from repl.cli.witness import witness_at
 from repl.messages import units
 from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, TimedOut
 
@@ -59,8 +60,8 @@ def wait(session: Session, name: str, state: str, timeout_s: float | None, plain
     """Wait until VOL is in a state.
 
     "services" means that all its services run on this node. Exit status 6 if that takes longer
-    than --timeout. A node without a replica can wait for "connected" and "in-sync". With three
-    replicas, "in-sync" means all three.
+    than --timeout. Within that time it also waits for repld to start. A node without a replica can
+    wait for "connected" and "in-sync". With three replicas, "in-sync" means all three.
     """
     started_s = time.monotonic()
     with ProgressLine(plain) as line:
@@ -92,11 +93,12 @@ def _wait(
             if not (is_away or awaits_address):
                 raise
             grace_s = STARTING_GRACE_S if outcome is None else UNREACHABLE_GRACE_S
-            past_deadline = deadline_s is not None and time.monotonic() >= deadline_s
+            give_up_s = last_contact_s + grace_s if deadline_s is None else deadline_s
             if awaits_address:
                 last_contact_s = time.monotonic()
-            elif past_deadline or time.monotonic() - last_contact_s > grace_s:
+            elif time.monotonic() >= give_up_s or witness_at(session.client.socket_path):
                 raise
+            line.show(name, f"waiting: {failure.what}", None)
             if outcome is not None or awaits_address:
                 outcome = Outcome(False, failure.what, failure.next_step)
         else:
@@ -105,7 +107,7 @@ def _wait(
             outcome = judge(volume, state)
             if outcome.reached:
                 return volume
-            _show_resync(line, volume)
+            _show_progress(line, volume, state, outcome)
         now_s = time.monotonic()
         if deadline_s is not None and now_s >= deadline_s:
             waited = units.format_duration(timeout_s or 0.0)
@@ -162,9 +164,11 @@ def _judge_services(volume: VolumeStatus) -> Outcome:
     return Outcome(False, f"they are {services['state']}, and its role is {volume['role']}")
 
 
-def _show_resync(line: ProgressLine, volume: VolumeStatus) -> None:
+def _show_progress(line: ProgressLine, volume: VolumeStatus, state: str, outcome: Outcome) -> None:
     for peer in copies.links(volume):
         if resync := peer["resync"]:
             text = progress.line(resync, progress.of_resync(peer, resync))
             line.show(volume["name"], text, progress.percent(resync))
             return
+    cause = outcome.why.partition(". ")[0]
+    line.show(volume["name"], f"waiting until it is {_in_words(state)}: {cause}", None)

@@ -111,6 +111,23 @@ def test_daemon_that_stays_away_ends_the_wait(
     assert replctl("wait", "r0", "--for", "primary").exit_status == 3
 
 
+@pytest.mark.parametrize("before", [[], [(200, recorded.cut_off())]], ids=["boot", "restart"])
+def test_timeout_also_covers_the_wait_for_the_daemon(
+    daemon: FakeDaemon, replctl: Operator, monkeypatch: pytest.MonkeyPatch, before: list[Answer]
+) -> None:
+    monkeypatch.setattr(wait_module, "STARTING_GRACE_S", 0.0)
+    monkeypatch.setattr(wait_module, "UNREACHABLE_GRACE_S", 0.0)
+    daemon.on("GET", VOLUME, *before, *[b""] * 5, (200, recorded.volume()))
+    assert replctl("wait", "r0", "--for", "primary", "--timeout", "60").exit_status == 0
+
+
+def test_daemon_that_never_starts_is_reported_as_unreachable_at_the_timeout(
+    replctl: Operator,
+) -> None:
+    replctl.socket_path += ".absent"
+    assert replctl("wait", "r0", "--for", "primary", "--timeout", "0.05").exit_status == 3
+
+
 @pytest.mark.parametrize("state", ["connected", "in-sync"])
 def test_volume_without_peers_can_never_be_connected(
     daemon: FakeDaemon, replctl: Operator, state: str
@@ -131,12 +148,21 @@ def test_off_a_terminal_progress_is_silent_unless_asked_for(
     assert result.err.splitlines()[0].startswith("r0  62.1 %")
 
 
-def test_plain_progress_comes_every_few_seconds(
+def test_plain_progress_has_a_line_for_each_change(
     daemon: FakeDaemon, replctl: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("repl.cli.progress_line.PLAIN_INTERVAL_S", 0.0)
-    daemon.on("GET", VOLUME, *[(200, recorded.resyncing())] * 3, (200, recorded.volume()))
-    assert len(replctl("wait", "r0", "--for", "in-sync", "--progress").err.splitlines()) == 4
+    steps = [(200, recorded.resyncing(eta_s=eta_s)) for eta_s in (30, 30, 20)]
+    daemon.on("GET", VOLUME, *steps, (200, recorded.volume()))
+    assert len(replctl("wait", "r0", "--for", "in-sync", "--progress").err.splitlines()) == 3
+
+
+def test_progress_without_a_resync_names_what_is_awaited(
+    daemon: FakeDaemon, replctl: Operator
+) -> None:
+    daemon.on("GET", VOLUME, (200, recorded.alone()), (200, recorded.volume()))
+    first, _done = replctl("wait", "r0", "--for", "connected", "--progress").err.splitlines()
+    assert "connected" in first and "beta" in first and "%" not in first
 
 
 def test_terminal_line_is_redrawn_in_place_and_cleared(
@@ -149,7 +175,7 @@ def test_terminal_line_is_redrawn_in_place_and_cleared(
     drawn, last = screen.getvalue().rsplit("\r", 1)
     assert last == "r0 is in-sync.\n"
     parts = drawn.split("\r")[1:]
-    assert len(parts) == 4
+    assert len(parts) == 2
     assert all(len(part) <= 39 for part in parts)
     assert parts[0].startswith("r0  ")
     assert parts[-1].strip() == ""
