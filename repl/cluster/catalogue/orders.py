@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from repl.cluster.catalogue import (
     degraded,
@@ -20,6 +21,7 @@ from repl.cluster.catalogue import (
     replica_count,
 )
 from repl.cluster.catalogue.entries import (
+    IMAGE_SOURCE,
     Creation,
     Deletion,
     DrainedDisk,
@@ -64,6 +66,12 @@ class NewVolume:
         count = keys.replicas_in(self.name, self.changes, self.default_replicas)
         return count or self.default_replicas
 
+    @property
+    def copies_snapshot(self) -> bool:
+        """Whether its data comes from a snapshot, and not from an image that the caller writes."""
+        source = self.creation.source
+        return bool(source) and not source.startswith(IMAGE_SOURCE)
+
 
 def find(view: ClusterView, name: str, entry_id: int = 0) -> VolumeEntry:
     """Return the entry of a volume. With `entry_id`, a later volume of that name will not do."""
@@ -97,6 +105,7 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
         why = f"the files of {' and '.join(holders)} have a volume of that name"
         raise Refused(f"Cannot create {name}.", why, "choose another name", code="VOLUME_EXISTS")
     creation = order.creation
+    _require_filesystem(name, settings, creation)
     volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=creation)
     volume = replace(volume, filesystem=creation.filesystem, source=creation.source)
     volume = with_pvc(volume, order.pvc)
@@ -105,7 +114,7 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
         replica_count.require_compatible(volume)
         replica_count.require_upgraded(view, name)
         creation = replace(creation, may_lack_third=order.allows_degraded)
-    if creation.source:
+    if order.copies_snapshot:
         wanted = _with_source(view, order, volume)
     try:
         ranked = _place(view, order, volume, wanted, asked)
@@ -121,6 +130,19 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
     # With its own volume id, a blank replica refuses the data of an earlier volume of its name.
     volume = replace(volume, replicas=tuple(replicas), creation=creation, volume_id=random_id())
     return checked(view, volume)
+
+
+def _require_filesystem(name: str, settings: Mapping[str, Any], creation: Creation) -> None:
+    """Refuse a volume that is to be mounted and would be blank, because it could never start."""
+    volume = keys.parsed(VolumeEntry(0, name, 0, (), settings))
+    is_mounted = any(each.kind == "mount" for each in volume.start)
+    if is_mounted and not (creation.filesystem or creation.source):
+        raise Refused(
+            f"Cannot create {name}.",
+            "it is to be mounted, but a new volume has no filesystem",
+            "repeat the command with  --mkfs ext4  or  --mkfs xfs",
+            code="UNFORMATTED",
+        )
 
 
 def _require_one_replica_per_node(order: NewVolume, wanted: list[str]) -> None:
@@ -158,7 +180,7 @@ def _place_degraded(
     """Return the nodes on which a volume starts, then those that are away. Or raise `refusal`."""
     choices = degraded.triples if order.replicas == 3 else degraded.pairs
     for nodes in choices(view, volume, wanted, order.devices):
-        if order.creation.source and nodes[0] not in order.source_nodes:
+        if order.copies_snapshot and nodes[0] not in order.source_nodes:
             continue
         if order.allows_degraded:
             degraded.require_upgraded(view, order.name)
