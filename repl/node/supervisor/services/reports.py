@@ -6,11 +6,13 @@ import hashlib
 import json
 import shlex
 import time
+from pathlib import PurePath
 from typing import Final, TypedDict, cast
 
 from repl.api.blockers import mount_stays
 from repl.api.placeholders import error_status
 from repl.api.schema import ProblemStatus, ServicesStatus
+from repl.attach.registry import Folder
 from repl.core.model.fitness import Ailment
 from repl.messages.errors import ReplError
 from repl.messages.sanitize import escaped_strings
@@ -90,14 +92,20 @@ def hand_mounts(
     found = [
         mount_stays(site.volume, node, point, site.is_in_catalogue)
         for node, point in places.items()
-        if point
+        if point and not _is_for_mkfs(site, point)  # a peer of release 0.4 reports that one too
     ]
     return cast(list[ProblemStatus], escaped_strings(found))
 
 
 def _hand_mount(runner: Runner, site: Site) -> str:
     attachment = None if runner.services else attachment_of(site.run, site.volume)
-    return next(iter(attachment["mount_points"]), "") if attachment else ""
+    points = attachment["mount_points"] if attachment else []
+    return next((each for each in points if not _is_for_mkfs(site, each)), "")
+
+
+def _is_for_mkfs(site: Site, point: str) -> bool:
+    """Return whether this is where a daemon mounts a new volume for a moment, on either node."""
+    return PurePath(point).name == Folder(site.run, site.volume).mkfs_point.name
 
 
 def status_of(

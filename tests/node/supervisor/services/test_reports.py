@@ -62,3 +62,10 @@ def test_remembered_failure_has_its_time():
     runner.error = runner.services[0].failure("start", "it broke")
     runner.error_time_s = time.mktime((2026, 1, 2, 3, 4, 5, 0, 0, -1))
     assert "2026-01-02 03:04:05" in reports.report_of(runner, site)["blockers"][0]["why"]
+
+
+@pytest.mark.parametrize(("folder", "count"), [("/run/repl/mkfs-r0", 0), ("/srv/data", 2)])
+def test_only_a_mount_by_hand_blocks_the_failover(monkeypatch, folder, count):
+    monkeypatch.setattr(reports, "attachment_of", lambda *_: {"mount_points": [folder]})
+    theirs = reports.read_report({"mounted": folder})
+    assert len(reports.hand_mounts(*node("alpha", []), "beta", theirs)) == count
