@@ -81,11 +81,19 @@ def back_up(
             try:
                 return run.on_daemon(access, of_peer=True)
             except ReplError as error:
-                cause = f"{error.what.rstrip('.')}: {error.why}  [{error.code}]"
-                observer.say(
-                    f"{maker or 'This node'} makes the backup, because {peer} cannot. {cause}"
-                )
+                observer.say(describe_fallback(maker or "This node", peer, error))
         return run.on_daemon(access, of_peer=False) if maker else run.here()
+
+
+def describe_fallback(maker: str, peer: str, error: ReplError) -> str:
+    """Return why the peer does not make the backup. The command goes on, so this has no code."""
+    if error.code == "BACKUP_KEY_FILE":
+        reason = "has no usable copy of the key file"
+    elif error.code == "NO_SUCH_STORE":
+        reason = "does not have this store"
+    else:
+        reason = f"could not ({error.what.rstrip('.')}: {error.why})"
+    return f"{maker} makes the backup, because {peer} {reason}."
 
 
 def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:

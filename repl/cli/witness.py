@@ -29,7 +29,7 @@ def explain_absence(socket_path: str) -> DaemonUnreachable | None:
 def no_daemon_on(witness: Witness) -> DaemonUnreachable:
     """Return the error for a command that needs a daemon."""
     return DaemonUnreachable(
-        f"This machine is the witness {witness.machine.name}.",
+        "This machine is a witness.",
         "it runs only a voter, and has no repld and no volumes",
         f"run the command on {' or '.join(witness.nodes)}. To check the voter:  replctl status",
     )

@@ -9,6 +9,7 @@ from repl.api.remarks import moment
 from repl.api.schema import MissingSnapshotsStatus, RollbackStatus, SnapshotsStatus, VolumeStatus
 from repl.api.status import rollback_of
 from repl.messages import units
+from repl.messages.plurals import counted
 
 
 def _snapshots(volume: VolumeStatus) -> Findings:
@@ -76,7 +77,7 @@ def line(volume: VolumeStatus) -> str:
     if (found := volume.get("snapshots")) is None or not found["count"]:
         return ""
     parts = [
-        f"{found['count']}, the newest of {moment(found['newest_s'])}",
+        _describe_count(found),
         describe_space(found),
     ]
     if found["lacking_here"]:
@@ -85,6 +86,14 @@ def line(volume: VolumeStatus) -> str:
     if found["lacking_there"]:
         parts.append(f"{found['lacking_there']} not on {volume['peers'][0]['name']}")
     return "; ".join(parts)
+
+
+def _describe_count(found: SnapshotsStatus) -> str:
+    count = found["count"]
+    text = counted(count, "snapshot")
+    if (when := moment(found["newest_s"])) is None:
+        return text
+    return f"{text}, taken at {when}" if count == 1 else f"{text}, the newest taken at {when}"
 
 
 def describe_space(found: SnapshotsStatus) -> str:
@@ -102,6 +111,9 @@ def rollback_line(volume: VolumeStatus) -> str:
 
 def describe_rollback(found: RollbackStatus) -> str:
     """Return the target and the progress of a rollback."""
-    done, total = units.format_size(found["done_bytes"]), units.format_size(found["total_bytes"])
     target = found["name"] or "the image from before its resync"
-    return f"to {target}" + (f", {done} of {total}" if found["total_bytes"] else "")
+    if not found["total_bytes"]:
+        return f"to {target}"
+    done = units.format_size(found["done_bytes"])
+    total = units.format_size(found["total_bytes"])
+    return f"to {target}, {done} of {total} ({100 * found['done_bytes'] // found['total_bytes']} %)"

@@ -18,6 +18,7 @@ import repl
 from nbdserver.linux.process import raise_descriptor_limit
 from repl.config.settings import Config, load_config
 from repl.messages.errors import ReplError, UsageError
+from repl.messages.plurals import counted
 from repl.node import logs, signals
 from repl.node.event_loop import new_event_loop
 from repl.node.supervisor import systemd
@@ -122,7 +123,7 @@ async def _run_node(
     if supervisor.member is not None:
         supervisor.member.check_listing = examiner.check_listing
     supervisor.reloader.follow(examiner.reconfigure)
-    supervisor.reloader.follow(lambda new: systemd.notify(f"STATUS={len(new.volumes)} volumes"))
+    supervisor.reloader.follow(lambda new: systemd.notify(_unit_status(len(new.volumes))))
     await supervisor.start()
     for note in config.notes:
         log.info(note)
@@ -130,7 +131,7 @@ async def _run_node(
     tasks.start(hangups.serve(supervisor.reloader.reload), "reload on SIGHUP", essential=True)
     tasks.start(examiner.follow(), "record this machine")
     try:
-        systemd.notify(f"READY=1\nSTATUS={len(config.volumes)} volumes")
+        systemd.notify(f"READY=1\n{_unit_status(len(config.volumes))}")
         await stop_asked.wait()
         log.info("The node is stopping.")
         systemd.notify("STOPPING=1")
@@ -167,3 +168,7 @@ def main(argv: Sequence[str] | None, worker_command: Sequence[str] | None) -> in
         print(error.lines(), file=sys.stderr)
         return error.exit_status
     return 0
+
+
+def _unit_status(volume_count: int) -> str:
+    return f"STATUS={counted(volume_count, 'volume')}"

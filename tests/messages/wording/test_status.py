@@ -370,6 +370,14 @@ TEXTS = {
         "then overwrite them from the node that is right: replctl verify r0 --repair --from NODE",
     ),
     # The rest.
+    "one snapshot": (
+        status(volume(snapshots={"count": 1, "newest_s": int(NOW_S) - 60})),
+        "Snapshot 1 snapshot, taken at 11:59:00; ",
+    ),
+    "two snapshots": (
+        status(volume(snapshots={"count": 2, "newest_s": int(NOW_S) - 60})),
+        "Snapshot 2 snapshots, the newest taken at 11:59:00; ",
+    ),
     "a grow": (
         status(volume(growth={"size_bytes": 80 * GIB, "remaining_bytes": GIB, "waits_for": "x"})),
         "Growing to 80 GiB, 1 GiB left to zero, waiting for x",
