@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from repl.api import copies, disk_view, health
+from repl.api import copies, disk_view, health, usage_view
 from repl.api.explanations import ANY_VOLUME, for_any_volume
 from repl.api.finding import Finding, Level
 from repl.api.remarks import ago, listed
@@ -28,13 +28,23 @@ NODE_HEADS: Final = (
     "STATE",
     "ADDRESS",
     "ZONE",
+    "USED",
     "ROOM",
     "REPLICAS",
     "PRIMARIES",
     "VOTE",
     "VERSION",
 )
-VOLUME_HEADS: Final = ("VOLUME", "HEALTH", "SIZE", "PRIMARY", "REPLICAS", "STATE")
+VOLUME_HEADS: Final = (
+    "VOLUME",
+    "HEALTH",
+    "SIZE",
+    "USED",
+    "SNAPSHOTS",
+    "PRIMARY",
+    "REPLICAS",
+    "STATE",
+)
 KEPT_HEADS: Final = ("VOLUME", "ID", "NODE", "CAUSE", "DATA", "USED", "SNAPSHOTS", "SINCE", "LEFT")
 _NAMES_MAX: Final = 4
 _EXPLANATIONS_MAX: Final = 10
@@ -122,6 +132,7 @@ def node_row(cluster: ClusterStatus, node: ListedNode) -> tuple[str, ...]:
         ", ".join(states),
         node["address"],
         node["zone"] or "-",
+        usage_view.size_cell(node.get("used_bytes") if is_current else None),
         units.format_size(node["room_bytes"]) if node["up"] and is_current else "-",
         str(node["replicas"]),
         str(node["primaries"]) if is_current else "-",
@@ -139,7 +150,8 @@ def witnesses(cluster: ClusterStatus) -> list[VoterStatus]:
 def witness_row(voter: VoterStatus) -> tuple[str, ...]:
     """Return the cells under `NODE_HEADS`."""
     state, address = "up" if voter["usable"] else "down", voter["endpoint"].partition("//")[2]
-    return voter_name(voter), f"{state}, witness", address, "-", "-", "-", "-", _vote(voter), "-"
+    of_nodes = ("-", "-", "-", "-", "-")
+    return voter_name(voter), f"{state}, witness", address, *of_nodes, _vote(voter), "-"
 
 
 def _vote(voter: VoterStatus) -> str:
@@ -150,10 +162,11 @@ def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
     """Return the cells under `VOLUME_HEADS`."""
     size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "-"
     nodes = ", ".join(volume["nodes"])
+    sizes = (size, *usage_view.summary_cells(volume))
     replicas = volume.get("replicas")
     if cluster["stale"]:  # a volume would look critical only because its nodes are not heard
         primary = cluster["node"] if volume["primary"] == cluster["node"] else "-"
-        return volume["name"], UNKNOWN, size, primary, nodes, "-"
+        return volume["name"], UNKNOWN, *sizes, primary, nodes, "-"
     states = [_sync_state(volume)]
     if replicas:
         shown = {replicas["follower"]: f"{replicas['follower']} (follower)"}
@@ -168,7 +181,8 @@ def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
         second = volume.get("second_holder")
         states.append(describe_hold(f"{holder} and {second}" if second else holder))
     states += ["in the files"] if volume["id"] is None else []
-    return volume["name"], volume["level"], size, volume["primary"] or "-", nodes, ", ".join(states)
+    primary = volume["primary"] or "-"
+    return volume["name"], volume["level"], *sizes, primary, nodes, ", ".join(states)
 
 
 def _sync_state(volume: ListedVolume) -> str:

@@ -325,6 +325,17 @@ class SpaceStatus(TypedDict):
     low: Annotated[bool, "True if the backing may soon run out of space."]
 
 
+class UsageStatus(TypedDict):
+    """The [space that one replica takes](../operations/disks.md#see-what-takes-the-space)."""
+
+    total_bytes: Annotated[int, "The sum of the four parts."]
+    backing_bytes: Annotated[int, "The allocated part of a file, or the size of a block device."]
+    snapshots_bytes: Annotated[int, "Its files in `snapshot_dir`."]
+    undo_bytes: Annotated[int, "Its discarded versions."]
+    metadata_bytes: Annotated[int, "Its metadata and its digests."]
+    is_device: Annotated[bool, "True if the backing is a block device."]
+
+
 class RepairedSectorsStatus(TypedDict):
     """The unreadable sectors of the local replica. The counts restart at zero with the worker."""
 
@@ -822,6 +833,7 @@ class VolumeStatus(TypedDict):
     services: NotRequired[Annotated[ServicesStatus | None, "Null if neither node has any."]]
     backup: NotRequired[Annotated[BackupStatus | None, "Null without a schedule or a backup."]]
     attachment: NotRequired[Annotated[AttachmentStatus | None, "Null unless it is attached here."]]
+    usage: NotRequired[Annotated[UsageStatus | None, "Its space on this node; null if unknown."]]
     in_catalogue: NotRequired[Annotated[bool, "True if the catalogue defines it, not a file."]]
     entry_id: NotRequired[Annotated[str, "Its `id` in the catalogue; empty for one of the files."]]
     is_creating: NotRequired[Annotated[bool, "True while its creation keeps clients away."]]
@@ -978,6 +990,7 @@ class ListedNode(TypedDict):
     version: Annotated[str, "Its daemon's version."]
     feature_level: NotRequired[Annotated[int, "0 up to release 0.4, and higher for later ones."]]
     room_bytes: Annotated[int, "The largest new replica that fits, if all files fill up."]
+    used_bytes: NotRequired[Annotated[int | None, "What its replicas take; null if unknown."]]
     disks: NotRequired[Annotated[list[ListedDisk], "Its disks, as it has last reported them."]]
     keep_deleted_s: NotRequired[Annotated[int | None, "Its `keep_deleted`; null for release 0.3."]]
     replicas: Annotated[int, "The number of its replicas."]
@@ -1023,6 +1036,12 @@ class ListedVolume(TypedDict):
     id: Annotated[str | None, "Its entry's id; null for a volume of the nodes' files."]
     size_bytes: Annotated[int, "Its size."]
     nodes: Annotated[list[str], "The nodes of its replicas."]
+    usage: NotRequired[
+        Annotated[
+            dict[str, UsageStatus | None],
+            "By node, also the target of a move: the replica's space, or null if it is unknown.",
+        ]
+    ]
     primary: Annotated[str | None, "The node that serves it."]
     holder: Annotated[str | None, "The node that has it attached."]
     second_holder: NotRequired[Annotated[str | None, "The newer of two holders in a migration."]]

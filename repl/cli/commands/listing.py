@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from repl.api import cluster_view, disk_view, health
+from repl.api import cluster_view, disk_view, health, usage_view
 from repl.api.cluster_commands import ClusterList
 from repl.api.orders import request
 from repl.api.schema import ClusterStatus, conform
@@ -26,15 +26,20 @@ ROWS_MAX = 40
 @click.argument("name", metavar="[VOL]", type=parameters.VOLUME, required=False)
 @click.option("--all", "shows_all", is_flag=True, help="Show every healthy volume, also of many.")
 @click.option("--deleted", is_flag=True, help="Show what the nodes' wastebaskets hold.")
+@click.option("--usage", is_flag=True, help="Show the space of each replica, the largest first.")
 @click.option("--check", is_flag=True, help="Print one line; exit 0 ok, 10 degraded, 11 critical.")
 @pass_session
-def list_(session: Session, name: str | None, shows_all: bool, deleted: bool, check: bool) -> int:
+def list_(
+    session: Session, name: str | None, shows_all: bool, deleted: bool, usage: bool, check: bool
+) -> int:
     """Show the cluster's nodes and volumes, those that need attention first.
 
-    With VOL, show that volume and its settings, or with --check judge only that volume.
+    With VOL, show that volume, its usage and its settings, or with --check judge only that volume.
     """
     if check and deleted:
         raise click.UsageError("--check judges the nodes and volumes, so not with --deleted.")
+    if usage and (check or deleted):
+        raise click.UsageError("--usage is a table of its own, so not with --check or --deleted.")
     reply = request(session.client, ClusterList())
     if deleted:
         require_wastebasket(reply)
@@ -53,6 +58,9 @@ def list_(session: Session, name: str | None, shows_all: bool, deleted: bool, ch
     if check:
         return _check(session, cluster, name)
     session.object(reply)
+    if usage:
+        _list_usage(session, cluster)
+        return 0
     volumes = cluster["volumes"]
     needy = sum(each["level"] != "ok" or bool(each["why"]) for each in volumes)
     shown = volumes if shows_all else volumes[: max(needy, ROWS_MAX)]
@@ -74,6 +82,7 @@ def list_(session: Session, name: str | None, shows_all: bool, deleted: bool, ch
     if staying := sum(bool(each["why"]) for each in cluster.get("deleted", ())):
         lines += ["", f"Former replicas that stay and use room: {staying}.  replctl list --deleted"]
     if name is not None:
+        lines += ["", *_table(usage_view.HEADS, usage_view.rows(volumes))]
         lines += ["", *cluster_view.settings_lines(reply["volumes"][0]["settings"])]
     session.data("\n".join(map(one_line, lines)).rstrip())
     return 0
@@ -87,6 +96,16 @@ def _check(session: Session, cluster: ClusterStatus, name: str | None) -> int:
     entries = [{"subject": each.subject, **each.to_entry()} for each in findings]
     found = {"node": cluster["node"], "findings": entries}
     return print_verdict(session, level, f"{level.name} {line}", found)
+
+
+def _list_usage(session: Session, cluster: ClusterStatus) -> None:
+    lines = _table(usage_view.HEADS, usage_view.rows(cluster["volumes"]))
+    if kept_bytes := sum(each["used_bytes"] for each in cluster.get("deleted", ())):
+        kept = usage_view.size_cell(kept_bytes)
+        lines += ["", f"The wastebaskets hold {kept} more:  replctl list --deleted"]
+    if cluster["stale"]:
+        lines += ["", cluster_view.sentence(cluster)]
+    session.data("\n".join(map(one_line, lines)))
 
 
 def _list_deleted(session: Session, reply: dict[str, Any], name: str | None) -> None:

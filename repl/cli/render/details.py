@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from repl.api import copies, lane
+from repl.api import copies, lane, usage_view
 from repl.api.remarks import moment
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.api.summaries import Line
@@ -27,9 +27,11 @@ def of_node(node: NodeStatus) -> Iterator[Line]:
 
 
 def of_volume(volume: VolumeStatus) -> Iterator[Line]:
-    """Yield a volume's clients, its generation, its last handshakes, its worker and its lane."""
+    """Yield a volume's clients, usage, generation, last handshakes, worker and lane."""
     if not volume.get("forwarding"):  # Otherwise the summary lists them, with their routes.
         yield "Clients", _clients(volume)
+    if "usage" in volume:
+        yield "Usage", usage_view.describe(volume["usage"])
     yield "Lineage", _generation(volume)
     for peer in copies.links(volume):
         if (handshake := peer.get("last_handshake")) and handshake["sentence"]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from repl.cluster.catalogue import forgetting, owners, recovery, redundancy, survivors
+from repl.cluster.catalogue import forgetting, owners, recovery, redundancy, survivors, usage
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport, primaries_among
 from repl.messages import pvc
@@ -87,6 +87,7 @@ def of_node(view: ClusterView, node: str, volumes: list[dict[str, Any]]) -> dict
         "version": report.version if report else "",
         "feature_level": report.feature_level if report else 0,
         "room_bytes": view.room_bytes(node),
+        "used_bytes": usage.of_node(view, node),
         "disks": _of_disks(view, node),
         "keep_deleted_s": report.keep_s if report else None,
         "replicas": sum(node in each["nodes"] for each in volumes),
@@ -161,8 +162,10 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         "to": ordered.newcomer.node,
         "is_replacement": ordered.is_replacement,
     }
+    placed = {each.node: view.report_of(entry.name, each) for each in entry.placed}
     return found | {
         "id": f"{entry.id:016x}",
+        "usage": usage.by_node(placed),
         "size_bytes": max(entry.size_bytes, found["size_bytes"]),
         "is_creating": entry.creation is not None,
         "recovery": advice and advice.to_json(),
@@ -252,6 +255,7 @@ def _summary(
         "id": None,
         "size_bytes": best.size_bytes if best else 0,
         "nodes": list(reports),
+        "usage": usage.by_node(reports),
         "primary": primary,
         "holder": (best and best.holder) or None,
         "second_holder": (best and best.second_holder) or None,

@@ -31,6 +31,18 @@ FEATURE_LEVEL: Final = THREE_REPLICAS_LEVEL
 
 
 @dataclass(frozen=True, slots=True)
+class Usage:
+    """The space that one replica takes, as in the `usage` of a volume's status."""
+
+    total_bytes: int
+    backing_bytes: int
+    snapshots_bytes: int
+    undo_bytes: int
+    metadata_bytes: int
+    is_device: bool
+
+
+@dataclass(frozen=True, slots=True)
 class ReplicaReport:
     """The state of one volume on one node."""
 
@@ -99,6 +111,8 @@ class ReplicaReport:
     promotion: str = ""
     #: The node that has it attached beside `holder`, for a migration, or "".
     second_holder: str = ""
+    #: None if it is unknown. A change of it alone leaves two reports equal: see `usage.py`.
+    usage: Usage | None = field(default=None, compare=False)
     #: The remaining fields are set only with three replicas. `is_in_sync` then concerns `peer`.
     #: The members of its generation, the primary first, and that generation's follower or "".
     members: tuple[str, ...] = ()

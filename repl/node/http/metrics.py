@@ -54,6 +54,7 @@ from repl.api.schema import (
     SpaceStatus,
     StandbyStatus,
     UndoStatus,
+    UsageStatus,
     VerifyStatus,
     VolumeNbdStatus,
     VolumeStatus,
@@ -226,6 +227,7 @@ _SNAPSHOTS: Scope[SnapshotsStatus] = _of_volumes(lambda volume: volume.get("snap
 _BACKUP: Scope[BackupStatus] = _of_volumes(lambda volume: volume.get("backup"))
 _STANDBY: Scope[StandbyStatus] = _of_volumes(lambda volume: volume.get("standby"))
 _UNDO: Scope[UndoStatus] = _of_volumes(lambda volume: volume.get("undo"))
+_USAGE: Scope[UsageStatus] = _of_volumes(lambda volume: volume.get("usage"))
 _VERIFY: Scope[VerifyStatus] = _of_volumes(lambda volume: volume.get("verify"))
 _DAMAGE: Scope[DamageStatus] = Scope(("volume", "replica"), _damage_of_replicas)
 _DIGESTS: Scope[DigestsStatus] = _of_volumes(lambda volume: volume.get("digests"))
@@ -348,6 +350,18 @@ METRICS: Final = (
     ),
     _VOLUME.metric(
         "repl_volume_size_bytes", "Size of the volume.", lambda volume: volume["size_bytes"]
+    ),
+    _USAGE.metric(
+        "repl_volume_used_bytes",
+        "The space that the replica takes on this node: `backing`, `snapshots`, `undo` and "
+        "`metadata`. A block device counts whole. Absent while it is unknown.",
+        lambda usage: {
+            "backing": usage["backing_bytes"],
+            "snapshots": usage["snapshots_bytes"],
+            "undo": usage["undo_bytes"],
+            "metadata": usage["metadata_bytes"],
+        },
+        by="part",
     ),
     _VOLUME.metric(
         "repl_volume_serving", "1 while the export is served.", lambda volume: volume["serving"]

@@ -243,6 +243,7 @@ class Supervisor:
         self._volumes.standbys.open()
         self._volumes.snapshots.open()
         self._volumes.holder_freezes.open()
+        self._volumes.usage.open()
         if isinstance(self._volumes.arbiter, EtcdArbiter):
             self._volumes.sentinels.open()
             self._volumes.follower_links.open()
@@ -479,6 +480,7 @@ class Supervisor:
             "attachment": attachment_of(run, name),
             "backup": self._volumes[name].backups.status(),
             "snapshot_failure": self._volumes.snapshots.failure_of(name),
+            "usage": self._volumes.usage.usage_of(name),
             "in_catalogue": bool(settings and settings.entry_id),
             "entry_id": f"{settings.entry_id:016x}" if settings and settings.entry_id else "",
             "is_creating": bool(settings and settings.is_creating),

@@ -34,6 +34,7 @@ from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots.holder_freezes import HolderFreezes, RunOn
 from repl.node.supervisor.snapshots.snapshots import NodeSnapshots
 from repl.node.supervisor.snapshots.taking import Subject
+from repl.node.supervisor.usage_meter import UsageMeter
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
 from repl.node.worker_settings import WorkerSettings
 
@@ -80,6 +81,7 @@ class SupervisedVolumes:
         self.holder_freezes = HolderFreezes(self._run, self.emit)
         self.sentinels = Sentinels(self.workers, self._run_on_peer)
         self.follower_links = FollowerLinks(self._node, self._with_three_replicas, run_on)
+        self.usage = UsageMeter(self._node, self._state_dir, self._settings)
         self._backup_turns = asyncio.Semaphore(SCHEDULED_MAX)
         self.standbys = Standbys(Path(config.node.control), self.workers, self.emit)
         for name in config.volumes:
@@ -90,6 +92,9 @@ class SupervisedVolumes:
 
     def __iter__(self) -> Iterator[SupervisedVolume]:
         return iter(self._volumes.values())
+
+    def _settings(self) -> list[VolumeSettings]:
+        return [volume.settings for volume in self]
 
     def _subject_of(self, name: str) -> Subject:
         volume = self[name]
@@ -133,6 +138,7 @@ class SupervisedVolumes:
         await self.holder_freezes.close()
         await self.sentinels.close()
         await self.follower_links.close()
+        await self.usage.close()
         await self.standbys.close()
         await asyncio.gather(*(stop(volume.lifecycle.services) for volume in self))
 
@@ -206,6 +212,7 @@ class SupervisedVolumes:
         services = VolumeServices(config, settings, worker, emit, handlers)
         lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
         worker.watchers.append(RedundancyEvents(worker.last_volume, emit).on_status)
+        worker.watchers.append(lambda: self.usage.on_status(worker.last_volume()))
         self.workers[name] = worker
         self._volumes[name] = SupervisedVolume(settings, worker, lifecycle, backups)
         return self[name]
@@ -283,6 +290,7 @@ class SupervisedVolumes:
         if isinstance(self.arbiter, PacemakerLink):
             await self.arbiter.remove(name)
         del self._volumes[name], self.workers[name]
+        self.usage.forget(name)
 
     async def remove(self, name: str, by: str, delete_data: bool) -> str:
         """Forget a stopped volume. Return a note on its data for the operator."""

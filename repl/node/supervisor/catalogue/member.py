@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import secrets
 import time
 from collections import defaultdict
@@ -27,6 +28,7 @@ from repl.cluster.catalogue import (
     recovery,
     redundancy,
     third_replica,
+    usage,
 )
 from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
 from repl.cluster.catalogue.rebuilding import Primary
@@ -139,6 +141,8 @@ class Member:
         self._has_reports = False
         #: The report that etcd was last given, its version, and the time of the last heartbeat.
         self._published: tuple[NodeReport, str, float] = (NodeReport(), "", 0.0)
+        #: When a report was last written only because the replicas' usage had changed.
+        self._usage_published_s = -math.inf
         self._forget_s = 0.0
         reloader.follow(lambda _config: self._measure_now.set())
 
@@ -606,10 +610,22 @@ class Member:
         is_current = report == last and not is_lost
         if is_current and time.monotonic() - published_s < HEARTBEAT_S:
             return
-        if not (is_current and await etcd.beat(self.node)):
+        if is_current and self._take_usage_turn(last, report):
+            is_current = False
+        if is_current and await etcd.beat(self.node):
+            report = last  # etcd keeps the usage that it has
+        else:
             version = secrets.token_hex(4)
             await etcd.publish(self.node, version, report)
         self._published = report, version, time.monotonic()
+
+    def _take_usage_turn(self, last: NodeReport, report: NodeReport) -> bool:
+        """Return whether to write a report for its usage alone. If so, begin the next pause."""
+        now_s = time.monotonic()
+        if usage.is_change_due(last, report, now_s - self._usage_published_s):
+            self._usage_published_s = now_s
+            return True
+        return usage.has_become_known_or_unknown(last, report)
 
     async def _forget_retired(self, volume: VolumeEntry) -> None:
         """Take this node's retired replicas out of an entry once they are put away."""

@@ -11,7 +11,7 @@ from typing import Final
 
 import repl
 from repl.api import progress
-from repl.api.schema import HolderStatus, VolumeStatus
+from repl.api.schema import HolderStatus, UsageStatus, VolumeStatus, conform
 from repl.api.status import (
     failover_blockers,
     has_diverged,
@@ -30,6 +30,7 @@ from repl.cluster.catalogue.reports import (
     FileVolume,
     NodeReport,
     ReplicaReport,
+    Usage,
     UsedPath,
 )
 from repl.config import backing_checks
@@ -165,6 +166,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         generation=status["generation"]["counter"] if has_no_primary else 0,
         is_promotable=has_no_primary and status["promotable"]["ok"],
         promotion=status["promotable"]["code"] if has_no_primary else "",
+        usage=_usage_of(status),
         members=tuple(replicas["members"]) if replicas else (),
         follower=replicas["follower"] if replicas else "",
         in_sync=tuple(replicas["in_sync"]) if replicas else (),
@@ -172,6 +174,12 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         third=third["name"] if third else "",
         awaits_snapshots=bool(replicas) and _awaits_snapshots(status, node),
     )
+
+
+def _usage_of(status: VolumeStatus) -> Usage | None:
+    # The status may come from a node of a later release, with further fields.
+    found = status.get("usage")
+    return Usage(**conform(UsageStatus, found)) if found else None
 
 
 def _awaits_snapshots(status: VolumeStatus, node: str) -> bool:
