@@ -24,7 +24,7 @@ from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
 from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.nodes import ClusterNode, Nodes
-from tests.torture import priorities
+from tests.torture import io_limits, priorities
 from tests.torture.guest import GUEST, migrating_guest
 from tests.torture.lane import SWITCHED_SHARE, LaneWatch
 from tests.torture.pod import POD, running_pod
@@ -116,6 +116,15 @@ class Round:
             words = ("set", name, setting, "--timeout=8")
             is_done = self.give(dice.choice(self._nodes.all), dice.uniform(0, 2), words)
             self.done[setting] += is_done
+
+    def change_limits(self, dice: random.Random) -> None:
+        """Give a volume I/O limits, and lift them again. Either command may fail."""
+        name = dice.choice(VOLUMES)
+        limited = [f"{key}={value}" for key, value in dice.choice(io_limits.LIMITS).items()]
+        for settings in (limited, io_limits.LIFTED):
+            words = ("set", name, *settings, "--timeout=8")
+            is_done = self.give(dice.choice(self._nodes.all), dice.uniform(0, 2), words)
+            self.done["change of limits"] += is_done
 
     def strike(self, may_wipe: bool) -> None:
         dice, voters = self._dice, self._nodes.voters
@@ -225,6 +234,8 @@ class Round:
             settings = (listed(alpha, name) or {}).get("settings", {})
             if settings.get("lane") is False:
                 self.give(alpha, 0, ("set", name, "lane=", "--timeout=8"))
+            if settings.keys() & {"iops_limit", "bandwidth_limit"}:
+                self.give(alpha, 0, ("set", name, *io_limits.LIFTED, "--timeout=8"))
         if listed(alpha, SPARE):
             wait_for(lambda: ctl(alpha, "delete", SPARE, "--confirm", SPARE), deadline_s=120)
 
@@ -285,6 +296,9 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                     lane_dice = random.Random(f"{seed}/{number}/lane")
                     if lane_dice.random() < SWITCHED_SHARE:
                         given.append(pool.submit(this.switch_lane, lane_dice))
+                    limit_dice = random.Random(f"{seed}/{number}/limits")
+                    if limit_dice.random() < io_limits.LIMITED_SHARE:
+                        given.append(pool.submit(this.change_limits, limit_dice))
                     changed = pool.submit(this.change_replicas, change) if change else None
                     # Only a first fault meets two replicas of each volume, so that one may go.
                     for count in range(dice.randint(1, 2)):

@@ -85,7 +85,9 @@ class LaneWatch:
         if self.by_role and not any(counts.carried for counts in self.by_role.values()):
             raise TortureFailed(f"the lane is available, but has carried nothing: {self}")
         for role, counts in self.by_role.items():
-            declined = counts.declined.total() - counts.declined["off"]
+            declined = (
+                counts.declined.total() - counts.declined["off"] - counts.declined["io_limit"]
+            )
             if not counts.carried and declined >= DECLINED_ALONE_MAX:
                 raise TortureFailed(f"the lane has carried nothing on a {role}: {self}")
 

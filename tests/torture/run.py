@@ -23,9 +23,10 @@ from pathlib import Path
 
 from tests.support.daemon import ROOT, Node, wait_for
 from tests.support.ledger_client import LedgerClient
-from tests.torture import cluster, lane, priorities
+from tests.torture import cluster, io_limits, lane, priorities
 from tests.torture.demand import demand_service
 from tests.torture.faults import FAULTS, nothing_to_mend
+from tests.torture.io_limits import LimitChange
 from tests.torture.lane import LaneSwitch, LaneWatch
 from tests.torture.plan import (
     KINDS,
@@ -51,7 +52,7 @@ WRITES_AFTER = 30
 DURATION = re.compile(r"(\d+)([smh]?)")
 SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600}
 
-Command = Order | Job | LaneSwitch
+Command = Order | Job | LaneSwitch | LimitChange
 
 
 @dataclass
@@ -70,6 +71,7 @@ class Tally:
     damaged_blocks: Counter[str] = field(default_factory=Counter)
     lane: LaneWatch = field(default_factory=LaneWatch)
     lane_switches: int = 0
+    limit_changes: int = 0
 
     def __str__(self) -> str:
         faults = ", ".join(f"{kind.value} {count}" for kind, count in self.struck.most_common())
@@ -82,6 +84,7 @@ class Tally:
             f"(not due in {self.waived} rounds), {self.struck.total()} faults: {faults}; "
             f"snapshots: {snapshots}; backups: {backups or 'none'}; "
             f"damaged blocks: {damage or 'none'}; "
+            f"I/O limits: changed {self.limit_changes} times; "
             f"lane: switched {self.lane_switches} times, {self.lane}"
         )
 
@@ -121,6 +124,7 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
         clients = _start_writing(scene, plan)
     else:
         commands = (*plan.orders, *plan.jobs, *lane.plan_switches(plan.strikes))
+        commands += io_limits.plan_changes(plan.strikes)
         sick, cure = _strike_and_mend(scene, plan.strikes, commands, tally)
         outage_s = demand_service(scene, plan, sick)
         tally.longest_outage_s = max(tally.longest_outage_s, outage_s or 0.0)
@@ -184,6 +188,15 @@ def _switch_lane(scene: Scene, switch: LaneSwitch) -> bool:
     return scene.answers(node) and scene.order(node, "config", "reload")
 
 
+def _change_limits(scene: Scene, change: LimitChange) -> int:
+    """Change both nodes' limits, and return how many have applied that while they run."""
+    applied = 0
+    for node in scene.pair.nodes:
+        io_limits.write_settings(node, change.limits)
+        applied += scene.answers(node) and scene.order(node, "config", "reload")
+    return applied
+
+
 def _strike_and_mend(
     scene: Scene, strikes: tuple[Strike, ...], orders: tuple[Command, ...], tally: Tally
 ) -> tuple[Node | None, Mend]:
@@ -205,6 +218,9 @@ def _strike_and_mend(
         time.sleep(max(0.0, begun_s + at_s - time.monotonic()))
         if isinstance(strike, LaneSwitch):
             tally.lane_switches += _switch_lane(scene, strike)
+            continue
+        if isinstance(strike, LimitChange):
+            tally.limit_changes += _change_limits(scene, strike)
             continue
         if isinstance(strike, Order | Job):
             _give(scene, strike)

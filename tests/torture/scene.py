@@ -38,7 +38,7 @@ from tests.support.pair import Pair, is_in_sync
 from tests.support.probes import no_network_namespaces
 from tests.support.small_disk import small_disk
 from tests.support.wire import CountingProxy
-from tests.torture import lane, priorities
+from tests.torture import io_limits, lane, priorities
 from tests.torture.backups import Backups
 from tests.torture.book import Book
 from tests.torture.hardware import Hardware
@@ -123,7 +123,9 @@ class Scene:
     @contextlib.contextmanager
     def make(cls, seed: int, engine: str = "manual", *, sicken: bool = False) -> Iterator[Scene]:
         """Start two nodes with alpha primary; take everything down at the end."""
-        specs = (VolumeSpec(VOLUME, SIZE_BYTES, (priorities.OPTION, lane.OPTION)),)
+        specs = (
+            VolumeSpec(VOLUME, SIZE_BYTES, (priorities.OPTION, lane.OPTION, io_limits.OPTION)),
+        )
         with (
             priorities.short_resyncs_paced(),
             Voters.make() if engine == "etcd" else contextlib.nullcontext() as voters,
