@@ -81,6 +81,7 @@ class ClusterCreate(
 
     size_bytes: Annotated[int, "the size in bytes, or 0 for that of `source`"] = 0
     source: Annotated[str, "VOL@SNAPSHOT to copy"] = ""
+    image: Annotated[str, "the path of an image; the volume then waits for `image-open`"] = ""
     nodes: Annotated[str, "one or two nodes, joined by a comma, or empty for any"] = ""
     backings: Annotated[str, "lines of NODE=DEVICE"] = ""
     filesystem: Annotated[str, "`ext4` or `xfs` to make one"] = ""
@@ -90,6 +91,42 @@ class ClusterCreate(
         False
     )
     settings: _Settings = ""
+
+
+class ImageOpen(
+    VolumeOrder,
+    verb="image-open",
+    route="POST /v1/cluster/image-open",
+    result="node ticket export",
+    runs_in=_SUPERVISOR,
+    timeout_s=240,
+):
+    """Begin a restore onto a volume that waits for an image. The caller writes to `export`."""
+
+
+class ImageFinish(
+    VolumeOrder,
+    verb="image-finish",
+    route="POST /v1/cluster/image-finish",
+    result=_OF_VOLUME,
+    runs_in=_SUPERVISOR,
+    timeout_s=700,
+):
+    """End that restore once all its writes are acknowledged, and admit clients."""
+
+    node: Annotated[str, "`node` from the result of `image-open`"] = ""
+    ticket: Annotated[int, "`ticket` from that result"] = 0
+    allow_degraded: Annotated[bool, "true not to wait for a third replica's node"] = False
+
+
+class ImageAbandon(
+    VolumeOrder,
+    verb="image-abandon",
+    route="POST /v1/cluster/image-abandon",
+    result="done waiting changed",
+    runs_in=_SUPERVISOR,
+):
+    """Erase a volume that still waits for its image. All its nodes must confirm that."""
 
 
 class ClusterSet(

@@ -65,8 +65,9 @@ def order(
         percent = min(shown["percent"] or 0, progress.PERCENT_MAX)
         done = f" ({shown['percent']} %)" if shown["percent"] is not None else ""
         show(f"{shown['node']}: {shown['why']}{done}", percent)
+        arguments["only_wait"] = True
         try:
-            reply = request(client, kind(**arguments | {"only_wait": True}, wait_s=REQUEST_S))
+            reply = request(client, kind(**arguments, wait_s=REQUEST_S))
             answered_s = time.monotonic()
         except ReplError as error:
             if error.code not in ("CATALOGUE_UNAVAILABLE", "DAEMON_UNREACHABLE"):

@@ -29,7 +29,7 @@ from repl.api.commands import (
     SnapshotList,
 )
 from repl.api.schema import StandbyStatus
-from repl.attach.client.connect import NoConnection, dial, exactly
+from repl.attach.client.connect import Connect, NoConnection, dial, exactly
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.backup.create import Ranges, Source
 from repl.backup.manifest import Manifest
@@ -270,8 +270,8 @@ class RestorePlan:
 class Writer:
     """The NBD connection of a restore. Every method raises NoConnection and OSError."""
 
-    def __init__(self, address: str, export: str) -> None:
-        self._server, _ = dial(address, export, HANDSHAKE_S)
+    def __init__(self, address: str, export: str, connect: Connect | None = None) -> None:
+        self._server, _ = dial(address, export, HANDSHAKE_S, connect)
         self._server.settimeout(REPLY_S)
         self._requests = self._waiting_bytes = 0
         self.written_bytes = 0

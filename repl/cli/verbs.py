@@ -15,6 +15,8 @@ VERBS = {
     "status": "status:status",
     "list": "listing:list_",
     "create": "catalogue:create",
+    "clone": "images:clone",
+    "export": "images:export",
     "set": "catalogue:set_",
     "move": "catalogue:move",
     "delete": "delete:delete",
@@ -77,6 +79,7 @@ TASKS = {
     },
     "Data": {
         "snapshot, backup": "Keep earlier states on the nodes, or in a store.",
+        "clone, export": "Copy a volume, or write it to an image file.",
         "verify": "Compare the replicas, and name the damaged one.",
     },
     "Cluster": {

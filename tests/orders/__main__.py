@@ -11,12 +11,19 @@ import traceback
 from collections import Counter
 
 from tests.orders.bad_day import BadDay
+from tests.orders.images_world import ImagesWorld
 from tests.orders.mutants import MUTANTS
 from tests.orders.three_bad_day import ThreeBadDay
 from tests.orders.three_world import ThreeWorld
 from tests.orders.world import World, simulate
 
-KINDS = {"storm": World, "bad-day": BadDay, "three": ThreeWorld, "three-bad-day": ThreeBadDay}
+KINDS = {
+    "storm": World,
+    "bad-day": BadDay,
+    "three": ThreeWorld,
+    "three-bad-day": ThreeBadDay,
+    "images": ImagesWorld,
+}
 
 
 def main():

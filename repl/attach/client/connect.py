@@ -54,7 +54,7 @@ def negotiated(
     """Connect and run the given client handshake; see `dial`."""
     ends = time.monotonic() + deadline_s
     try:
-        sock = _connected(address, deadline_s) if connect is None else connect(deadline_s)
+        sock = connected(address, deadline_s) if connect is None else connect(deadline_s)
     except (OSError, ValueError, HandshakeFailed) as error:
         raise NoConnection(str(error)) from error
     try:
@@ -69,7 +69,8 @@ def negotiated(
     return sock, agreed
 
 
-def _connected(address: str, timeout_s: float) -> socket.socket:
+def connected(address: str, timeout_s: float) -> socket.socket:
+    """Return a socket before its handshake. Raises OSError or ValueError."""
     if address.startswith("/"):
         sock = socket.socket(socket.AF_UNIX)
         try:

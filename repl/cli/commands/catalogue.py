@@ -5,6 +5,7 @@ The daemon writes the change. The command then waits for its effect, in short re
 
 from __future__ import annotations
 
+import os
 import shlex
 import time
 from collections.abc import Callable
@@ -15,6 +16,7 @@ import click
 
 from repl.api import cluster_commands as commands
 from repl.api import config_edits, orders
+from repl.api.images import FORMATS
 from repl.api.orders import REQUEST_S, TIMEOUT_S, Reply
 from repl.attach.mount.filesystems import MAKERS
 from repl.cli import parameters, previews
@@ -22,9 +24,11 @@ from repl.cli.commands.wait import DURATION
 from repl.cli.confirm import confirm_by_name, has_terminal
 from repl.cli.output import Session, pass_session
 from repl.cli.terminal import Terminal
+from repl.config.constants import NAME_PATTERN, SNAPSHOT_NAME_PATTERN
 from repl.messages import units
-from repl.messages.errors import NotConfirmed, Refused, UsageError
+from repl.messages.errors import NoSuchThing, NotConfirmed, Refused, UsageError
 from repl.messages.sanitize import one_line
+from repl.system.lifetime import interruptible
 
 #: A volume that has just got in sync may take this long to show so in its nodes' reports.
 REPORT_LAG_S = 8.0
@@ -110,7 +114,8 @@ def finish(session: Session, reply: Reply, sentence: str) -> None:
         session.say(one_line(note))
 
 
-def _lines(values: tuple[str, ...] | list[str]) -> str:
+def lines(values: tuple[str, ...] | list[str]) -> str:
+    """Join words as a request takes them. Raises UsageError."""
     if bad := [each for each in values if not each.isprintable()]:
         raise UsageError(f"{bad[0]!r} cannot be used.", "it has a control character")
     return "\n".join(values)
@@ -128,8 +133,21 @@ def where(entry: Reply) -> str:
 @click.option(
     "--from",
     "source",
-    metavar="VOL@SNAPSHOT",
-    help="Begin with a full copy of that snapshot. SIZE is then that of the snapshot by default.",
+    metavar="FILE|VOL@SNAPSHOT",
+    type=click.Path(readable=False),
+    help="Begin with a copy of an image, a block device or a snapshot, and by default with its "
+    "size. Write ./A@B for a file of that name.",
+)
+@click.option(
+    "--format",
+    "image_format",
+    type=click.Choice(FORMATS),
+    help="The format of FILE, by default from its header. Use raw for a guest's raw disk.",
+)
+@click.option(
+    "--allow-references",
+    is_flag=True,
+    help="Let FILE take data from the files or URLs that it names, such as a backing file.",
 )
 @click.option("--only-copy", hidden=True)
 @click.option(
@@ -161,6 +179,8 @@ def create(
     name: str,
     words: tuple[str, ...],
     source: str | None,
+    image_format: str | None,
+    allow_references: bool,
     only_copy: str | None,
     mount: str | None,
     mkfs: str | None,
@@ -173,6 +193,9 @@ def create(
 
     It takes the settings of `replctl set`. Without replicas=, [cluster] replicas counts.
     If a node cannot make its replica, nothing is left of the volume.
+
+    FILE is a raw, qcow2, VMDK or VDI image on this node, and needs qemu-img. If its import is
+    interrupted, the volume admits no client, and is removed.
     """
     if only_copy and source:
         _copy(session, name, source, only_copy)
@@ -185,25 +208,72 @@ def create(
     waiting["timeout"] = waiting["timeout"] or (None if is_copying else TIMEOUT_S)
     mounts = [f"start+=mount:{mount}"] if mount else []
     later = {"allow_degraded": True} if allow_degraded else {}  # an older daemon does not know it
-    reply = order(
-        session,
-        commands.ClusterCreate,
-        name,
-        **waiting,
-        name=name,
-        size_bytes=size_bytes,
-        source=source or "",
-        nodes=nodes or "",
-        backings=_lines(backing),
-        filesystem=mkfs or "",
-        settings=_lines([*mounts, *words[has_size:]]),
+    arguments: dict[str, Any] = {
+        "name": name,
+        "size_bytes": size_bytes,
+        "nodes": nodes or "",
+        "backings": lines(backing),
+        "filesystem": mkfs or "",
+        "settings": lines([*mounts, *words[has_size:]]),
         **later,
-    )
+    }
+    if source and not _names_snapshot(source):
+        reply = _import_image(session, source, image_format, allow_references, arguments, **waiting)
+    elif image_format or allow_references:
+        why = "--format and --allow-references need --from FILE"
+        raise UsageError(f"Cannot create {name}.", why, "write ./A@B for a file of such a name")
+    else:
+        reply = _create(session, source or "", arguments, **waiting)
     entry = reply["entry"]
     sentence = f"{name} ({units.format_size(entry['size_bytes'])}) is {where(entry)}."
+    if "format" in reply:
+        sentence += f" It has the data of {source}, read as {reply['format']}."
     if mount and (mkfs or source):
         sentence += f" It is mounted there on {mount}."
     finish(session, reply, sentence)
+
+
+def _names_snapshot(source: str) -> bool:
+    """Return whether --from means VOL@SNAPSHOT. A file of that very name does not change that."""
+    volume, _, snapshot = source.partition("@")
+    if "/" in source or not (snapshot and NAME_PATTERN.fullmatch(volume)):
+        return False
+    return bool(SNAPSHOT_NAME_PATTERN.fullmatch(snapshot)) or not os.path.lexists(source)
+
+
+def _create(session: Session, source: str, arguments: dict[str, Any], **waiting: Any) -> Reply:
+    """Create a blank volume, or a copy of a snapshot."""
+    name = arguments["name"]
+    try:
+        return order(session, commands.ClusterCreate, name, **waiting, **arguments, source=source)
+    except NoSuchThing as error:
+        if os.path.lexists(source):
+            error.next_step = f"to import the file of that name, write:  --from ./{source}"
+        raise
+
+
+def _import_image(
+    session: Session,
+    file: str,
+    image_format: str | None,
+    allows_references: bool,
+    arguments: dict[str, Any],
+    timeout: float | None,
+    background: bool,
+) -> Reply:
+    """Create a volume from an image. The imports would slow other commands."""
+    from repl.images.importing import Import
+    from repl.images.source import opened_image
+
+    name = arguments["name"]
+    if background:
+        why = "this command reads the image itself, so it cannot run with --background"
+        raise UsageError(f"Cannot create {name}.", why, "run it under nohup or systemd-run")
+    with (
+        interruptible(),
+        opened_image(file, image_format, allows_references=allows_references) as image,
+    ):
+        return Import(session.client, image, name, Terminal(session), timeout).run(arguments)
 
 
 def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
@@ -255,7 +325,7 @@ def set_(
     replicas=3 adds a third replica, and waits until it is in sync. replicas=2 puts one into its
     node's wastebasket: a dead one if there is one, and usually the follower. Each undoes the other.
     """
-    arguments: dict[str, Any] = {"name": name, "settings": _lines(settings)}
+    arguments: dict[str, Any] = {"name": name, "settings": lines(settings)}
     if claim is not None:
         arguments["pvc"] = claim
     if owner is not None:

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from repl.cluster.catalogue import forgetting, owners, recovery, redundancy, survivors, usage
+from repl.cluster.catalogue import (
+    forgetting,
+    imports,
+    owners,
+    recovery,
+    redundancy,
+    survivors,
+    usage,
+)
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport, primaries_among
 from repl.messages import pvc
@@ -152,6 +160,10 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
             found["next"] = f"decide which data to keep, then follow:  replctl status {entry.name}"
     elif advice is not None:
         found |= {"level": "critical", "why": advice.why, "next": advice.next}
+    if entry.awaited_image and len(primaries) <= 1:
+        # Its nodes tell only of a restore, or of nothing. No data of a client is at risk.
+        waiting = imports.trouble_of(entry)
+        found |= {"level": "degraded", "why": waiting.why, "next": waiting.next}
     if twins := [
         n for n, each in view.reports.items() if entry.name in each.files and view.is_up(n)
     ]:

@@ -1,4 +1,4 @@
-"""The devices of holders and of snapshots. See docs/internals/holder.md.
+"""The devices of holders and snapshots, and the writers of imports. See docs/internals/holder.md.
 
 The peer listener has checked that the preamble names a known node. On the peer port a TLS proxy
 authenticates that node. The worker checks its ticket, and NBD is negotiated. The worker then gets
@@ -24,6 +24,7 @@ from nbdserver.proxy.pool import TlsProxies
 from nbdserver.server import Server
 from nbdserver.tls import TlsRefused, TlsServerFiles
 from repl.api.commands import Admit, SnapshotExport
+from repl.api.images import export_in_ticket
 from repl.api.snapshots import SnapshotTicket
 from repl.api.status import holder_client
 from repl.config.settings import Config
@@ -88,6 +89,8 @@ class HolderListener:
                 worker = self._worker(asked.volume)
                 if (wanted := SnapshotTicket.parse(ticket)) is not None:
                     admitted = await self._admit_reader(worker, asked.sender, wanted)
+                elif (export := export_in_ticket(ticket)) is not None:
+                    admitted = await self._admit_writer(worker, asked.sender, export)
                 else:
                     admitted = await _admit_holder(worker, asked.sender, ticket)
             except ReplError as error:
@@ -121,6 +124,16 @@ class HolderListener:
         # The worker compares the id in the export's description again when it takes the socket.
         export = snapshot_info(worker.name, wanted.name, found)
         return _Admitted(reply, export, f"a snapshot's device on {node}", {})
+
+    async def _admit_writer(self, worker: WorkerProcess, node: str, name: str) -> _Admitted:
+        """Admit the one client of a restore that has begun. `name` has that restore's random id."""
+        if self._is_removed(node):
+            what = f"{node} cannot write to {worker.name}."
+            raise Refused(what, f"{node} is removed from the cluster", code="ATTACH_IMPOSSIBLE")
+        size_bytes = (await worker.run(SnapshotExport(name=name)))["size_bytes"]
+        export = ExportInfo(f"{worker.name}@{name}", size_bytes)
+        reply = {"size_bytes": size_bytes, "ticket": ""}
+        return _Admitted(reply, export, f"an import on {node}", {})
 
     def _worker(self, name: str) -> WorkerProcess:
         if (worker := self._workers.get(name)) is None:

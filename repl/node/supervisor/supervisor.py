@@ -64,6 +64,7 @@ from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.remote_callers import CallTls, RemoteCallers
 from repl.node.supervisor.remote_nodes import RemoteNodes
+from repl.node.supervisor.snapshots import temporaries
 from repl.node.supervisor.sockets import listen_unix
 from repl.node.supervisor.state_dir import StateDirLock
 from repl.node.supervisor.status_group import OWNER_MODE, StatusGroup
@@ -127,6 +128,8 @@ class Supervisor:
             self._member = Member(self.reloader, self._volumes, self._completed, self.run, inquiry)
             self.locate = self._member.locate
             self._member.own_problem = self._own_problem
+            is_copied = partial(temporaries.may_be_copied, self._member.copy)
+            self._volumes.snapshots.temporaries.may_be_copied = is_copied
         cluster = None if self._member is None else partial(read_cluster, self._member)
         self._page = Page(self.last_status, self._last_volumes, self.events, self._emit, cluster)
         self.reloader.subscribe(self._page.prepare)

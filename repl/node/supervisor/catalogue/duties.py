@@ -43,6 +43,7 @@ from repl.cluster.catalogue.homing import Homing, Sight, may_take
 from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor import file_work
+from repl.node.supervisor.catalogue import imports
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
 from repl.node.supervisor.catalogue.relocation import relocate
@@ -99,6 +100,7 @@ class Duties:
         #: The volumes whose services a switch has stopped in vain. Only an order repeats that.
         self.failed_switches: set[str] = set()
         self._retry_s: dict[str, float] = {}
+        self._idle_imports = imports.IdleImports()
         self._tasks = Tasks()
         reconciler.await_duty = self._await_end
 
@@ -134,6 +136,8 @@ class Duties:
             is_ready = (is_in_sync(status) and is_spare) or is_apart
             if status["role"] != "primary" and is_ready and self.relocate_if_due(entry):
                 return None
+            if self._idle_imports.is_abandoned(entry, status):
+                return self._begin(name, "abandon", lambda: self._abandon(entry))
             is_new = reconciler.may_create(entry)
             is_newcomer = entry.move is not None and entry.move.newcomer == replica
             is_first = is_new and entry.replicas[0] == replica
@@ -150,7 +154,7 @@ class Duties:
                 return self._begin(name, "begin", lambda: self._begin_alone(name))
             # A volume that is served has its generation, so the order's age does not matter.
             if entry.creation and reconciler.copy.is_fresh and _is_ready(status, entry):
-                if entry.restored_backup and entry.replicas[0] == replica:
+                if entry.awaited_image or (entry.restored_backup and entry.replicas[0] == replica):
                     return None  # the operator's command writes the data, and ends the creation
                 if not entry.creation.source or entry.replicas[0] == replica:
                     return self._begin(name, "create", lambda: self._finish_creation(entry), True)
@@ -267,6 +271,10 @@ class Duties:
     async def _begin_alone(self, name: str) -> None:
         """Give a blank replica its first generation. The worker refuses any other replica."""
         await self._run(commands.Adopt(is_blank=True, by=BY), name)
+
+    async def _abandon(self, entry: VolumeEntry) -> None:
+        """Remove a volume whose import has ended without its last step."""
+        await imports.remove(self._reconciler.copy, self._inquiry, entry, is_own=False)
 
     async def _rejoin(self, entry: VolumeEntry) -> None:
         """Have the primary compare and correct a file whose metadata is lost, if that is safe."""

@@ -19,6 +19,7 @@ from repl.cluster.catalogue import (
     consequences,
     effects,
     expiry,
+    imports,
     keys,
     orders,
     overview,
@@ -34,6 +35,7 @@ from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.units import format_size
+from repl.node.supervisor.catalogue import imports as unfinished
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.catalogue.survey import forecast, survey
@@ -98,10 +100,14 @@ async def list_owned(call: Call, _command: commands.OwnedList) -> JsonObject:
 async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     _require_catalogue_for_three(call, command.name, command.settings.splitlines())
     member = ordering.member_of(call, f"replctl volume create {command.name} --size SIZE")
+    if command.image and not command.only_wait:
+        await _prepare_import(member, command)
     snapshot = await _snapshot(member, command) if command.source else None
 
     def decide(view: ClusterView) -> VolumeEntry:
         order = replace(_new_volume(command, snapshot), default_replicas=_default_replicas(call))
+        if command.image:
+            return imports.begin(view, order, command.image, member.node, random_id)
         return orders.create(view, order, member.node, random_id)
 
     silent: set[str] = set()
@@ -114,6 +120,8 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
         current = view.catalogue.current(entry)
         if current.is_deleted:
             return []
+        if command.image:  # its caller takes the next step
+            current = imports.as_if_finished(current)
         lags = list(effects.of_creation(view, current, allows_degraded=command.allow_degraded))
         return list(filter(ordering.is_stuck, lags)) or lags
 
@@ -122,6 +130,24 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
         await _undo_creation(member, view.catalogue.current(entry), lags[0])
     view = member.copy.view()
     return ordering.result(view, entry, lags, is_changed, _notes_on_degraded_start(view, entry))
+
+
+async def _prepare_import(member: Member, command: commands.ClusterCreate) -> None:
+    """Check the request, and remove what an interrupted import has left under that name."""
+    ordering.require_name(command.name)
+    what = f"Cannot create {command.name}."
+    if command.source or not command.image.isprintable():
+        raise UsageError(what, "it needs one source with a printable name", "replctl create --help")
+    if command.filesystem or command.backings:
+        why = "an image gets no new filesystem, and begins in files"
+        raise UsageError(what, why, "move it to devices afterwards:  replctl move --help")
+    old = (await member.copy.settled()).catalogue.named(command.name)
+    if old is not None and old.awaited_image:
+        await unfinished.remove(member.copy, member.inquiry, old, is_own=False)
+        # Until then, its replicas take the space and the name that the new volume needs.
+        await ordering.wait(
+            member, UNDO_S, lambda view: effects.of_deletion(view, view.catalogue.current(old))
+        )
 
 
 def _require_catalogue_for_three(call: Call, name: str, changes: list[str]) -> None:

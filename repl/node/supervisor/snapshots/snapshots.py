@@ -32,6 +32,7 @@ from repl.node.supervisor.services import local_device
 from repl.node.supervisor.snapshots import freezing, schedule, taking
 from repl.node.supervisor.snapshots.holder_freezes import RunOn
 from repl.node.supervisor.snapshots.taking import Subject, Taken
+from repl.node.supervisor.snapshots.temporaries import TemporarySnapshots
 from repl.node.tasks import Tasks
 
 #: The most volumes in one snapshot.
@@ -79,6 +80,7 @@ class NodeSnapshots:
         #: One snapshot is taken at a time, because two would thaw each other's filesystems.
         self._taking = asyncio.Lock()
         self._tasks = Tasks()
+        self.temporaries = TemporarySnapshots(names, lambda name: subject_of(name).worker)
         #: By volume: the schedule and the names that it has dealt with.
         self._done: dict[str, tuple[object, ...]] = {}
         self._failures: dict[str, _Failure] = {}
@@ -87,6 +89,7 @@ class NodeSnapshots:
 
     def open(self) -> None:
         self._tasks.start(self._follow_schedules(), "follow the schedules of snapshots")
+        self._tasks.start(self.temporaries.follow(), "delete temporary snapshots")
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -1,0 +1,33 @@
+"""`replctl create --from FILE` and `replctl export`."""
+
+from repl.messages.wording import Code
+
+CODES = {
+    "IMAGE_UNREADABLE": Code(
+        error="An image cannot be imported: it is damaged, in use, or of an unknown format.",
+        remedy="No volume is left. Repair, unpack or release the image, and repeat the command.",
+    ),
+    "IMAGE_AMBIGUOUS": Code(
+        error="A block device, or a file with the name of a raw image, begins with the header of "
+        "another format.",
+        remedy="A guest may have written that header to its disk. Name the format with `--format`.",
+    ),
+    "IMAGE_HAS_REFERENCES": Code(
+        error="An image takes data from other files: a backing file, a data file, extents or a "
+        "parent.",
+        remedy="An image can name any file or URL that root can read. If you trust it, repeat the "
+        "command with `--allow-references`.",
+    ),
+    "IMPORT_INTERRUPTED": Code(
+        error="The import of an image has not finished, so its volume admits no client.",
+        remedy="Remove the cause that the message names, and repeat the command.",
+    ),
+    "EXPORT_FAILED": Code(
+        error="An image was not written, because its file exists or a read or a write has failed.",
+        remedy="No file is left. Remove the cause that the message names, and repeat the command.",
+    ),
+    "QEMU_IMG_MISSING": Code(
+        error="`qemu-img`, which reads and writes images, is not installed on this node.",
+        remedy="Install it. On Debian: `apt install qemu-utils`.",
+    ),
+}
