@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from repl.api.activity import KINDS
-from repl.cli import watch
+from repl.cli import screen
 from tests.cli import recorded
 from tests.cli.conftest import labelled
 from tests.cli.test_main import REPLCTL
@@ -40,7 +40,7 @@ def watched(daemon, replctl, monkeypatch):
                 raise KeyboardInterrupt
 
         monkeypatch.setattr("time.sleep", pause)
-        monkeypatch.setattr(watch, "ANSWER_S", 60)
+        monkeypatch.setattr(screen, "ANSWER_S", 60)
         daemon.on("GET", "/v1/status", *answers)
         return replctl("status", "--watch", *options)
 
@@ -77,9 +77,9 @@ def test_unknown_volume_ends_the_watch_only_at_its_start(watched, daemon) -> Non
 
 
 def test_hanging_daemon_is_reported_before_its_request_ends(monkeypatch) -> None:
-    monkeypatch.setattr(watch, "ANSWER_S", 0.01)
+    monkeypatch.setattr(screen, "ANSWER_S", 0.01)
     answers = threading.Event()
-    results = watch._attempt(lambda: {"answered": answers.wait(60)})
+    results = screen.attempt(lambda: {"answered": answers.wait(60)})
     assert next(results).code == "DAEMON_UNREACHABLE"
     answers.set()
     assert list(results)[-1] == {"answered": True}
@@ -98,7 +98,7 @@ def test_terminal_is_redrawn_and_then_restored(daemon, number) -> None:
     leader, follower = pty.openpty()
     command = [*REPLCTL, "status", "--watch", "--interval", "0.1", "--socket", daemon.socket_path]
     with (
-        open(leader, "rb", buffering=0) as screen,
+        open(leader, "rb", buffering=0) as display,
         open(follower, "wb") as terminal,
         subprocess.Popen(
             command,
@@ -110,9 +110,9 @@ def test_terminal_is_redrawn_and_then_restored(daemon, number) -> None:
         shown = b""
         try:
             while shown.count(b"\x1b[H") < 2:
-                shown += screen.read(4096)
+                shown += display.read(4096)
         finally:
             process.send_signal(number)
         while not shown.endswith(b"\x1b[?25h\x1b[?1049l"):
-            shown += screen.read(4096)
+            shown += display.read(4096)
     assert process.returncode == 128 + number
