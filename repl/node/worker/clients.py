@@ -130,13 +130,16 @@ class VolumeClients:
         return sum(sum(each.counts()) for each in kinds), sum(each.sum_s for each in kinds)
 
     def totals(
-        self, connections: Collection[Connection], is_limited: Callable[[Connection], bool]
+        self,
+        connections: Collection[Connection],
+        snapshot_readers: Collection[Connection],
+        is_limited: Callable[[Connection], bool],
     ) -> VolumeNbdStatus:
         """Return the counters, including those of open connections, and the bytes held now.
 
         A client for which `is_limited` is true waits for an I/O limit, and so is not stalled.
         """
-        totals = self._counters.with_living(connections)
+        totals = self._counters.with_living([*connections, *snapshot_readers])
         # Avoid `dataclasses.asdict`: this runs many times a second, and `asdict` took a third of
         # the time to build the whole status.
         counters = cast(VolumeNbdStatus, {name: getattr(totals, name) for name in _COUNTERS})

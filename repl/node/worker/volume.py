@@ -565,6 +565,7 @@ class ServedVolume:
         followed = standby.decode(core.snapshots.standby)
         stored = core.stored_record
         lane = self._engine.lane
+        snapshot_readers = self._exports.clients if self._exports else ()
         is_awaited = core.is_primary and not core.serving and followed is None
         return status | {
             "clients": len(names),
@@ -593,7 +594,9 @@ class ServedVolume:
             "slow_turns": self._engine.slow_turns,
             "spin": self.settings.volume.spin,
             "spun_s": self._engine.spin.spun_s,
-            "nbd": self._clients.totals(self._connections(), self._engine.limiter.has_waiting),
+            "nbd": self._clients.totals(
+                self._connections(), snapshot_readers, self._engine.limiter.has_waiting
+            ),
             "latency": self._clients.latency(self._engine.latency),
         }
 
