@@ -7,21 +7,19 @@ request. After a failure, the caller must check whether its command was run.
 
 from __future__ import annotations
 
-import http.client
 import json
 import re
-import socket
-import time
 from collections.abc import Callable, Iterator
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
 from repl import __version__
-from repl.api.commands import no_replica_here
-from repl.api.declaration import Command
-from repl.api.replicas import other_replicas
-from repl.api.schema import VolumeStatus
+from repl.api.unix_http import OK, Connection
 from repl.messages import errors
+
+if TYPE_CHECKING:
+    from repl.api.declaration import Command
+    from repl.api.schema import VolumeStatus
 
 READ_TIMEOUT_S = 10.0
 """How long the daemon may take to respond to a query before it counts as unreachable."""
@@ -30,7 +28,6 @@ ACTION_TIMEOUT_S = 120.0
 RESPONSE_BYTES_MAX = 64 << 20
 FOLLOW_TIMEOUT_S = 30.0
 """An event stream has a keepalive every few seconds. Without one, the daemon hangs."""
-CONNECT_PAUSE_S = 0.02
 #: How every release refuses a volume's verb or query that it lacks.
 _UNKNOWN_REQUEST = re.compile(
     r"there is no verb .*|GET /v1/volumes/.*: (Not Found|Method Not Allowed)"
@@ -50,35 +47,13 @@ def holder_socket_path(control_path: str) -> str:
 def require_here(volume: dict[str, Any]) -> dict[str, Any]:
     """Return a volume's status, unless it is another node's. Raises Refused."""
     if node := volume.get("answered_by"):
-        others = other_replicas(cast(VolumeStatus, volume))
+        # A Tab completion uses this module, and has no time for these.
+        from repl.api.commands import no_replica_here
+        from repl.api.replicas import other_replicas
+
+        others = other_replicas(cast("VolumeStatus", volume))
         raise no_replica_here(volume["name"], [node, *(each["name"] for each in others)])
     return volume
-
-
-class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, socket_path: str, timeout_s: float) -> None:
-        super().__init__("localhost", timeout=timeout_s)
-        self._socket_path = socket_path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
-        try:
-            self.sock.settimeout(self.timeout)
-            self._connect(time.monotonic() + (self.timeout or 0.0))
-        except OSError:
-            self.sock.close()
-            raise
-
-    def _connect(self, deadline_s: float) -> None:
-        """Connect, retrying while the backlog is full: a Unix socket then fails at once."""
-        while True:
-            try:
-                self.sock.connect(self._socket_path)
-                return
-            except BlockingIOError:
-                if time.monotonic() > deadline_s:
-                    raise
-            time.sleep(CONNECT_PAUSE_S)
 
 
 class Client:
@@ -145,28 +120,24 @@ class Client:
         query |= {"volume": volume} if volume is not None else {}
         connection = self._open(FOLLOW_TIMEOUT_S if follow else READ_TIMEOUT_S)
         try:
-            connection.request("GET", f"/v1/events?{urlencode(query)}")
-            response = connection.getresponse()
-            if response.status != http.client.OK:
-                self._decode(response.status, response.read(RESPONSE_BYTES_MAX + 1))
-            while line := response.readline(RESPONSE_BYTES_MAX):
+            status = connection.request("GET", f"/v1/events?{urlencode(query)}")
+            if status != OK:
+                self._decode(status, connection.read_body(RESPONSE_BYTES_MAX))
+            for line in connection.read_lines(RESPONSE_BYTES_MAX):
                 if line.strip():
-                    yield self._decode(http.client.OK, line)
+                    yield self._decode(OK, line)
                 else:
                     alive()
-        except (OSError, http.client.HTTPException) as failure:
+        except OSError as failure:
             raise self._connection_lost("GET", failure) from failure
         finally:
             connection.close()
 
-    def _open(self, timeout_s: float) -> _UnixConnection:
-        connection = _UnixConnection(self.socket_path, timeout_s)
+    def _open(self, timeout_s: float) -> Connection:
         try:
-            connection.connect()
+            return Connection(self.socket_path, timeout_s)
         except OSError as failure:
-            connection.close()
             raise self._not_connected(failure) from failure
-        return connection
 
     def _request(
         self,
@@ -176,17 +147,13 @@ class Client:
         timeout_s: float = READ_TIMEOUT_S,
     ) -> dict[str, Any]:
         connection = self._open(timeout_s)
-        headers = {"Accept": "application/json", "Content-Type": "application/json"}
-        body = None if arguments is None else json.dumps(arguments)
+        body = "" if arguments is None else json.dumps(arguments)
         try:
-            connection.request(method, path, body, headers)
-            response = connection.getresponse()
-            status, data = response.status, response.read(RESPONSE_BYTES_MAX + 1)
-            if response.length and len(data) <= RESPONSE_BYTES_MAX:
-                raise http.client.IncompleteRead(data, response.length)
+            status = connection.request(method, path, body)
+            data = connection.read_body(RESPONSE_BYTES_MAX)
         except TimeoutError as failure:
             raise self._no_response(method, timeout_s) from failure
-        except (OSError, http.client.HTTPException) as failure:
+        except OSError as failure:
             raise self._connection_lost(method, failure) from failure
         finally:
             connection.close()
@@ -256,7 +223,7 @@ class Client:
             reply = json.loads(data)
             if not isinstance(reply, dict):
                 raise ValueError("not an object")
-            if status == http.client.OK:
+            if status == OK:
                 return reply
             if not isinstance(reply.get("error"), dict):
                 raise ValueError("no error is named")

@@ -10,7 +10,10 @@ from __future__ import annotations
 
 import math
 import re
-from fractions import Fraction
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from fractions import Fraction
 
 SIZE_UNITS: dict[str, int] = {
     "B": 1,
@@ -97,7 +100,14 @@ def _quantity(text: str, noun: str, form: str) -> tuple[Fraction, str]:
     if match is None:
         cause = ": a comma may separate decimals or thousands" if "," in text else ""
         raise UnitInvalid(f"{_shown(text)} is not a {noun}{cause}; write it like {form}")
-    return Fraction(match[1]), match[2]
+    return _exact(match[1]), match[2]
+
+
+def _exact(decimal: str) -> Fraction:
+    # `replctl status` only formats, and the import would add 3 % to its time.
+    from fractions import Fraction
+
+    return Fraction(decimal)
 
 
 def _bytes(text: str, number: Fraction, unit: str, form: str) -> int:
@@ -119,7 +129,7 @@ def parse_duration(text: str) -> float:
         raise UnitInvalid(refusal)
     if _PLAIN_SECONDS.fullmatch(text):
         return float(text)
-    position, largest_ms, total_ms, fraction_seen = 0, math.inf, Fraction(0), False
+    position, largest_ms, total_ms, fraction_seen = 0, math.inf, _exact("0"), False
     while position < len(text):
         match = _DURATION_PART.match(text, position)
         if match is None or fraction_seen or match[2].lower() not in _DURATION_WORDS_MS:
@@ -129,7 +139,7 @@ def parse_duration(text: str) -> float:
         unit_ms = _DURATION_WORDS_MS[match[2].lower()]
         if unit_ms >= largest_ms:
             raise UnitInvalid(f"{_shown(text)} must name its units from large to small, once each")
-        total_ms += Fraction(match[1]) * unit_ms
+        total_ms += _exact(match[1]) * unit_ms
         largest_ms, fraction_seen, position = unit_ms, "." in match[1], match.end()
     return float(total_ms / 1000)
 

@@ -123,7 +123,29 @@ def test_endless_answer_is_cut_off(daemon: FakeDaemon, monkeypatch: pytest.Monke
     assert failure.code == "UNEXPECTED" and "100" in failure.why
 
 
-BROKEN_OFF = [b"", b"SSH-2.0-OpenSSH\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 90\r\n\r\n{"]
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+BROKEN_OFF = [
+    b"",
+    b"SSH-2.0-OpenSSH\r\n",
+    b"HTTP/1.1 200 OK\r\nContent-Le",
+    b"HTTP/1.1 200 OK\r\nContent-Length: 90\r\n\r\n{",
+    b"HTTP/1.1 200 OK\r\nContent-Length: -2\r\n\r\n{}",
+    b"HTTP/1.1 200 OK\r\n" + b"A: b\r\n" * 200 + b"\r\n{}",
+    CHUNKED + b"2\r\n{}\r\n",
+    CHUNKED + b"two\r\n{}\r\n0\r\n\r\n",
+]
+
+
+def test_events_are_read_across_the_chunks_of_a_stream(daemon: FakeDaemon) -> None:
+    pieces = [b'{"seq"', b': 1}\n\n{"seq": 2}', b"\n" + b" " * 20 + b"\n", b""]
+    chunks = b"".join(b"%x\r\n%s\r\n" % (len(each), each) for each in pieces)
+    daemon.on("GET", "/v1/events?follow=1", CHUNKED + chunks)
+    keepalives = []
+    events = Client(daemon.socket_path).events(
+        None, None, follow=True, alive=lambda: keepalives.append(1)
+    )
+    assert list(events) == [{"seq": 1}, {"seq": 2}]
+    assert len(keepalives) == 2
 
 
 @pytest.mark.parametrize("raw", BROKEN_OFF)
@@ -167,7 +189,7 @@ def test_a_daemon_whose_queue_is_full_is_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, waits = str(tmp_path / "repld.sock"), threading.Event()
-    monkeypatch.setattr("repl.api.client.time.sleep", lambda _: waits.set())
+    monkeypatch.setattr("repl.api.unix_http.time.sleep", lambda _: waits.set())
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as first:
         listener.bind(path)
         listener.listen(0)
