@@ -564,6 +564,16 @@ class BackupDue(Command, verb="backup-due", result="", runs_in=SUPERVISOR):
     """Have the schedule look into its store now."""
 
 
+class SettingsShow(
+    Command,
+    verb="settings",
+    route="GET /v1/volumes/NAME/settings",
+    result="volume node source file settings",
+    runs_in=SUPERVISOR,
+):
+    """Show the settings, without secrets. The result is a [SettingsResult](#settingsresult)."""
+
+
 class BackupTable(
     Command, verb="backup-table", result="settings pvc owner", runs_in=SUPERVISOR, is_local=True
 ):

@@ -6,19 +6,16 @@ from another word.
 
 from __future__ import annotations
 
-import json
-import re
 from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import BackupTable
-from repl.config.redaction import REMOVED, Redactor
+from repl.config.redaction import PROGRAM_KEYS, REMOVED, without_secrets
 from repl.messages.errors import ReplError
+from repl.messages.settings import inline_toml
 
-_PROGRAMS: Final = ("snapshot_before", "snapshot_after")
-_MOUNT_SECRET: Final = re.compile(r"((?:pass|key|secret)\w*=)[^,]*", re.IGNORECASE)
 #: Like `start`, these run something or write into a store. Each group is enabled whole or not.
-_ACTIVE: Final = (_PROGRAMS, ("backup",))
+_ACTIVE: Final = (PROGRAM_KEYS, ("backup",))
 #: These wait for the data. A schedule would take snapshots of the blank volume, and a limit could
 #: leave no space for the restore's own snapshot.
 _AFTER_DATA: Final = ("snapshots", "snapshot_size")
@@ -41,24 +38,9 @@ def of_volume(client: Client, volume: str) -> dict[str, Any]:
     }
 
 
-def without_secrets(table: dict[str, Any]) -> dict[str, Any]:
-    redactor, kept = Redactor(), dict(table)
-    for key in _PROGRAMS:
-        if key in table:
-            words = table[key].split() if isinstance(table[key], str) else table[key]
-            kept[key] = [*words[:1], *[REMOVED][: len(words) - 1]]
-    if "start" in table:
-        # The patterns also find a password among the options of a mount.
-        kept["start"] = Redactor().json(redactor.configuration(table["start"], None))
-        for each in kept["start"] if isinstance(kept["start"], list) else ():
-            if isinstance(each, dict) and "options" in each:
-                each["options"] = _MOUNT_SECRET.sub(rf"\1{REMOVED}", each["options"])
-    return kept
-
-
 def lacks_secret(value: Any) -> bool:
     """Return whether only the operator can complete this value."""
-    return REMOVED in _inline(value)
+    return REMOVED in inline_toml(value)
 
 
 def plain(settings: dict[str, Any]) -> dict[str, Any]:
@@ -80,13 +62,4 @@ def active_groups(settings: dict[str, Any]) -> list[list[str]]:
 
 def word(key: str, value: Any, sign: str = "=") -> str:
     """Return a setting as an argument of `replctl set`."""
-    return f"{key}{sign}{_inline(value)}"
-
-
-def _inline(value: Any) -> str:
-    """Return a value as one line of TOML."""
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{_inline(k)} = {_inline(v)}" for k, v in value.items()) + "}"
-    if isinstance(value, list):
-        return f"[{', '.join(map(_inline, value))}]"
-    return json.dumps(value, ensure_ascii=False)
+    return f"{key}{sign}{inline_toml(value)}"

@@ -114,6 +114,11 @@ def as_running(wanted: Config, running: Config, restarted: Collection[str] = ())
     return replace(wanted, volumes=volumes, peers=peers)
 
 
+def is_live_in_catalogue(key: str) -> bool:
+    """Return whether the catalogue applies a key at once that the files apply only at a start."""
+    return key in _LIVE_IN_CATALOGUE
+
+
 _LIVE_IN_CATALOGUE: Final = frozenset({"peers", "start"})
 _FIELDS_READ_AT_START: Final = frozenset(
     key.field

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Mapping
 from typing import Any, Final
 
 from repl.config.schema import NamedTables, Table
@@ -17,7 +18,10 @@ from repl.config.settings import SCHEMA
 REMOVED: Final = "[removed]"
 #: A shorter word of a command would match too much harmless text.
 WORD_LENGTH_MIN: Final = 6
+#: A volume's keys whose value is a program and its arguments.
+PROGRAM_KEYS: Final = ("snapshot_before", "snapshot_after")
 
+_MOUNT_SECRET: Final = re.compile(r"((?:pass|key|secret)\w*=)[^,]*", re.IGNORECASE)
 _SECRET_WORD: Final = r"(?:token|passw(?:or)?d|passphrase|secret|credentials?|api[_-]?key)"
 _SECRET_KEY: Final = re.compile(rf"{_SECRET_WORD}$", re.IGNORECASE)
 _NOT_YET: Final = rf"(?!{re.escape(REMOVED)})"
@@ -116,3 +120,46 @@ class Redactor:
         if isinstance(value, list):
             return [self.json(each) for each in value]
         return self.text(value) if isinstance(value, str) else value
+
+
+def without_secrets(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a volume's keys without the arguments of programs and the passwords of mounts."""
+    redactor = Redactor()
+    kept = dict(table)
+    for key in PROGRAM_KEYS:
+        if key in table:
+            words = table[key].split() if isinstance(table[key], str) else table[key]
+            kept[key] = [words[0], REMOVED] if len(words) > 1 else list(words)
+    if "start" in table:
+        # The patterns also find a password among the options of a mount.
+        kept["start"] = Redactor().json(redactor.configuration(table["start"], None))
+        for each in kept["start"] if isinstance(kept["start"], list) else ():
+            if isinstance(each, dict) and "options" in each:
+                each["options"] = _MOUNT_SECRET.sub(rf"\1{REMOVED}", each["options"])
+    return kept
+
+
+def with_secrets(key: str, value: Any, table: Mapping[str, Any]) -> Any:
+    """Reverse `without_secrets` for one key: take what was removed from the volume's `table`.
+
+    An entry of `start` stays as it is unless it stands for exactly one entry of the table.
+    """
+    if key not in table:
+        return value
+    present = _as_list(table[key])
+    redacted = _as_list(without_secrets(table)[key])
+    if value == redacted:
+        return present
+    if key != "start" or not isinstance(value, list):
+        return value
+
+    def restored(entry: Any) -> Any:
+        pairs = zip(present, redacted, strict=True)
+        meant = [whole for whole, shown in pairs if shown == entry and whole not in value]
+        return meant[0] if len(meant) == 1 else entry
+
+    return [restored(entry) for entry in value]
+
+
+def _as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]

@@ -1,16 +1,21 @@
-"""The advice to change a volume's setting, for a volume of the catalogue and for one of the files.
+"""A volume's settings in words: the advice to change one, and the form that `replctl set` takes.
 
-A template may pass "{volume}" and "{node}" as the names.
+The advice covers a volume of the catalogue and one of the files. A template may pass "{volume}" and
+"{node}" as the names.
 """
 
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Collection
 from shlex import quote
-from typing import Final
+from typing import Any, Final
 
 #: Of the keys that advice names, those that a volume of the files reads only at its start.
 READ_AT_START: Final = frozenset({"backing", "digests", "export", "peers", "start"})
+#: Text that TOML cannot take for a number, a flag, a list or a table, and so needs no quotes.
+_PLAIN_TEXT: Final = r"(?!true|false|inf|nan|0x)(?:[A-Za-z/][\w./:@+-]*|[\d.]+[A-Za-z/]+)"
 
 
 def change_setting(
@@ -58,3 +63,46 @@ def for_either_kind(in_catalogue: str, in_files: str) -> str:
 def restart(volume: str) -> str:
     """Return the commands that restart a volume on the node that runs them."""
     return f"replctl volume stop {volume} && replctl volume start {volume}"
+
+
+def value_text(value: Any) -> str:
+    """Return what `replctl set` reads as this value behind `KEY=`. None becomes ""."""
+    if value is None:
+        return ""
+    if isinstance(value, str) and re.fullmatch(_PLAIN_TEXT, value, re.ASCII):
+        return value
+    return inline_toml(value)
+
+
+def inline_toml(value: Any) -> str:
+    """Return a value as one line of TOML that has only printable characters."""
+    if isinstance(value, dict):
+        pairs = (f"{_toml_key(key)} = {inline_toml(inner)}" for key, inner in value.items())
+        return f"{{{', '.join(pairs)}}}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(inline_toml, value))}]"
+    text = json.dumps(value, ensure_ascii=False)
+    return "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in text)
+
+
+def _toml_key(key: str) -> str:
+    return key if re.fullmatch(r"[\w-]+", key, re.ASCII) else inline_toml(key)
+
+
+def similar_keys(typed: str, known: Collection[str]) -> list[str]:
+    """Return the keys that `typed` misspells or is a part of, the likeliest first."""
+    import difflib
+
+    word = typed.lower().replace("-", "_")
+    close = difflib.get_close_matches(word, known, cutoff=0.8)
+    containing = sorted((each for each in known if len(word) > 2 and word in each), key=len)
+    return list(dict.fromkeys(close + containing)) or difflib.get_close_matches(word, known)
+
+
+def unknown_key(typed: str, known: Collection[str]) -> tuple[str, str]:
+    """Return the reason and the next step of the error for a key that no volume has."""
+    similar = similar_keys(typed, known)[:3]
+    if not similar:
+        return f"{typed}: unknown key", "list the keys:  replctl explain volumes"
+    meant = " or ".join(f"'{each}'" for each in similar)
+    return f"{typed}: unknown key; did you mean {meant}?", f"replctl explain {similar[0]}"

@@ -7,14 +7,12 @@ Nothing in the product imports this module.
 
 from __future__ import annotations
 
-import enum
 import inspect
 import json
 import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import MISSING
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, NotRequired, Union, get_args, get_origin, get_type_hints, is_typeddict
@@ -27,10 +25,12 @@ from repl.api.declaration import Argument, Command, arguments_of
 from repl.api.finding import CAUSES
 from repl.api.lane import REASONS
 from repl.api.schema import ClusterStatus, NodeStatus, ProgressStatus, ReloadResult, SnapshotEntry
+from repl.api.volume_settings import SettingsResult
 from repl.cli.main import cli
-from repl.config.schema import Key, Kind, NamedTables, Table
+from repl.config.key_index import describe_default, keys_of
+from repl.config.schema import Kind, NamedTables, Table
 from repl.config.settings import SCHEMA
-from repl.messages import errors, units
+from repl.messages import errors
 from repl.messages.events import SEVERITIES
 from repl.messages.wording import NOTHING
 from repl.node.http import server
@@ -83,11 +83,14 @@ def _shared(tables: Iterable[dict[str, str]]) -> dict[str, str]:
 
 
 def _keys(table: Table = SCHEMA, prefix: str = "") -> Iterator[str]:
-    values = [key for key in table.keys if isinstance(key.kind, Kind)]
+    values = [key for key in keys_of(table, prefix[:-1]) if isinstance(key.kind, Kind)]
     if values:
         yield _table(
             ("Key", "Value", "Default", "Meaning"),
-            [(f"`{key.name}`", key.kind.form, _default(key), key.description) for key in values],
+            [
+                (f"`{key.name}`", key.kind.form, describe_default(key), key.description)
+                for key in values
+            ],
         )
     for key in table.keys:
         inner, name = key.kind, prefix + key.name
@@ -97,17 +100,6 @@ def _keys(table: Table = SCHEMA, prefix: str = "") -> Iterator[str]:
             yield f"## `[{name}]`"
             yield key.description + (" This table is required." if key.example else "")
             yield from _keys(inner, f"{name}.")
-
-
-def _default(key: Key) -> str:
-    default = key.default
-    if default is MISSING and key.example:
-        return "required"
-    if key.default_text or default in (None, "", ()):
-        return key.default_text or "none"
-    if key.name.endswith("_bytes"):
-        default = units.format_size(default).replace(" ", "")
-    return f"`{json.dumps(default.value if isinstance(default, enum.Enum) else default)}`"
 
 
 # The command line.
@@ -255,7 +247,7 @@ def _verbs() -> Iterator[str]:
 def _status() -> Iterator[str]:
     yield "A question mark follows the name of an optional field."
     # `_json_type` appends each object that it meets to this list.
-    objects: list[Any] = [NodeStatus, ClusterStatus, ReloadResult, SnapshotEntry]
+    objects: list[Any] = [NodeStatus, ClusterStatus, ReloadResult, SnapshotEntry, SettingsResult]
     progress = get_type_hints(ProgressStatus, include_extras=True)
     for schema in objects:
         hints, rows = get_type_hints(schema, include_extras=True), []
@@ -273,6 +265,8 @@ def _status() -> Iterator[str]:
 
 
 def _json_type(kind: Any, objects: list[Any]) -> str:
+    if kind is Any:
+        return "any"
     if is_typeddict(kind):
         if kind not in objects:
             objects.append(kind)

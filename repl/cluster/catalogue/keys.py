@@ -18,21 +18,17 @@ from repl.cluster.catalogue.entries import VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, NodeReport
 from repl.config.cluster import replica_count
 from repl.config.files import FileContents
-from repl.config.redaction import REMOVED
+from repl.config.key_index import PLACED_KEYS, settable_keys
+from repl.config.redaction import REMOVED, with_secrets
 from repl.config.schema import KeyPosition, Table
 from repl.config.services import check_services
 from repl.config.settings import VolumeSettings
 from repl.messages import units
 from repl.messages.errors import UsageError
+from repl.messages.settings import unknown_key
 
 Keys = Mapping[str, Any]
 
-#: The keys that an entry has in another form, and the command that changes each.
-PLACED_KEYS: Final = {
-    "size": "replctl volume grow {name} SIZE",
-    "backing": "replctl move {name} --from NODE --to NODE --backing DEVICE",
-    "peers": "replctl move {name} --from NODE --to NODE",
-}
 #: The key that an entry has as the number of its replicas.
 REPLICAS: Final = "replicas"
 _LISTS: Final = ("start", "clients", "snapshot_before", "snapshot_after")
@@ -43,16 +39,18 @@ _NEW_IN_0_5: Final = {
     "iops_limit": "requests are not limited while the primary is there",
     "bandwidth_limit": "requests are not limited while the primary is there",
 }
+_SETTABLE: Final = [each.name for each in settable_keys()]
 _TABLE: Final = Table.of(VolumeSettings)
 #: The keys whose value is a duration.
 _DURATION: Final = re.compile(r"every|\w+_s")
-_CHANGE: Final = re.compile(r"([a-z_]+(?:\.[a-z_]+){0,2})([+-]?=)(.*)", re.DOTALL)
+_CHANGE: Final = re.compile(r"([\w-]+?(?:\.[\w-]+?){0,2})([+-]?=)(.*)", re.DOTALL)
 
 
 def edited(name: str, keys: Keys, changes: Iterable[str]) -> dict[str, Any]:
     """Apply KEY=VALUE, KEY+=VALUE and KEY-=VALUE. KEY= removes a key. Raises UsageError.
 
-    `replicas` is left out: see `replicas_in`.
+    `replicas` is left out: see `replicas_in`. A value may be one that `replctl get` has printed
+    for `keys`, without its secrets.
     """
     result = copy.deepcopy(dict(keys))
     for change in changes:
@@ -62,19 +60,38 @@ def edited(name: str, keys: Keys, changes: Iterable[str]) -> dict[str, Any]:
         if path[0] in PLACED_KEYS:
             advice = PLACED_KEYS[path[0]].format(name=name)
             raise UsageError(f"{path[0]} cannot be set.", "it has a command of its own", advice)
+        _require_known(name, match[1], keys)
         if sign != "=" and (match[1] not in _LISTS or not text):
             raise _usage(name, f"{sign} needs a value, and one of the lists {', '.join(_LISTS)}")
         if match[1] == REPLICAS:
             continue
-        if sign != "-=" and REMOVED in text:
+        value = _value(text, is_list=path[0] in _LISTS)
+        if REMOVED in text:
+            value = with_secrets(match[1], value, keys)
+        if sign != "-=" and REMOVED in str(value):
             raise UsageError(
                 f"The settings of {name} cannot be used.",
                 f"{match[1]} contains {REMOVED}, which stands for a secret that was left out",
                 f"write the real text in place of each {REMOVED}, and repeat the command",
             )
-        _change(result, path, sign, _value(text, is_list=path[0] in _LISTS))
+        _change(result, path, sign, value)
     _respell_durations(result)
     return result
+
+
+def _require_known(name: str, key: str, keys: Keys) -> None:
+    """Raise UsageError for a key that this release does not know, unless the volume has it.
+
+    A newer release may have set such a key, and it must be possible to remove it.
+    """
+    path = f"{key}."
+    if any(path.startswith(f"{each}.") or each.startswith(path) for each in _SETTABLE):
+        return
+    table: Any = keys
+    for part in key.split("."):
+        table = table.get(part) if isinstance(table, Mapping) else None
+    if table is None:
+        raise _usage(name, *unknown_key(key, _SETTABLE))
 
 
 def replicas_in(name: str, changes: Iterable[str], default: int) -> int | None:
@@ -116,7 +133,7 @@ def _respell_durations(table: dict[str, Any] | list[Any]) -> None:
 def idle_removals(volume: VolumeEntry, changes: Iterable[str]) -> list[str]:
     """Return a note for each KEY-=VALUE that names no entry of the list."""
     return [
-        f"{match[1]} has no entry {match[3]}. To see its entries:  replctl list {volume.name}"
+        f"{match[1]} has no entry {match[3]}. To see them all:  replctl get {volume.name}"
         for change in changes
         if (match := _CHANGE.fullmatch(change)) and match[2] == "-="
         if edited(volume.name, volume.settings, [change]) == volume.settings
@@ -177,8 +194,10 @@ def name_of(item: Any) -> str:
     return str(item.get("service") if isinstance(item, dict) else item)
 
 
-def _usage(name: str, why: str) -> UsageError:
-    return UsageError(f"The settings of {name} cannot be used.", why, "replctl set --help")
+def _usage(name: str, why: str, advice: str = "") -> UsageError:
+    return UsageError(
+        f"The settings of {name} cannot be used.", why, advice or "replctl set --help"
+    )
 
 
 def _parsed(name: str, keys: Keys, contents: FileContents) -> VolumeSettings:
@@ -227,7 +246,9 @@ def check(volume: VolumeEntry, others: Iterable[VolumeEntry]) -> None:
     check_services(lists | {volume.name: settings.start}, contents)
     prefix = f": volumes.{volume.name}."
     if own := [line.removeprefix(prefix) for line in contents.problems if line.startswith(prefix)]:
-        raise _usage(volume.name, "\n".join(own))
+        key = own[0].partition(":")[0]
+        advice = f"replctl explain {key}" if key in _SETTABLE else ""
+        raise _usage(volume.name, "\n".join(own), advice)
     if other := [line for line in contents.problems if not line.startswith(": volumes.")]:
         raise _usage(volume.name, "\n".join(other))
 

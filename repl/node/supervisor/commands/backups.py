@@ -24,8 +24,8 @@ from repl.api.commands import (
 )
 from repl.api.jobs import ListBackups
 from repl.api.replicas import is_follower
-from repl.cluster.catalogue.keys import PLACED_KEYS
 from repl.config.backups import StoreSettings
+from repl.config.key_index import PLACED_KEYS
 from repl.messages.errors import NoSuchThing, ReplError, TimedOut, UsageError
 from repl.node.supervisor.backups import child
 from repl.node.supervisor.commands import primary

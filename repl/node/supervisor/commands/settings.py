@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
+
 from repl.api import commands
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command
 from repl.api.replicas import third_of
+from repl.api.volume_settings import SettingsResult, describe_replicas, describe_settings
+from repl.cluster.catalogue import orders
 from repl.messages.errors import UsageError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.commands.call import Call, handles
@@ -14,6 +18,41 @@ from repl.node.supervisor.commands.call import Call, handles
 @handles(commands.Reload)
 async def reload(call: Call, command: commands.Reload) -> JsonObject:
     return dict(await call.reloader.reload(command))
+
+
+@handles(commands.SettingsShow)
+async def show_settings(call: Call, _command: commands.SettingsShow) -> JsonObject:
+    name = call.name
+    node = call.config.node.name
+    entry_id = call.volumes[name].settings.entry_id
+    result: SettingsResult = {
+        "volume": name,
+        "node": node,
+        "source": "file",
+        "file": os.path.abspath(call.config.file),
+        "settings": [],
+    }
+    if not entry_id or call.member is None:
+        table = call.config.volume_tables.get(name, {})
+        pending = {node: call.reloader.pending_keys(name)}
+        result["settings"] = describe_settings(table, pending, in_catalogue=False)
+        return dict(result)
+
+    # Without etcd, this node's copy of the catalogue has the settings that it runs with.
+    await call.member.try_refresh()
+    view = call.member.copy.view()
+    entry = orders.find(view, name, entry_id)
+    reports = {each.node: view.report_of(name, each) for each in entry.replicas}
+    pending = {each: report.pending for each, report in reports.items() if report is not None}
+    pending[node] = call.reloader.pending_keys(name)
+    assert call.config.cluster is not None
+    result["source"] = "catalogue"
+    result["file"] = ""
+    result["settings"] = [
+        describe_replicas(entry.wanted_replicas, call.config.cluster.replicas),
+        *describe_settings(entry.settings, pending, in_catalogue=True),
+    ]
+    return dict(result)
 
 
 @handles(commands.ResyncPause)
