@@ -18,7 +18,7 @@ from repl.config.settings import Config, VolumeSettings
 from repl.messages.errors import ReplError
 from repl.messages.events import event
 from repl.node.ipc import Message
-from repl.node.supervisor import file_work, removed_volumes
+from repl.node.supervisor import file_work, removed_volumes, sampling
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.backups.backups import SCHEDULED_MAX, Backups
@@ -108,8 +108,9 @@ class SupervisedVolumes:
         volume = self._volumes.get(name)
         return {} if volume is None else await volume.lifecycle.services.run_on_peer(command)
 
-    def _peer_handlers(self, name: str, backups: Backups) -> PeerHandlers:
-        handlers = self.snapshots.peer_handlers(name) | backups.peer_handlers()
+    def _peer_handlers(self, worker: WorkerProcess, backups: Backups) -> PeerHandlers:
+        handlers = self.snapshots.peer_handlers(worker.name) | backups.peer_handlers()
+        handlers |= sampling.peer_handlers(self._node, worker)
         return handlers | self.sentinels.peer_handlers()
 
     # With the daemon.
@@ -208,7 +209,7 @@ class SupervisedVolumes:
         backups = Backups(
             name, settings.entry_id, subject, lambda: self._config, self._backup_turns
         )
-        handlers = self._peer_handlers(name, backups)
+        handlers = self._peer_handlers(worker, backups)
         services = VolumeServices(config, settings, worker, emit, handlers)
         lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
         worker.watchers.append(RedundancyEvents(worker.last_volume, emit).on_status)
@@ -227,7 +228,7 @@ class SupervisedVolumes:
         volume.settings = settings = config.volumes[name]
         volume.worker.reconfigure(WorkerSettings.of(config, settings), self._times_of(config))
         emit = partial(self.emit, name)
-        handlers = self._peer_handlers(name, volume.backups)
+        handlers = self._peer_handlers(volume.worker, volume.backups)
         services = VolumeServices(config, settings, volume.worker, emit, handlers)
         volume.lifecycle.services = services
         services.open()
