@@ -27,6 +27,7 @@ LONG_NAMES = (
     "proxmox",
     "drbd",
     "resync_priority",
+    "io_limits",
     "rebuild",
     "three_replicas",
     "deployed",

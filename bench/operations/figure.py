@@ -36,6 +36,9 @@ def row(figure: Figure) -> list[str]:
     if figure.at_most is not None:
         target = f"≤ {figure.at_most:g}{unit}"
         reached = median <= figure.at_most
+    if figure.at_least is not None and figure.at_most is not None:
+        target = f"{figure.at_least:g} – {figure.at_most:g}{unit}"
+        reached = figure.at_least <= median <= figure.at_most
     if figure.aim is not None:
         target += f", aim {figure.aim:g}{unit}"
     spread = f"{min(figure.samples):.3g} – {max(figure.samples):.3g}{unit}"
