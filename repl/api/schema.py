@@ -317,6 +317,17 @@ class LaneStatus(TypedDict):
     recent_reason: Annotated[str, "The most frequent reason in that minute; empty for none."]
 
 
+class IoLimitsStatus(TypedDict):
+    """A volume's I/O limits. Only a primary counts, and the totals restart with the worker."""
+
+    iops_limit: Annotated[int, "The volume's `iops_limit`; 0 for none."]
+    bandwidth_limit_bytes_per_s: Annotated[int, "Its `bandwidth_limit`; 0 for none."]
+    is_suspended: Annotated[bool, "True while a snapshot, a sync or the services lift them."]
+    waiting_requests: Annotated[int, "The requests that wait for a limit now."]
+    delayed_requests: Annotated[int, "The requests that have begun after such a wait."]
+    waited_s: Annotated[float, "The sum of their waits."]
+
+
 class SpaceStatus(TypedDict):
     """The free space under a backing file."""
 
@@ -812,6 +823,7 @@ class VolumeStatus(TypedDict):
     undo: NotRequired[Annotated[UndoStatus, "Its discarded versions."]]
     disk_io: NotRequired[Annotated[DiskIoStatus, "How the worker reads and writes the backing."]]
     lane: NotRequired[Annotated[LaneStatus, "Its native path for ordinary requests."]]
+    io_limits: NotRequired[Annotated[IoLimitsStatus, "Its I/O limits, and the waits for them."]]
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]
     spin: NotRequired[Annotated[bool, "Whether its worker and its devices may busy-poll."]]
     spun_s: NotRequired[Annotated[float, "The total time spent busy-polling."]]

@@ -28,6 +28,7 @@ def lines(volume: VolumeStatus) -> list[Line]:
         "Change": three.change_line(volume),
         "Device": serving.device_line(volume),
         "Holder": serving.holder_line(volume),
+        "Limits": serving.limits_line(volume),
         "Growing": disks.growth_line(volume),
         "Verified": integrity.verified_line(volume),
         "Damage": integrity.damage_line(volume),

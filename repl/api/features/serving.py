@@ -141,6 +141,28 @@ def holder_line(volume: VolumeStatus) -> str:
     return "attached on " + "; for a migration also on ".join(described)
 
 
+def limits_line(volume: VolumeStatus) -> str:
+    """Return the volume's I/O limits, and how requests wait for them; "" without a limit."""
+    if (found := volume.get("io_limits")) is None:
+        return ""
+    limits = []
+    if found["iops_limit"]:
+        limits.append(f"{found['iops_limit']} requests/s")
+    if found["bandwidth_limit_bytes_per_s"]:
+        limits.append(units.format_rate(found["bandwidth_limit_bytes_per_s"]))
+    if not limits:
+        return ""
+    parts = [", ".join(limits)]
+    if found["is_suspended"]:
+        parts.append("suspended for a snapshot, a sync or the services")
+    if waiting := found["waiting_requests"]:
+        parts.append("1 request waits now" if waiting == 1 else f"{waiting} requests wait now")
+    if delayed := found["delayed_requests"]:
+        mean_ms = 1000 * found["waited_s"] / delayed
+        parts.append(f"{delayed} delayed so far, by {mean_ms:.1f} ms on average")
+    return "; ".join(parts)
+
+
 def clients_line(volume: VolumeStatus) -> str:
     """Return where each client's requests go; "" without clients, or without `export = "any"`."""
     if (found := volume.get("forwarding")) is None:

@@ -47,7 +47,7 @@ class IoLimits(NamedTuple):
         return max(self.request_s, self.transfer_s(size_bytes))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Waiting(Generic[Op]):
     """A request in the queue."""
 

@@ -44,6 +44,7 @@ from repl.api.schema import (
     ForwardingStatus,
     HistogramStatus,
     HookStatus,
+    IoLimitsStatus,
     LaneStatus,
     LatencyStatus,
     NegotiationStatus,
@@ -219,6 +220,7 @@ _LINK: Scope[PeerStatus] = Scope(
 _OPEN_VOLUME: Scope[VolumeStatus] = _of_volumes(lambda v: v if "replicas" in v else None)
 _FAILOVER: Scope[FailoverStatus] = _of_volumes(lambda volume: volume.get("failover"))
 _FORWARDING: Scope[ForwardingStatus] = _of_volumes(lambda volume: volume.get("forwarding"))
+_IO_LIMITS: Scope[IoLimitsStatus] = _of_volumes(lambda volume: volume.get("io_limits"))
 _LANE: Scope[LaneStatus] = _of_volumes(lambda volume: volume.get("lane"))
 _LATENCY: Scope[LatencyStatus] = _of_volumes(lambda volume: volume.get("latency"))
 _SERVICES: Scope[ServicesStatus] = _of_volumes(lambda volume: volume.get("services"))
@@ -566,6 +568,26 @@ METRICS: Final = (
         "repl_volume_spin_seconds_total",
         "Time that the worker spent busy-polling for the next small request.",
         lambda volume: volume.get("spun_s", 0),
+    ),
+    _IO_LIMITS.metric(
+        "repl_volume_iops_limit",
+        "The volume's `iops_limit`; 0 for none.",
+        lambda limits: limits["iops_limit"],
+    ),
+    _IO_LIMITS.metric(
+        "repl_volume_bandwidth_limit_bytes_per_second",
+        "The volume's `bandwidth_limit`; 0 for none.",
+        lambda limits: limits["bandwidth_limit_bytes_per_s"],
+    ),
+    _IO_LIMITS.metric(
+        "repl_volume_limit_delayed_requests_total",
+        "Requests that have waited for an I/O limit on this node.",
+        lambda limits: limits["delayed_requests"],
+    ),
+    _IO_LIMITS.metric(
+        "repl_volume_limit_wait_seconds_total",
+        "The sum of those waits. The primary's request durations do not include them.",
+        lambda limits: limits["waited_s"],
     ),
     _LANE.metric(
         "repl_lane_state",

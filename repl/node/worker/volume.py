@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, cast
 from nbdserver.connection import Connection
 from repl.api import standby
 from repl.api.placeholders import closed_volume
-from repl.api.schema import SpaceStatus, UndoStatus, VolumeStatus
+from repl.api.schema import IoLimitsStatus, SpaceStatus, UndoStatus, VolumeStatus
 from repl.config.snapshots import default_limit_bytes
 from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
@@ -50,6 +50,7 @@ from repl.node.worker import restore_export, tickets
 from repl.node.worker.client_sizes import ClientSizes
 from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
 from repl.node.worker.datapath.lane.report import LaneReport
+from repl.node.worker.datapath.limiter import Limiter
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.live_timeouts import LiveTimeouts
@@ -591,6 +592,7 @@ class ServedVolume:
                 "fallback": self._engine.fallback,
             },
             "lane": self._lane_report.status(core.now, lane.unavailable, lane.is_enabled),
+            "io_limits": self._io_limits_status(self._engine.limiter),
             "slow_turns": self._engine.slow_turns,
             "spin": self.settings.volume.spin,
             "spun_s": self._engine.spin.spun_s,
@@ -598,6 +600,18 @@ class ServedVolume:
                 self._connections(), snapshot_readers, self._engine.limiter.has_waiting
             ),
             "latency": self._clients.latency(self._engine.latency),
+        }
+
+    def _io_limits_status(self, limiter: Limiter) -> IoLimitsStatus:
+        volume = self.settings.volume
+        has_limit = bool(volume.iops_limit or volume.bandwidth_bytes_max)
+        return {
+            "iops_limit": volume.iops_limit,
+            "bandwidth_limit_bytes_per_s": volume.bandwidth_bytes_max,
+            "is_suspended": has_limit and self.settings.are_limits_suspended,
+            "waiting_requests": limiter.waiting_requests,
+            "delayed_requests": limiter.delayed_requests,
+            "waited_s": limiter.waited_s,
         }
 
 

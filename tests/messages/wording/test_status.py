@@ -378,6 +378,27 @@ TEXTS = {
         status(volume(snapshots={"count": 2, "newest_s": int(NOW_S) - 60})),
         "Snapshot 2 snapshots, the newest taken at 11:59:00; ",
     ),
+    "both limits": (
+        status(volume(io_limits={"iops_limit": 2000, "bandwidth_limit_bytes_per_s": 50_000_000})),
+        "Limits 2000 requests/s, 50 MB/s",
+    ),
+    "requests that wait for a limit": (
+        status(
+            volume(
+                io_limits={
+                    "iops_limit": 5,
+                    "waiting_requests": 3,
+                    "delayed_requests": 4,
+                    "waited_s": 1.0,
+                }
+            )
+        ),
+        "Limits 5 requests/s; 3 requests wait now; 4 delayed so far, by 250.0 ms on average",
+    ),
+    "a suspended limit": (
+        status(volume(io_limits={"iops_limit": 5, "is_suspended": True})),
+        "Limits 5 requests/s; suspended for a snapshot, a sync or the services",
+    ),
     "a grow": (
         status(volume(growth={"size_bytes": 80 * GIB, "remaining_bytes": GIB, "waits_for": "x"})),
         "Growing to 80 GiB, 1 GiB left to zero, waiting for x",

@@ -59,6 +59,12 @@ def volume(minute):
         worker_starts_total=1,
         nbd=dataclasses.asdict(nbd) | {"over_limit": 0, "bytes_held": 0},
         lane={"state": "on", "carried": 60 * minute, "declined": {}},
+        io_limits={
+            "iops_limit": 0,
+            "bandwidth_limit_bytes_per_s": 0,
+            "delayed_requests": 0,
+            "waited_s": 0.0,
+        },
         latency={"bounds_s": BOUNDS_S, **{kind: histogram(60 * minute, 0.001) for kind in KINDS}},
         forwarding=recorded.forwarding()["forwarding"],
         failover={"armed": True, "paused": False, "blockers": []},

@@ -42,6 +42,12 @@ R0: JsonObject = {
     "intent_bytes": 5 << 20,
     "spun_s": 1.5,
     "lane": {"state": "on", "carried": 60, "declined": {"size": 7}},
+    "io_limits": {
+        "iops_limit": 500,
+        "bandwidth_limit_bytes_per_s": 0,
+        "delayed_requests": 40,
+        "waited_s": 2.5,
+    },
     "problem": None,
     "peers": [{"name": "beta", "connection_state": "connecting", "out_of_sync_bytes": 8192}],
     "nbd": dataclasses.asdict(TransmissionCounters(requests=70, bytes_read=4096, stalled=2))
@@ -153,6 +159,14 @@ def test_scrape_counts_the_requests_of_the_lane_by_reason() -> None:
     assert found[("repl_lane_declined_requests_total", "size", "r0")] == 7
     assert found[("repl_lane_declined_requests_total", "pin", "r0")] == 0
     assert ("repl_lane_carried_requests_total", "r1") not in found
+
+
+def test_scrape_shows_the_io_limits_and_the_time_waited() -> None:
+    found = asyncio.run(scraped())
+    assert found[("repl_volume_iops_limit", "r0")] == 500
+    assert found[("repl_volume_bandwidth_limit_bytes_per_second", "r0")] == 0
+    assert found[("repl_volume_limit_delayed_requests_total", "r0")] == 40
+    assert found[("repl_volume_limit_wait_seconds_total", "r0")] == 2.5
 
 
 @pytest.mark.parametrize(("page_s", "pages"), [(1e9, 1), (0.0, 3)])

@@ -245,7 +245,8 @@ async def test_the_wait_is_counted_apart_from_the_latency(scene):
     client = await scene.with_waiting_writes(1)
     scene.advance(1000.0)
     await client.replies(1)
-    assert (scene.limiter.delayed_requests, scene.limiter.waited_s) == (1, 1000.0)
+    counted = scene.volume.status()["io_limits"]
+    assert (counted["delayed_requests"], counted["waited_s"]) == (1, 1000.0)
     # The test's clock has jumped, so the latency without the wait is far below zero.
     assert scene.volume.status()["latency"]["write"]["sum_s"] < 0
 
