@@ -7,20 +7,25 @@ import multiprocessing
 import os
 import shlex
 import signal
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from repl.api.client import Client
+from repl.api.cluster_commands import FateList
 from repl.api.commands import StoreList
 from repl.api.paths import absolute
-from repl.backup import choosing
+from repl.backup import choosing, renames
 from repl.backup.backend import Backend
 from repl.backup.keys import make_key, read_key
 from repl.backup.manifest import Manifest
 from repl.backup.store import Store, backend_at, read_config, require_empty
 from repl.config.constants import CONFIG_DEFAULT, NAME_PATTERN
 from repl.messages.errors import NoSuchThing, ReplError, UsageError, from_json
+from repl.messages.fates import Fate
+from repl.system.typed_json import JsonReader
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +40,8 @@ class StoreAccess:
     credentials_file: Path | None
     #: The store's name in the configuration, or "".
     name: str = ""
+    #: Returns what this node's catalogue knows of deleted and renamed volumes.
+    fates: Callable[[], list[Fate]] = field(default=list, compare=False)
 
     def backend(self) -> Backend:
         backend = backend_at(self.location, self.credentials_file)
@@ -46,8 +53,14 @@ class StoreAccess:
     def key(self) -> bytes | None:
         return read_key(self.key_file) if self.key_file else None
 
-    def open(self) -> Store:
-        return Store.open(self.backend(), self.key())
+    def open(self, volume: str = "") -> Store:
+        """Open the store, with the renames that it has not been told of yet.
+
+        volume: the only volume whose backups the caller needs, if it is one.
+        """
+        store = Store.open(self.backend(), self.key())
+        renames.assume(store, self.fates(), volume)
+        return store
 
     def init(self, chunk_bytes: int) -> tuple[str, bool]:
         """Make the store in an empty place. Return its address, and whether its key file is new."""
@@ -91,7 +104,18 @@ def resolve(
         location = absolute(location)
     files = (key_file or named.get("key_file"), credentials_file or named.get("credentials_file"))
     key, credentials = (Path(absolute(str(each))) if each else None for each in files)
-    return StoreAccess(location, key, credentials, name)
+    return StoreAccess(location, key, credentials, name, partial(_fates_if_known, client))
+
+
+def known_fates(client: Client) -> list[Fate]:
+    """Return the volumes that the catalogue has deleted, undeleted or renamed. Raises ReplError."""
+    return JsonReader().read(list[Fate], client.run(FateList())["volumes"], "volumes")
+
+
+def _fates_if_known(client: Client) -> list[Fate]:
+    with contextlib.suppress(ReplError):  # a store needs no daemon, and release 0.4 has no fates
+        return known_fates(client)
+    return []
 
 
 def _configured(client: Client) -> dict[str, dict[str, Any]]:
@@ -105,7 +129,9 @@ def _configured(client: Client) -> dict[str, dict[str, Any]]:
     return {}
 
 
-def open_in_child(backend: Backend, key: bytes | None, backup_id: str) -> tuple[Store, Manifest]:
+def open_in_child(
+    backend: Backend, key: bytes | None, backup_id: str, fates: Sequence[Fate] = ()
+) -> tuple[Store, Manifest]:
     """Open a backup without a request from this process, whose fork could then make none."""
     context = multiprocessing.get_context("fork")
     receiver, sender = context.Pipe(duplex=False)
@@ -114,7 +140,9 @@ def open_in_child(backend: Backend, key: bytes | None, backup_id: str) -> tuple[
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         try:
             config = read_config(backend, key)
-            sender.send((config, choosing.named(Store(backend, config, key), backup_id)))
+            store = Store(backend, config, key)
+            renames.assume(store, fates)
+            sender.send((config, choosing.named(store, backup_id)))
         except ReplError as error:
             sender.send(error.to_json())
 

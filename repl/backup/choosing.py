@@ -199,9 +199,12 @@ def describe(backup: Manifest) -> str:
 
 
 def no_backup(store: Store, of_what: str) -> NoSuchThing:
+    why = "the name is mistyped, or its first backup is not published yet"
+    if new_name := store.renamed_to(of_what):
+        why = f"{of_what} was renamed, and its backups are now those of {new_name}"
     return NoSuchThing(
         f"The store {store.location} has no backup of {of_what}.",
-        "the name is mistyped, or its first backup is not published yet",
+        why,
         f"replctl backup list {store.backend.words}",
         code="NO_SUCH_BACKUP",
     )

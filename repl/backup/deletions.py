@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from repl.backup import lines
 from repl.backup.manifest import Manifest
@@ -110,6 +110,7 @@ def record(store: Store, fates: Sequence[Fate]) -> None:
             key = f"{UNDELETIONS}/{origin}.{store.tag(each.volume_id)}"
             if not store.note(key):
                 _write(store, key, {"volume": each.name})
+    _rename_successors(store, fates)
     for each in fates:
         tag = store.tag(each.volume_id)
         if each.is_deleted and tag in concerned:
@@ -120,7 +121,18 @@ def record(store: Store, fates: Sequence[Fate]) -> None:
                 _write(store, key, {"volume": each.name, "last_backup": last_id})
 
 
-def _write(store: Store, key: str, fields: dict[str, str]) -> None:
+def _rename_successors(store: Store, fates: Sequence[Fate]) -> None:
+    """Give the mark of an undelete the present name of its volume. It never goes back."""
+    renamed = {store.tag(each.volume_id): each for each in fates if each.former_names}
+    if not renamed:
+        return
+    for key in list(store.backend.keys(UNDELETIONS)):
+        fate = renamed.get(key.rpartition(".")[2])
+        if fate is not None and store.note(key).get("renamed_s", 0) < fate.renamed_s:
+            _write(store, key, {"volume": fate.name, "renamed_s": fate.renamed_s})
+
+
+def _write(store: Store, key: str, fields: dict[str, Any]) -> None:
     store.write_note(key, fields)
     store.require_object(key)
 

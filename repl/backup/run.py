@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from nbdserver.linux.calls import boot_time_s
 from repl.api.client import Client
-from repl.api.cluster_commands import FateList
 from repl.api.commands import (
     BackupChecked,
     BackupExpiring,
@@ -28,8 +27,8 @@ from repl.api.replicas import is_follower
 from repl.api.schema import BackupRunStatus, conform
 from repl.api.status import is_in_sync, read_volume
 from repl.attach.daemon_volumes import DaemonVolumes
-from repl.backup import activations, carried, deletions, lines, proof, retention, schedule
-from repl.backup.access import StoreAccess, resolve
+from repl.backup import activations, carried, deletions, lines, proof, renames, retention, schedule
+from repl.backup.access import StoreAccess, known_fates, resolve
 from repl.backup.create import Created, create
 from repl.backup.manifest import Manifest
 from repl.backup.observer import Observer
@@ -40,7 +39,6 @@ from repl.messages.errors import Refused, ReplError, TimedOut
 from repl.messages.expiry import NAMED_MAX, ExpiryStatus
 from repl.messages.fates import Fate
 from repl.system.boot import boot_id
-from repl.system.typed_json import JsonReader
 
 PROGRESS_PAUSE_S: Final = 1.0
 POLL_PAUSE_S: Final = 0.25
@@ -68,7 +66,8 @@ def back_up(
 
     The options and the result are those of `replctl backup create`.
     """
-    store = access.open()
+    store = access.open(volume)
+    _mark_renames(store, access.fates(), volume)
     found = client.volume_here(volume) if here else client.volume(volume)
     maker = found.get("answered_by")
     if not here and is_follower(read_volume(found)):
@@ -99,30 +98,45 @@ def describe_fallback(maker: str, peer: str, error: ReplError) -> str:
 def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
     """Back this node's replica up, unless the store is not the expected one. Raises ReplError."""
     uptime = _uptime_clock(job.boot)
-    store, observer = (
-        resolve(client, job.url, job.key_file, job.credentials_file).open(),
-        Observer(),
-    )
+    observer = Observer()
+    access = resolve(client, job.url, job.key_file, job.credentials_file)
+    store = access.open(job.volume)
     if job.callers_store_id not in (None, store.id):
         raise _other_store(store.location, "it has another id")
     if job.known_store_id not in (None, store.id):
         raise _replaced_store(store, job.volume)
+    fates = access.fates()
+    _mark_renames(store, fates, job.volume)
     with observer.running(job.volume) as progress:
         rate = job.rate_bytes_per_s or None
         run = Run(client, job.volume, store, job.full, rate, progress, observer.warn, job.run)
         if not job.every_s:
             return run.here()
         earlier = parse_history(job.history).earlier
+        first_name = renames.first_name(fates, job.volume)
         rules = schedule.Rules(
-            job.every_s, job.keep, job.read_back_percent, earlier, job.is_from_0_4
+            job.every_s, job.keep, job.read_back_percent, earlier, job.is_from_0_4, first_name
         )
         return run.take_turn(rules, job.now_s, uptime)
+
+
+def _mark_renames(store: Store, fates: list[Fate], volume: str) -> None:
+    """Store the marks of the renames from or to this name, before a backup has it.
+
+    A store that is too full for them takes no backup either, but its schedule must still prune.
+    """
+    try:
+        renames.record(store, fates, volume)
+    except ReplError as error:
+        if error.code != "STORE_FULL":
+            raise
 
 
 def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:
     """Return the backups that would wait for their deletion. Only reads. Raises ReplError."""
     uptime = _uptime_clock(job.boot)
-    store = resolve(client, job.url, job.key_file, job.credentials_file).open()
+    access = resolve(client, job.url, job.key_file, job.credentials_file)
+    store = access.open(job.volume)
     if job.known_store_id not in (None, store.id):
         raise _replaced_store(store, job.volume)
     line = line_of(client, job.volume)
@@ -131,7 +145,8 @@ def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:
         each for each in store.manifests(lambda _: None, job.volume) if each.line == line["id"]
     ]
     damaged = proof.load(store, job.volume, int(time.time())).damaged
-    stored = retention.load(store, retention.key_of(store, job.volume, line["root"]))
+    first_name = renames.first_name(access.fates(), job.volume)
+    stored = retention.load(store, retention.key_of(store, first_name, line["root"]))
     own = parse_history(job.history)
     now = uptime()
     history = advanced(stored, own.keep, now, own.earlier)
@@ -145,14 +160,13 @@ def _uptime_clock(boot: str) -> Callable[[], Uptime]:
     return lambda: Uptime(boot, settings_read_s, math.ceil(boot_time_s()))
 
 
-def known_fates(client: Client) -> list[Fate]:
-    """Return the volumes that the catalogue has deleted or undeleted. Raises ReplError."""
-    return JsonReader().read(list[Fate], client.run(FateList())["volumes"], "volumes")
-
-
-def mark_deletions(client: Client, store: Store) -> None:
-    """Tell a store of the volumes that the catalogue has deleted or undeleted. Raises ReplError."""
-    deletions.record(store, known_fates(client))
+def mark_fates(client: Client, store: Store) -> None:
+    """Tell a store of the deleted, undeleted and renamed volumes. Raises ReplError."""
+    fates = known_fates(client)
+    if any(each.former_names for each in fates):
+        store.reindex()  # a rename finds the backups in the index, and release 0.3 has made none
+        renames.record(store, fates)
+    deletions.record(store, fates)
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +189,7 @@ class Run:
         made, store = done.manifest, self.store
         # The daemons tell only the stores that they know by name. One of 0.4 has nothing to tell.
         with contextlib.suppress(ReplError):
-            mark_deletions(self.client, store)
+            mark_fates(self.client, store)
         warnings = [schedule.missed(made)] if made.missed_chunks else []
         for each in list(activations.since(store, made.root_line).values())[:1]:
             warnings.append(

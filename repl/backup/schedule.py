@@ -40,6 +40,8 @@ class Rules:
     earlier: Sequence[EarlierKeep] = ()
     #: Whether this node ran the schedule with release 0.4, and has seen no change since.
     is_from_0_4: bool = False
+    #: The name with which the volume was made, if known. The history of `keep` stays under it.
+    first_name: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,7 +316,7 @@ class _Turn:
         """Record this node's `keep` before any backup is made or deleted under it."""
         store = self._store
         rules = self._rules
-        key = retention.key_of(store, self._volume.name, self._root_line)
+        key = retention.key_of(store, rules.first_name or self._volume.name, self._root_line)
         stored = retention.load(store, key)
         before = stored
         is_first_since_0_4 = rules.is_from_0_4 and not store.backend.has(key)

@@ -56,6 +56,13 @@ def next_backup(
     """
     standby = with_line(store, standby)
     source, held_id, words = standby["source"], standby["backup"], store.backend.words
+    if new_name := store.renamed_to(source, standby["line"]):
+        return None, Refused(
+            f"{volume} is not updated.",
+            f"its source {source} was renamed to {new_name}",
+            f"follow the new name:  replctl backup follow {words} {new_name} {volume}",
+            code="STANDBY_OTHER_LINE",
+        )
     newest, rival = choosing.for_standby(store, source, standby["line"])
     if newest and not is_successor(newest, standby):
         newest = next(store.manifests_of([held_id]), None)  # a listing may have left it out

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import re
 import secrets
@@ -18,6 +19,7 @@ from repl.backup.directory import UNFINISHED, Directory
 from repl.backup.keys import Keys
 from repl.backup.manifest import ID_PATTERN, Manifest
 from repl.backup.names import NameSet
+from repl.backup.rename_marks import RENAMES, RenameMark
 from repl.backup.store_config import CONFIG, CONFIG_COPY, CONFIGS
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 
@@ -55,10 +57,16 @@ class Entry(NamedTuple):
     id: str
     volume: str
     line: str
+    #: The tag of the name under which it is stored, if its volume was renamed since.
+    former: str = ""
+
+    @property
+    def folder(self) -> str:
+        return self.former or self.volume
 
     @property
     def key(self) -> str:
-        return f"{INDEX}/{self.volume}/{self.id}.{self.line}"
+        return f"{INDEX}/{self.folder}/{self.id}.{self.line}"
 
 
 class Damaged(Refused):
@@ -184,6 +192,11 @@ class Store:
         #: The bytes that `config` and its copy should have.
         self.config = config
         self._key = key
+        #: By the tags of a line and of a former name. None until they are listed.
+        self._rename_marks: dict[tuple[str, str], set[RenameMark]] | None = None
+        self._is_mark_void: dict[RenameMark, bool] = {}
+        #: The volumes' names that are known, by their tags.
+        self._names: dict[str, str] = {}
         line, _, mac = config.partition(b"\n")
         try:
             fields = json.loads(line)
@@ -482,7 +495,7 @@ class Store:
             raise Damaged(self.backend, key, "not a manifest") from error
         if len(found.pages) != self.count_pages(found.size_bytes) * names.NAME_BYTES:
             raise Damaged(self.backend, key, "not a manifest")
-        return found
+        return self._with_present_name(found)
 
     def manifest(self, backup_id: str) -> Manifest:
         if found := self.manifest_at(self.require_backup(backup_id)):
@@ -518,7 +531,8 @@ class Store:
 
     def backup_ids(self, volume: str | None = None) -> list[str]:
         """Return the ids of all backups, or of those that may be a volume's, newest first."""
-        entries, tag = self.index(), self.tag(volume or "")
+        entries = self.index()
+        tag = self._tag_of_name(volume or "")
         others = {each.id for each in entries if volume and each.volume != tag}
         listed = {key.partition("/")[2] for key in self.records(BACKUPS)}
         # The index is a second witness, for a backup that a listing leaves out.
@@ -550,9 +564,17 @@ class Store:
 
         Until `reindex`, it lacks what 0.3 has made, and has what 0.3 has deleted.
         """
-        keys = self.backend.keys(INDEX if volume is None else f"{INDEX}/{self.tag(volume)}")
-        matches = filter(None, map(_ENTRY.fullmatch, keys))
-        return sorted((Entry(each[2], each[1], each[3]) for each in matches), reverse=True)
+        if volume is None:
+            return sorted(map(self._renamed, self._stored_entries(INDEX)), reverse=True)
+        tag = self._tag_of_name(volume)
+        folders = {tag, *(each.former for each in self.rename_marks() if each.present == tag)}
+        stored = (each for it in sorted(folders) for each in self._stored_entries(f"{INDEX}/{it}"))
+        entries = map(self._renamed, stored)
+        return sorted((each for each in entries if each.volume == tag), reverse=True)
+
+    def _stored_entries(self, folder: str) -> list[Entry]:
+        matches = filter(None, map(_ENTRY.fullmatch, self.backend.keys(folder)))
+        return [Entry(each[2], each[1], each[3]) for each in matches]
 
     def index_of(self, volume: str) -> list[Entry]:
         """Return a volume's entries. If it has none, first index what 0.3 has made."""
@@ -576,3 +598,78 @@ class Store:
         if unwanted := set(ids):
             self.delete(f"{BACKUPS}/{each}" for each in sorted(unwanted))
             self.delete(each.key for each in self.index(volume) if each.id in unwanted)
+
+    # Renamed volumes. The manifests and entries that this class returns have the present names.
+
+    def rename_marks(self) -> list[RenameMark]:
+        """Return the marks that the store had when it was first asked, and the assumed ones."""
+        return sorted(each for marks in self._marks_by_origin().values() for each in marks)
+
+    def assume_renames(self, marks: Iterable[RenameMark], name: str) -> None:
+        """Apply these marks, which lead to `name`, whether or not the store has them."""
+        self._tag_of_name(name)
+        for each in marks:
+            self._marks_by_origin().setdefault((each.line, each.former), set()).add(each)
+
+    def renamed_to(self, volume: str, line: str | None = None) -> str:
+        """Return the present name of the last volume that has given this one up, or "".
+
+        line: if given, only the volume with this line counts.
+        """
+        former = self.tag(volume)
+        marks = [
+            each
+            for each in self.rename_marks()
+            if each.former == former and not each.through
+            if line is None or each.line == self.tag(line)
+        ]
+        last = max(marks, key=lambda each: each.renamed_s, default=None)
+        return "" if last is None or last.present == former else self._name_in(last)
+
+    def _tag_of_name(self, name: str) -> str:
+        """Return the tag of a volume's name, and remember that name for a mark that is damaged."""
+        tag = self.tag(name)
+        self._names[tag] = name
+        return tag
+
+    def _marks_by_origin(self) -> dict[tuple[str, str], set[RenameMark]]:
+        if self._rename_marks is None:
+            found: dict[tuple[str, str], set[RenameMark]] = {}
+            for each in filter(None, map(RenameMark.parse, self.backend.keys(RENAMES))):
+                found.setdefault((each.line, each.former), set()).add(each)
+            self._rename_marks = found
+        return self._rename_marks
+
+    def _mark_for(self, stored: Entry) -> RenameMark | None:
+        """Return the mark that gives a backup another name than it was stored with, if any."""
+        marks = self._marks_by_origin().get((stored.line, stored.volume), ())
+        for each in sorted(marks, key=lambda each: (each.renamed_s, each), reverse=True):
+            if not each.through or (stored.id <= each.through and not self._is_void(each)):
+                return None if each.present == stored.volume else each
+        return None
+
+    def _is_void(self, mark: RenameMark) -> bool:
+        if mark not in self._is_mark_void:
+            entries = self._stored_entries(f"{INDEX}/{mark.former}")
+            later = (each for each in entries if each.line == mark.line and each.id > mark.through)
+            self._is_mark_void[mark] = any(later)
+        return self._is_mark_void[mark]
+
+    def _name_in(self, mark: RenameMark) -> str:
+        """Return the name to which a mark leads, or "" if the mark's content is damaged."""
+        if mark.present not in self._names:
+            name = str(self.note(mark.key).get("volume", ""))
+            if self.tag(name) != mark.present:
+                return ""
+            self._names[mark.present] = name
+        return self._names[mark.present]
+
+    def _renamed(self, stored: Entry) -> Entry:
+        mark = self._mark_for(stored)
+        return stored if mark is None else Entry(stored.id, mark.present, stored.line, mark.former)
+
+    def _with_present_name(self, backup: Manifest) -> Manifest:
+        mark = self._mark_for(self.entry_of(backup))
+        if mark is None:
+            return backup
+        return dataclasses.replace(backup, volume=self._name_in(mark) or backup.volume)

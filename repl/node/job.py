@@ -77,11 +77,9 @@ def perform(client: Client, job: jobs.Job) -> dict[str, Any]:
             return update(client, job.volume, Observer())
         case jobs.MarkDeletions():
             from repl.backup.access import resolve
-            from repl.backup.run import mark_deletions
+            from repl.backup.run import mark_fates
 
-            mark_deletions(
-                client, resolve(client, job.url, job.key_file, job.credentials_file).open()
-            )
+            mark_fates(client, resolve(client, job.url, job.key_file, job.credentials_file).open())
             return {}
         case jobs.MarkActivation():
             from repl.backup.following import mark

@@ -265,7 +265,7 @@ def mount(
     from repl.backup.restore import BackupImage
 
     access = stores.resolve(session, location, key_file, credentials_file)
-    store, manifest = open_in_child(access.backend(), access.key(), backup_id)
+    store, manifest = open_in_child(access.backend(), access.key(), backup_id, access.fates())
     source, backup_id = BackupImage(store, manifest), manifest.id
     name = f"backup-{backup_id}"
     attachments(session.client).check_allowed()

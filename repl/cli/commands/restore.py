@@ -80,8 +80,8 @@ def restore(
     With --salvage, the exit status is 10 if any data is lacking.
     """
     from repl.backup import choosing, lost_volume
+    from repl.backup.access import known_fates
     from repl.backup.restore import Salvaging, lost_ranges
-    from repl.backup.run import known_fates
     from repl.backup.store import Damaged
     from repl.cli.commands.restore_all import preview_all, restore_all
 

@@ -1,6 +1,6 @@
-"""Run the job `MarkDeletions` until each configured store knows what the catalogue has deleted.
+"""Run the job `MarkDeletions` until each configured store knows of the deletions and renames.
 
-Every node does this for its own stores, from the catalogue's tombstones. So it needs no record of
+Every node does this for its own stores, from the catalogue's entries. So it needs no record of
 its own, outlasts a restart, and covers the deletions that another node or release has made.
 """
 
@@ -26,7 +26,7 @@ from repl.node.supervisor.services.backoff import Backoff
 from repl.node.tasks import Tasks
 
 LOOK_S: Final = 5.0
-#: How long `delete` and `undelete` wait for a store.
+#: How long `delete`, `undelete` and `rename` wait for a store.
 WAIT_S = 10.0
 #: The first and the longest pause after a failure.
 RETRY_PAUSES_S: Final = (5.0, 900.0)
@@ -96,7 +96,9 @@ class DeletionMarker:
             await child.run(Path(self._config().node.control), job)
         except ReplError as error:
             if state.failure is None:
-                text = f"the store {store.name} may not know of a deletion. {_cause(error)}"
+                text = (
+                    f"the store {store.name} may not know of a deletion or rename. {_cause(error)}"
+                )
                 self._emit("", "DELETION_UNMARKED", text, store=store.name, error=error.code)
             state.failure = error
             state.retry.start()
@@ -108,7 +110,7 @@ class DeletionMarker:
             state.attempt = None
 
     async def notes_on(self, volume: VolumeEntry) -> list[str]:
-        """Tell the stores of this deleted or undeleted volume now, and wait a short time.
+        """Tell the stores of this deleted, undeleted or renamed volume now, and wait a short time.
 
         Return a note for each store that has not confirmed it.
         """
@@ -151,6 +153,9 @@ def _note(store: str, fate: Fate, why: str) -> str:
     if fate.is_deleted:
         news = f"{fate.name} is deleted"
         effect = f"may bring {fate.name} back"
+    elif fate.former_names:
+        news = f"{fate.name} is renamed"
+        effect = "in another cluster may use its former name"
     else:
         news = f"{fate.name} is undeleted"
         effect = f"may leave {fate.name} out"

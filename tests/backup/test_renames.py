@@ -1,0 +1,257 @@
+"""A renamed volume takes its backups along, and only its own."""
+
+import dataclasses
+
+import pytest
+
+from repl.backup import choosing, deletions, proof, renames, standby, upkeep
+from repl.backup.create import create
+from repl.backup.inventory import Inventory
+from repl.backup.rename_marks import RENAMES
+from repl.backup.store import Store
+from repl.messages.errors import ReplError
+from repl.messages.fates import Fate, FormerName
+from tests.backup.scene import KEY, Image, Memory, Scheduled, new_store, published, watched
+
+LATER_S = 1_900_000_000
+
+
+@pytest.fixture
+def store():
+    return new_store(Memory())
+
+
+def reopened(store):
+    """Return the store as the next command finds it."""
+    return Store.open(store.backend, KEY)
+
+
+def back_up(store, volume, volume_id, letters="a", continues=(), made_at_s=None):
+    """Back a volume up. Its replica has the bookmarks of its own backups, and of `continues`."""
+    image = Image(letters)
+    image.made_at_s = made_at_s or image.made_at_s
+    fields = {"volume_id": volume_id, "line": volume_id, "root_line": volume_id}
+    manifest = dataclasses.replace(image.describe(), volume=volume, **fields)
+    image.describe = lambda: manifest
+    changes_since = image.changes_since
+    ids = [each.id for each in continues]
+    image.changes_since = lambda older: (
+        changes_since(older) if older.volume_id == volume_id or older.id in ids else None
+    )
+    return create(reopened(store), image)
+
+
+def fate(volume_id, *names, **more):
+    """Return the fate of a volume that has had these names, one after the other."""
+    until_s = {name: LATER_S + number for number, name in enumerate(names[:-1])}
+    former_names = tuple(FormerName(*each) for each in until_s.items())
+    return Fate(names[-1], volume_id, former_names=former_names, **more)
+
+
+def record(store, *fates):
+    store = reopened(store)
+    renames.record(store, fates)
+    deletions.record(store, fates)
+
+
+def running(store):
+    """Return by name the ids of the backups that `restore --all` would choose from."""
+    census = Inventory(reopened(store)).census
+    return {name: [each.id for each in heads] for name, heads in census.running.items()}
+
+
+def ids_of(store, volume):
+    return [each.id for each in reopened(store).manifests(pytest.fail, volume)]
+
+
+def test_old_backups_have_the_new_name_and_only_that(store):
+    made = back_up(store, "db", "v1").manifest
+    record(store, fate("v1", "db", "shop"))
+    assert choosing.named(reopened(store), "shop@latest").id == made.id
+    assert reopened(store).manifest(made.id).volume == "shop"
+    assert running(store) == {"shop": [made.id]}
+
+
+def test_the_old_name_tells_where_its_backups_have_gone(store):
+    back_up(store, "db", "v1")
+    record(store, fate("v1", "db", "shop"))
+    with pytest.raises(ReplError) as raised:
+        choosing.named(reopened(store), "db@latest")
+    assert raised.value.code == "NO_SUCH_BACKUP"
+    assert "shop" in raised.value.why
+
+
+def test_the_next_backup_reads_only_the_changes(store):
+    first = back_up(store, "db", "v1", "abcd").manifest
+    record(store, fate("v1", "db", "shop"))
+    second = back_up(store, "shop", "v1", "abcx")
+    assert second.base == first.id
+    assert second.manifest.read_bytes == store.chunk_bytes
+    assert running(store) == {"shop": [second.manifest.id]}
+
+
+def test_a_new_volume_with_the_old_name_has_only_its_own_backups(store):
+    old = [back_up(store, "db", "v1").manifest.id for _ in range(2)]
+    record(store, fate("v1", "db", "shop"))
+    new = [back_up(store, "db", "v2").manifest.id for _ in range(2)]
+    record(store, fate("v1", "db", "shop"))
+    assert running(store) == {"shop": old[1:], "db": new[1:]}
+    assert upkeep.unwanted_backups(reopened(store), "db", {"last": 1}, (), ()) == {new[0]}
+
+
+def test_renaming_back_gathers_the_backups_of_both_names(store):
+    first = back_up(store, "db", "v1").manifest
+    record(store, fate("v1", "db", "shop"))
+    second = back_up(store, "shop", "v1").manifest
+    record(store, fate("v1", "db", "shop", "db"))
+    assert ids_of(store, "db") == [second.id, first.id]
+    assert ids_of(store, "shop") == []
+
+
+def test_two_volumes_can_exchange_their_names(store):
+    one = back_up(store, "blue", "v1").manifest
+    other = back_up(store, "green", "v2").manifest
+    record(store, fate("v1", "blue", "spare", "green"), fate("v2", "green", "blue"))
+    assert running(store) == {"green": [one.id], "blue": [other.id]}
+
+
+def test_a_node_that_has_missed_a_rename_takes_no_name_back(store):
+    made = back_up(store, "db", "v1").manifest
+    record(store, fate("v1", "db", "shop", "store"))
+    record(store, fate("v1", "db", "shop"))
+    assert running(store) == {"store": [made.id]}
+
+
+def test_a_store_that_was_not_told_is_read_with_the_new_name_and_stays_unchanged(store):
+    made = back_up(store, "db", "v1").manifest
+    before = dict(store.backend.objects)
+    renames.assume(store, [fate("v1", "db", "shop")])
+    assert choosing.named(store, "shop@latest").id == made.id
+    assert store.backend.objects == before
+
+
+def test_the_backups_from_before_a_restore_follow_too(store):
+    lost = back_up(store, "db", "v1").manifest
+    restored = back_up(store, "db", "v2", continues=[lost]).manifest
+    record(store, fate("v2", "db", "shop"))
+    assert ids_of(store, "shop") == [restored.id, lost.id]
+    assert running(store) == {"shop": [restored.id]}
+
+
+def test_a_volume_that_goes_on_after_a_rehearsal_keeps_its_backups(store):
+    real = back_up(store, "db", "v1").manifest
+    trial = back_up(store, "db", "v2", continues=[real]).manifest
+    record(store, fate("v2", "db", "trial"))
+    later = back_up(store, "db", "v1").manifest
+    record(store, fate("v2", "db", "trial"))
+    assert ids_of(store, "db") == [later.id, real.id]
+    assert ids_of(store, "trial") == [trial.id]
+
+
+def test_a_standby_that_is_renamed_leaves_the_backups_of_its_source(store):
+    made = back_up(store, "db", "source").manifest
+    record(store, fate("standby", "db", "db-copy"))
+    assert running(store) == {"db": [made.id]}
+
+
+def test_a_later_namesake_keeps_a_backup_that_was_restored_onto_the_renamed_volume(store):
+    back_up(store, "db", "v1")
+    record(store, fate("v1", "db", "shop"))
+    namesake = back_up(store, "db", "v2", made_at_s=LATER_S + 100).manifest
+    made = back_up(store, "shop", "v1", continues=[namesake]).manifest
+    manifest = dataclasses.replace(made, succeeds=[namesake.id])
+    store.write(f"backups/{made.id}", manifest.encode())
+    record(store, fate("v1", "db", "shop"))
+    assert ids_of(store, "db") == [namesake.id]
+
+
+def test_an_earlier_volume_of_the_same_name_stays_deleted_under_that_name(store):
+    earlier = back_up(store, "db", "v1").manifest
+    made = back_up(store, "db", "v2").manifest
+    record(store, Fate("db", "v1", is_deleted=True), fate("v2", "db", "shop"))
+    assert ids_of(store, "db") == [earlier.id]
+    assert running(store) == {"shop": [made.id]}
+
+
+def test_an_undeleted_volume_without_a_backup_is_restored_under_its_new_name(store):
+    made = back_up(store, "db", "v1").manifest
+    deleted = Fate("db", "v1", is_deleted=True)
+    record(store, deleted, Fate("db", "v2", False, "v1", "db"))
+    record(store, deleted, fate("v2", "db", "shop", origin_id="v1", origin_name="db"))
+    assert running(store) == {"shop": [made.id]}
+    assert ids_of(store, "shop") == [made.id]
+
+
+def test_a_volume_that_is_renamed_and_deleted_is_not_restored(store):
+    back_up(store, "db", "v1")
+    record(store, fate("v1", "db", "shop", is_deleted=True))
+    assert running(store) == {}
+
+
+def test_a_damaged_mark_still_counts_for_both_names_and_is_repaired(store):
+    made = back_up(store, "db", "v1").manifest
+    record(store, fate("v1", "db", "shop"))
+    for key in store.backend.keys(RENAMES):
+        store.backend.put(key, b"rotten")
+    assert ids_of(store, "shop") == [made.id]
+    assert ids_of(store, "db") == []
+    record(store, fate("v1", "db", "shop"))
+    assert running(store) == {"shop": [made.id]}
+
+
+def test_an_interrupted_marking_is_completed_by_the_next(store):
+    lost = back_up(store, "db", "v1").manifest
+    restored = back_up(store, "db", "v2", continues=[lost]).manifest
+    written = []
+
+    def fail_at_the_second_mark(method, key):
+        if method == "put" and key.startswith(RENAMES):
+            written.append(key)
+            if len(written) == 2:
+                raise ReplError("The store is away.", code="STORE_FAILED")
+
+    with pytest.raises(ReplError):
+        renames.record(watched(store, fail_at_the_second_mark), [fate("v2", "db", "shop")])
+    record(store, fate("v2", "db", "shop"))
+    assert running(store) == {"shop": [restored.id]}
+
+
+def test_known_damage_follows_and_nothing_counts_as_verified(store):
+    made = back_up(store, "db", "v1").manifest
+    proof.save(store, "db", proof.BackupProof(5, damaged=[made.id]))
+    proof.save(store, "shop", proof.BackupProof(5).after_reading(range(proof.SLICES), 5))
+    record(store, fate("v1", "db", "shop"))
+    assert proof.load(store, "shop", LATER_S) == proof.BackupProof(damaged=[made.id])
+
+
+def test_a_standby_is_told_to_follow_the_new_name(store):
+    made = back_up(store, "db", "v1").manifest
+    followed = standby.holding({"source": "db"}, made)
+    record(store, fate("v1", "db", "shop"))
+    back_up(store, "db", "v2")
+    backup, question = standby.next_backup(reopened(store), followed, "copy")
+    assert backup is None
+    assert question.next_step.endswith("backup follow memory shop copy")
+
+
+class ScheduledWithId(Scheduled):
+    def line(self):
+        return "v1", "v1"
+
+    def back_up(self, _percent, _before):
+        made = back_up(self._store, self.name, "v1", self.letters, made_at_s=self.now_s)
+        return made.manifest
+
+
+def test_retention_goes_on_over_the_old_backups_without_a_new_day_of_grace(store):
+    volume = ScheduledWithId(store, "a", "db")
+    volume.turn(keep={"last": 2})
+    volume.letters = "b"
+    volume.turn(after_s=2 * 86400, keep={"last": 2})
+    renamed = fate("v1", "db", "shop")
+    renames.record(store, [renamed])
+    volume.name = "shop"
+    volume.letters = "c"
+    volume.turn(after_s=3600, keep={"last": 2}, first_name=renames.first_name([renamed], "shop"))
+    assert published(store) == ["b", "c"]
+    assert len(store.index()) == 2
