@@ -67,7 +67,7 @@ class OwnedList(
 class FateList(
     Command, verb="fates", route="GET /v1/cluster/fates", result="volumes", runs_in=_SUPERVISOR
 ):
-    """List the deleted and undeleted volumes that the backup stores are to know of."""
+    """List the deleted, undeleted and renamed volumes that the backup stores are to know of."""
 
 
 class ClusterCreate(
@@ -200,6 +200,20 @@ class ClusterUndelete(
     new_name: Annotated[str, "the new volume's name, or empty for the old one"] = ""
     node: Annotated[str, "the node whose replica is used, or empty for the best"] = ""
     lose_data: Annotated[bool, "true to accept a replica that may lack writes"] = False
+
+
+class ClusterRename(
+    VolumeOrder,
+    verb="rename",
+    route="POST /v1/cluster/rename",
+    result=_OF_VOLUME,
+    runs_in=_SUPERVISOR,
+    needs_caller=True,
+):
+    """Give a volume that is not in use another name. Its snapshots and backups stay with it."""
+
+    new_name: Annotated[str, "its new name"] = ""
+    here: Annotated[bool, "true if this node does the work, and not the volume's primary"] = False
 
 
 class KeptInventory(Command, verb="kept-inventory", route="", result="found", runs_in=_SUPERVISOR):

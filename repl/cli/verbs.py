@@ -19,6 +19,7 @@ VERBS = {
     "export": "images:export",
     "set": "catalogue:set_",
     "move": "catalogue:move",
+    "rename": "rename:rename",
     "delete": "delete:delete",
     "undelete": "delete:undelete",
     "persistent-volumes": "persistent_volumes:persistent_volumes",
@@ -74,7 +75,7 @@ TASKS = {
         "mount, umount": "Use its filesystem on this node.",
         "attach, detach": "Use it as a block device on this node.",
         "switch, services": "Change its primary, or stop and start its services.",
-        "move": "Move a replica to another node.",
+        "move, rename": "Move a replica to another node, or rename the volume.",
         "volume, import": "Grow or stop it, or take it into the catalogue.",
     },
     "Data": {

@@ -44,6 +44,10 @@ def store(fd: int, arming: Arming) -> None:
     os.pwrite(fd, _encode(arming), 0)
 
 
+def kept_path(run_dir: str, volume: str) -> Path:
+    return Path(run_dir, "arming", volume)
+
+
 class KeptArming:
     """The file `RUN/arming/VOL`. Its content counts only in the same boot, with the same arbiter.
 
@@ -55,7 +59,7 @@ class KeptArming:
         self._header = hashlib.sha256(f"1 {boot_id} {policy.arbiter_id}".encode()).digest()
         if not run_dir:
             return
-        path = Path(run_dir, "arming", volume)
+        path = kept_path(run_dir, volume)
         if boot_id and policy.arbiter_id and policy.engine != PACEMAKER:
             with contextlib.suppress(OSError):
                 self._fd = _open_on_tmpfs(path, len(self._header) + _SIZE_BYTES)

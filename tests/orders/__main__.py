@@ -13,6 +13,7 @@ from collections import Counter
 from tests.orders.bad_day import BadDay
 from tests.orders.images_world import ImagesWorld
 from tests.orders.mutants import MUTANTS
+from tests.orders.renames import RenameWorld, ThreeRenameWorld
 from tests.orders.three_bad_day import ThreeBadDay
 from tests.orders.three_world import ThreeWorld
 from tests.orders.world import World, simulate
@@ -23,6 +24,8 @@ KINDS = {
     "three": ThreeWorld,
     "three-bad-day": ThreeBadDay,
     "images": ImagesWorld,
+    "rename": RenameWorld,
+    "three-rename": ThreeRenameWorld,
 }
 
 

@@ -23,7 +23,7 @@ from repl.cluster.catalogue.entries import Catalogue, Trouble
 from repl.cluster.catalogue.wastebasket import HealthProof, Worth
 from repl.core.model.lineage import FIRST_LINE
 from repl.core.model.placement import Placement
-from repl.node.supervisor.catalogue import duties, removal, reporting
+from repl.node.supervisor.catalogue import duties, removal, reporting, stored
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.catalogue.watch import Watch
 
@@ -241,6 +241,33 @@ def third_is_never_rebuilt(_world):
     yield third_replica, "_is_lost", lambda *_arguments: False
 
 
+def rename_is_not_stored(_world):
+    """After a crash, a node no longer knows that a replica's files may have the old name."""
+    save = stored.save
+
+    def without_file_names(state_dir, found):
+        save(state_dir, replace(found, file_names={}))
+
+    without_file_names.__name__ = "save"
+    yield stored, "save", without_file_names
+
+
+def rename_admits_clients(_world):
+    """The primary takes new clients between the check and the write of the new name."""
+    yield removal, "vacated", lambda _volumes, _name: contextlib.nullcontext()
+
+
+def new_name_is_success(_world):
+    """A rename does not wait for the replicas."""
+    yield effects, "of_rename", lambda _view, _volume: ()
+
+
+#: Those that are hunted among renames.
+OF_RENAMES = {
+    rename_is_not_stored: {"files-follow"},
+    rename_admits_clients: {"in-use"},
+    new_name_is_success: {"success"},
+}
 #: Those that are hunted among volumes with three replicas.
 OF_THREE_REPLICAS = {
     member_leaves_like_a_follower: {"member"},
@@ -260,6 +287,7 @@ OF_BAD_DAYS = {
 MUTANTS = {
     **OF_BAD_DAYS,
     **OF_THREE_REPLICAS,
+    **OF_RENAMES,
     undo_trusts_the_flag: {"ordered"},
     adoption_asks_no_node: {"one-primary", "current", "kept"},
     tombstone_comes_first: {"in-use"},

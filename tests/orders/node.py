@@ -145,7 +145,7 @@ class Node:
         for name, replica in self.workers.items():
             replica.settings = config.volumes[name]
 
-    async def forget(self, name):
+    async def forget(self, name, *, is_renamed=False):
         require_alive()
         self.workers.pop(name).close()
         step_done()

@@ -4,7 +4,8 @@ import pytest
 
 from tests.orders.bad_day import BadDay
 from tests.orders.checks import Violation
-from tests.orders.mutants import MUTANTS, OF_BAD_DAYS, OF_THREE_REPLICAS
+from tests.orders.mutants import MUTANTS, OF_BAD_DAYS, OF_RENAMES, OF_THREE_REPLICAS
+from tests.orders.renames import RenameWorld, ThreeRenameWorld
 from tests.orders.three_world import ThreeWorld
 from tests.orders.world import World, simulate
 
@@ -74,6 +75,19 @@ def test_no_request_takes_a_needed_copy_from_three_replicas(seed):
     assert_passes(seed, ThreeWorld)
 
 
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(each, marks=pytest.mark.slow) for each in range(2, 40))]
+)
+def test_a_rename_leaves_one_volume_with_all_its_files(seed):
+    assert_passes(seed, RenameWorld)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 7))
+def test_three_replicas_follow_a_rename(seed):
+    assert_passes(seed, ThreeRenameWorld)
+
+
 def test_a_seed_repeats_its_run():
     assert simulate(7).trace == simulate(7).trace != []
 
@@ -87,5 +101,6 @@ def test_a_fix_that_is_taken_out_is_noticed(mutant):
     seeds = range(first, first + HUNTED_MAX * stride, stride)
     kind = BadDay if mutant in OF_BAD_DAYS else World
     kind = ThreeWorld if mutant in OF_THREE_REPLICAS else kind
+    kind = RenameWorld if mutant in OF_RENAMES else kind
     failures = (simulate(seed, mutant, kind).failure for seed in seeds)
     assert any(isinstance(each, Violation) and each.rule in MUTANTS[mutant] for each in failures)

@@ -90,6 +90,12 @@ def wait_all_up(nodes):
     wait_for(lambda: all(map(has_all, nodes)), what="all nodes are listed")
 
 
+def _file_of(volume, node):
+    """Return a pattern for the name of a replica's backing, which a rename does not change."""
+    backing = volume.get("backings", {}).get(node)
+    return os.path.basename(backing) if backing else f"{volume['name']}.*"
+
+
 def judge_cluster(nodes, ledgers):
     """Wait until the cluster is at rest with exactly these volumes, and judge every replica.
 
@@ -106,7 +112,8 @@ def judge_cluster(nodes, ledgers):
             assert is_in_charge(own) and own["health"]["level"] == "ok", own["health"]
         for node in nodes:
             files = sorted(path.name.partition(".")[0] for path in files_on(node, nodes[0]))
-            placed = sorted(name for name, each in volumes.items() if node.name in each["nodes"])
+            here = (each for each in volumes.values() if node.name in each["nodes"])
+            placed = sorted(_file_of(each, node.name).partition(".")[0] for each in here)
             assert files == placed, (node.name, files, placed, node.status()["cluster"])
         return (volumes,)
 
@@ -115,7 +122,7 @@ def judge_cluster(nodes, ledgers):
         judge_over_nbd(ledgers[name], by_name[each["primary"]].uri(name))
         for node in each["nodes"]:
             files = files_on(by_name[node], nodes[0])
-            ledgers[name].judge_file(next(path for path in files if path.match(f"{name}.*")))
+            ledgers[name].judge_file(next(it for it in files if it.match(_file_of(each, node))))
     for node in nodes:
         assert "Traceback" not in node.log_text(), node.log_text()
     return volumes

@@ -39,7 +39,7 @@ def _count(folder, name):
 
 def _install(folder):
     from repl.cluster.etcd.catalogue import EtcdCatalogue
-    from repl.node.supervisor.catalogue import stored
+    from repl.node.supervisor.catalogue import renamed_files, stored
     from repl.node.supervisor.catalogue.duties import Duties
     from repl.node.supervisor.reload.reloader import Reloader
     from repl.node.supervisor.services import host_jobs
@@ -76,6 +76,8 @@ def _install(folder):
         return result
 
     stored.save = saving
+    # This step lies between the moves of a renamed replica's other files and of its metadata.
+    renamed_files.store_name = functools.partial(moving, "store_name", renamed_files.store_name)
     for name in ("put_away", "bring_back"):
         setattr(files, name, functools.partial(moving, name, getattr(files, name)))
 

@@ -46,6 +46,9 @@ DEGRADED_SHARE = 0.4
 RESTORED_SHARE = 0.3
 #: The share of those in which a clone of a node runs beside the faults.
 CLONED_SHARE = 0.3
+#: The share of those that end with a rename, and with the rename back.
+RENAMED_SHARE = 0.4
+RENAMED = "renamed"
 
 
 class Round:
@@ -166,6 +169,37 @@ class Round:
             given.result()
         wait_for(lambda: ctl(alpha, "undelete", name), deadline_s=120)
         self.tidy_up()
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Rename a volume beside a fault. It must keep its snapshots and its backups."""
+        alpha = self._nodes.all[0]
+        store = str(self._nodes.folder / "store")
+        backup_id = ctl(alpha, "backup", "create", name, store)["id"]
+        snapshots = _snapshot_ids(alpha, name)
+        node = self._dice.choice(self._nodes.all)
+        words = ("rename", name, new_name)
+        with ThreadPoolExecutor() as pool:
+            given = pool.submit(self.give, node, self._dice.uniform(0, 2), words)
+            self.strike(may_wipe=False)
+            given.result()
+        wait_all_up(self._nodes.all)
+        assert len(listed(alpha).keys() & {name, new_name}) == 1
+        wait_for(lambda: ctl(alpha, *words), deadline_s=120)
+        assert _snapshot_ids(alpha, new_name) >= snapshots
+        backups = ctl(alpha, "backup", "list", store)["backups"]
+        assert [each["volume"] for each in backups if each["id"] == backup_id] == [new_name]
+
+    def rename_and_back(self, name: str, ledgers: dict[str, Ledger]) -> None:
+        """Rename a volume, let another one have its name for a while, and rename it back."""
+        alpha = self._nodes.all[0]
+        self.rename(name, RENAMED)
+        nodes = ",".join(listed(alpha, RENAMED)["nodes"][:2])
+        wait_for(lambda: ctl(alpha, "create", name, "4MiB", f"--nodes={nodes}"), deadline_s=120)
+        ctl(alpha, "snapshot", "create", name, "first")
+        blank = Ledger(1024, block_bytes=4096)
+        judge(self._nodes, ledgers | {RENAMED: ledgers[name], name: blank})
+        ctl(alpha, "delete", name, "--purge", "--confirm", name)
+        self.rename(RENAMED, name)
 
     def lose_and_restore(self, name: str) -> None:
         """Erase every copy of a volume but its backup, and restore that beside a fault."""
@@ -324,6 +358,9 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 judge(nodes, ledgers)
                 ledgers[VOLUMES[1]] = Ledger(1024, seed=seed + number + 1, block_bytes=4096)
                 this.create_degraded(VOLUMES[1], ledgers[VOLUMES[1]])
+            if random.Random(f"{seed}/{number}/rename").random() < RENAMED_SHARE:
+                judge(nodes, ledgers)
+                this.rename_and_back(VOLUMES[0], ledgers)
             volumes = judge(nodes, ledgers)
             done, played = done + this.done, played + 1
     counted = ", ".join(f"{n} × {what}" for what, n in sorted(done.items()))
@@ -352,6 +389,11 @@ def _update_standby(nodes: Nodes, *, is_first: bool = False) -> None:
         return nodes[wait_healthy(alpha, STANDBY)["primary"]].volume(STANDBY)["standby"]["backup"]
 
     wait_for(lambda: held() == made["id"], deadline_s=120)
+
+
+def _snapshot_ids(node: ClusterNode, name: str) -> set[str]:
+    snapshots = ctl(node, "snapshot", "list", name)["snapshots"]
+    return {each["id"] for each in snapshots if each["kind"] == "operator"}
 
 
 def _client(nodes: Nodes, name: str, ledger: Ledger, seed: int) -> RestingClient:

@@ -36,6 +36,8 @@ class Answer:
     is_degraded: bool = False
     #: Since all its replicas were last in sync, it has served on an operator's word, or may have.
     is_forced: bool = True
+    #: What it does apart from serving clients, such as "a backup reads it". Otherwise "".
+    activity: str = ""
 
 
 #: By node. None for a node that has not answered.

@@ -130,8 +130,8 @@ def of_creation(
 
 def _primary_of(view: ClusterView, volume: VolumeEntry) -> tuple[str, ReplicaReport] | None:
     """Return the one node that reports serving a volume, with that report."""
-    nodes = view.primaries_of(volume)
-    return (nodes[0], view.reports[nodes[0]].replicas[volume.name]) if len(nodes) == 1 else None
+    found = list(view.serving_reports(volume).items())
+    return found[0] if len(found) == 1 else None
 
 
 def _of_sync(view: ClusterView, volume: VolumeEntry, nodes: Iterable[str]) -> Iterator[Lag]:
@@ -169,6 +169,35 @@ def of_revival(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     else:
         lags = [each for each in of_creation(view, first_only) if not each.is_unconfirmed]
         yield from lags or [Lag(volume.nodes[0], "it brings the replica back")]
+
+
+def of_rename(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
+    """Yield what is left until each replica runs under the new name, and the volume is served.
+
+    While its failover is paused, no node becomes primary by itself.
+    """
+    name = volume.name
+    reports = {each.node: view.report_of(name, each) for each in volume.replicas}
+    started = {node: each for node, each in reports.items() if each and each.name == name}
+    for node, report in reports.items():
+        if not view.is_up(node):
+            yield _down(node, "renames its replica")
+        elif report is None:
+            yield Lag(node, f"it has not started {name} yet")
+        elif node not in started:
+            yield _troubled(node, report, f"it renames {report.name} to {name}")
+        elif not report.is_in_sync and not report.is_follower:
+            yield _ended(_troubled(node, report, f"{name} is not in sync yet"), report)
+        else:
+            yield from _of_heartbeat(view, node)
+    if len(started) < len(reports) or any(each.is_failover_paused for each in started.values()):
+        return
+    if not view.primaries_of(volume):
+        first = volume.nodes[0]
+        yield _ended(Lag(first, f"no node serves {name} yet"), started[first])
+    elif volume.has_three:
+        yield from _of_sync(view, volume, volume.nodes)
+    yield from _of_readiness(started)
 
 
 def of_deletion(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:

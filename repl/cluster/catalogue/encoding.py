@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 
 from repl.cluster.catalogue.entries import (
     FORMAT_VERSION,
+    RENAMED_FORMAT,
     THREE_REPLICAS_FORMAT,
     Entry,
     Horizon,
@@ -26,7 +27,7 @@ from repl.system.typed_json import JsonReader, Mismatch
 T = TypeVar("T")
 _READER = JsonReader()
 #: The formats of a volume's entry, and of a file that contains such entries.
-VOLUME_FORMATS: Final = (FORMAT_VERSION, THREE_REPLICAS_FORMAT)
+VOLUME_FORMATS: Final = (FORMAT_VERSION, THREE_REPLICAS_FORMAT, RENAMED_FORMAT)
 
 
 class Unreadable(ValueError):
@@ -35,8 +36,8 @@ class Unreadable(ValueError):
 
 def encode(record: Any, version: int = FORMAT_VERSION) -> str:
     """Return a dataclass as ASCII text."""
-    if isinstance(record, VolumeEntry) and record.has_three:
-        version = THREE_REPLICAS_FORMAT
+    if isinstance(record, VolumeEntry):
+        version = record.format
     fields = dataclasses.asdict(record) | {"format": version}
     return json.dumps(fields, default=lambda member: member.value, separators=(",", ":"))
 
@@ -66,6 +67,7 @@ def decode_entry(key: str, text: str) -> Entry:
     if isinstance(entry, VolumeEntry):
         nodes = [each.node for each in entry.placed]
         names += [*nodes, *(each.replica.node for each in entry.retired)]
+        names += [each.name for each in entry.former_names]
         is_move = entry.move is None or entry.move.leaving in entry.nodes
         is_set = len(entry.replicas) in (2, 3) and len(set(nodes)) == len(nodes)
         is_placed = all(each.id and each.backing.startswith("/") for each in entry.placed)

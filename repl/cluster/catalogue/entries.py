@@ -15,9 +15,13 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, ClassVar, Final, TypeVar
 
+from repl.messages.fates import FormerName
+
 FORMAT_VERSION: Final = 1
 #: The format of whatever has an entry with three replicas, so that release 0.4 leaves it alone.
 THREE_REPLICAS_FORMAT: Final = 2
+#: The same for a renamed volume, whose replicas an older release would not find.
+RENAMED_FORMAT: Final = 3
 #: An order on a stray raises its counter to a multiple of this, which outranks even a tombstone.
 #: A field would not do, because release 0.3 would drop it.
 COUNTER_LEAP: Final = 1 << 32
@@ -254,6 +258,8 @@ class VolumeEntry:
     #: With three replicas, in a move or a shrink: the node that the others no longer replicate
     #: with. While it is "", a newcomer waits.
     excluded: str = ""
+    #: Each name that a rename has taken from it, once. The first is the one it was made with.
+    former_names: tuple[FormerName, ...] = ()
     counter: int = 0
     nonce: int = 0
 
@@ -270,6 +276,28 @@ class VolumeEntry:
     def has_three(self) -> bool:
         """Whether it has three replicas, of which one may be blank or about to go."""
         return len(self.replicas) == 3
+
+    @property
+    def format(self) -> int:
+        """The version of the format in which it is stored."""
+        if self.former_names:
+            return RENAMED_FORMAT
+        return THREE_REPLICAS_FORMAT if self.has_three else FORMAT_VERSION
+
+    @property
+    def renamed_s(self) -> int:
+        """When it was last renamed, or 0. It grows with each rename, whatever the clocks say."""
+        return max((each.until_s for each in self.former_names), default=0)
+
+    @property
+    def previous_name(self) -> str:
+        """Its name before the last rename, or ""."""
+        names = (each.name for each in self.former_names if each.until_s == self.renamed_s)
+        return next(names, "")
+
+    def has_had(self, name: str) -> bool:
+        """Return whether this is its name, or a former one."""
+        return name == self.name or any(each.name == name for each in self.former_names)
 
     @property
     def wanted_replicas(self) -> int:
@@ -355,11 +383,15 @@ def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
 
     Without `born_s`, a live volume would lie behind the horizon. Without `provenance`, a spared
     replica would expire. Without `owner`, Proxmox would no longer find a guest's disk.
+    The later rename counts too, because a restored etcd must not take a name back.
     """
     best, born_s = newer(one, other), max(one.born_s, other.born_s)
     pvc_counter, pvc = max((one.pvc_counter, one.pvc), (other.pvc_counter, other.pvc))
     if best.provenance is None and (provenance := one.provenance or other.provenance):
         best = replace(best, provenance=provenance)
+    renamed = max(one, other, key=lambda each: (each.renamed_s, each.name))
+    if (best.renamed_s, best.name) != (renamed.renamed_s, renamed.name) and renamed.former_names:
+        best = replace(best, name=renamed.name, former_names=renamed.former_names)
     labelled = max(one, other, key=lambda each: (each.owner_counter, each.owner))
     if (best.owner_counter, best.owner) != (labelled.owner_counter, labelled.owner):
         best = replace(best, owner=labelled.owner, owner_counter=labelled.owner_counter)

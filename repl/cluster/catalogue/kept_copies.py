@@ -101,7 +101,7 @@ def with_name(view: ClusterView, inventories: Inventories, name: str) -> list[Ke
             found += [_answered(view, node, each) for each in inventory.kept]
             continue
         obstacle = _why_silent(view, inventories, node)
-        for kept in (each.kept for each in view.reports[node].wastebasket):
+        for kept in view.kept_on(node):
             unmounted = Obstacle.UNMOUNTED if kept.worth is Worth.MISSING else None
             found.append(KeptCopy(node, kept, obstacle=obstacle or unmounted))
     return [each for each in found if each.kept.name == name]

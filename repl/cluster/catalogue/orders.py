@@ -78,6 +78,8 @@ def find(view: ClusterView, name: str, entry_id: int = 0) -> VolumeEntry:
     volume = view.catalogue.volumes.get(entry_id) if entry_id else view.catalogue.named(name)
     if volume is not None and volume.name == name and not volume.is_deleted:
         return volume
+    if volume is not None and volume.has_had(name) and not volume.is_deleted:
+        raise _renamed(name, volume)
     if entry_id:
         what = f"The cluster has no volume {name} with the id {entry_id:016x}."
         raise NoSuchThing(what, "it may have been deleted meanwhile", "replctl list")
@@ -85,7 +87,31 @@ def find(view: ClusterView, name: str, entry_id: int = 0) -> VolumeEntry:
         why = f"it is defined in the files of {' and '.join(holders)}"
         what = f"{name} is not in the catalogue."
         raise Refused(what, why, f"replctl import {name}", code="NOT_IN_CATALOGUE")
+    if renamed := [each for each in view.catalogue.live if each.has_had(name)]:
+        raise _renamed(name, max(renamed, key=lambda each: each.renamed_s))
     raise NoSuchThing(f"The cluster has no volume {name}.", "", "replctl list")
+
+
+def _renamed(name: str, volume: VolumeEntry) -> NoSuchThing:
+    why = f"it was renamed to {volume.name}"
+    return NoSuchThing(f"The cluster has no volume {name}.", why, f"replctl list {volume.name}")
+
+
+def require_released(view: ClusterView, name: str, what: str) -> None:
+    """Refuse a name under which a node still has a replica of a renamed volume.
+
+    what: the first sentence of the refusal.
+    """
+    for volume in view.catalogue.live:
+        if volume.name == name or not volume.has_had(name):
+            continue
+        for replica in volume.replicas:
+            report = view.last_report_of(volume.name, replica)
+            is_removed = view.state_of(replica.node) is NodeState.REMOVED
+            if report is not None and report.name == name and not is_removed:
+                why = f"{replica.node} has not finished the rename of {name} to {volume.name}"
+                advice = f"wait for that, or choose another name:  replctl list {volume.name}"
+                raise Refused(what, why, advice, code="VOLUME_BUSY")
 
 
 def in_files(view: ClusterView, name: str) -> list[str]:
@@ -104,6 +130,7 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
     if holders := in_files(view, name):
         why = f"the files of {' and '.join(holders)} have a volume of that name"
         raise Refused(f"Cannot create {name}.", why, "choose another name", code="VOLUME_EXISTS")
+    require_released(view, name, f"Cannot create {name}.")
     creation = order.creation
     _require_filesystem(name, settings, creation)
     volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=creation)

@@ -15,6 +15,7 @@ from repl.cluster.catalogue import (
 )
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport, primaries_among
+from repl.cluster.catalogue.wastebasket import with_present_name
 from repl.messages import pvc
 
 _LEVELS: Final = ("critical", "degraded", "ok")
@@ -57,7 +58,7 @@ def _of_stray(entry: VolumeEntry) -> dict[str, Any]:
 def _of_wastebaskets(view: ClusterView) -> list[dict[str, Any]]:
     found = [
         {
-            "name": each.kept.name,
+            "name": with_present_name(each.kept, view.catalogue).name,
             "id": f"{each.kept.entry_id:016x}",
             "copy_id": f"{each.kept.id:016x}",
             "pvc": pvc.to_json(each.kept.pvc),

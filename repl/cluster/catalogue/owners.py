@@ -1,7 +1,8 @@
 """The owner's label: the name by which another system, such as Proxmox, knows a volume.
 
-A volume's own name never changes, but its label can. Only the owner gives the text a meaning. The
-catalogue makes sure that a label names at most one volume, so that the owner can look it up.
+A volume with a label keeps its own name, but the label can change. Only the owner gives the text a
+meaning. The catalogue makes sure that a label names at most one volume, so that the owner can look
+it up.
 """
 
 from __future__ import annotations

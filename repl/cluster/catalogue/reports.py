@@ -15,7 +15,7 @@ from repl.cluster.catalogue.entries import (
     Trouble,
     VolumeEntry,
 )
-from repl.cluster.catalogue.wastebasket import Kept
+from repl.cluster.catalogue.wastebasket import Kept, with_present_name
 from repl.config import disk_marks
 
 #: A node counts as down when its heartbeat has not changed for this long.
@@ -26,8 +26,10 @@ LATE_AFTER_S: Final = 6.0
 UNLISTED: Final = "unlisted"
 #: The `feature_level` from which a node runs volumes with three replicas.
 THREE_REPLICAS_LEVEL: Final = 2
+#: The one from which it follows a rename.
+RENAME_LEVEL: Final = 3
 #: What a node of this release reports as its `feature_level`.
-FEATURE_LEVEL: Final = THREE_REPLICAS_LEVEL
+FEATURE_LEVEL: Final = RENAME_LEVEL
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,8 +291,33 @@ class ClusterView:
 
     def report_of(self, name: str, replica: PlacedReplica) -> ReplicaReport | None:
         """Return the current state of a replica; None if its node is down or does not have it."""
-        found = self.reports[replica.node].replicas.get(name) if self.is_up(replica.node) else None
-        return found if found is not None and found.replica_id == replica.id else None
+        return self.last_report_of(name, replica) if self.is_up(replica.node) else None
+
+    def last_report_of(self, name: str, replica: PlacedReplica) -> ReplicaReport | None:
+        """Return a replica as its node has last reported it, however long ago.
+
+        If that node has yet to follow a rename, the report has a former name of the volume.
+        """
+        report = self.reports.get(replica.node)
+        if report is None:
+            return None
+        found = report.replicas.get(name)
+        if found is not None and found.replica_id == replica.id:
+            return found
+        for former in self._former_names.get(name, ()):
+            found = report.replicas.get(former)
+            if found is not None and found.replica_id == replica.id:
+                return found
+        return None
+
+    @cached_property
+    def _former_names(self) -> Mapping[str, list[str]]:
+        """By name: the former names of the volumes that have it, or were deleted with it."""
+        found: dict[str, list[str]] = {}
+        for volume in self.catalogue.volumes.values():
+            for each in volume.former_names:
+                found.setdefault(volume.name, []).append(each.name)
+        return found
 
     def is_blocked(self, volume: VolumeEntry) -> bool:
         """Return whether the primary reports that the volume's move or switch does not go on."""
@@ -311,6 +338,11 @@ class ClusterView:
         levels = {node: report.feature_level for node, report in self.reports.items()}
         return [node for node in nodes if levels.get(node, 0) < THREE_REPLICAS_LEVEL]
 
+    def lacking_renames(self, nodes: Iterable[str]) -> list[str]:
+        """Return those of these nodes that have not reported a release that follows a rename."""
+        levels = {node: report.feature_level for node, report in self.reports.items()}
+        return [node for node in nodes if levels.get(node, 0) < RENAME_LEVEL]
+
     def keepers(self) -> list[str]:
         """Return the nodes whose wastebaskets count: all but those that are removed and down."""
         nodes = sorted(self.reports)
@@ -318,13 +350,22 @@ class ClusterView:
 
     def kept(self) -> list[tuple[str, Kept]]:
         """Return each kept replica with its node, by the last report of a node that is down."""
-        reports = [(node, self.reports[node]) for node in self.keepers()]
-        return [(node, each.kept) for node, report in reports for each in report.wastebasket]
+        return [(node, kept) for node in self.keepers() for kept in self.kept_on(node)]
+
+    def kept_on(self, node: str) -> list[Kept]:
+        """Return a node's kept replicas. One that is down may have missed a rename."""
+        reports = self.reports[node].wastebasket
+        return [with_present_name(each.kept, self.catalogue) for each in reports]
 
     def primaries_of(self, volume: VolumeEntry) -> list[str]:
         """Return the nodes that report serving a volume."""
         replicas = volume.named_replicas
         return primaries_among({each.node: self.report_of(volume.name, each) for each in replicas})
+
+    def serving_reports(self, volume: VolumeEntry) -> dict[str, ReplicaReport]:
+        """Return the reports of `primaries_of`, by their nodes."""
+        reports = {each.node: self.report_of(volume.name, each) for each in volume.named_replicas}
+        return {node: found for node in primaries_among(reports) if (found := reports[node])}
 
     @cached_property
     def _promised(self) -> Mapping[str, Mapping[str, int]]:
@@ -353,9 +394,7 @@ class ClusterView:
 
     def _is_held(self, name: str, replica: PlacedReplica) -> bool:
         """Return whether the last report of a replica's node lists it, however old that is."""
-        report = self.reports.get(replica.node)
-        found = report.replicas.get(name) if report else None
-        return found is not None and found.replica_id == replica.id
+        return self.last_report_of(name, replica) is not None
 
     def disks_of(self, node: str) -> tuple[DiskReport, ...]:
         if (report := self.reports.get(node)) is None:

@@ -260,8 +260,7 @@ def surplus(view: ClusterView, volume: VolumeEntry, report: ReplicaReport | None
     if volume.excluded and volume.move is None:
         return volume.excluded
     if report is None:
-        reports = (view.reports[node].replicas[volume.name] for node in view.primaries_of(volume))
-        report = next(reports, None)
+        report = next(iter(view.serving_reports(volume).values()), None)
     if report is None or not report.members:
         return ""
     primary = report

@@ -89,6 +89,7 @@ def already_back(view: ClusterView, order: Undelete) -> VolumeEntry | None:
         why = f"the cluster has a volume named {order.new_name}"
         advice = f"give it another name:  {_under_another_name(order)}"
         raise Refused(what, why, advice, code="VOLUME_EXISTS")
+    orders.require_released(view, order.new_name, what)
     return None
 
 

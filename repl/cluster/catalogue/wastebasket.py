@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from repl.cluster.catalogue.entries import Catalogue, PlacedReplica, VolumeEntry
@@ -100,6 +100,14 @@ def worth_of(
     if not final_generation:
         return Worth.UNKNOWN
     return Worth.CURRENT if final_generation in whole_generations else Worth.OLDER
+
+
+def with_present_name(kept: Kept, catalogue: Catalogue) -> Kept:
+    """Return a kept replica as it is shown and asked for. Its files keep the name they had."""
+    entry = catalogue.volumes.get(kept.entry_id)
+    if entry is None or not entry.former_names:
+        return kept
+    return replace(kept, name=entry.name)
 
 
 def is_purged(kept: Kept, catalogue: Catalogue) -> bool:

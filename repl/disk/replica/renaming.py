@@ -41,14 +41,19 @@ def take_metadata(state_dir: str, name: str, backing: Backing) -> str:
     if file is None:
         return ""
     with contextlib.closing(file):
-        metadata = Metadata.load(file, body.volume, file.path).metadata
-        metadata.set_volume(name)
-        metadata.carry_out(metadata.prepare(Commit(OPENING_COMMIT, metadata.record)))
+        store_name(file, body.volume, name)
         _move_undo_files(folder_of(state_dir, former), folder_of(state_dir, name))
         with contextlib.suppress(FileNotFoundError):
             _rename(digests_path(state_dir, former), digests_path(state_dir, name))
         _rename(file.path, metafile.metadata_path(state_dir, name))
     return former
+
+
+def store_name(file: metafile.DiskMetadataFile, former: str, name: str) -> None:
+    """Durably replace the volume's name inside locked metadata. Raises OSError and ReplError."""
+    metadata = Metadata.load(file, former, file.path).metadata
+    metadata.set_volume(name)
+    metadata.carry_out(metadata.prepare(Commit(OPENING_COMMIT, metadata.record)))
 
 
 def _bodies(state_dir: str) -> dict[str, Body]:

@@ -114,6 +114,10 @@ CODES = {
         remedy="To erase one kept copy, pass its id from `replctl list --deleted`. To erase the "
         "volume itself, leave `--id` out.",
     ),
+    "VOLUME_OWNED": Code(
+        error="Kubernetes or Proxmox knows the volume by its name, so it is not renamed.",
+        remedy="Copy it under the new name, or remove its claim or label once that is unused.",
+    ),
     "KEPT_YIELDED": Code(
         event=("warning", "A replica in the wastebasket was erased early, for its room."),
         remedy="To keep deleted volumes for the whole of `keep_deleted`, add room.",

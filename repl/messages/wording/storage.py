@@ -136,6 +136,6 @@ CODES = {
         remedy="Wait for the resync with `replctl wait VOL --for in-sync`.",
     ),
     "VOLUME_RENAMED": Code(
-        event=("info", "The volume has taken over the metadata of its former name.")
+        event=("info", "The replica's files have got the new name of their volume.")
     ),
 }

@@ -281,10 +281,14 @@ class SupervisedVolumes:
         """Return the volume's local block device, if it has one."""
         return attachment_of(self._run, name)
 
-    async def forget(self, name: str) -> None:
-        """Forget a stopped volume, and leave its files as they are."""
+    async def forget(self, name: str, *, is_renamed: bool = False) -> None:
+        """Forget a stopped volume, and leave its replica's files as they are.
+
+        is_renamed: it starts again under another name, and needs what is known of its backups.
+        """
         await self[name].backups.close()
-        await self[name].backups.memory.forget()
+        if not is_renamed:
+            await self[name].backups.memory.forget()
         await self[name].lifecycle.retire()
         # etcd keeps the volume's record, because the peer may still need it. Its key is the
         # volume's random id, so it is in the way of no later volume.

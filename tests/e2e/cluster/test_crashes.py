@@ -135,6 +135,27 @@ class Undelete(Order):
         return ("undelete", "db", f"--from={parties[0]}"), parties
 
 
+class Rename(Order):
+    writing = contextlib.nullcontext
+    is_forwarded = True
+
+    def prepare(self, run):
+        if not self.ledgers:
+            self.pair_of()
+            with Order.writing(self) as client:
+                client.wait_acknowledged(50)
+            ctl(self.asked, "snapshot", "create", "db", "then")
+        (name,) = self.ledgers
+        parties = self.pair_of(name)
+        self.ledgers = {f"db{run}": self.ledgers[name]}
+        return ("rename", name, f"db{run}"), parties
+
+    def check(self, volumes):
+        ((name, volume),) = volumes.items()
+        (snapshot,) = ctl(self.asked, "snapshot", "list", name)["snapshots"]
+        assert sorted(snapshot["nodes"]) == sorted(volume["nodes"])
+
+
 class Import(Order):
     def prepare(self, _run):
         for node, peer in (("alpha", "beta"), ("beta", "alpha")):
@@ -177,7 +198,7 @@ def run_with_crash(order, words, victim, steps):
     return step
 
 
-@pytest.mark.parametrize("kind", [Create, Copy, Set, Move, Drain, Delete, Undelete, Import])
+@pytest.mark.parametrize("kind", [Create, Copy, Set, Move, Drain, Delete, Undelete, Rename, Import])
 def test_a_command_takes_effect_whoever_loses_power_at_whichever_step(kind):
     with ClusterLab.make(can_step=True) as lab:
         order, runs, struck = kind(lab), itertools.count(1), []

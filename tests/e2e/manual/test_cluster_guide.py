@@ -117,7 +117,7 @@ def test_manual_leads_through_the_life_of_a_volume():
         assert (volume["nodes"], volume["in_sync"]) == (["alpha", "beta"], True)
         site.run("alpha", "replctl wait db --for services --timeout 60; grep first /srv/db/file")
 
-        site.follow(page, "Delete a volume")
+        site.follow(page, "Rename a volume", "Delete a volume")
         assert list(listed(site, "volumes")) == ["r0"]
         for name in NODES:
             site.run(name, "! mountpoint /srv/db")

@@ -28,6 +28,10 @@ FORMAT_OF_0_4: Final = 1
 WAIT_S: Final = 1.0
 
 
+def path_of(state_dir: str, volume: str) -> Path:
+    return Path(state_dir, "backups", f"{volume}.json")
+
+
 class Memory:
     """The file that keeps what is known of one volume's backups across a restart.
 
@@ -38,7 +42,7 @@ class Memory:
         self, state_dir: str, volume: str, entry_id: int, tracker: Tracker, keep_log: KeepLog
     ) -> None:
         self._entry_id = entry_id
-        self._path = Path(state_dir, "backups", f"{volume}.json")
+        self._path = path_of(state_dir, volume)
         self._tracker = tracker
         self._keep_log = keep_log
         #: The findings and the number of changes of `keep` that the file has.

@@ -59,11 +59,22 @@ class Inquiry:
         return dict(zip(asked, found, strict=True))
 
     async def _answer(self, volume: VolumeEntry, node: str) -> Answer | None:
+        """Ask by the volume's name, and then by its former ones, which the node may still use."""
+        formers = sorted(volume.former_names, key=lambda each: -each.until_s)
+        names = [each.name for each in formers]
+        # The node may get from the former name to the new one between two questions.
+        for name in (volume.name, *names, volume.name) if names else (volume.name,):
+            answer = await self._answer_by_name(volume, node, name)
+            if answer is None or answer.report is not None:
+                return answer
+        return Answer()
+
+    async def _answer_by_name(self, volume: VolumeEntry, node: str, name: str) -> Answer | None:
         try:
             if node == self._node:
-                status = await self._local.volume_here(volume.name)
+                status = await self._local.volume_here(name)
             else:
-                status = await self._remote.volume(node, volume.name, ANSWER_TIMEOUT_S)
+                status = await self._remote.volume(node, name, ANSWER_TIMEOUT_S)
         except ReplError as error:
             return Answer() if error.code == "NO_SUCH_VOLUME" else None
         return reporting.answer_of(status, node, volume)

@@ -204,9 +204,10 @@ class Member:
         entry = self.copy.catalogue.named(name)
         origin = entry.origin if entry is not None else 0  # that volume may have had another name
         kept = [e for e in report.wastebasket if e.kept.name == name or e.kept.entry_id == origin]
+        names = {name, *(each.name for each in entry.former_names)} if entry else {name}
         return replace(
             report,
-            replicas={key: each for key, each in report.replicas.items() if key == name},
+            replicas={key: each for key, each in report.replicas.items() if key in names},
             wastebasket=tuple(kept),
         )
 
@@ -632,7 +633,8 @@ class Member:
         reconciler = self._reconciler
 
         def without(view: ClusterView) -> VolumeEntry | None:
-            entry, held = view.catalogue.current(volume), reconciler.held.get(volume.name)
+            entry = view.catalogue.current(volume)
+            held = reconciler.held_of(entry)
             if not reconciler.is_settled:
                 return None
             held_id = reconciler.replica_of(held).id if held else 0
@@ -667,7 +669,9 @@ class Member:
 
     def _entry_of(self, view: ClusterView, name: str) -> VolumeEntry | None:
         held = self._reconciler.held.get(name)
-        return None if held is None else view.catalogue.volumes.get(held.id)
+        entry = None if held is None else view.catalogue.volumes.get(held.id)
+        # A replica that has yet to follow a rename runs with an outdated entry.
+        return entry if entry is not None and entry.name == name else None
 
     def _decide(self, view: ClusterView, name: str, primary: Primary | None) -> VolumeEntry | None:
         entry = self._entry_of(view, name)

@@ -2,7 +2,7 @@
 
 An entry is stored before it takes effect, so a restart never goes back behind what has run. A
 replica stops only for its volume's tombstone, or because its own id is retired. It then goes into
-the wastebasket.
+the wastebasket. For a rename it stops, and starts again once its files have the new name.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import contextlib
 import os
 import time
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
-from repl.cluster.catalogue import degraded, forgetting, keys
+from repl.cluster.catalogue import degraded, forgetting, keys, renaming
 from repl.cluster.catalogue.encoding import Unreadable
 from repl.cluster.catalogue.entries import Catalogue, PlacedReplica, Trouble, VolumeEntry
 from repl.config.addresses import parse_address
@@ -25,6 +25,7 @@ from repl.messages.errors import ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue import disks, removal, stored
 from repl.node.supervisor.catalogue.copy import Copy
+from repl.node.supervisor.catalogue.renamed_files import rename_files
 from repl.node.supervisor.catalogue.reporting import accepting
 from repl.node.supervisor.catalogue.stored import Stored
 from repl.node.supervisor.reload.reloader import Reloader
@@ -72,7 +73,11 @@ class Reconciler:
         #: The catalogue that `held` follows, and the replicas that are put away.
         self._followed: Catalogue | None = None
         self._gone: set[int] = set()
-        self._removing: set[str] = set()
+        #: The names of the replicas that a task is stopping, for their removal or their rename.
+        self._stopping: set[str] = set()
+        #: See `Stored.file_names`. `_renamed` has those of its keys whose files are done.
+        self._file_names: dict[str, str] = {}
+        self._renamed: set[str] = set()
         #: By volume id: the `snapshot_dir` with which it ran. Its entry may have a pending one.
         self._snapshot_dirs: dict[int, str] = {}
         self._retry_s: dict[str, float] = {}
@@ -93,6 +98,7 @@ class Reconciler:
             self.state_id = found.state_id or self.state_id
             self.copy.catalogue = Catalogue().merged([found.horizon, *found.nodes, *found.volumes])
             self.held = {each.name: each for each in found.held}
+            self._file_names = dict(found.file_names)
         wanted = await self._wanted({})
         self._reloader.set_catalogue(self._settings_of(wanted), self._peers())
         self._volumes.declare(self._reloader.config)
@@ -112,6 +118,12 @@ class Reconciler:
         assert replica is not None
         return replica
 
+    def held_of(self, volume: VolumeEntry) -> VolumeEntry | None:
+        """Return the entry that this node holds for a volume. It may have a former name."""
+        names = (volume.name, *(each.name for each in volume.former_names))
+        found = (self.held[name] for name in names if name in self.held)
+        return next((each for each in found if each.id == volume.id), None)
+
     def is_doomed(self, held: VolumeEntry) -> bool:
         """Return whether the catalogue has deleted the volume, or retired this very replica."""
         catalogue, replica = self.copy.catalogue, self.replica_of(held)
@@ -126,11 +138,15 @@ class Reconciler:
 
     async def step(self) -> None:
         """Store what is new, apply it, and begin the removals that are due."""
+        await self._take_new_names()
         catalogue, troubles = self.copy.catalogue, dict[str, Trouble]()
-        held = self._next_held(catalogue, troubles)
-        if not await self._store(catalogue, held):
+        file_names = {n: old for n, old in self._file_names.items() if n not in self._renamed}
+        held = self._next_held(catalogue, file_names, troubles)
+        if not await self._store(catalogue, held, file_names):
             return
         self.held, self._followed = held, catalogue
+        self._file_names = file_names
+        self._renamed &= file_names.keys()
         self._gone &= {self.replica_of(each).id for each in held.values()}
         for by_name in (self.counters, self._retry_s):
             for name in by_name.keys() - held.keys():
@@ -139,23 +155,34 @@ class Reconciler:
             await self._apply(troubles)
         for name, entry in self.held.items():
             if self.is_doomed(entry):
-                self._start_removal(name, entry)
-                troubles |= {name: self.troubles[name]} if name in self.troubles else {}
+                self._start_stopping(name, self._remove)
+            elif self.is_running(name) and self._new_name_of(entry):
+                self._start_stopping(name, self._stop_for_rename)
+            else:
+                continue
+            if name in self.troubles:
+                troubles[name] = self.troubles[name]
         self.troubles = troubles
 
     def _next_held(
-        self, catalogue: Catalogue, troubles: dict[str, Trouble]
+        self, catalogue: Catalogue, file_names: dict[str, str], troubles: dict[str, Trouble]
     ) -> dict[str, VolumeEntry]:
         config = self._reloader.config
         held = {n: e for n, e in self.held.items() if self.replica_of(e).id not in self._gone}
+        names = {each.id: name for name, each in held.items()}
         for entry in catalogue.live:
             name, replica, old = entry.name, entry.replica_on(self._node), held.get(entry.name)
             if replica is None:
                 continue
+            if (former := names.get(entry.id, name)) != name:
+                self._note_why_not_renamed(entry, held[former], old, troubles)
+                continue
+            if name in file_names.values():  # a renamed volume's files may still have this name
+                continue
             if old is not None and self.replica_of(old).id != replica.id:
                 if not self.is_doomed(old) and old.id == entry.id:
                     troubles[name] = _other_replica(name, self._node)
-                elif not self.is_doomed(old):
+                elif not self._is_leaving(old):
                     troubles[name] = _same_name(name, "another volume of the catalogue")
             elif (
                 old is None
@@ -181,10 +208,14 @@ class Reconciler:
         settings = {k: v for k, v in entry.settings.items() if k not in refused} | kept
         return replace(entry, settings=settings)
 
-    async def _store(self, catalogue: Catalogue, held: dict[str, VolumeEntry]) -> bool:
+    async def _store(
+        self, catalogue: Catalogue, held: dict[str, VolumeEntry], file_names: dict[str, str]
+    ) -> bool:
         volumes = *catalogue.volumes.values(), *catalogue.strays.values()
         nodes = tuple(catalogue.nodes.values())
-        new = Stored(nodes, volumes, tuple(held.values()), catalogue.horizon, self.state_id)
+        new = Stored(
+            nodes, volumes, tuple(held.values()), catalogue.horizon, self.state_id, file_names
+        )
         if new != self._stored:
             try:
                 # No time limit: a late write would replace a newer file.
@@ -241,6 +272,9 @@ class Reconciler:
                     continue
             try:
                 if not self.is_running(name) and not self.is_doomed(entry):
+                    await self._rename_files(entry)
+                    if name in self._stopping or self._new_name_of(entry):
+                        continue
                     await self._bring_back(entry)
                     await disks.require_place(self._reloader.config, name, self.replica_of(entry))
             except (ReplError, OSError) as error:
@@ -284,14 +318,92 @@ class Reconciler:
                 async with asyncio.timeout(RETRY_PAUSE_S):
                     await file_work.run(os.makedirs, directory, 0o755, True)
 
+    # Renaming.
+
+    def _new_name_of(self, held: VolumeEntry) -> str | None:
+        """Return the volume's name, if the replica has another and that one is free here."""
+        if self.copy.catalogue.current(held).name == held.name:
+            return None
+        taken = renaming.names_in_use(self.held, self._file_names, self._reloader.config.volumes)
+        return renaming.new_name_of(self.copy.catalogue, held, self._node, taken)
+
+    def _is_leaving(self, held: VolumeEntry) -> bool:
+        """Return whether a replica is to give up its name."""
+        return self.is_doomed(held) or self.copy.catalogue.current(held).name != held.name
+
+    async def _take_new_names(self) -> None:
+        """Hold each stopped replica of a renamed volume under the new name, before a file moves.
+
+        Both names stay taken until the stored catalogue says that the files are done.
+        """
+        for name in [name for name, each in self.held.items() if self._new_name_of(each)]:
+            async with self._reloader.paused():  # nothing may start the replica meanwhile
+                new_name = self._new_name_of(self.held[name])
+                is_busy = self.is_running(name) or name in self._stopping
+                if new_name is None or is_busy or name in self._file_names:
+                    continue
+                held = dict(self.held)
+                held[new_name] = replace(held.pop(name), name=new_name)
+                file_names = self._file_names | {new_name: name}
+                if await self._store(self.copy.catalogue, held, file_names):
+                    self.held = held
+                    self._file_names = file_names
+
+    def _note_why_not_renamed(
+        self,
+        entry: VolumeEntry,
+        held: VolumeEntry,
+        namesake: VolumeEntry | None,
+        troubles: dict[str, Trouble],
+    ) -> None:
+        """Add a trouble if a replica stays under a former name of `entry` until an operator acts.
+
+        namesake: the entry that this node holds under the new name.
+        """
+        if self.is_doomed(held):
+            return
+        if self.replica_of(held).id != self.replica_of(entry).id:
+            troubles[held.name] = _other_replica(entry.name, self._node)
+        elif entry.name in self._reloader.file_volumes:
+            troubles[held.name] = _same_name(entry.name, "a volume of this node's files")
+        elif namesake is not None and not self._is_leaving(namesake):
+            troubles[held.name] = _same_name(entry.name, "another volume of the catalogue")
+
+    async def _stop_for_rename(self, name: str, _held: VolumeEntry) -> None:
+        try:
+            await removal.stop_for_rename(self._volumes, name, BY)
+            await self.await_duty(name)  # it must not go on with a later volume of that name
+            async with self._reloader.paused():
+                await self._volumes.forget(name, is_renamed=True)
+                await self._apply({})
+        except (ReplError, OSError) as error:
+            self.troubles[name] = removal.trouble_of(name, error)
+            self._retry_s[name] = time.monotonic() + RETRY_PAUSE_S
+        self._on_change()
+
+    async def _rename_files(self, held: VolumeEntry) -> None:
+        """Give a stopped replica's files its name, unless they are known to have it."""
+        name = held.name
+        former = self._file_names.get(name)
+        if former is None or name in self._renamed:
+            return
+        await file_work.run(rename_files, self._reloader.config.node, former, held)
+        self._renamed.add(name)
+        text = f"{self._node} has renamed its replica of {former} to {name}"
+        self._volumes.emit(name, "VOLUME_RENAMED", text, former=former)
+        self._on_change()
+
     # Removing.
 
-    def _start_removal(self, name: str, held: VolumeEntry) -> None:
-        is_busy = name in self._removing or self.replica_of(held).id in self._gone
+    def _start_stopping(
+        self, name: str, work: Callable[[str, VolumeEntry], Coroutine[Any, Any, None]]
+    ) -> None:
+        held = self.held[name]
+        is_busy = name in self._stopping or self.replica_of(held).id in self._gone
         if not is_busy and time.monotonic() >= self._retry_s.get(name, 0.0):
-            self._removing.add(name)
-            task = self._tasks.start(self._remove(name, held), f"remove {name}")
-            task.add_done_callback(lambda _task: self._removing.discard(name))
+            self._stopping.add(name)
+            task = self._tasks.start(work(name, held), f"stop {name}")
+            task.add_done_callback(lambda _task: self._stopping.discard(name))
 
     async def _remove(self, name: str, held: VolumeEntry) -> None:
         replica = self.replica_of(held)
@@ -310,6 +422,7 @@ class Reconciler:
                 settings = {**held.settings, "snapshot_dir": self._snapshot_dirs[held.id]}
                 held = replace(held, settings={k: v for k, v in settings.items() if v != ""})
             async with asyncio.timeout(FILES_TIMEOUT_S * 6):
+                await self._rename_files(held)
                 await self._bring_back(held)
                 await self._wastebasket.put_away(held, entry, replica.id)
         except (ReplError, OSError) as error:

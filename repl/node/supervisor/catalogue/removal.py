@@ -1,14 +1,23 @@
-"""Stopping a volume for its deletion, or because its replica is retired."""
+"""Stopping a volume for its deletion or its rename, or because its replica is retired."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator
+from typing import Final
 
+from repl.api.status import holders_of, is_connected
 from repl.api.usage import local_use
 from repl.cluster.catalogue.entries import Trouble
-from repl.messages.errors import ReplError
+from repl.messages.errors import Refused, ReplError
+from repl.messages.fences import describe_hold
 from repl.node.supervisor.volumes import SupervisedVolumes
+
+#: In a rename, a primary waits this long for its peer to stop first.
+PEER_STOPS_S: Final = 5.0
+PEER_PAUSE_S: Final = 0.1
 
 
 @contextlib.asynccontextmanager
@@ -17,6 +26,9 @@ async def vacated(volumes: SupervisedVolumes, name: str) -> AsyncIterator[None]:
 
     After an error, also of the block, clients are admitted and the services start again.
     """
+    if name not in volumes.workers:
+        what = f"{name} has left this node, or has another name by now."
+        raise Refused(what, "another request was faster", "replctl list", code="VOLUME_BUSY")
     volume = volumes[name]
     volume.worker.is_closing = True
     try:
@@ -44,8 +56,34 @@ async def stop(volumes: SupervisedVolumes, name: str, by: str, *, is_retired: bo
     await lifecycle.stop(by, drop_clients=drops_clients)
 
 
+async def stop_for_rename(volumes: SupervisedVolumes, name: str, by: str) -> None:
+    """Stop a volume that is to start under another name. Raises ReplError while it is in use.
+
+    The primary stops last. Otherwise its peer would take over, and start the services.
+    """
+    worker = volumes[name].worker
+    worker.is_closing = True
+    until_s = time.monotonic() + PEER_STOPS_S
+    while True:
+        status = await worker.await_volume()
+        is_awaiting = status["role"] == "primary" and any(map(is_connected, status["peers"]))
+        if not is_awaiting or time.monotonic() > until_s:
+            break
+        await asyncio.sleep(PEER_PAUSE_S)
+    what = f"{name} cannot get its new name yet."
+    # A holder's device that is away for a moment would never find the volume again.
+    for holder in holders_of(status):
+        advice = f"on {holder['node']}, unmount it, or:  replctl detach {name}"
+        raise Refused(what, f"it is {describe_hold(holder['node'])}", advice, code="VOLUME_IN_USE")
+    try:
+        await stop(volumes, name, by, is_retired=False)
+    except Refused as refusal:
+        advice = f"end what uses {name} on this node. The rename then finishes by itself"
+        raise Refused(what, refusal.why, advice, code=refusal.code) from None
+
+
 def trouble_of(name: str, error: ReplError | OSError) -> Trouble:
-    """Return why a replica is not put away, or not brought back."""
+    """Return why a replica is not put away, brought back or renamed."""
     if isinstance(error, OSError):
         why = f"the files of {name} cannot be moved: {error.strerror or 'the disk hangs'}"
         return Trouble("NODE_LAGS", why, "check that disk")

@@ -207,7 +207,20 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
         is_frozen=bool(status.get("alone")),
         is_degraded=is_degraded(status),
         is_forced=status.get("is_forced", True),
+        activity=_activity_of(status),
     )
+
+
+def _activity_of(status: VolumeStatus) -> str:
+    backup = status.get("backup")
+    snapshots = status.get("snapshots")
+    if backup and backup["running"]:
+        return "a backup reads it"
+    if snapshots and snapshots["rollback"]:
+        return "a rollback or a restore writes it"
+    if status.get("snapshot_clients"):
+        return "one of its snapshots is mounted, attached or being read"
+    return "its size is changing" if status.get("growth") else ""
 
 
 def is_degraded(status: VolumeStatus) -> bool:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from repl.cluster.catalogue import encoding
 from repl.cluster.catalogue.entries import (
     FORMAT_VERSION,
-    THREE_REPLICAS_FORMAT,
     Horizon,
     NodeEntry,
     VolumeEntry,
@@ -28,6 +28,8 @@ class Stored:
     horizon: Horizon = field(default_factory=Horizon)
     #: See `NodeReport.state_id`.
     state_id: int = 0
+    #: By the name of a held volume that was renamed: the name that its files may still have.
+    file_names: Mapping[str, str] = field(default_factory=dict)
 
 
 def path_of(state_dir: str) -> Path:
@@ -44,7 +46,8 @@ def load(state_dir: str) -> Stored | None:
 
 def save(state_dir: str, stored: Stored) -> None:
     """Replace the file durably. Raises OSError."""
-    # After a downgrade, release 0.4 would run such a volume as a pair, and publish its entry.
-    has_three = any(each.has_three for each in (*stored.volumes, *stored.held))
-    text = encoding.encode(stored, THREE_REPLICAS_FORMAT if has_three else FORMAT_VERSION)
+    # After a downgrade, release 0.4 would run a volume that it does not understand, and publish
+    # its entry.
+    formats = (each.format for each in (*stored.volumes, *stored.held))
+    text = encoding.encode(stored, max(formats, default=FORMAT_VERSION))
     replace_file(path_of(state_dir), text.encode(), 0o600)

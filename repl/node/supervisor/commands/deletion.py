@@ -126,7 +126,9 @@ async def _commit(
     primary = next(iter(live.serving(answers)), "")
     async with contextlib.AsyncExitStack() as stack:
         if primary:
-            await stack.enter_async_context(_vacated(call, member, entry, primary))
+            # The primary may have yet to follow a rename.
+            running = replace(entry, name=live.reports_in(answers)[primary].name)
+            await stack.enter_async_context(_vacated(call, member, running, primary))
             answers = {**answers, **await _await_unused(member, entry, [primary])}
         if not call.is_waiting():
             raise caller_gone(commands.ClusterDelete.verb)
@@ -134,7 +136,12 @@ async def _commit(
 
         def deleted(view: ClusterView) -> VolumeEntry:
             stray = view.catalogue.strays.get(entry.id)
-            return orders.tombstone(stray or view.catalogue.current(entry), deletion)
+            current = stray or view.catalogue.current(entry)
+            if current.renamed_s != entry.renamed_s:
+                what = f"{entry.name} is not deleted."
+                why = f"it was renamed to {current.name} meanwhile"
+                raise Refused(what, why, f"replctl list {current.name}", code="VOLUME_BUSY")
+            return orders.tombstone(current, deletion)
 
         return await ordering.change(member, deleted)
 

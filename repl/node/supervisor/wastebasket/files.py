@@ -21,7 +21,7 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from repl.cluster.catalogue import encoding
 from repl.cluster.catalogue.encoding import Unreadable
@@ -83,10 +83,13 @@ def alias_of(kept: Kept) -> str:
     return f".kept-{kept.id:016x}"
 
 
-def areas_of(state_dir: str, kept: Kept, prefix: str = "") -> list[str]:
-    """Return the directories of a replica's snapshots, by default those under its alias."""
-    folder = str(kept.settings.get("snapshot_dir") or os.path.join(state_dir, "snapshots"))
-    return areas_in(folder, prefix or f"{alias_of(kept)}@")
+def areas_of(state_dir: str, kept: Kept) -> list[str]:
+    """Return the directories of a kept replica's snapshots."""
+    return areas_in(_snapshot_dir(state_dir, kept.settings), f"{alias_of(kept)}@")
+
+
+def _snapshot_dir(state_dir: str, settings: Mapping[str, Any]) -> str:
+    return str(settings.get("snapshot_dir") or os.path.join(state_dir, "snapshots"))
 
 
 def areas_in(folder: str, prefix: str) -> list[str]:
@@ -183,7 +186,7 @@ def put_away(state_dir: str, node: str, held: VolumeEntry, entry: VolumeEntry) -
         entry.pvc,
     )
     _store(state_dir, kept)
-    _move_files(state_dir, node, kept, name, alias_of(kept))
+    move_files(state_dir, node, kept.settings, name, alias_of(kept))
     rename(*paths)
 
 
@@ -201,9 +204,9 @@ def store_ancestry(state_dir: str, kept: Kept, ancestry: Ancestry) -> None:
     replace_file(path, encoding.encode(ancestry, FORMAT_VERSION).encode(), 0o600)
 
 
-def _move_files(state_dir: str, node: str, kept: Kept, old: str, new: str) -> None:
+def move_files(state_dir: str, node: str, settings: Mapping[str, Any], old: str, new: str) -> None:
     """Rename the snapshots, the digests and the undo files."""
-    for area in areas_of(state_dir, kept, f"{old}@{node}@"):
+    for area in areas_in(_snapshot_dir(state_dir, settings), f"{old}@{node}@"):
         folder, name = os.path.split(area)
         rename(area, os.path.join(folder, new + name.removeprefix(old)))
     rename(digests_path(state_dir, old), digests_path(state_dir, new))
@@ -362,7 +365,7 @@ def bring_back(state_dir: str, node: str, kept_id: int, entry: VolumeEntry) -> b
         if not os.path.exists(replica.backing):
             os.stat(kept.backing)  # its disk may not be mounted
         rename(kept.backing, replica.backing)
-        _move_files(state_dir, node, kept, alias_of(kept), entry.name)
+        move_files(state_dir, node, kept.settings, alias_of(kept), entry.name)
         _give_identity(folder, kept.name, replica.backing, entry)
         metafile.make_volumes_dir(state_dir)
         if os.path.exists(new):  # a volume of the files has left it

@@ -103,7 +103,7 @@ class Wastebasket:
         """Return `wastebasket` of the node's report."""
         return tuple(
             KeptReport(
-                replace(item.kept, settings={}),
+                replace(self._shown(item), settings={}),
                 sum(item.used_bytes.values()),
                 len(item.snapshots or ()),
                 self._trouble_of(item),
@@ -111,8 +111,11 @@ class Wastebasket:
             for item in list(self._items.values())[: 2 * rules.KEPT_MAX]
         )
 
+    def _shown(self, item: Item) -> Kept:
+        return rules.with_present_name(item.kept, self._catalogue)
+
     def _trouble_of(self, item: Item) -> Trouble | None:
-        kept = item.kept
+        kept = self._shown(item)
         if kept.worth is Worth.MISSING:
             why = f"{kept.backing} is missing on {self._name}, as if its disk were not mounted"
             return self._staying(kept, why, "mount that disk", "forgets it, if that disk is lost")
@@ -224,7 +227,8 @@ class Wastebasket:
         """Return what this node has now of the volumes with one name."""
         async with self._turn:
             await self._scan()
-            items = [each for each in self._items.values() if each.kept.name == name]
+            shown = (replace(each, kept=self._shown(each)) for each in self._items.values())
+            items = [each for each in shown if each.kept.name == name]
             held = tuple(each.id for each in self._node.held())
             return Inventory(tuple(map(files.facts_of, items)), held)
 
@@ -297,7 +301,8 @@ class Wastebasket:
 
     async def _warrant_for(self, item: Item) -> Warrant | None:
         """Return the order, or a proof of this moment. Without either, note why the item stays."""
-        kept, catalogue = item.kept, self._catalogue
+        kept = self._shown(item)
+        catalogue = self._catalogue
         if (order := rules.order_for(kept, catalogue)) is not None:
             self._troubles.pop(kept.id, None)
             return order
