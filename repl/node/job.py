@@ -66,6 +66,12 @@ def perform(client: Client, job: jobs.Job) -> dict[str, Any]:
             from repl.backup.run import back_up_for_daemon
 
             return back_up_for_daemon(client, job)
+        case jobs.ListBackups():
+            from repl.backup.access import resolve
+            from repl.backup.upkeep import newest_backups
+
+            store = resolve(client, job.url, job.key_file, job.credentials_file).open(job.volume)
+            return newest_backups(store, job.volume)
         case jobs.ForecastExpiry():
             from repl.backup.run import forecast_expiry
 
