@@ -151,8 +151,6 @@ class Watched:
 
     def check_connections(self, after: Holds) -> None:
         """Check that a device whose hold goes on was not disconnected by the command."""
-        if self._node.gateway_port is not None:
-            return  # a simulated gateway serves no device, and closes it in the end
         for device, closures in self.connected.items():
             if device.ticket.hold in after.current and device.closures != closures:
                 text = f"{self.action} has closed the connection of {device.ticket.hold}"

@@ -72,8 +72,8 @@ class History:
         #: By sector: its writes, in the order in which they began.
         self._writes: defaultdict[int, list[Request]] = defaultdict(list)
         self._versions: dict[int, Request] = {}
-        #: By sector: the writes of rollbacks, each with its moment.
-        self._restored: defaultdict[int, list[tuple[int, Op]]] = defaultdict(list)
+        #: By sector: the writes of rollbacks and of holders, each with its moment.
+        self._bypassed: defaultdict[int, list[tuple[int, Op]]] = defaultdict(list)
 
     def now(self) -> int:
         self.moment += 1
@@ -96,10 +96,10 @@ class History:
             self._versions[op.number] = request
         return request
 
-    def on_restoring(self, op: Op) -> None:
-        """A rollback may put old data back. Only a client that connects later may see that."""
+    def on_bypassing(self, op: Op) -> None:
+        """A rollback or a holder writes past the gateways. Only a later client may see that."""
         for sector in _sectors(op):
-            self._restored[sector].append((self.now(), op))
+            self._bypassed[sector].append((self.now(), op))
 
     def check_landing(self, request: Request, node: str, image) -> None:
         """A primary is about to write `request` over `image`. It must not replace newer data."""
@@ -142,7 +142,7 @@ class History:
     def _check_read(self, read: Request, sector: int, found) -> None:
         assert read.answered_by is not None
         line = read.answered_by.ledger
-        if any(op.sector(sector) == found for _moment, op in self._restored.get(sector, ())):
+        if any(op.sector(sector) == found for _moment, op in self._bypassed.get(sector, ())):
             seen = read.session.seen.get(sector)
             if seen is None or not seen.precedes(read) or self._may_follow(seen, sector, found):
                 return

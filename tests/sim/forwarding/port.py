@@ -2,7 +2,7 @@
 
 `ClientPort` judges each attempt on the local volume. This port adds the connections, the link, and
 the rules of a gateway's caller: one end for each request and each result, and a true reason for
-each client that is closed.
+each client that is closed. As in the worker, a holder's device bypasses the gateway.
 """
 
 from __future__ import annotations
@@ -87,8 +87,9 @@ class GatewayPort(ClientPort):
 
     @property
     def ghosts(self) -> int:
-        """None: the gateway must order a new client's writes after those of a client that left."""
-        return 0
+        """Only those of devices. The gateway must order its clients' writes by itself."""
+        direct = self._in_flight.difference(self._attempts)
+        return sum(1 for op in direct if not op.owner.holds(op))
 
     @property
     def accepts(self) -> bool:
@@ -104,11 +105,16 @@ class GatewayPort(ClientPort):
 
     def attach(self, client: Client) -> None:
         super().attach(client)
+        if client.holder:
+            return
         session = self._history.on_connected(client, self._node.name, not client.rides)
         self._sessions[client] = session
         self._in_turn(lambda: self.gateway.connect(session, session.pinned))
 
     def detach(self, client: Client, noticed_s: float | None = None) -> None:
+        if client.holder:
+            super().detach(client)
+            return
         session = self._end_session(client)
         self._unnoticed.append(session)
         if noticed_s is None:
@@ -120,7 +126,10 @@ class GatewayPort(ClientPort):
             self._in_turn(lambda: self._notice([session]))
 
     def close(self, client: Client) -> None:
-        client.leave()
+        if client.holder:
+            super().close(client)
+        else:
+            client.leave()
 
     def _end_session(self, client: Client) -> Session:
         self.clients.remove(client)
@@ -136,6 +145,11 @@ class GatewayPort(ClientPort):
                 self.gateway.disconnect(session)
 
     def submit(self, op: Op) -> None:
+        if op.owner.holder:
+            if op.kind in WRITES:
+                self._history.on_bypassing(op)
+            super().submit(op)
+            return
         session = self._sessions[op.owner]
         request = self._history.on_request(session, op)
 
@@ -184,7 +198,8 @@ class GatewayPort(ClientPort):
     def before_writes(self, ops: list[Op]) -> None:
         node = self._node
         for op in ops:
-            self._history.check_landing(self._attempts[op].job.op, node.name, node.data.image)
+            if attempt := self._attempts.get(op):
+                self._history.check_landing(attempt.job.op, node.name, node.data.image)
 
     def reply(self, op: Op) -> None:
         self._observe()
@@ -203,24 +218,31 @@ class GatewayPort(ClientPort):
             self._done(op)
 
     def _done(self, op: Op) -> None:
-        attempt = self._attempts.pop(op)
+        attempt = self._attempts.pop(op, None)
+        if attempt is None:
+            return  # it is a device's
         if attempt.job.op is not None:
             self._results.add(attempt)
         self.gateway.done(attempt.job, attempt)
 
     def forget(self, op: Op) -> None:
         self._observe()
+        if op not in self._attempts:
+            super().forget(op)
+            return
         if op not in self._in_flight:
             raise Violation(Rule.OPS, f"{self._node.name}: {op} was let go of twice")
         self.free(op)
         self.gateway.dropped(self._attempts.pop(op).job)
 
     def abandon(self) -> None:
-        """The gateway decides which clients a demotion closes."""
+        """Close the devices. The gateway decides which of its own clients a demotion closes."""
+        for device in [each for each in self.clients if each.holder]:
+            self.close(device)
 
     def on_stopping(self) -> None:
         """The worker closes its clients and its link before it hands over."""
-        for client in list(self.clients):
+        for client in list(self._sessions):
             self.gateway.disconnect(self._end_session(client))
             client.detached()
         self._lose_link()

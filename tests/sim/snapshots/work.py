@@ -105,7 +105,7 @@ class SnapshotWork:
 
     def enter(self, op: Op) -> None:
         self.port.enter(op)
-        self._node.world.history.on_restoring(op)
+        self._node.world.history.on_bypassing(op)
         self._node.world.exactness.on_requested(op.offset, op.length)
 
     def holds(self, _op: Op) -> bool:
