@@ -7,21 +7,22 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from repl.api import copies, disk_view, health, usage_view
-from repl.api.explanations import ANY_VOLUME, for_any_volume
-from repl.api.finding import Finding, Level
+from repl.api import copies, disk_view, folding, health, usage_view
+from repl.api.finding import Level
 from repl.api.remarks import ago, listed
 from repl.api.schema import (
     UNKNOWN,
+    ClusterMessage,
     ClusterStatus,
     ListedKept,
     ListedNode,
     ListedVolume,
     VoterStatus,
 )
-from repl.api.status import voter_name
+from repl.api.status import node_of_voter, voter_name
 from repl.messages import units
 from repl.messages.fences import describe_hold
+from repl.messages.plurals import counted, share_of_volumes
 
 NODE_HEADS: Final = (
     "NODE",
@@ -47,7 +48,8 @@ VOLUME_HEADS: Final = (
 )
 KEPT_HEADS: Final = ("VOLUME", "ID", "NODE", "CAUSE", "DATA", "USED", "SNAPSHOTS", "SINCE", "LEFT")
 _NAMES_MAX: Final = 4
-_EXPLANATIONS_MAX: Final = 10
+#: People are shown no more messages than this.
+MESSAGES_MAX: Final = 10
 
 
 def level(cluster: ClusterStatus) -> Level:
@@ -68,39 +70,58 @@ def sentence(cluster: ClusterStatus) -> str:
     """Return what follows the level in the verdict."""
     if cluster["stale"]:
         return f"Without etcd, {cluster['node']} knows only its own state: {cluster['stale']}"
-    total = len(cluster["volumes"])
-    needy, down = sum(each["level"] != "ok" for each in cluster["volumes"]), _down(cluster)
-    nodes = f"{_counted(len(cluster['nodes']), 'node')} up."
-    if down:
-        nodes = f"{listed(down, _NAMES_MAX)} {'is' if len(down) == 1 else 'are'} down."
-    if unknown := [each["name"] for each in cluster["nodes"] if not is_known(cluster, each)]:
-        silence = f"No current report from {listed(unknown, _NAMES_MAX)}."
-        nodes = f"{nodes} {silence}" if down else silence
+    messages = folding.messages(cluster)
+    outages = [each for each in messages if each["is_in_headline"]]
+    sentences = [f"{each['sentence']}." for each in outages] or list(_of_machines(cluster))
     if disks := disk_view.needy(cluster):
-        nodes += f" {_counted(len(disks), 'disk')} unusable."
-    volumes = f"{_counted(total, 'volume')} healthy." if total else "There is no volume yet."
-    if needy:
-        volumes = f"{needy} of {total} volumes {'needs' if needy == 1 else 'need'} attention."
-        volumes += _of_three_replicas(cluster)
+        sentences.append(f"{counted(len(disks), 'disk is', 'disks are')} unusable.")
     findings = health.of_cluster(cluster)
-    for cause, words in (
-        ("voter-down", "A voter is down"),
-        ("stranger", "Nodes that see a stranger"),
-        ("node", "A node needs attention"),
-        ("stray", "An entry is a stray"),
+    for cause, singular, plural in (
+        ("stranger", "sees a stranger", "see a stranger"),
+        ("node", "needs attention", "need attention"),
+        ("stray", "is a stray entry", "are stray entries"),
     ):
         if names := [each.subject for each in findings if each.cause == cause]:
-            nodes += f" {words}: {listed(names, _NAMES_MAX)}."
-    return f"{nodes} {volumes}"
+            sentences.append(_say(names, singular, plural))
+    return " ".join([*sentences, *_of_volumes(cluster, messages)])
 
 
-def _of_three_replicas(cluster: ClusterStatus) -> str:
-    """Name the volumes that have one of three replicas left, and then those that have two."""
-    text = ""
+def _say(names: Sequence[str], singular: str, plural: str) -> str:
+    return f"{listed(names, _NAMES_MAX)} {singular if len(names) == 1 else plural}."
+
+
+def _of_machines(cluster: ClusterStatus) -> Iterator[str]:
+    """Yield the sentences for no outage, or for too many to describe each."""
+    down = _down(cluster)
+    unknown = [each["name"] for each in cluster["nodes"] if not is_known(cluster, each)]
+    if down:
+        yield _say(down, "is down", "are down")
+    if unknown:
+        yield _say(unknown, "has not reported lately", "have not reported lately")
+    if not (down or unknown):
+        yield f"{counted(len(cluster['nodes']), 'node is', 'nodes are')} up."
+    if voters := [voter_name(each) for each in cluster.get("voters", ()) if not each["usable"]]:
+        yield _say(voters, "cannot vote", "cannot vote")
+
+
+def _of_volumes(cluster: ClusterStatus, messages: Sequence[ClusterMessage]) -> Iterator[str]:
+    """Yield the sentences for what the outages in the headline have not said of the volumes."""
+    total = len(cluster["volumes"])
+    told = {name for each in messages if each["is_in_headline"] for name in each["volumes"]}
+    untold = {name for each in messages if not each["is_in_headline"] for name in each["volumes"]}
+    explained = told - untold
+    needy = [v for v in cluster["volumes"] if v["level"] != "ok" and v["name"] not in explained]
+    if needy and told:
+        yield _say([each["name"] for each in needy], "also needs attention", "also need attention")
+    elif needy:
+        yield f"{share_of_volumes(len(needy), total, 'needs', 'need')} attention."
+    elif not total:
+        yield "There is no volume yet."
+    elif not told:
+        yield f"{counted(total, 'volume is', 'volumes are')} healthy."
     for count, words in ((1, "One copy left"), (2, "Two of three replicas, still redundant")):
-        if names := [each["name"] for each in cluster["volumes"] if _remaining(each) == count]:
-            text += f" {words}: {listed(names, _NAMES_MAX)}."
-    return text
+        if names := [each["name"] for each in needy if _remaining(each) == count]:
+            yield f"{words}: {listed(names, _NAMES_MAX)}."
 
 
 def _remaining(volume: ListedVolume) -> int:
@@ -109,10 +130,6 @@ def _remaining(volume: ListedVolume) -> int:
     if not replicas or volume["is_creating"] or len(replicas["in_sync"]) >= replicas["wanted"]:
         return 0
     return len(replicas["in_sync"])
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"1 {noun} is" if count == 1 else f"{count} {noun}s are"
 
 
 def is_known(cluster: ClusterStatus, node: ListedNode) -> bool:
@@ -136,26 +153,45 @@ def node_row(cluster: ClusterStatus, node: ListedNode) -> tuple[str, ...]:
         units.format_size(node["room_bytes"]) if node["up"] and is_current else "-",
         str(node["replicas"]),
         str(node["primaries"]) if is_current else "-",
-        next((_vote(v) for v in cluster.get("voters", ()) if v["name"] == node["name"]), "-"),
+        _vote_of_node(cluster, node["name"]),
         node["version"] or "-",
     )
 
 
 def witnesses(cluster: ClusterStatus) -> list[VoterStatus]:
-    """Return the voters that run on no node."""
-    nodes = {each["name"] for each in cluster["nodes"]}
-    return [each for each in cluster.get("voters", ()) if each["name"] not in nodes]
+    """Return the voters that run on no known node."""
+    return [each for each in cluster.get("voters", ()) if not node_of_voter(cluster, each)]
 
 
 def witness_row(voter: VoterStatus) -> tuple[str, ...]:
     """Return the cells under `NODE_HEADS`."""
-    state, address = "up" if voter["usable"] else "down", voter["endpoint"].partition("//")[2]
-    of_nodes = ("-", "-", "-", "-", "-")
-    return voter_name(voter), f"{state}, witness", address, *of_nodes, _vote(voter), "-"
+    is_up = voter["usable"] or voter.get("is_running", False)
+    state = "up, witness" if is_up else "down, witness"
+    if not voter["name"]:  # it may as well be a node that has not joined yet
+        state = "up" if is_up else UNKNOWN
+    cells = {
+        "NODE": voter_name(voter),
+        "STATE": state,
+        "ADDRESS": voter["endpoint"].partition("//")[2],
+        "VOTE": _vote(voter),
+    }
+    return tuple(cells.get(head, "-") for head in NODE_HEADS)
+
+
+def _vote_of_node(cluster: ClusterStatus, name: str) -> str:
+    for voter in cluster.get("voters", ()):
+        if node_of_voter(cluster, voter) == name:
+            return _vote(voter)
+    return "-"
 
 
 def _vote(voter: VoterStatus) -> str:
-    return "yes" if voter["usable"] else "down"
+    if voter["usable"]:
+        return "yes"
+    if voter.get("is_running"):
+        return "no"
+    # A new voter answers nothing until most of the others run, so its silence proves nothing.
+    return "down" if voter["name"] else UNKNOWN
 
 
 def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
@@ -231,20 +267,12 @@ def with_labels(
 
 
 def explanations(cluster: ClusterStatus) -> list[tuple[str, str, str]]:
-    """Return (subjects, why, next), the worst first. One cause is told once for all its volumes."""
-    alike: dict[tuple[str, str, str], list[Finding]] = {}
-    for each in health.of_cluster(cluster):
-        if each.sentence and each.subject:
-            is_volume = each.cause == "volume"
-            step = for_any_volume(each.next_step, each.subject) if is_volume else each.next_step
-            alike.setdefault((each.cause, each.sentence, step), []).append(each)
-    told = []
-    for (_cause, why, step), found in list(alike.items())[:_EXPLANATIONS_MAX]:
-        names, own_step = listed([each.subject for each in found], _NAMES_MAX), found[0].next_step
-        if len(found) > 1 and step != own_step:
-            names, own_step = f"{names} ({ANY_VOLUME} is each of them)", step
-        told.append((names, why, own_step))
-    return told
+    """Return (subjects, why, next) for the first messages."""
+    return [
+        (listed(each["machines"] or each["volumes"], _NAMES_MAX), each["sentence"], each["next"])
+        for each in folding.messages(cluster)[:MESSAGES_MAX]
+        if each["machines"] or each["volumes"]
+    ]
 
 
 def settings_lines(settings: Mapping[str, Any], prefix: str = "") -> Iterator[str]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -21,10 +22,25 @@ from repl.api.summaries import Line
 ANY_VOLUME = "VOL"
 #: Volumes learn of one event at slightly different times, up to a peer timeout apart.
 SAME_TIME_S = 30.0
-_ORDER = ("What", "Why", "Note", "Since", "Next")
+_ORDER = ("What", "Why", "Note", "Since", "Next", "Also", "Then")
 #: What ends a sentence or a step outside brackets: a full stop, a semicolon or three spaces.
 _BREAK = re.compile(r"(?:(?<=\S\.) +(?![ \[])|; +| {3,})(?![^(]*\))")
 _SECONDS = re.compile(r"\b[\d.]+ ?s\b")
+#: The size that follows a volume's name.
+_SIZE = re.compile(rf"(?<={ANY_VOLUME}) \([\d.]+ \w*B\)")
+_NAMES_MAX = 4
+#: The causes that do not follow from a volume's verdict, so the verdict must not hide them.
+_INDEPENDENT = (
+    "data-lost",
+    "damaged",
+    "replicas-differ",
+    "growth",
+    "space-low",
+    "two-holders",
+    "snapshots",
+    "schedule",
+    "backup",
+)
 
 
 class Explanations(NamedTuple):
@@ -42,6 +58,7 @@ def of_volumes(volumes: Sequence[VolumeStatus], now_s: float | None = None) -> E
     for volume in volumes:
         findings = health.of_volume(volume)
         told[volume["name"]] = _told(volume, health.judge_volume(volume, findings), now_s)
+        told[volume["name"]] += _further(findings, told[volume["name"]])
         notes[volume["name"]] = _statements(each for each in findings if each.level is Level.OK)
     shared = {group[0]: _take_shared(group, told) for group in _groups(told)}
     return Explanations(shared, {name: _laid_out([*told[name], *notes[name]]) for name in told})
@@ -49,7 +66,42 @@ def of_volumes(volumes: Sequence[VolumeStatus], now_s: float | None = None) -> E
 
 def of_node(node: NodeStatus) -> list[Line]:
     """Return what is wrong with the node apart from its volumes, and what to run."""
-    return _laid_out(_statements(health.of_node(node)))
+    return _laid_out(_statements(merged_for_volumes(health.of_node(node), node)))
+
+
+def merged_for_volumes(findings: Iterable[Finding], node: NodeStatus) -> list[Finding]:
+    """Merge those findings of a node that differ only in the volume that they name.
+
+    A node has one for each volume whose lost replica it cannot rebuild, for example.
+    """
+    groups: dict[tuple[object, ...], list[tuple[str, Finding]]] = {}
+    for index, finding in enumerate(findings):
+        name, sentence = _volume_in(finding.sentence, node)
+        step = for_any_volume(finding.next_step, name) if name else ""
+        gist = (finding.level, finding.code, _SIZE.sub("", sentence), step) if name else (index,)
+        groups.setdefault(gist, []).append((name, finding))
+    merged = []
+    for group in groups.values():
+        name, first = group[0]
+        if len(group) > 1:
+            names = remarks.listed([each for each, _finding in group], _NAMES_MAX)
+            sentence = _SIZE.sub("", for_any_volume(first.sentence, name))
+            first = replace(
+                first,
+                sentence=f"{names} ({ANY_VOLUME} is each of them): {sentence}",
+                next_step=for_any_volume(first.next_step, name),
+            )
+        merged.append(first)
+    return merged
+
+
+def _volume_in(sentence: str, node: NodeStatus) -> tuple[str, str]:
+    """Return the one volume that a sentence names, and the sentence without it; or two ""."""
+    words = set(re.findall(r"[\w-]+", sentence))
+    names = [each["name"] for each in node["volumes"] if each["name"] in words]
+    if len(names) != 1:
+        return "", ""
+    return names[0], for_any_volume(sentence, names[0])
 
 
 def _statements(findings: Iterable[Finding]) -> Iterator[Statement]:
@@ -82,6 +134,22 @@ def _told(volume: VolumeStatus, finding: Finding, now_s: float | None) -> list[S
     return found + [
         Statement("Next", step, "; ".join(steps[:count])) for count, step in enumerate(steps, 1)
     ]
+
+
+def _further(findings: Sequence[Finding], told: Sequence[Statement]) -> list[Statement]:
+    """Return the findings after the verdict that have a cause of their own, with their steps."""
+    said = " ".join(each.text for each in told)
+    found = []
+    for finding in findings[1:]:
+        parts = [each.rstrip(".") for each in _BREAK.split(finding.sentence) if each]
+        if finding.cause not in _INDEPENDENT or all(each in said for each in parts):
+            continue
+        found.append(Statement("Also", f"{finding.sentence.rstrip('.')}."))
+        steps = [each for each in _BREAK.split(finding.next_step) if each not in said]
+        # The step is shared between volumes only together with its finding.
+        event = f"{finding.sentence}: {finding.next_step}"
+        found += [Statement("Then", "; ".join(steps), event)] if steps else []
+    return found
 
 
 # Several volumes. Their texts are compared only with each other, so they are told together only

@@ -96,6 +96,10 @@ class Finding:
     what: str = field(default="", compare=False)
     #: In a finding of the cluster: the name of its volume or machine.
     subject: str = field(default="", compare=False)
+    #: If it says that a node, a voter or a disk is lost: a key for that part of the cluster.
+    part: str = field(default="", compare=False)
+    #: The keys of the parts whose loss is all that causes it.
+    follows: tuple[str, ...] = field(default=(), compare=False)
 
     def to_json(self) -> HealthStatus:
         """Return the `health` object of the status."""

@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from repl.api import health
+from repl.api import explanations, health
 from repl.api.features.failover import OF_FAILOVER
 from repl.api.features.replication import has_lost_redundancy
 from repl.api.finding import Finding, Level
 from repl.api.remarks import ago, listed
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.api.status import failover_blockers, is_connected, is_forwarding, primary_services
+from repl.messages.plurals import counted, share_of_volumes
 
 #: The headline names no more volumes than this.
 _NAMES_MAX = 3
@@ -54,11 +55,10 @@ def judge_node(node: NodeStatus, now_s: float | None = None) -> Finding:
             blocked = [pair for pair in unhealthy if _is_alike(pair[1], worst)]
             sentence = f"{_what_happened(blocked, node['node'], total, now_s)}. {sentence}"
         return Finding(worst.level, worst.cause, sentence)
-    noun = "volume" if total == 1 else "volumes"
-    verb = "has" if len(exposed) == 1 else "have"
+    share = share_of_volumes(len(exposed), total, "has", "have")
     service = _describe_service([volume for volume, _ in exposed])
     more = _more(len(unhealthy) - len(exposed))
-    outcome = f"{len(exposed)} of {total} {noun} {verb} lost redundancy; {service}{more}."
+    outcome = f"{share} lost redundancy; {service}{more}."
     happened = _what_happened(exposed, node["node"], total, now_s)
     return Finding(Level.DEGRADED, exposed[0][1].cause, f"{happened}. {outcome}")
 
@@ -66,12 +66,24 @@ def judge_node(node: NodeStatus, now_s: float | None = None) -> Finding:
 def check_line(node: NodeStatus) -> tuple[Level, str]:
     """Return what `status --check` prints: each unhealthy volume, then what else degrades."""
     level = judge_node(node).level
-    names: dict[str, list[str]] = {}
+    groups: dict[str, list[tuple[str, Finding]]] = {}
     for volume, finding in _unhealthy(node):
-        names.setdefault(finding.sentence, []).append(volume["name"])
-    sentences = [f"{', '.join(each)}: {sentence}" for sentence, each in names.items()]
-    sentences += [each.sentence.rstrip(".") for each in _concerns(node)]
+        groups.setdefault(_cause_in_words(volume, finding), []).append((volume["name"], finding))
+    sentences = []
+    for words, group in groups.items():
+        is_uniform = len({finding.sentence for _name, finding in group}) == 1
+        names = ", ".join(name for name, _finding in group)
+        sentences.append(f"{names}: {group[0][1].sentence if is_uniform else words}")
+    concerns = explanations.merged_for_volumes(_concerns(node), node)
+    sentences += [each.sentence.rstrip(".") for each in concerns]
     return level, f"{level.name} {'; '.join(sentences) or _all_healthy(node)}"
+
+
+def _cause_in_words(volume: VolumeStatus, finding: Finding) -> str:
+    """Return a finding without the figures in which the volumes with one absent peer differ."""
+    if finding.cause == "peer-away" and health.is_due_to_absence(volume, finding.to_entry()):
+        return f"not connected to {volume['peers'][0]['name']}"
+    return finding.sentence
 
 
 def _unhealthy(node: NodeStatus) -> list[tuple[VolumeStatus, Finding]]:
@@ -180,5 +192,5 @@ def _all_healthy(node: NodeStatus) -> str:
     attached = f"it has {listed(held, _NAMES_MAX)} attached over the network." if held else ""
     if total == 0:
         return f"this node has no replica; {attached}" if held else "no volumes are configured."
-    healthy = "1 volume is healthy" if total == 1 else f"{total} volumes are healthy"
+    healthy = f"{counted(total, 'volume is', 'volumes are')} healthy"
     return f"{healthy}; {attached}" if held else f"{healthy}."

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from repl.api import copies
 from repl.api.features import (
     backups,
     disks,
@@ -35,8 +36,17 @@ from repl.api.finding import (
     from_worker,
     ranked,
 )
-from repl.api.schema import ClusterStatus, NodeStatus, VolumeStatus
-from repl.api.status import is_stopped, voter_name
+from repl.api.schema import (
+    ClusterStatus,
+    FindingStatus,
+    ListedNode,
+    ListedVolume,
+    NodeStatus,
+    VolumeStatus,
+    VoterStatus,
+)
+from repl.api.status import is_split_brain, is_stopped, node_of_voter, voter_name
+from repl.messages.steps import on_node
 
 _FEATURES: Final = (
     serving,
@@ -53,6 +63,16 @@ _RULES: Final = [rule for feature in _FEATURES for rule in feature.RULES]
 
 #: After another refused reload, the daemon would still start with its files.
 _UNUSABLE_FILES = ("CONFIG_INVALID", "CONFIG_UNREADABLE")
+#: The causes that say no more than that another replica is not in sync.
+_OF_A_MISSING_REPLICA: Final = (
+    "peer-away",
+    "peer-behind",
+    "one-copy",
+    "two-of-three",
+    "no-forwarding",
+)
+#: The failover blockers that say no more than that a voter cannot be used.
+VOTER_BLOCKERS: Final = ("VOTER_DOWN", "VOTER_BEHIND")
 
 
 def of_volume(volume: VolumeStatus) -> list[Finding]:
@@ -69,6 +89,19 @@ def judge_volume(volume: VolumeStatus, findings: Sequence[Finding] | None = None
         return found[0]
     sentence = "in sync" if volume["peers"] else "healthy; it has no peer"
     return Finding(Level.OK, "none", sentence, volume["next"], volume["why"])
+
+
+def is_due_to_absence(volume: VolumeStatus, finding: FindingStatus) -> bool:
+    """Return whether a finding would end if all other replicas and all voters were back."""
+    if finding["cause"] == "no-failover":
+        return finding["code"] in ("PEER_NOT_IN_SYNC", *VOTER_BLOCKERS)
+    if finding["cause"] not in _OF_A_MISSING_REPLICA or volume.get("cut_by"):
+        return False
+    for peer in copies.links(volume):
+        is_refused = peer["connection_state"] == "refused" and peer["disk_state"] != "failed"
+        if is_refused or is_split_brain(peer) or peer.get("enabled") is False:
+            return False
+    return True
 
 
 def worst_first(volumes: Sequence[VolumeStatus]) -> list[tuple[VolumeStatus, Finding]]:
@@ -119,43 +152,121 @@ def _node(node: NodeStatus) -> Findings:
 def of_cluster(cluster: ClusterStatus) -> list[Finding]:
     """Return the findings about the cluster's volumes, nodes and voters, the worst first."""
     if why := cluster["stale"]:  # a volume would look critical only because no node is heard
-        return [Finding(DEGRADED, "stale", why, "replctl failover status")]
-    return ranked(_cluster(cluster))
+        return [Finding(DEGRADED, "stale", why, _step_without_etcd(cluster))]
+    return ranked([*_volumes(cluster), *_nodes(cluster), *_voters(cluster)])
 
 
-def _cluster(cluster: ClusterStatus) -> Findings:
+def parts_lacking(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
+    """Return the nodes, disks and voters that a volume lacks, as keys for `Finding.part`."""
+    parts = []
+    for lack in volume.get("lacks", ()):
+        if lack["kind"] == "voter":
+            parts += [_voter_part(each) for each in cluster.get("voters", ()) if not each["usable"]]
+        elif lack["kind"] == "disk":
+            parts.append(_disk_part(lack["node"], lack["path"]))
+        else:
+            parts.append(_node_part(lack["node"]))
+    return tuple(parts)
+
+
+def _node_part(name: str) -> str:
+    return f"node {name}"
+
+
+def _disk_part(node: str, path: str) -> str:
+    return f"disk {node} {path}"
+
+
+def _voter_part(voter: VoterStatus) -> str:
+    return f"voter {voter['endpoint']}"
+
+
+def _step_without_etcd(cluster: ClusterStatus) -> str:
+    step = "replctl failover status"
+    if len(cluster["nodes"]) > 1 or cluster["volumes"]:
+        return step
+    join = "on each machine that has not joined yet:  replctl cluster join BUNDLE"
+    return f"{join}   (if all have:  {step})"
+
+
+def _volumes(cluster: ClusterStatus) -> Findings:
     for volume in cluster["volumes"]:
+        name = volume["name"]
         level = Level.__members__.get(volume["level"].upper(), DEGRADED)
         if volume["why"] or level is not Level.OK:
-            yield Finding(level, "volume", volume["why"], volume["next"], subject=volume["name"])
-    for node in cluster["nodes"]:
-        name = node["name"]
-        if not node["up"]:
-            step = f"on {name}:  systemctl status repld"
-            if node["state"] != "removed":
-                step += f"   (if it is lost:  replctl node remove {name})"
-            yield Finding(DEGRADED, "node-down", "it is down", step, subject=name)
-        elif not node.get("is_confirmed", True):
-            why, step = "it has not reported lately", f"on {name}:  replctl status"
-            yield Finding(DEGRADED, "node-unknown", why, step, subject=name)
-        elif (problem := node.get("problem")) and problem["code"] == "STRANGER":
-            yield replace(from_problem(DEGRADED, "stranger", problem), subject=name)
-        elif problem:
-            step = problem["next"] and f"on {name}:  {problem['next']}"
-            yield replace(from_problem(DEGRADED, "node", problem), next_step=step, subject=name)
-        for disk in node.get("disks", ()) if node["up"] else ():
-            if disk["why"]:
-                yield Finding(DEGRADED, "disk", disk["why"], disk["next"], subject=name)
+            parts = parts_lacking(cluster, volume) if volume.get("is_due_to_lacks") else ()
+            yield Finding(
+                level, "volume", volume["why"], volume["next"], subject=name, follows=parts
+            )
+        if other := volume.get("other_problem"):
+            yield Finding(DEGRADED, "volume", other["why"], other["next"], subject=name)
     for stray in cluster.get("strays", ()):
         why, step = stray["why"], stray["next"]
         yield Finding(DEGRADED, "stray", why, step, code="STRAY_ENTRY", subject=stray["name"])
+
+
+def _nodes(cluster: ClusterStatus) -> Findings:
+    names = [each["name"] for each in cluster["nodes"]]
+    for node in cluster["nodes"]:
+        name = node["name"]
+        part = _node_part(name)
+        if not node["up"]:
+            step = _step_for_down(cluster, node)
+            yield Finding(DEGRADED, "node-down", "it is down", step, subject=name, part=part)
+        elif not node.get("is_confirmed", True):
+            why = "it has not reported lately"
+            step = f"on {name}:  replctl status"
+            yield Finding(DEGRADED, "node-unknown", why, step, subject=name, part=part)
+        elif (problem := node.get("problem")) and problem["code"] == "STRANGER":
+            yield replace(from_problem(DEGRADED, "stranger", problem), subject=name)
+        elif problem:
+            step = on_node(name, problem["next"], names)
+            yield replace(from_problem(DEGRADED, "node", problem), next_step=step, subject=name)
+        for disk in node.get("disks", ()) if node["up"] else ():
+            if disk["why"]:
+                part = _disk_part(name, disk["path"])
+                yield Finding(DEGRADED, "disk", disk["why"], disk["next"], subject=name, part=part)
+
+
+def _step_for_down(cluster: ClusterStatus, node: ListedNode) -> str:
+    name = node["name"]
+    step = f"on {name}:  systemctl status repld"
+    if any(_silent_node_of(cluster, each) == name for each in cluster.get("voters", ())):
+        step = f"start {name}; if it runs, {step} repl-voter"
+    if node["state"] != "removed":
+        step += f"   (if it is lost:  replctl node remove {name})"
+    return step
+
+
+def _silent_node_of(cluster: ClusterStatus, voter: VoterStatus) -> str:
+    """Return the node of a voter that does not even answer, as if its machine were off; or ""."""
+    if voter["usable"] or voter.get("is_running"):
+        return ""
+    return node_of_voter(cluster, voter)
+
+
+def _voters(cluster: ClusterStatus) -> Findings:
     voters = cluster.get("voters", [])
     spare = {each["name"] for each in cluster["nodes"] if each["up"] and each["state"] == "active"}
-    spare -= {each["name"] for each in voters}
+    spare -= {node_of_voter(cluster, each) for each in voters}
+    # A removed node is not coming back, so its vote needs a step of its own.
+    members = [each["name"] for each in cluster["nodes"] if each["state"] != "removed"]
     for voter in (each for each in voters if not each["usable"]):
         name = voter_name(voter)
         step = f"on {name}:  systemctl status repl-voter"
+        if not voter["name"]:  # etcd lists the name of every voter that has ever started
+            step += "   (if it has not joined yet:  replctl cluster join BUNDLE)"
         if spare:
             step += f"   (if it is lost, on {min(spare)}:  replctl cluster vote --from {name})"
-        why = f"its voter cannot be used: {voter['why']}"
-        yield Finding(DEGRADED, "voter-down", why, step, code="VOTER_DOWN", subject=name)
+        node = _silent_node_of(cluster, voter)
+        yield Finding(
+            DEGRADED,
+            "voter-down",
+            f"its voter cannot be used: {voter['why']}",
+            step,
+            why=voter["why"],
+            code="VOTER_DOWN",
+            subject=name,
+            part=_voter_part(voter),
+            follows=(_node_part(node),) if node in members else (),
+        )

@@ -21,8 +21,8 @@ OUTAGE_S = 15.0
 SERVICES_STOP_S = 3600.0
 
 Reply = dict[str, Any]
-#: Takes what an order waits for, and the percentage that is done.
-ShowLag = Callable[[str, float], None]
+#: Takes what an order waits for, and the percentage that is done if there is one.
+ShowLag = Callable[[str, float | None], None]
 
 
 def request(client: Client, command: commands.OrderCommand | commands.ClusterList) -> Reply:
@@ -61,10 +61,13 @@ def order(
         is_late = timeout is not None and time.monotonic() - began_s >= timeout
         if is_late or all(each["is_stuck"] for each in lags):
             raise _lagging(subject, lags, _notes(first, reply))
-        shown = next(each for each in lags if not each["is_stuck"])
-        percent = min(shown["percent"] or 0, progress.PERCENT_MAX)
-        done = f" ({shown['percent']} %)" if shown["percent"] is not None else ""
-        show(f"{shown['node']}: {shown['why']}{done}", percent)
+        going_on = [each for each in lags if not each["is_stuck"]]
+        shown = next((each for each in going_on if each["percent"] is not None), going_on[0])
+        text = f"{shown['node']}: {shown['why']}"
+        if (percent := shown["percent"]) is None:
+            show(text, None)
+        else:
+            show(f"{percent} %   {text}", min(percent, progress.PERCENT_MAX))
         arguments["only_wait"] = True
         try:
             reply = request(client, kind(**arguments, wait_s=REQUEST_S))

@@ -906,6 +906,7 @@ class VoterStatus(TypedDict):
     endpoint: Annotated[str, "Its client URL, as in `[failover] endpoints`."]
     name: Annotated[str, "Its name in etcd; empty until a voter has answered."]
     usable: Annotated[bool, "True while it answers, has a leader and keeps up with the others."]
+    is_running: NotRequired[Annotated[bool, "True while it answers, even if it is not usable."]]
     why: Annotated[str, "Why it is not usable; empty if it is."]
     warning: NotRequired[Annotated[ProblemStatus | None, "Set if its database is nearly full."]]
 
@@ -996,6 +997,9 @@ class ListedNode(TypedDict):
     zone: Annotated[str, "Its `[cluster] zone`; empty without one."]
     state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
     up: Annotated[bool, "False once its heartbeat has not changed for 10 s."]
+    down_since_s: NotRequired[
+        Annotated[int | None, "While it is down: its last heartbeat, by its own clock, if known."]
+    ]
     is_confirmed: NotRequired[
         Annotated[bool, "True if its heartbeat was seen to change within 6 s. Else it is unknown."]
     ]
@@ -1038,6 +1042,16 @@ class ListedPvc(TypedDict):
     access_mode: Annotated[Word, "`ReadWriteOnce` or `ReadWriteOncePod`."]
 
 
+class ListedLack(TypedDict):
+    """Something that a volume needs, and that is out of service."""
+
+    kind: Annotated[
+        Word, "`replica` or only the `report` of a silent node, a replica's `disk`, or a `voter`."
+    ]
+    node: Annotated[str, "The node; empty for a voter."]
+    path: Annotated[str, "The disk; else empty."]
+
+
 class ListedVolume(TypedDict):
     """A volume of the cluster. It also has `settings`, the keys that `replctl set` has given it.
 
@@ -1065,6 +1079,11 @@ class ListedVolume(TypedDict):
     level: Annotated[Word, "`ok`, `degraded` or `critical`."]
     why: Annotated[str, "Why it needs attention; empty if it does not."]
     next: Annotated[str, "What to run or do next, if that is known."]
+    lacks: NotRequired[Annotated[list[ListedLack], "The outages that affect it while it serves."]]
+    is_due_to_lacks: NotRequired[Annotated[bool, "True if `why` only follows from `lacks`."]]
+    other_problem: NotRequired[
+        Annotated[ProblemStatus | None, "In that case: a finding with another cause, if any."]
+    ]
     percent: Annotated[int | None, "The progress of a resync or a move."]
     is_creating: Annotated[bool, "True until its creation has finished."]
     recovery: NotRequired[Annotated[RecoveryStatus | None, "Null unless it needs a recovery."]]
@@ -1107,6 +1126,27 @@ class ListedStray(TypedDict):
     next: Annotated[str, "The commands that take it back, and that delete it."]
 
 
+class ClusterFinding(FindingStatus):
+    """One thing that is wrong in the cluster."""
+
+    subject: Annotated[str, "The name of its volume or machine; may be empty."]
+    follows_from: Annotated[
+        list[int], "The indexes of the findings that cause it; empty if it has its own cause."
+    ]
+
+
+class ClusterMessage(TypedDict):
+    """One cause with all that follows from it, as `replctl list` prints it."""
+
+    level: Annotated[Word, "`degraded` or `critical`; `ok` for a note."]
+    sentence: Annotated[str, "What is wrong, and what follows from that."]
+    why: Annotated[str, "More about the cause; may be empty."]
+    next: Annotated[str, "What to run or do next; may be empty."]
+    machines: Annotated[list[str], "The machines that it is about."]
+    volumes: Annotated[list[str], "The volumes whose findings it stands for."]
+    is_in_headline: Annotated[bool, "True if the cluster's verdict already contains `sentence`."]
+
+
 class ClusterStatus(TypedDict):
     """The cluster: the result of `GET /v1/cluster`."""
 
@@ -1118,6 +1158,8 @@ class ClusterStatus(TypedDict):
     strays: NotRequired[Annotated[list[ListedStray], "The stray entries, by name."]]
     voters: NotRequired[Annotated[list[VoterStatus], "The voters, as `node` sees them."]]
     default_replicas: NotRequired[Annotated[int, "The `[cluster] replicas` of `node`."]]
+    findings: NotRequired[Annotated[list[ClusterFinding], "Every finding, the worst first."]]
+    messages: NotRequired[Annotated[list[ClusterMessage], "The findings, folded by their causes."]]
 
 
 class HoldStatus(TypedDict):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from repl.api.schema import (
+    ClusterStatus,
     HolderStatus,
     NodeStatus,
     PeerStatus,
@@ -27,7 +28,26 @@ def read_volume(fields: object) -> VolumeStatus:
 
 def voter_name(voter: VoterStatus) -> str:
     """Return a voter's name, or its host while no voter has told the name."""
-    return voter["name"] or voter["endpoint"].partition("//")[2].rpartition(":")[0].strip("[]")
+    return voter["name"] or _host_of(voter["endpoint"])
+
+
+def node_of_voter(cluster: ClusterStatus, voter: VoterStatus) -> str:
+    """Return the node on whose machine a voter runs; "" if it is not known to be a node's.
+
+    etcd tells a voter's name only while it has a majority. Until then the address must do.
+    """
+    nodes = cluster["nodes"]
+    if voter["name"]:
+        return next((each["name"] for each in nodes if each["name"] == voter["name"]), "")
+    host = _host_of(voter["endpoint"])
+    names = [each["name"] for each in nodes if _host_of(each["address"]) == host]
+    voters = [each for each in cluster.get("voters", ()) if _host_of(each["endpoint"]) == host]
+    return names[0] if len(names) == len(voters) == 1 else ""
+
+
+def _host_of(address: str) -> str:
+    """Return the host of HOST:PORT, or of a URL with a port."""
+    return address.rpartition("//")[2].rpartition(":")[0].strip("[]")
 
 
 # A peer.

@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.api import cluster_view, health
+from repl.api import cluster_view, folding, health
 from repl.api.finding import Level
 from repl.api.schema import ClusterStatus, conform
 from repl.api.status import read_node, read_volume
@@ -96,7 +96,5 @@ def test_cluster_is_ok_only_if_every_current_report_says_so(changes, found, step
 def test_one_cause_with_a_step_for_each_volume_is_told_once():
     listed = cluster(level="degraded", next="replctl verify db")
     other = listed["volumes"][0] | {"name": "web", "next": "on beta:  replctl verify web"}
-    ((_names, _why, step),) = cluster_view.explanations(
-        listed | {"volumes": [*listed["volumes"], other]}
-    )
-    assert step.endswith("replctl verify VOL")
+    (message,) = folding.messages(listed | {"volumes": [*listed["volumes"], other]})
+    assert message["next"].endswith("replctl verify VOL")

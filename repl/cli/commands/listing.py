@@ -7,15 +7,16 @@ from typing import Any
 
 import click
 
-from repl.api import cluster_view, disk_view, health, usage_view
+from repl.api import cluster_view, disk_view, folding, health, usage_view
 from repl.api.cluster_commands import ClusterList
 from repl.api.orders import request
-from repl.api.schema import ClusterStatus, conform
+from repl.api.schema import ClusterMessage, ClusterStatus, conform
 from repl.cli import parameters
 from repl.cli.commands.catalogue import require_wastebasket
 from repl.cli.commands.status import print_verdict
 from repl.cli.output import Session, pass_session
 from repl.messages.errors import NoSuchThing
+from repl.messages.plurals import counted
 from repl.messages.sanitize import one_line
 
 #: Without --all, no more healthy volumes are shown than fill this many rows.
@@ -24,7 +25,7 @@ ROWS_MAX = 40
 
 @click.command("list")
 @click.argument("name", metavar="[VOL]", type=parameters.VOLUME, required=False)
-@click.option("--all", "shows_all", is_flag=True, help="Show every healthy volume, also of many.")
+@click.option("--all", "shows_all", is_flag=True, help="Show all healthy volumes and all messages.")
 @click.option("--deleted", is_flag=True, help="Show what the nodes' wastebaskets hold.")
 @click.option("--usage", is_flag=True, help="Show the space of each replica, the largest first.")
 @click.option("--check", is_flag=True, help="Print one line; exit 0 ok, 10 degraded, 11 critical.")
@@ -55,6 +56,7 @@ def list_(
     cluster = conform(ClusterStatus, reply)
     if name is not None:
         cluster |= {"nodes": [], "voters": [], "strays": []}  # their findings are not this volume's
+        reply |= folding.to_json(cluster)
     if check:
         return _check(session, cluster, name)
     session.object(reply)
@@ -64,9 +66,13 @@ def list_(
     volumes = cluster["volumes"]
     needy = sum(each["level"] != "ok" or bool(each["why"]) for each in volumes)
     shown = volumes if shows_all else volumes[: max(needy, ROWS_MAX)]
+    messages = folding.messages(cluster)
     lines = []
     if name is None:
-        lines += [cluster_view.headline(cluster), ""]
+        lines.append(cluster_view.headline(cluster))
+        lines += [line for each in messages if each["is_in_headline"] for line in _advice(each)]
+        lines.append("")
+        messages = [each for each in messages if not each["is_in_headline"]]
         rows = [cluster_view.node_row(cluster, each) for each in cluster["nodes"]]
         rows += map(cluster_view.witness_row, cluster_view.witnesses(cluster))
         lines += [*_table(cluster_view.NODE_HEADS, rows), ""]
@@ -76,11 +82,12 @@ def list_(
         rows = [cluster_view.volume_row(cluster, each) for each in shown]
         lines += _table(*cluster_view.with_labels(cluster_view.VOLUME_HEADS, rows, shown))
     if len(shown) < len(volumes):
-        lines.append(f"and {len(volumes) - len(shown)} more healthy volumes:  replctl list --all")
-    for names, why, advice in cluster_view.explanations(cluster):
-        lines += ["", f"{names}: {why}", *([f"Next  {advice}"] if advice else [])]
+        rest = counted(len(volumes) - len(shown), "more healthy volume")
+        lines.append(f"and {rest}:  replctl list --all")
+    lines += _paragraphs(messages, shows_all)
     if staying := sum(bool(each["why"]) for each in cluster.get("deleted", ())):
-        lines += ["", f"Former replicas that stay and use room: {staying}.  replctl list --deleted"]
+        kept = counted(staying, "former replica")
+        lines += ["", f"{kept} will not expire:  replctl list --deleted"]
     if name is not None:
         lines += ["", *_table(usage_view.HEADS, usage_view.rows(volumes))]
         lines += ["", *cluster_view.settings_lines(reply["volumes"][0]["settings"])]
@@ -88,13 +95,29 @@ def list_(
     return 0
 
 
+def _paragraphs(messages: list[ClusterMessage], shows_all: bool) -> list[str]:
+    """Return the lines of the messages that follow the tables."""
+    shown = messages if shows_all else messages[: cluster_view.MESSAGES_MAX]
+    lines = []
+    for message in shown:
+        lines += ["", message["sentence"], *_advice(message)]
+    if len(shown) < len(messages):
+        rest = counted(len(messages) - len(shown), "more message")
+        lines += ["", f"and {rest}:  replctl list --all"]
+    return lines
+
+
+def _advice(message: ClusterMessage) -> list[str]:
+    labelled = (("Why ", message["why"]), ("Next", message["next"]))
+    return [f"{label}  {text}" for label, text in labelled if text]
+
+
 def _check(session: Session, cluster: ClusterStatus, name: str | None) -> int:
     findings, level = health.of_cluster(cluster), cluster_view.level(cluster)
     line = cluster_view.sentence(cluster)
     if name is not None and not cluster["stale"]:
         line = f"{name}: {findings[0].sentence if findings else 'healthy'}"
-    entries = [{"subject": each.subject, **each.to_entry()} for each in findings]
-    found = {"node": cluster["node"], "findings": entries}
+    found = {"node": cluster["node"], **folding.to_json(cluster)}
     return print_verdict(session, level, f"{level.name} {line}", found)
 
 

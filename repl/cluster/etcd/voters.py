@@ -264,6 +264,8 @@ class VoterWatch:
                 "endpoint": each,
                 "name": self._names.get(each, ""),
                 "usable": each in self._views,
+                "is_running": each in self._views
+                or isinstance(self._why_down[each], NoLeaderError | _BehindError),
                 "why": escaped(str(self._why_down.get(each, ""))),
                 "warning": self._warnings.get(each) if each in self._views else None,
             }

@@ -134,7 +134,7 @@ TEXTS = {
     "a takeover by a node that is primary no more": (
         status(taken_over("a") | {"role": "secondary", "serving": False}),
         "DEGRADED alpha lost contact with beta 28 s ago.\n"
-        "1 of 1 volume has lost redundancy; no known primary.",
+        "1 volume has lost redundancy; no known primary.",
     ),
     "a withdrawal": (
         status(cut_off() | {"fitness": {"successor": "beta"}}),
