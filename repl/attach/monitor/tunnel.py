@@ -219,6 +219,9 @@ class Tunnel:
             now_s, is_stalled = time.monotonic(), progress is not None and progress == before
             if self._links and (is_stalled or now_s - checked_s >= CHECK_S):
                 checked_s = now_s
+                # A move can bring a replica to a new node. When that one takes over, the local
+                # daemon may be dead, and could no longer name it.
+                self._renew_route()
                 if link := await self._search(SEARCH_S):
                     link.cut()
 
@@ -242,9 +245,7 @@ class Tunnel:
                         found = tries.pop(node).result()
                 if not found:
                     asked = self._replicas
-                    if not self._is_routing:
-                        self._is_routing = True
-                        self._start(self._ask_route())
+                    self._renew_route()
         finally:
             for task in tries.values():
                 if not task.cancel() and (spare := task.result()):
@@ -261,6 +262,11 @@ class Tunnel:
             if link.replica.node != primary.node:
                 self._cut(user)
 
+    def _renew_route(self) -> None:
+        if not self._is_routing:
+            self._is_routing = True
+            self._start(self._ask_route())
+
     async def _ask_route(self) -> None:
         """Follow the catalogue. While the local daemon is away, the known nodes must do."""
         with contextlib.suppress(ReplError):
@@ -273,6 +279,9 @@ class Tunnel:
             self._contexts = None
         elif self._contexts is None or self._contexts.files != files:
             self._contexts = Contexts(files)
+        nodes = sorted(each.node for each in replicas)
+        if self._replicas and nodes and nodes != sorted(each.node for each in self._replicas):
+            _log.info("%s now has its replicas on %s.", self._volume, ", ".join(nodes))
         self._replicas = replicas or self._replicas
 
     def _why_unserved(self) -> str:

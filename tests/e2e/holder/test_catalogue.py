@@ -12,6 +12,7 @@ from tests.support.attached import (
     BY_FUSE,
     FileWriter,
     broken_promises,
+    monitor_log,
     mount_point,
     refusal,
     traces_of,
@@ -65,6 +66,22 @@ def test_a_device_rides_through_every_change_of_primary_and_grows():
         writer.ledger.judge_file(Path(device))
         gamma.ctl_ok("detach", "r0")
         assert delta.volume()["holder"] is None
+
+
+def test_a_device_follows_a_failover_to_a_moved_replica_while_its_own_daemon_is_dead():
+    with attaching_nodes(3) as nodes:
+        primary, secondary = create(nodes)
+        gamma = nodes["gamma"]
+        device = primary.ctl_ok("attach", "r0", "--hold", *BY_FUSE).strip()
+        with DeviceWriter(device, 1) as writer:
+            primary.ctl_ok("move", "r0", "--from", secondary.name, "--to", "gamma")
+            wait_ready(primary, gamma)
+            wait_for(lambda: "gamma" in monitor_log(primary), DEADLINE_S, "the monitor knows gamma")
+            primary.kill()
+            gamma.wait_volume(lambda v: v["serving"], "a takeover", deadline_s=DEADLINE_S)
+            writer.wait_acknowledged()
+            gamma.ctl_ok("attach", "r0", "--hold", *BY_FUSE, *TAKE_OVER)
+            wait_for(lambda: writer.error, DEADLINE_S, "the former holder's device fails")
 
 
 def test_one_node_attaches_at_a_time_and_no_write_outlives_a_takeover():
