@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from repl.api.client import Client, holder_socket_path
 from repl.api.commands import Acquire, Release, Route
 from repl.api.schema import HolderStatus
-from repl.api.status import holders_of, read_node, read_volume
+from repl.api.status import holders_of, is_in_sync, read_node, read_volume
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.monitor.history import Generation, Lineage
 from repl.attach.monitor.holder_link import Replica
@@ -160,15 +160,22 @@ class AnyVolumes(DaemonVolumes):
             raise UsageError(f"{volume} cannot be demoted here.", why, "leave out --demote")
         return []
 
-    def release_unused(self, volume: str) -> bool:
+    def release_unused(self, volume: str, last_number: int = 0) -> bool:
         """End this node's hold if it has no device, as after a crash. Return whether it had one.
 
         The caller must have the volume's lock. Raises ReplError.
+
+        last_number: the hold of a device that has just gone, or 0.
         """
         if self._folder(volume).load() is not None:
             return False
-        holders = holders_of(read_volume(self._client.volume(volume)))
+        status = read_volume(self._client.volume(volume))
+        holders = holders_of(status)
         own = _hold_of(self._client.status()["node"], holders) if holders else None
+        is_behind = status["role"] != "primary" and not is_in_sync(status)
+        if own is None and last_number and is_behind:
+            # This replica may never have learned of the hold. Only the primary can confirm its end.
+            own = {"node": self._client.status()["node"], "number": last_number}
         if own is None:
             return False
         self._release(volume, own)

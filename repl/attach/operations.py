@@ -171,7 +171,7 @@ def detach(
                     raise
     result: dict[str, Any] = {"volume": volume, "detached": True}
     if record is not None and record.holder and not keep_hold:
-        result["warnings"] = _release_left_hold(client, volume)
+        result["warnings"] = _release_left_hold(client, volume, record.holder)
     return result
 
 
@@ -228,20 +228,20 @@ def umount(
     here = attachments(client)
     unmounting = Unmounting(here, AnyVolumes(client), Host())
     here.check_allowed()
-    held = [name for name in here.recorded() if (it := here.folder(name).load()) and it.holder]
+    held = {name: it.holder for name in here.recorded() if (it := here.folder(name).load())}
     with _ended_by_signals():
         done = unmounting.umount(directory, demote=demote, force=force)
     result = dataclasses.asdict(done)
-    if done.detached and done.volume in held:
-        result["warnings"] = _release_left_hold(client, done.volume)
+    if done.detached and held.get(done.volume):
+        result["warnings"] = _release_left_hold(client, done.volume, held[done.volume])
     return result
 
 
-def _release_left_hold(client: Client, volume: str) -> list[str]:
-    """Release the volume if its monitor could not. Return a warning if that fails too."""
+def _release_left_hold(client: Client, volume: str, number: int) -> list[str]:
+    """Release the hold `number` if its monitor could not. Return a warning if that fails too."""
     try:
         with attachments(client).locked(volume):
-            AnyVolumes(client).release_unused(volume)
+            AnyVolumes(client).release_unused(volume, last_number=number)
     except ReplError as error:
         why = f"{error.what.rstrip('.')}: {error.why}"
         return [f"This node may still hold {volume} ({why}). Later, run:  replctl detach {volume}"]

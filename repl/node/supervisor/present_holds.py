@@ -6,9 +6,10 @@ until its resync ends, and a follower stores a new one only after the command ha
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
-from repl.api.schema import VolumeStatus
+from repl.api.schema import NodeStatus, VolumeStatus
 from repl.api.status import is_connected, is_in_sync
 from repl.messages.errors import ReplError
 from repl.node.supervisor.remote_nodes import RemoteNodes
@@ -22,15 +23,52 @@ async def with_present_holds(volume: VolumeStatus, remote: RemoteNodes) -> Volum
     is_member_of_pair = is_in_sync(volume) and not volume.get("replicas")
     if volume["role"] == "primary" or is_member_of_pair:
         return volume
-    primaries = [
-        peer["name"] for peer in volume["peers"] if is_connected(peer) and peer["role"] == "primary"
-    ]
-    if not primaries:
+    primary = _primary_of(volume)
+    if not primary:
         return volume
     try:
-        theirs = await remote.volume(primaries[0], volume["name"], PRIMARY_TIMEOUT_S)
+        theirs = await remote.volume(primary, volume["name"], PRIMARY_TIMEOUT_S)
     except ReplError:
         return volume
+    return _with_holds_of(volume, theirs)
+
+
+async def node_with_present_holds(status: NodeStatus, remote: RemoteNodes) -> NodeStatus:
+    """Do the same for each replica of a node that is behind, with one call to each primary."""
+
+    async def volumes_on(node: str) -> dict[str, VolumeStatus]:
+        try:
+            theirs = await remote.status(node, PRIMARY_TIMEOUT_S)
+        except ReplError:
+            return {}
+        return {each["name"]: each for each in theirs["volumes"]}
+
+    primaries = {
+        volume["name"]: _primary_of(volume)
+        for volume in status["volumes"]
+        if volume["role"] != "primary" and not is_in_sync(volume)
+    }
+    nodes = sorted(set(primaries.values()) - {""})
+    if not nodes:
+        return status
+    answers = dict(zip(nodes, await asyncio.gather(*map(volumes_on, nodes)), strict=True))
+    volumes = []
+    for volume in status["volumes"]:
+        name = volume["name"]
+        theirs = answers.get(primaries.get(name, ""), {}).get(name)
+        volumes.append(volume if theirs is None else _with_holds_of(volume, theirs))
+    return status | {"volumes": volumes}
+
+
+def _primary_of(volume: VolumeStatus) -> str:
+    """Return the connected peer that is primary, or ""."""
+    for peer in volume["peers"]:
+        if is_connected(peer) and peer["role"] == "primary":
+            return peer["name"]
+    return ""
+
+
+def _with_holds_of(volume: VolumeStatus, theirs: VolumeStatus) -> VolumeStatus:
     if theirs["role"] != "primary":
         return volume
     return volume | {

@@ -44,7 +44,7 @@ CALLER_CHARACTERS_MAX: Final = 200
 class Callee(Protocol):
     """What another node may ask for. None of it is passed on to a third node."""
 
-    async def status(self) -> NodeStatus: ...
+    async def status_here(self) -> NodeStatus: ...
 
     async def volume_here(self, name: str) -> VolumeStatus: ...
 
@@ -125,7 +125,7 @@ class RemoteCallers:
             raise caller_gone(verb)
         try:
             if verb == NODE_STATUS:
-                return await self._callee.status()
+                return await self._callee.status_here()
             if verb == VOLUME_STATUS:
                 return await self._callee.volume_here(volume)
             kind = _command_of(verb, volume)

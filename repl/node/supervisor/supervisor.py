@@ -58,7 +58,7 @@ from repl.node.supervisor.monitoring.page import Page
 from repl.node.supervisor.nbd_listener import NbdListener, mkfs_socket_path
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_listener import PeerListener
-from repl.node.supervisor.present_holds import with_present_holds
+from repl.node.supervisor.present_holds import node_with_present_holds, with_present_holds
 from repl.node.supervisor.relay import Relay
 from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.reloader import Reloader
@@ -355,6 +355,9 @@ class Supervisor:
     # The control API's backend.
 
     async def status(self) -> NodeStatus:
+        return await self._with_present_holds(await self.status_here())
+
+    async def status_here(self) -> NodeStatus:
         volumes = await asyncio.gather(*(worker.ask_volume() for worker in self.workers.values()))
         return self._node_status(volumes)
 
@@ -366,7 +369,13 @@ class Supervisor:
 
     async def status_with(self, name: str) -> NodeStatus:
         relay = self._relay(name)
-        return await (self._advised(name, relay.status()) if relay else self.status())
+        status = await (self._advised(name, relay.status()) if relay else self.status_here())
+        return await self._with_present_holds(status)
+
+    async def _with_present_holds(self, status: NodeStatus) -> NodeStatus:
+        if self._config.cluster is None:
+            return status
+        return await node_with_present_holds(status, self.remote_nodes)
 
     async def volume(self, name: str) -> VolumeStatus:
         relay = self._relay(name)

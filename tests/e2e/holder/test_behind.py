@@ -1,5 +1,7 @@
 """A node whose replica is behind still goes by the primary's holds, not by its replica's."""
 
+import contextlib
+import json
 import os
 
 import pytest
@@ -44,12 +46,47 @@ def acquire(node, **options):
     Client(str(node.control)).run(Acquire(node=node.name, **options), "r0")
 
 
+@contextlib.contextmanager
+def disconnected(node):
+    node.ctl_ok("disconnect", "r0")
+    try:
+        yield
+    finally:
+        node.ctl_ok("connect", "r0")
+        wait_for(lambda: is_connected(node.peer_of()), DEADLINE_S, "the resync continues")
+
+
 def test_the_status_names_the_present_holders(scene):
     primary, behind, gamma = scene
     attach(gamma)
     attach(primary, "--beside", "gamma")
     status = Client(str(behind.control)).volume("r0")
     assert [each["node"] for each in holders_of(status)] == ["gamma", primary.name]
+
+
+@pytest.mark.parametrize("words", [(), ("r0",)], ids=["all", "one"])
+def test_replctl_status_names_the_present_holder(scene, words):
+    _primary, behind, gamma = scene
+    attach(gamma)
+    # The exit status reports the resync.
+    (volume,) = json.loads(behind.ctl("--json", "status", *words).stdout)["volumes"]
+    assert [each["node"] for each in holders_of(volume)] == ["gamma"]
+
+
+def test_a_forced_detach_that_cannot_reach_the_primary_warns_of_its_hold(scene):
+    primary, behind, _gamma = scene
+    attach(behind)
+    with disconnected(behind):
+        result = json.loads(behind.ctl_ok("--json", "detach", "r0", "--force"))
+    assert holders(primary) == [behind.name]
+    assert result["warnings"]
+
+
+def test_a_detach_that_reaches_the_primary_does_not_warn(scene):
+    primary, behind, _gamma = scene
+    attach(behind)
+    assert json.loads(behind.ctl_ok("--json", "detach", "r0"))["warnings"] == []
+    assert holders(primary) == []
 
 
 def test_a_program_attaches_with_the_hold_that_it_has_acquired(scene):
@@ -72,10 +109,6 @@ def test_a_takeover_that_cannot_reach_the_primary_does_not_succeed(scene):
     primary, behind, gamma = scene
     attach(behind)
     attach(gamma, "--beside", behind.name)
-    behind.ctl_ok("disconnect", "r0")
-    try:
+    with disconnected(behind):
         assert refusal(behind, "attach", "r0", *TAKE_OVER)
-    finally:
-        behind.ctl_ok("connect", "r0")
-        wait_for(lambda: is_connected(behind.peer_of()), DEADLINE_S, "the resync continues")
     assert holders(primary) == [behind.name, "gamma"]

@@ -39,7 +39,7 @@ class Callee:
         self.commands: list[Command] = []
         self.began, self.abandoned = asyncio.Event(), asyncio.Event()
 
-    async def status(self) -> Any:
+    async def status_here(self) -> Any:
         return {"node": "alpha", "padding": "x" * (2 << 20)}
 
     async def volume_here(self, name: str) -> Any:
