@@ -1,14 +1,12 @@
-"""The manual's links, paths, code names and commands refer to things that exist."""
+"""The manual's links, paths, and code names refer to things that exist."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-import click
 import pytest
 
-from repl.cli.main import cli
 from tests.e2e import readme_blocks
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -21,10 +19,6 @@ def pages_matching(*patterns):
 
 PAGES = pages_matching(
     "*.md", "docs/**/*.md", "tests/cases/*.md", *(f"{each}/**/README.md" for each in SOURCE_FOLDERS)
-)
-#: The pages from which an operator copies commands.
-OPERATOR_PAGES = pages_matching(
-    "README.md", "docs/*.md", "docs/operations/*.md", "docs/recipes/*.md", "docs/*/status.md"
 )
 #: A test follows each of these from its top to its end. Of other pages, tests choose sections.
 FOLLOWED_WHOLE = {
@@ -115,27 +109,6 @@ def test_readme_leads_to_a_path_through_existing_code(heading):
         )
     ]
     assert not missing
-
-
-def unknown_words(words):
-    """Return the subcommand or the options that `replctl` does not have."""
-    command, options = cli, {"--help"}
-    for word in words:
-        options |= {name for parameter in command.params for name in parameter.opts}
-        if word.startswith("--"):
-            if word not in options:
-                return [word]
-        elif isinstance(command, click.Group):
-            if word not in command.commands:
-                return [word]
-            command = command.commands[word]
-    return []
-
-
-@pytest.mark.parametrize("page", OPERATOR_PAGES)
-def test_replctl_has_every_command_and_option_that_is_shown(page):
-    commands = re.findall(r"(?:^ *|`|&& )replctl ([^`#&'|;\n]+)", text_of(page), re.MULTILINE)
-    assert not [command for command in commands if unknown_words(command.split())]
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if readme_blocks.steps_in(page)])

@@ -188,7 +188,7 @@ def _not_reached(node: str, cause: LinkCause) -> ReplError:
         return Refused(
             f"{node} takes no call from this node.",
             why,
-            "compare [cluster] and [tls] on both nodes:  replctl config show",
+            "compare [cluster] and [tls] in both nodes' files, and on each:  replctl config check",
             code="NODE_REFUSES",
         )
     else:
