@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import shlex
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -23,6 +23,7 @@ from repl.api.status import node_of_voter, voter_name
 from repl.messages import units
 from repl.messages.fences import describe_hold
 from repl.messages.plurals import counted, share_of_volumes
+from repl.messages.settings import value_text
 
 NODE_HEADS: Final = (
     "NODE",
@@ -276,9 +277,9 @@ def explanations(cluster: ClusterStatus) -> list[tuple[str, str, str]]:
 
 
 def settings_lines(settings: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
-    """Yield each setting in the form that `replctl set` takes."""
+    """Yield each setting in the form that `replctl set` takes from a shell."""
     for key, value in settings.items():
         if isinstance(value, dict):
             yield from settings_lines(value, f"{prefix}{key}.")
         else:
-            yield f"{prefix}{key}={value if isinstance(value, str) else json.dumps(value)}"
+            yield f"{prefix}{key}={shlex.quote(value_text(value))}"

@@ -1,6 +1,8 @@
 """The types, arguments and options that several commands share.
 
 A value is validated before the daemon is contacted, by the rules of the configuration.
+What a shell offers for a parameter follows from its type or its metavar: see
+`repl.reference.outline`.
 """
 
 from __future__ import annotations
@@ -37,14 +39,6 @@ class Name(click.ParamType[str]):
             )
         return text
 
-    def shell_complete(
-        self, ctx: click.Context, param: click.Parameter, incomplete: str
-    ) -> list[Any]:
-        """Offer the names that the daemon has."""
-        from repl.cli.completion import live_names
-
-        return live_names(self.name, ctx, incomplete)
-
 
 class Names(Name):
     """Like `Name`, for one name or several that are joined by commas."""
@@ -55,17 +49,6 @@ class Names(Name):
         for each in names:
             super().convert(each, param, ctx)
         return ",".join(names)
-
-    def shell_complete(
-        self, ctx: click.Context, param: click.Parameter, incomplete: str
-    ) -> list[Any]:
-        """Complete the name after the last comma."""
-        earlier, comma, last = incomplete.rpartition(",")
-        items = super().shell_complete(ctx, param, last)
-        items = [each for each in items if each.value not in earlier.split(",")]
-        for each in items:
-            each.value = earlier + comma + each.value
-        return items
 
 
 class VolumeOrSnapshot(Name):
@@ -82,6 +65,12 @@ class VolumeOrSnapshot(Name):
                 f"see the names in use:  replctl snapshot list {volume}",
             )
         return str(value)
+
+
+class SnapshotName(click.types.StringParamType):
+    """Marks the name of an existing snapshot of the argument `volume`, for completion."""
+
+    name = "snapshot"
 
 
 class Parsed(click.ParamType[T]):
@@ -122,6 +111,7 @@ def _directory(path: str) -> str:
 VOLUME = Name("volume")
 NODE = Name("node")
 NODES = Names("node")
+SNAPSHOT = SnapshotName()
 DIRECTORY = Parsed("directory", _directory)
 PATH = click.Path(readable=False, path_type=Path)
 

@@ -9,7 +9,6 @@ import click
 
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session
-from repl.cluster.catalogue.preview import Preview, describe
 
 DRY_RUN: Final = click.option(
     "--dry-run", is_flag=True, help="Show what this would remove, and change nothing."
@@ -18,6 +17,9 @@ DRY_RUN: Final = click.option(
 
 def show(session: Session, reply: dict[str, Any]) -> None:
     """Print the result of a dry run."""
+    # `replctl snapshot list` loads this module, and has no time for the catalogue's.
+    from repl.cluster.catalogue.preview import Preview, describe
+
     session.object(reply)
     session.data(describe(Preview.from_json(reply["preview"]), rows_max=None))
     session.say("This was a dry run. Nothing has changed.")

@@ -12,7 +12,6 @@ from repl.api.cluster_commands import ClusterList
 from repl.api.orders import request
 from repl.api.schema import ClusterMessage, ClusterStatus, conform
 from repl.cli import parameters
-from repl.cli.commands.catalogue import require_wastebasket
 from repl.cli.commands.status import print_verdict
 from repl.cli.output import Session, pass_session
 from repl.messages.errors import NoSuchThing
@@ -43,6 +42,9 @@ def list_(
         raise click.UsageError("--usage is a table of its own, so not with --check or --deleted.")
     reply = request(session.client, ClusterList())
     if deleted:
+        # The import would double the time of a plain `list`.
+        from repl.cli.commands.catalogue import require_wastebasket
+
         require_wastebasket(reply)
         _list_deleted(session, reply, name)
         return 0
@@ -91,6 +93,7 @@ def list_(
     if name is not None:
         lines += ["", *_table(usage_view.HEADS, usage_view.rows(volumes))]
         lines += ["", *cluster_view.settings_lines(reply["volumes"][0]["settings"])]
+        lines.append(f"All its settings, with their defaults:  replctl get {name}")
     session.data("\n".join(map(one_line, lines)).rstrip())
     return 0
 

@@ -1,10 +1,13 @@
-"""`replctl snapshot`: take, list, mount, roll back to and delete snapshots."""
+"""`replctl snapshot`: take, list, mount, roll back to and delete snapshots.
+
+`snapshot list` should answer at once, so the other commands import their heavy modules themselves.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import time
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -12,26 +15,20 @@ from repl.api.cluster_commands import ClusterList
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
 from repl.api.features.snapshots import describe_rollback, describe_space
 from repl.api.snapshots import doubt_of, find_snapshot
-from repl.attach.client.connect import NoConnection
-from repl.attach.client.export_image import ExportImage
-from repl.attach.daemon_volumes import DaemonVolumes
-from repl.attach.host import shell
-from repl.attach.host.host import Host
-from repl.attach.mount import image
-from repl.attach.operations import attachments
-from repl.cli import lost, parameters, previews
-from repl.cli.commands.grow import size_hint
+from repl.cli import parameters, previews
 from repl.cli.output import Session, format_time, pass_session, write_words
-from repl.cli.progress_line import ProgressLine
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.sanitize import one_line
 from repl.messages.units import format_size
+
+if TYPE_CHECKING:
+    from repl.attach.client.export_image import ExportImage
 
 #: How many names `create` tries for the snapshots of one second.
 NAMES_TRIED_MAX: Final = 20
 
 _COLUMNS: Final = ("NAME", "TAKEN", "NODES", "HOLDS", "FREES")
-_NAME = click.argument("name", metavar="NAME")
+_NAME = click.argument("name", metavar="NAME", type=parameters.SNAPSHOT)
 _DIRECTORY = click.argument("directory", metavar="DIR", type=parameters.DIRECTORY)
 
 
@@ -191,6 +188,11 @@ def mount(
     Meanwhile the snapshot cannot be deleted. If the daemon is away, reads wait for 60 s, and then
     fail until it is back.
     """
+    from repl.attach.host import shell
+    from repl.attach.host.host import Host
+    from repl.attach.mount import image
+    from repl.attach.operations import attachments
+
     export = f"{volume}@{name}"
     attachments(session.client).check_allowed()
     image.check_possible(export)
@@ -204,6 +206,10 @@ def mount(
 
 
 def _connect(session: Session, volume: str, name: str) -> ExportImage:
+    from repl.attach.client.connect import NoConnection
+    from repl.attach.client.export_image import ExportImage
+    from repl.attach.daemon_volumes import DaemonVolumes
+
     session.client.volume_here(volume)
     found = _find(session, volume, name)
     address = DaemonVolumes(session.client).address(volume)
@@ -224,6 +230,10 @@ def _connect(session: Session, volume: str, name: str) -> ExportImage:
 @pass_session
 def umount(session: Session, directory: str) -> None:
     """Unmount the snapshot at DIR. This needs no daemon, and a plain `umount DIR` does the same."""
+    from repl.attach.host.host import Host
+    from repl.attach.mount import image
+    from repl.attach.operations import attachments
+
     attachments(session.client).check_allowed()
     done = image.umount(Host(), directory)
     volume, _, name = done.image.partition("@")
@@ -253,7 +263,7 @@ def delete(session: Session, volume: str, name: str) -> None:
 
 @snapshot.command(cls=_WithName)
 @parameters.volume
-@click.argument("name", metavar="NAME", required=False)
+@click.argument("name", metavar="NAME", type=parameters.SNAPSHOT, required=False)
 @click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
 @click.option(
     "--abandon",
@@ -275,7 +285,9 @@ def rollback(
     First stop the volume's services and clients. All snapshots stay, and a new one keeps the
     present data, so the rollback can be undone. It goes on if this command is interrupted.
     """
-    from repl.cli import overwrites
+    from repl.cli import lost, overwrites
+    from repl.cli.commands.grow import size_hint
+    from repl.cli.progress_line import ProgressLine
     from repl.cluster.catalogue.consequences import rollback_to
 
     if abandon == (name is not None):
