@@ -1,11 +1,14 @@
 """The pages in docs/reference say what the code says."""
 
 import re
+from pathlib import Path
 
 import pytest
 
+from repl.cli.outline import FILE as OUTLINE_FILE
 from repl.config.settings import load_config
 from repl.messages.wording.link import KINDS
+from repl.reference import outline
 from repl.reference import pages as reference
 
 PAGES = sorted(reference.PAGES.glob("*.md"))
@@ -15,6 +18,11 @@ PAGES = sorted(reference.PAGES.glob("*.md"))
 def test_page_is_current(page):
     text = page.read_text(encoding="utf-8")
     assert reference.updated(text) == text, "run:  python -m repl.reference"
+
+
+def test_outline_of_the_commands_is_current():
+    text = Path(OUTLINE_FILE).read_text(encoding="utf-8")
+    assert text == outline.text(), "run:  python -m repl.reference"
 
 
 def test_every_section_is_in_exactly_one_page():

@@ -28,6 +28,8 @@ INTERRUPTED_EXIT_STATUS = 130
 """What a shell expects of a program that was ended by Ctrl-C."""
 _HELP_OPTIONS = ["-h", "--help"]
 _SUMMARY_MAX = 200
+#: The shells' scripts ask for a completion through this variable.
+_COMPLETE = "_REPLCTL_COMPLETE"
 
 
 def _client(socket: str) -> Client:
@@ -106,14 +108,17 @@ def _accept_global_options(command: click.Command) -> None:
 @click.pass_context
 def cli(context: click.Context, socket: str, as_json: bool) -> None:
     """Operate a cluster of replicated volumes, from any of its nodes.
-
-    These options may stand before or after the verb.
+    The options may stand before or after the verb.
     """
     context.obj = Session(_client(socket), as_json)
 
 
 def main(argv: list[str] | None = None) -> int:
     """Run one command, print any error, and return the exit status."""
+    if os.environ.get(_COMPLETE):
+        from repl.cli.completion import complete
+
+        return complete(_COMPLETE)
     arguments = sys.argv[1:] if argv is None else argv
     # Detected before parsing, so that parse errors are JSON too. No valid name equals "--json".
     as_json = "--json" in arguments
@@ -124,7 +129,7 @@ def main(argv: list[str] | None = None) -> int:
     except click.Abort:
         return INTERRUPTED_EXIT_STATUS
     except click.ClickException as failure:
-        error = _usage(failure, arguments)
+        error = _usage(failure)
     except ReaderGone:
         return ReplError.exit_status
     else:
@@ -136,40 +141,20 @@ def main(argv: list[str] | None = None) -> int:
     return error.exit_status
 
 
-def _usage(failure: click.ClickException, arguments: list[str]) -> UsageError:
+def _usage(failure: click.ClickException) -> UsageError:
     """Convert a click error to a UsageError with a reason and a next step."""
     context = getattr(failure, "ctx", None)
     path = context.command_path if context is not None else "replctl"
+    if isinstance(failure, click.NoSuchCommand):
+        from repl.cli.guesses import no_such_command
+
+        return no_such_command(path.partition(" ")[2], failure.command_name)
     why = "the command's form is:  replctl [--socket PATH] [--json] VERB ..."
     if context is not None and context.command is not cli:
         usage = " ".join(context.command.collect_usage_pieces(context))
         why = f"the command's form is:  {path} {usage}"
-    next_step = f"{path} --help"
-    if isinstance(context, click.Context) and isinstance(context.command, click.Group):
-        import difflib
-
-        known = context.command.list_commands(context)
-        tried = [word for word in arguments if word not in known and f"'{word}'" in str(failure)]
-        close = difflib.get_close_matches(tried[0], known, n=1) if tried else []
-        next_step = f"{path} {close[0]} --help" if close else next_step
-        if tried and (nested := _nested_verbs(context.command, tried[0])):
-            forms = " or ".join(f"`{path} {verb}`" for verb in nested)
-            what = f"No such command {tried[0]!r}."
-            return UsageError(what, f"it is called {forms}", f"{path} {nested[0]} --help")
     message = " ".join(failure.format_message().split())
-    return UsageError(message or "The arguments are not usable.", why, next_step)
-
-
-def _nested_verbs(group: click.Group, word: str) -> list[str]:
-    """Return the commands one level below `group` that end in `word`: "volume stop" for "stop".
-
-    A volume's command comes first, because it is the likeliest.
-    """
-    return [
-        f"{name} {word}"
-        for name, inner in sorted(group.commands.items(), key=lambda pair: pair[0] != "volume")
-        if isinstance(inner, click.Group) and word in inner.commands
-    ]
+    return UsageError(message or "The arguments are not usable.", why, f"{path} --help")
 
 
 def entry() -> None:

@@ -17,6 +17,7 @@ VERBS = {
     "create": "catalogue:create",
     "clone": "images:clone",
     "export": "images:export",
+    "get": "get:get",
     "set": "catalogue:set_",
     "move": "catalogue:move",
     "rename": "rename:rename",
@@ -60,32 +61,34 @@ VERBS = {
     "tls": "tls:tls",
     "report": "report:report",
     "version": "version:version",
+    "help": "help:help_",
 }
 
-#: The overview of `replctl --help`, by task. It has each verb once, and fits 50 lines.
+#: The overview of `replctl --help`, the daily commands first. It has each verb once, and fits 50
+#: lines. `grow` is one of `SPELLINGS`.
 TASKS = {
-    "Look": {
-        "list": "Show the cluster's nodes and volumes.",
-        "status": "Show the volumes, and what to do next.",
-        "events, wait": "Show what has happened, or wait for a state.",
-        "explain, version": "Say what a code means, or which release runs.",
-    },
-    "Volumes": {
-        "create, set, delete": "Make a volume, change its settings, or delete it.",
+    "Every day": {
+        "list, status": "Show the cluster, or what to do next.",
+        "create, delete": "Make a volume, or delete it.",
+        "grow, rename": "Make it larger, or give it another name.",
+        "get, set": "Show its settings, or change them.",
         "mount, umount": "Use its filesystem on this node.",
         "attach, detach": "Use it as a block device on this node.",
-        "switch, services": "Change its primary, or stop and start its services.",
-        "move, rename": "Move a replica to another node, or rename the volume.",
-        "volume, import": "Grow or stop it, or take it into the catalogue.",
-    },
-    "Data": {
         "snapshot, backup": "Keep earlier states on the nodes, or in a store.",
-        "clone, export": "Copy a volume, or write it to an image file.",
+        "clone, export": "Copy it, or write it to an image file.",
+        "switch, services": "Change its primary, or stop and start its services.",
+    },
+    "Look closer": {
+        "events, wait": "Show what has happened, or wait for a state.",
         "verify": "Compare the replicas, and name the damaged one.",
+        "explain": "Say what a code or a setting means.",
+        "help, version": "Show a command's help, or which release runs.",
     },
     "Cluster": {
         "cluster": "Set it up, add or replace a machine, or renew keys.",
         "node, disk": "Drain or resume a node or a disk.",
+        "move": "Move a replica to another node.",
+        "volume, import": "Stop or start a volume, or take it into the catalogue.",
         "failover": "Check, pause or resume automatic failover.",
         "config, tls": "Check or reload the files, or manage certificates.",
         "detach-all": "Let go of every volume before this node stops.",
@@ -103,15 +106,43 @@ TASKS = {
         "continue": "Let a frozen volume continue degraded.",
     },
 }
-#: Spellings that people try, and the command that each means. The help shows only the latter.
+#: Spellings that people try, and the command that each runs. `repl.cli.guesses` has the words for
+#: which a command is only suggested.
 SPELLINGS = {
+    ("ls",): ("list",),
+    ("volumes",): ("list",),
+    ("nodes",): ("list",),
+    ("snapshots",): ("snapshot", "list"),
     ("grow",): ("volume", "grow"),
+    ("resize",): ("volume", "grow"),
+    ("unmount",): ("umount",),
     ("volume", "list"): ("list",),
+    ("volume", "ls"): ("list",),
+    ("volume", "status"): ("status",),
+    ("volume", "get"): ("get",),
+    ("volume", "set"): ("set",),
+    ("volume", "resize"): ("volume", "grow"),
+    ("volume", "rename"): ("rename",),
+    ("volume", "clone"): ("clone",),
+    ("volume", "export"): ("export",),
     ("volume", "delete"): ("delete",),
     ("node", "list"): ("list",),
+    ("node", "ls"): ("list",),
+    ("disk", "list"): ("list",),
+    ("cluster", "list"): ("list",),
     ("cluster", "status"): ("list",),
+    ("snapshot", "ls"): ("snapshot", "list"),
+    ("backup", "ls"): ("backup", "list"),
     ("backup", "umount"): ("snapshot", "umount"),
 }
+
+
+def respelled(words: list[str]) -> list[str]:
+    """Return a command line with the command's own name in place of one of `SPELLINGS`."""
+    for tried, meant in SPELLINGS.items():
+        if tuple(words[: len(tried)]) == tried:
+            return [*meant, *words[len(tried) :]]
+    return list(words)
 
 
 class Verbs(click.Group):
@@ -120,10 +151,12 @@ class Verbs(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        for tried, meant in SPELLINGS.items():
-            if tuple(args[: len(tried)]) == tried:
-                return super().resolve_command(ctx, [*meant, *args[len(tried) :]])
-        return super().resolve_command(ctx, args)
+        return super().resolve_command(ctx, respelled(args))
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Put the commands before the global options, which few readers look for."""
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(len(verbs) for rows in TASKS.values() for verbs in rows)

@@ -1,8 +1,12 @@
-"""`python -m repl.reference [DIRECTORY]`: bring the pages in docs/reference up to date."""
+"""`python -m repl.reference [DIRECTORY]`: bring the generated files up to date.
+
+Those are the pages in docs/reference or in DIRECTORY, and the outline of the commands.
+"""
 
 import sys
 from pathlib import Path
 
-from repl.reference.pages import main
+from repl.reference import outline, pages
 
-main(*map(Path, sys.argv[1:2]))
+pages.main(*map(Path, sys.argv[1:2]))
+outline.update()

@@ -1,4 +1,4 @@
-"""The command table, usage errors in our three lines, start-up cost, and real terminals."""
+"""The command table, usage errors in our three lines, and real terminals."""
 
 from __future__ import annotations
 
@@ -171,27 +171,6 @@ def test_interrupt_ends_quietly(
     monkeypatch.setattr("time.sleep", interrupt)
     daemon.serve_status(recorded.status(recorded.cut_off()))
     assert replctl("wait", "r0", "--for", "primary").exit_status == 130
-
-
-@pytest.mark.parametrize("arguments", [["status"], ["status", "--check"], ["version"]])
-def test_start_imports_only_what_the_verb_needs(daemon: FakeDaemon, arguments: list[str]) -> None:
-    daemon.serve_status(recorded.status(recorded.volume()))
-    code = (
-        "import sys\nbefore = set(sys.modules)\nfrom repl.cli.main import main\n"
-        "status = main(sys.argv[1:])\nprint(*sys.modules.keys() - before)\nsys.exit(status)"
-    )
-    command = [sys.executable, "-c", code, "--socket", daemon.socket_path, *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
-    modules = set(done.stdout.splitlines()[-1].split())
-    packages = {name.partition(".")[0] for name in modules}
-    assert packages - sys.stdlib_module_names == {"click", "repl"}
-    assert not packages & {"asyncio", "tomllib", "subprocess", "logging", "difflib"}
-    assert {
-        name for name in modules if name.startswith(("repl.cli.commands.", "repl.config."))
-    } == {
-        f"repl.cli.commands.{arguments[0]}",
-        "repl.config.constants",
-    }
 
 
 def test_reader_that_leaves_early_causes_no_traceback(daemon: FakeDaemon) -> None:

@@ -16,7 +16,7 @@ from repl.messages.sanitize import one_line
 
 @click.group(no_args_is_help=False)
 def volume() -> None:
-    """Less common operations on a volume."""
+    """Grow, stop or start a volume, or manage a volume of the configuration files."""
 
 
 @volume.command()

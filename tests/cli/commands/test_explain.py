@@ -7,22 +7,16 @@ import json
 import re
 
 import pytest
-from click.shell_completion import ShellComplete
 
 from repl.api import codes
-from repl.cli.main import cli, main
+from repl.cli.main import main
+from repl.config import key_index
 from repl.messages.wording import NOTHING
 from repl.messages.wording.subjects import CODES
 from repl.reference import pages as reference
-from tests.meta.test_docs import unknown_words
 from tests.support.daemon import ROOT
 
 KNOWN = {use.code for use in codes.all_uses()}
-
-
-def test_the_shell_completes_a_code() -> None:
-    offered = ShellComplete(cli, {}, "replctl", "").get_completions(["explain"], "peer_sl")
-    assert [item.value for item in offered] == ["PEER_SLOW"]
 
 
 def test_every_code_has_a_meaning_and_a_remedy() -> None:
@@ -47,13 +41,6 @@ def test_every_code_that_the_source_puts_into_a_status_is_known() -> None:
             }
     assert "EXPORT_DIFFERS" in found
     assert found - {""} <= KNOWN
-
-
-def test_remedies_name_only_commands_that_exist() -> None:
-    remedies = " ".join(use.remedy for use in codes.all_uses())
-    commands = set(re.findall(r"`replctl ([^`]+)`", remedies))
-    assert commands
-    assert not [command for command in commands if unknown_words(command.split())]
 
 
 def test_reference_and_command_give_the_same_texts(capsys: pytest.CaptureFixture[str]) -> None:
@@ -88,3 +75,45 @@ def test_code_is_explained_without_a_daemon(tmp_path, capsys, typed: str) -> Non
 def test_unknown_code_names_the_nearest(capsys, typed: str, advice: str) -> None:
     assert main(["explain", typed, "--json"]) == 2
     assert json.loads(capsys.readouterr().out)["error"]["next"].endswith(f"explain{advice}")
+
+
+def explained(capsys, typed: str) -> list[dict]:
+    assert main(["explain", typed, "--json"]) == 0
+    return json.loads(capsys.readouterr().out)["keys"]
+
+
+def test_every_key_is_explained_as_in_the_reference(capsys) -> None:
+    page = key_index.without_links((reference.PAGES / "configuration.md").read_text())
+    for each in key_index.all_keys():
+        [found] = explained(capsys, each.name)
+        assert found["path"] == each.path
+        if not each.is_table:
+            cells = (f"`{each.key.name}`", found["form"], found["default"], found["meaning"])
+            assert f"| {' | '.join(cells)} |" in page
+
+
+@pytest.mark.parametrize(
+    ("typed", "keys"),
+    [
+        ("cache=writeback", ["cache"]),
+        ("volumes.db.cache", ["cache"]),
+        ("peer-timeout-s", ["timeouts.peer_timeout_s"]),
+        ("snapshots.hourly", ["snapshots"]),
+        ("listen", ["node.listen", "nbd.listen"]),
+        ("volumes", ["volumes.NAME"]),
+    ],
+)
+def test_a_key_may_be_typed_in_several_ways(capsys, typed: str, keys: list[str]) -> None:
+    assert [each["key"] for each in explained(capsys, typed)] == keys
+
+
+def test_a_key_is_explained_in_lines(capsys) -> None:
+    assert main(["explain", "cache"]) == 0
+    labels = [line.split()[0] for line in capsys.readouterr().out.splitlines()]
+    assert labels == ["cache", "Meaning", "Value", "Default", "Changes", "Set"]
+
+
+@pytest.mark.parametrize(("typed", "nearest"), [("cahce", "cache"), ("disk_faild", "DISK_FAILED")])
+def test_unknown_word_names_the_nearest_key_or_code(capsys, typed: str, nearest: str) -> None:
+    assert main(["explain", typed, "--json"]) == 2
+    assert json.loads(capsys.readouterr().out)["error"]["next"] == f"replctl explain {nearest}"

@@ -354,10 +354,11 @@ async def _settle(
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
     current = view.catalogue.current(entry)
-    wanted = keys.edited(entry.name, current.settings, changes).get("start")
+    of_services = [each for each in changes if each.startswith("start")]
+    wanted = keys.edited(entry.name, current.settings, of_services).get("start")
     is_settled = all(map(ordering.is_stuck, lags))
     if current.rejection and is_settled and wanted != current.settings.get("start"):
-        has_more = not all(each.startswith("start") for each in changes)
+        has_more = len(of_services) < len(changes)
         rest = "Its other settings have changed." if has_more else "Nothing has changed."
         raise Refused(
             f"{entry.name} keeps its former services. {rest}",
