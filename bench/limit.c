@@ -22,6 +22,12 @@
  *   --structured     A client that asks gets its reads as structured replies, which cost it more
  *                    receive calls.
  *
+ * One more COST is no rule's, but that of keeping the decisions in Python:
+ *
+ *   --core-turns     Every 25 ms, a busy node stops for 0.6 ms, and for 1 us more for each write
+ *                    since the last stop. The product's core takes that long between two runs of
+ *                    the lane.
+ *
  * It has no metadata and no order between overlapping writes. It trusts its peer and its clients,
  * and ends at the first surprise. It must never grow a feature. It prints "ready" when it can be
  * used.
@@ -74,6 +80,9 @@ enum {
     POLL_NS = 300000,
     WRITES_PER_SYNC = 4096,
     STREAM_BYTES_PER_SYNC = 256 << 20,
+    CORE_TURN_EVERY_NS = 25000000,
+    CORE_TURN_NS = 600000,
+    CORE_NS_PER_WRITE = 1000,
     PERIODIC_SYNC_COOKIE = SLOTS,
     RECEIPT_BIT = 1 << 16,  /* in the cookie of a reply that is only a receipt */
     MARKER_BYTES = 16,
@@ -138,6 +147,7 @@ static uint64_t file_bytes;
 static bool is_direct, is_secondary;
 static struct {
     bool receipts, checksums, kernel_thread, periodic_sync, stream_syncs, checks, structured;
+    bool core_turns;
 } costs;
 static struct connection clients[CLIENTS_MAX], peer = {.fd = -1};
 static struct slot slots[SLOTS];
@@ -263,6 +273,7 @@ static void submit(void)
 
 static uint64_t unsynced_writes;
 static uint64_t unsynced_bytes;
+static int64_t writes_since_core_turn;
 static struct {
     int writeback_fd, memory_fd;
     unsigned char *marker;
@@ -294,6 +305,7 @@ static void queue_sync(uint64_t cookie)
 /* Count a queued write, and queue a sync if one is due. */
 static void count_write(uint32_t length)
 {
+    writes_since_core_turn++;
     unsynced_writes++;
     unsynced_bytes += length;
     bool has_many = costs.periodic_sync && !is_secondary && unsynced_writes == WRITES_PER_SYNC;
@@ -608,6 +620,19 @@ static int64_t now_ns(void)
     return now.tv_sec * INT64_C(1000000000) + now.tv_nsec;
 }
 
+/* Keep the processor busy for as long as a turn of the product's core, if one is due. */
+static void pay_for_core_turn(void)
+{
+    static int64_t ended_ns;
+    int64_t begins_ns = now_ns();
+    if (begins_ns - ended_ns < CORE_TURN_EVERY_NS)
+        return;
+    ended_ns = begins_ns + CORE_TURN_NS + writes_since_core_turn * CORE_NS_PER_WRITE;
+    writes_since_core_turn = 0;
+    while (now_ns() < ended_ns)
+        continue;
+}
+
 static void serve(int listener)
 {
     for (int i = 0; i < CLIENTS_MAX; i++)
@@ -641,6 +666,8 @@ static void serve(int listener)
             spare[spares++] = answered[--answers];
         if (polled[0].revents)
             accept_client(listener);
+        if (costs.core_turns)
+            pay_for_core_turn();
         last_turn_ns = now_ns();
     }
 }
@@ -662,6 +689,8 @@ static bool add_cost(const char *option)
         costs.checks = true;
     else if (!strcmp(option, "--structured"))
         costs.structured = true;
+    else if (!strcmp(option, "--core-turns"))
+        costs.core_turns = true;
     else
         return false;
     return true;

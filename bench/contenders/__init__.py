@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bench.contender import Contender
-from bench.contenders.limit import COSTS, Limit
+from bench.contenders.limit import COSTS, COSTS_WITH_CORE, Limit
 from bench.contenders.ours import NO_LANE, WRITEBACK, NbdServer, Repl, ThroughFuse, Tls
 from bench.contenders.plain import Nbdkit, QemuNbd
 from bench.contenders.qemu import QemuPair
@@ -29,6 +29,12 @@ CONTENDERS: dict[str, Contender] = {
         ),
         Limit("limit", "C baseline, two copies", replicated=True),
         Limit("limit-rules", "C baseline with all our rules' costs", replicated=True, costs=COSTS),
+        Limit(
+            "limit-core",
+            "C baseline with our rules' costs and our core's turns",
+            replicated=True,
+            costs=COSTS_WITH_CORE,
+        ),
         *(
             Limit(f"limit-{cost}", f"C baseline with --{cost}", replicated=True, costs=(cost,))
             for cost in COSTS

@@ -25,6 +25,8 @@ COSTS = (
     "checks",
     "structured",
 )
+#: The same, and the pauses in which our core runs in Python.
+COSTS_WITH_CORE = (*COSTS, "core-turns")
 
 
 def compiled() -> Path:
@@ -48,7 +50,7 @@ def compiled() -> Path:
 
 
 class Limit(Contender):
-    """On one node, or with a second one that writes the same. `costs` are some of `COSTS`."""
+    """On one node, or with a second one that writes the same. `costs` names options."""
 
     def __init__(
         self, key: str, title: str, *, replicated: bool, costs: tuple[str, ...] = ()

@@ -15,7 +15,7 @@ from bench import database, fio, resync, runner
 from bench.cells import FULL, QUICK, SIZES, STANDARD, Row, Stage, Suite
 from bench.contender import Contender, Kind, Place, Served
 from bench.contenders import CONTENDERS
-from bench.contenders.limit import COSTS, Limit
+from bench.contenders.limit import COSTS_WITH_CORE, Limit
 from bench.copies import first_difference
 from bench.fio import Workload
 from bench.processes import ContenderBroke, running
@@ -183,7 +183,9 @@ def test_copy_that_was_not_written_is_found(tmp_path: Path) -> None:
     assert check.difference_offset is not None
 
 
-@pytest.mark.parametrize(("is_cached", "costs"), [(True, ()), (False, ()), (False, COSTS)])
+@pytest.mark.parametrize(
+    ("is_cached", "costs"), [(True, ()), (False, ()), (False, COSTS_WITH_CORE)]
+)
 def test_limit_answers_flushes_mixes_and_large_blocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cached: bool, costs: tuple[str, ...]
 ) -> None:
