@@ -21,6 +21,8 @@ _EXTENDED_REQUEST: Final = struct.Struct(">IHHQQQ")
 _DATA_CHUNK: Final = 1
 _HOLE_CHUNK: Final = 2
 _ERROR_CHUNK: Final = 1 << 15
+#: An entry of `Exchange.chunks`. With extended headers it would have an offset.
+_BARE_STRUCTURED_SUCCESS: Final = (nbd.NBD_REPLY_FLAG_DONE, nbd.NBD_REPLY_TYPE_NONE, None, b"")
 
 
 @dataclass(frozen=True)
@@ -119,6 +121,18 @@ class Client:
             del received[:size_bytes]
             if exchange.is_answered:
                 del self.waiting[cookie]
+                _forget_form_of_success(exchange)
+
+
+def _forget_form_of_success(exchange: Exchange) -> None:
+    """Make a structured success without data look like a simple reply.
+
+    NBD allows both. The server picks the structured one if it has sent a reply's first byte early
+    to probe a half-closed connection, and that depends on timing.
+    """
+    is_read = exchange.request.command == nbd.NBD_CMD_READ
+    if not is_read and exchange.chunks == [_BARE_STRUCTURED_SUCCESS]:
+        exchange.chunks = []
 
 
 def _take_simple(received: bytearray, exchange: Exchange) -> int:
