@@ -8,6 +8,7 @@ from typing import Any, Final
 from repl.api import orders
 from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
+from repl.api.commands import BackupTable
 from repl.api.images import is_temporary, temporary_name
 from repl.backup import carried
 from repl.backup.observer import Observer
@@ -41,6 +42,8 @@ def clone(
     listed = {each["name"]: each for each in orders.request(client, ClusterList())["volumes"]}
     if volume not in listed:
         raise NoSuchThing(f"The cluster has no volume {volume}.", "", "replctl list")
+    if listed[volume]["id"] is None:  # only its own nodes know the settings in their files
+        listed[volume]["settings"] = client.run(BackupTable(), volume)["settings"]
     settings = inherited_settings(listed[volume])
     if snapshot:
         return create(original, settings)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import time
 
 from repl.api.client import Client
-from repl.api.commands import SnapshotCreate, SnapshotDelete
+from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList
 from repl.api.snapshots import doubt_of
 from repl.backup.observer import Observer
+from repl.backup.snapshot import POLL_PAUSE_S, SETTLE_S
 from repl.messages.errors import Refused, ReplError
 
 
@@ -23,6 +25,14 @@ def take(client: Client, volume: str, name: str, observer: Observer) -> None:
     taken = client.run(SnapshotCreate(name=name), volume, SnapshotCreate.timeout_s)
     if doubt := doubt_of(client, volume, taken):
         observer.warn(doubt)
+    # A replica that is catching up takes no part in a snapshot, and hears of it a moment later.
+    until_s = time.monotonic() + SETTLE_S
+    while not _is_listed(client, volume, name) and time.monotonic() < until_s:
+        time.sleep(POLL_PAUSE_S)
+
+
+def _is_listed(client: Client, volume: str, name: str) -> bool:
+    return any(each["name"] == name for each in client.run(SnapshotList(), volume)["snapshots"])
 
 
 def delete(client: Client, volume: str, name: str) -> None:

@@ -24,7 +24,7 @@ from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
 from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.nodes import ClusterNode, Nodes
-from tests.torture import io_limits, priorities
+from tests.torture import images, io_limits, priorities
 from tests.torture.guest import GUEST, migrating_guest
 from tests.torture.lane import SWITCHED_SHARE, LaneWatch
 from tests.torture.pod import POD, running_pod
@@ -49,6 +49,8 @@ CLONED_SHARE = 0.3
 #: The share of those that end with a rename, and with the rename back.
 RENAMED_SHARE = 0.4
 RENAMED = "renamed"
+#: More than the commands that can run beside one round's faults.
+BESIDE_MAX = 16
 
 
 class Round:
@@ -325,8 +327,13 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 if clone_dice.random() < CLONED_SHARE:
                     stack.enter_context(_stranger(clone_dice.choice(nodes.all)))
                     this.done["clone"] += 1
-                with ThreadPoolExecutor() as pool:
+                image_dice = random.Random(f"{seed}/{number}/images")
+                has_images = image_dice.random() < images.SHARE
+                image_round = images.ImageRound(nodes, image_dice, this.done)
+                with ThreadPoolExecutor(BESIDE_MAX) as pool:
                     given = [pool.submit(this.give, *each) for each in orders]
+                    if has_images:
+                        given.append(pool.submit(image_round.play))
                     lane_dice = random.Random(f"{seed}/{number}/lane")
                     if lane_dice.random() < SWITCHED_SHARE:
                         given.append(pool.submit(this.switch_lane, lane_dice))
@@ -340,6 +347,8 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                     for each in given:
                         each.result()
                 this.tidy_up()
+                if has_images:
+                    image_round.judge_and_delete()
                 for client in clients:
                     client.wait_acknowledged(20, deadline_s=120)
                 lanes.look(nodes)

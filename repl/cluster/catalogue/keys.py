@@ -317,6 +317,8 @@ def settings_on(node: str, volume: VolumeEntry, *, may_create: bool) -> VolumeSe
         peers = (volume.staying,)
     if others:
         settings = replace(settings, others=others, formers=_formers_of(node, volume, others))
+    if volume.awaited_image:  # its restore needs snapshots, and deletes them before the end
+        settings = replace(settings, snapshot_bytes_max=None)
     creation, trial = volume.creation, volume.trial
     return replace(
         settings,

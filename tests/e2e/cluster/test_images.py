@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from tests.support import libnbd
-from tests.support.daemon import MIB, wait_for
+from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.images import content_of, make_image, slow_command, sparse_data, tidy_daemons
 from tests.support.listing import (
     DEADLINE_S,
@@ -22,6 +22,7 @@ from tests.support.listing import (
     listed,
     wait_all_up,
     wait_healthy,
+    wait_listed,
 )
 from tests.support.nodes import Nodes
 
@@ -140,6 +141,13 @@ def test_a_bare_name_with_an_at_sign_is_a_snapshot_even_beside_such_a_file(nodes
 
     assert create("db@then")["error"]["code"] == "NO_SUCH_VOLUME"
     assert create("./db@then")["format"] == "raw"
+
+
+@pytest.mark.slow
+def test_a_volume_without_snapshots_can_be_imported(nodes, tmp_path):
+    import_data(nodes, tmp_path, "snapshot_size=0")
+    assert served(nodes, "vm") == DATA
+    wait_listed(nodes["gamma"], "vm", lambda volume: volume["level"] == "ok")
 
 
 @pytest.mark.slow
@@ -298,6 +306,18 @@ def test_an_interrupted_export_leaves_no_image_and_no_snapshot(
 
 
 @pytest.mark.slow
+def test_an_export_whose_source_dies_leaves_no_file(nodes, large_image, tmp_path):
+    ctl(nodes["gamma"], "create", "vm", f"--from={large_image}", ELSEWHERE)
+    with slow_command(nodes["gamma"], "export", "vm", tmp_path / "out", rate="2M") as process:
+        wait_for(lambda: any(each.stat().st_blocks > 100 for each in tmp_path.glob("*.partial/*")))
+        nodes["alpha"].kill()
+        nodes["beta"].kill()
+        said, _ = process.communicate(timeout=DEADLINE_S)
+    assert json.loads(said)["error"]["code"] == "EXPORT_FAILED"
+    assert list(tmp_path.iterdir()) == [large_image]
+
+
+@pytest.mark.slow
 def test_a_pair_without_a_catalogue_exports_too(pair, tmp_path):
     pair.start_in_sync()
     pair.alpha.promote()
@@ -319,6 +339,17 @@ def test_a_clone_has_the_data_and_the_tuning_and_nothing_that_names_the_original
     lines = [nodes[listed(gamma, name)["primary"]].volume(name)["line"] for name in ("vm", "new")]
     assert lines[0]["root"] != lines[1]["root"]
     assert not [name for name in snapshots_of(nodes, "vm") if name.startswith("temporary")]
+
+
+@pytest.mark.slow
+def test_a_clone_of_a_volume_in_files_has_the_settings_of_those_files():
+    with Nodes.make(2) as nodes:
+        alpha, beta = nodes
+        nodes.share(alpha, beta, VolumeSpec(options=("spin = false",)))
+        nodes.start()
+        wait_all_up(nodes.all)
+        wait_healthy(alpha, "r0")
+        assert ctl(beta, "clone", "r0", "new")["entry"]["settings"]["spin"] is False
 
 
 @pytest.mark.slow
