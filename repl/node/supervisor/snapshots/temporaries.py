@@ -7,18 +7,28 @@ import contextlib
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from repl.api.commands import SnapshotDelete, SnapshotList
 from repl.api.images import is_temporary
 from repl.api.replicas import is_follower
 from repl.api.schema import VolumeStatus
+from repl.cluster.catalogue.entries import Catalogue
 from repl.messages.errors import ReplError
-from repl.node.supervisor.catalogue.copy import Copy
 from repl.node.supervisor.worker_process import WorkerProcess
 
 LOOK_S = 10.0
 #: The time that a command has to begin reading its snapshot. `snapshot_after` may take a minute.
 GRACE_S = 120.0
+
+
+class CatalogueCopy(Protocol):
+    """The catalogue as this node knows it, and whether etcd has answered lately."""
+
+    catalogue: Catalogue
+
+    @property
+    def is_fresh(self) -> bool: ...
 
 
 @dataclass(slots=True)
@@ -73,7 +83,7 @@ class TemporarySnapshots:
                 await worker.run(SnapshotDelete(name=name))
 
 
-def may_be_copied(copy: Copy, snapshot_id: str) -> bool:
+def may_be_copied(copy: CatalogueCopy, snapshot_id: str) -> bool:
     """Return False only if etcd has lately shown that no creation copies this snapshot."""
     creations = (each.creation for each in copy.catalogue.live)
     return not copy.is_fresh or any(each and each.source_id == snapshot_id for each in creations)
