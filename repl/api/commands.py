@@ -752,6 +752,24 @@ class Ping(Command, verb="ping", route="", result="problem", runs_in=SUPERVISOR,
     node: Annotated[str, "the node to call, or empty for none"] = ""
 
 
+class Activity(
+    Command,
+    verb="activity",
+    route="GET /v1/activity",
+    result="node volumes problems",
+    runs_in=SUPERVISOR,
+):
+    """Read the counters of all volumes on all nodes: a [ClusterSample](#clustersample).
+
+    `replctl top` shows the rates between two of these. A node that has not answered within 2 s is
+    named in `problems`.
+    """
+
+
+class ActivityHere(Command, verb="activity-here", route="", result="volumes", runs_in=SUPERVISOR):
+    """Read the counters of this node's replicas."""
+
+
 class Reload(
     Command,
     verb="config reload",

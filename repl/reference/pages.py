@@ -24,6 +24,7 @@ from repl.api.commands import COMMANDS
 from repl.api.declaration import Argument, Command, arguments_of
 from repl.api.finding import CAUSES
 from repl.api.lane import REASONS
+from repl.api.samples import ClusterSample
 from repl.api.schema import ClusterStatus, NodeStatus, ProgressStatus, ReloadResult, SnapshotEntry
 from repl.api.volume_settings import SettingsResult
 from repl.cli.main import cli
@@ -247,7 +248,14 @@ def _verbs() -> Iterator[str]:
 def _status() -> Iterator[str]:
     yield "A question mark follows the name of an optional field."
     # `_json_type` appends each object that it meets to this list.
-    objects: list[Any] = [NodeStatus, ClusterStatus, ReloadResult, SnapshotEntry, SettingsResult]
+    objects: list[Any] = [
+        NodeStatus,
+        ClusterStatus,
+        ClusterSample,
+        ReloadResult,
+        SnapshotEntry,
+        SettingsResult,
+    ]
     progress = get_type_hints(ProgressStatus, include_extras=True)
     for schema in objects:
         hints, rows = get_type_hints(schema, include_extras=True), []
