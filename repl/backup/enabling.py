@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from repl.backup import carried
+from repl.config.redaction import without_secrets
 from repl.config.services import exclusive_resource, parse_service
 
 #: The entries of a `start` list, as the settings have them.
@@ -36,7 +37,7 @@ def lacking(wanted: Services, present: Services) -> list[Any]:
 
     A list that the operator has changed in any other way than by filling in secrets is left alone.
     """
-    comparable = carried.without_secrets({"start": list(present)})["start"]
+    comparable = without_secrets({"start": list(present)})["start"]
     if list(map(name_of, comparable)) != list(map(name_of, wanted[: len(present)])):
         return []
     return list(wanted[len(present) :])

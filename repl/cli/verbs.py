@@ -14,6 +14,7 @@ import click
 VERBS = {
     "status": "status:status",
     "list": "listing:list_",
+    "top": "top:top",
     "create": "catalogue:create",
     "clone": "images:clone",
     "export": "images:export",
@@ -68,7 +69,7 @@ VERBS = {
 #: lines. `grow` is one of `SPELLINGS`.
 TASKS = {
     "Every day": {
-        "list, status": "Show the cluster, or what to do next.",
+        "list, status, top": "Show the cluster, what to do next, or the load.",
         "create, delete": "Make a volume, or delete it.",
         "grow, rename": "Make it larger, or give it another name.",
         "get, set": "Show its settings, or change them.",

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import shlex
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from repl.api.cluster_view import settings_lines
 from repl.api.volume_settings import describe_settings
 from repl.cluster.catalogue import keys
 from repl.config.files import FileContents
@@ -94,6 +96,11 @@ def test_set_gives_any_volume_the_settings_that_get_prints(source, target):
 def test_setting_any_one_printed_value_changes_nothing(table):
     for word in words(table):
         assert meaning(keys.edited("db", table, [word])) == meaning(table), word
+
+
+def test_set_takes_the_settings_that_list_prints():
+    printed = shlex.split("\n".join(settings_lines(EVERYTHING)))
+    assert meaning(keys.edited("db", {}, printed)) == meaning(EVERYTHING)
 
 
 @given(st.text(min_size=1) | st.from_regex(r"[0-9a-fA-Fxobeinf_.:+TZ-]{1,8}", fullmatch=True))
