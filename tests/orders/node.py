@@ -162,7 +162,7 @@ class Node:
             "entry_id": f"{settings.entry_id:016x}",
             "is_creating": settings.is_creating,
             "health": {"level": level, "sentence": level},
-            "findings": [{"level": level, "next": status["next"]}],
+            "findings": [{"level": level, "cause": "none", "next": status["next"]}],
         }
         return self.member.with_advice(status)
 

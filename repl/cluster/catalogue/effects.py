@@ -9,8 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from repl.cluster.catalogue import leftovers, rebuilding, third_replica
-from repl.cluster.catalogue.entries import Move, NodeState, PlacedReplica, Trouble, VolumeEntry
+from repl.cluster.catalogue import keys, leftovers, rebuilding, third_replica
+from repl.cluster.catalogue.entries import (
+    Creation,
+    Move,
+    NodeState,
+    PlacedReplica,
+    Trouble,
+    VolumeEntry,
+)
 from repl.cluster.catalogue.reports import ClusterView, KeptReport, ReplicaReport
 from repl.cluster.catalogue.wastebasket import Worth, is_purged
 from repl.config import disk_marks
@@ -37,7 +44,7 @@ def _down(node: str, what: str) -> Lag:
 def _of_heartbeat(view: ClusterView, node: str) -> Iterator[Lag]:
     """Yield a lag unless the node's report is current. One that has just died counts as up."""
     if not view.is_confirmed(node):
-        yield Lag(node, "its next report is awaited", is_unconfirmed=True)
+        yield Lag(node, "it has not sent its next report yet", is_unconfirmed=True)
 
 
 def _troubled(node: str, report: ReplicaReport, otherwise: str) -> Lag:
@@ -68,11 +75,36 @@ def _of_readiness(reports: Mapping[str, ReplicaReport | None]) -> Iterator[Lag]:
     for node, report in known.items():
         theirs, name = known.get(report.peer), report.name
         if report.is_serving and report.services == "starting":
-            yield Lag(node, f"it starts the services of {name}")
+            yield Lag(node, _work_on_services(report))
         elif report.unarmed_why:
             yield _ended(Lag(node, f"{name} cannot fail over yet: {report.unarmed_why}"), report)
         elif theirs and theirs.peer == node and report.is_in_sync and not theirs.is_in_sync:
             yield Lag(report.peer, f"it has not reported {name} in sync yet")
+
+
+def _work_on_services(report: ReplicaReport) -> str:
+    verb = "stops" if report.services == "stopping" else "starts"
+    # Release 0.4 names none, and neither does a node that stops one that has left the list.
+    names = ", ".join(report.changing_services) or f"the services of {report.name}"
+    return f"it {verb} {names}"
+
+
+def _work_on_trial(volume: VolumeEntry) -> str:
+    assert volume.trial is not None
+    added = [each for each in keys.services_of(volume) if each not in volume.trial.former]
+    names = [each if isinstance(each, str) else each["service"] for each in added]
+    return f"it makes sure that {', '.join(names) or 'each service'} can run"
+
+
+def _work_on_creation(creation: Creation, report: ReplicaReport) -> str:
+    if creation.source:
+        return f"it copies {creation.source}"
+    is_ready = report.is_serving and report.is_in_sync and not report.missing
+    if not is_ready and report.level != "ok" and report.sentence:
+        return report.sentence
+    if creation.filesystem:
+        return f"it creates the {creation.filesystem} filesystem"
+    return f"it prepares {report.name}"
 
 
 def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterator[Lag]:
@@ -84,15 +116,15 @@ def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterato
         elif report is None:
             yield Lag(replica.node, f"it has not started {volume.name} yet")
         elif report.counter < counter:
-            yield Lag(replica.node, "it has not taken the change yet")
+            yield Lag(replica.node, f"it has not applied the settings of {volume.name} yet")
         elif report.trouble is not None and (
             report.trouble.is_final or report.trouble.code == "NAME_IN_BOTH"
         ):
             yield _troubled(replica.node, report, "")
         elif report.is_serving and report.services in ("starting", "stopping", "stopped"):
-            yield Lag(replica.node, "it starts or stops services")
+            yield Lag(replica.node, _work_on_services(report))
         elif report.is_serving and volume.trial and report.services in ("running", ""):
-            yield Lag(replica.node, "it watches the services that were added")
+            yield Lag(replica.node, _work_on_trial(volume))
         else:
             yield from _of_heartbeat(view, replica.node)
 
@@ -116,8 +148,7 @@ def of_creation(
         yield from lags
         return
     if volume.creation is not None:
-        work = volume.creation.source and f"it copies {volume.creation.source}"
-        yield _troubled(volume.nodes[0], first, work or first.sentence or "it prepares the volume")
+        yield _troubled(volume.nodes[0], first, _work_on_creation(volume.creation, first))
     elif not any(each and each.is_serving for each in reports):
         yield Lag(volume.nodes[0], first.sentence)
     else:
@@ -458,7 +489,7 @@ def of_node(view: ClusterView, node: str) -> Iterator[Lag]:
     """Yield what is left until a node has given up what its state demands."""
     entry = view.catalogue.nodes[node]
     if view.is_up(node) and view.reports[node].counter < entry.counter:
-        yield Lag(node, "it has not taken the change yet")
+        yield Lag(node, f"it has not learnt yet that it is {entry.state.value}")
     if entry.state is NodeState.ACTIVE:
         return
     if view.is_up(node):

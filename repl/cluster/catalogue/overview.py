@@ -7,6 +7,7 @@ from typing import Any, Final
 from repl.cluster.catalogue import (
     forgetting,
     imports,
+    lacks,
     owners,
     recovery,
     redundancy,
@@ -92,6 +93,7 @@ def of_node(view: ClusterView, node: str, volumes: list[dict[str, Any]]) -> dict
         "zone": entry.zone,
         "state": entry.state.value,
         "up": view.is_up(node),
+        "down_since_s": None if view.is_up(node) else int(view.last_beat_s.get(node, 0)) or None,
         "is_confirmed": view.is_confirmed(node),
         "version": report.version if report else "",
         "feature_level": report.feature_level if report else 0,
@@ -132,6 +134,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     in_use = redundancy.replicas_in_use(entry, primaries)
     reports = {each.node: view.report_of(entry.name, each) for each in in_use}
     found = _summary(view, entry.name, reports, primaries)
+    found |= lacks.summary(view, entry, reports, primaries)
     if entry.has_three:
         # Each of two primaries counts only the copies of its own fork.
         counting = found["primary"] if len(primaries) == 1 else None
@@ -214,6 +217,7 @@ def _of_files(view: ClusterView) -> list[dict[str, Any]]:
     for name, reports in holders.items():
         primaries = primaries_among(reports)
         found.append(_summary(view, name, dict(sorted(reports.items())), primaries))
+        found[-1] |= lacks.summary(view, None, reports, primaries)
         known = [each for node in primaries if (each := reports[node])]
         # Other pairs may have volumes of the same name in their files.
         if len(primaries) > 1 and any(each.peer in primaries for each in known):
@@ -222,7 +226,7 @@ def _of_files(view: ClusterView) -> list[dict[str, Any]]:
 
 
 def _step_of(node: str, report: ReplicaReport) -> str:
-    return report.next and f"on {node}:  {report.next}"
+    return report.step_for_others(node, report.next)
 
 
 def _doubt(view: ClusterView, reports: dict[str, ReplicaReport]) -> tuple[str, str] | None:

@@ -164,7 +164,7 @@ def _own_step(survivor: Survivor) -> Step:
     report = survivor.report
     if report.trouble is not None:
         return Step(report.trouble.next)
-    return Step(report.next and f"on {survivor.node}:  {report.next}")
+    return Step(report.step_for_others(survivor.node, report.next))
 
 
 def _promote(

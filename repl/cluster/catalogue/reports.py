@@ -17,6 +17,7 @@ from repl.cluster.catalogue.entries import (
 )
 from repl.cluster.catalogue.wastebasket import Kept, with_present_name
 from repl.config import disk_marks
+from repl.messages.steps import on_node
 
 #: A node counts as down when its heartbeat has not changed for this long.
 DOWN_AFTER_S: Final = 10.0
@@ -127,6 +128,21 @@ class ReplicaReport:
     third: str = ""
     #: It lacks snapshots that its peer has, and has not given up copying them.
     awaits_snapshots: bool = False
+    #: The following fields are set with any number of replicas, from release 0.5.
+    #: While it serves: the nodes whose replicas are not in sync.
+    missing: tuple[str, ...] = ()
+    #: Only a voter that cannot be used prevents a failover.
+    lacks_voter: bool = False
+    #: Its worst finding only says that a replica or a voter is missing.
+    is_due_to_absence: bool = False
+    #: In that case: its worst finding that has another cause.
+    other_problem: Trouble | None = None
+    #: The services that it is starting or stopping.
+    changing_services: tuple[str, ...] = ()
+
+    def step_for_others(self, node: str, step: str) -> str:
+        """Return a step of this replica on `node`, for a reader on any machine."""
+        return on_node(node, step, (self.peer, self.third))
 
     @property
     def named(self) -> tuple[str, ...]:
@@ -259,6 +275,8 @@ class ClusterView:
     silent_s: Mapping[str, float]
     #: The nodes that have not renewed their report since the daemon's start, or since a request.
     unconfirmed: frozenset[str] = frozenset()
+    #: By node: the time of its last heartbeat, by its own clock. It is only shown to people.
+    last_beat_s: Mapping[str, float] = field(default_factory=dict)
 
     def is_up(self, node: str) -> bool:
         """Return whether the node is not known to be down. Placement and rebuilding go by this."""

@@ -120,6 +120,10 @@ class EtcdCatalogue:
             node: max(0.0, self.polled_s - since_s) for node, (_, since_s) in self._beats.items()
         }
 
+    def last_beats_s(self) -> dict[str, float]:
+        """Return the time in each node's last heartbeat; 0 if it has none."""
+        return {node: _time_of(text) for node, (text, _) in self._beats.items()}
+
     def unconfirmed(self, since_s: float = -math.inf) -> frozenset[str]:
         """Return the nodes that have not renewed their report since then, and while this one polls.
 
@@ -214,6 +218,7 @@ def _follows(stamp: str | None, before: str | None) -> bool:
 
 def _time_of(beat: str) -> float:
     try:
-        return float(beat.partition(" ")[2])
+        time_s = float(beat.partition(" ")[2])
     except ValueError:
         return 0.0
+    return time_s if math.isfinite(time_s) else 0.0

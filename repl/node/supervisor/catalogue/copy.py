@@ -88,6 +88,7 @@ class Copy:
             reports | {self._node: self.own_report},
             silent_s | {self._node: 0.0},
             unconfirmed,
+            self._etcd.last_beats_s() if self._etcd is not None else {},
         )
 
     async def refresh(self, *, with_reports: bool) -> ClusterView:

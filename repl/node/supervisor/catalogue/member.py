@@ -19,6 +19,7 @@ from typing import Final
 
 from repl.api.schema import MemberStatus, ReplicaChange, VolumeStatus, VoterStatus, conform
 from repl.api.status import problem_code
+from repl.backup.progress_file import ProgressFile
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import (
     degraded,
@@ -46,6 +47,7 @@ from repl.cluster.etcd.causes import EtcdError
 from repl.cluster.etcd.client import EtcdClient
 from repl.config import disk_marks
 from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.steps import on_node
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import holds_on
 from repl.node.supervisor.backups.deletion_marks import DeletionMarker
@@ -322,6 +324,13 @@ class Member:
         next_step = self.etcd_remedy() or "replctl failover status"
         return Trouble("CATALOGUE_UNAVAILABLE", why, next_step)
 
+    def view_with_own_node(self) -> ClusterView:
+        """Return the cluster with this node, which etcd cannot list before it has a majority."""
+        view = self.copy.view()
+        if self.node in view.catalogue.nodes:
+            return view
+        return replace(view, catalogue=view.catalogue.merged([self._own_entry(view)]))
+
     def node_addresses(self) -> list[str]:
         """Return the addresses of the nodes in this node's copy of the catalogue."""
         return [each.address for each in self.copy.catalogue.nodes.values()]
@@ -498,6 +507,10 @@ class Member:
         if entry is not None and status.get("volume_id") == "":
             lost = degraded.lost_creation(entry, self.node, reconciler.state_id)
             report = replace(report, trouble=lost or report.trouble)
+        if entry is not None and entry.creation is not None and name in self._duties.running:
+            run = Path(self._reloader.config.node.control).parent
+            if (percent := ProgressFile(run, name).read()) is not None:
+                report = replace(report, percent=percent)
         folder = entry.settings.get("snapshot_dir", "") if entry is not None else ""
         if problem := self._dir_problems.get(folder):
             why, advice = f"the snapshot_dir of {name} is missing", f"on {self.node}, {problem}"
@@ -727,5 +740,5 @@ async def _accept_listing(_address: str) -> bool:
 
 
 def _trouble_of(error: ReplError, node: str) -> Trouble:
-    advice = error.next_step and f"on {node}:  {error.next_step}"
+    advice = on_node(node, error.next_step)
     return Trouble(error.code, f"{error.what.rstrip('.')}: {error.why}"[:1000], advice[:1000])

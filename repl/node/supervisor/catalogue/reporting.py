@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import Final
 
 import repl
-from repl.api import progress
-from repl.api.schema import HolderStatus, UsageStatus, VolumeStatus, conform
+from repl.api import copies, health, progress
+from repl.api.schema import FindingStatus, HolderStatus, UsageStatus, VolumeStatus, conform
 from repl.api.status import (
     failover_blockers,
     has_diverged,
@@ -19,6 +19,7 @@ from repl.api.status import (
     is_connected,
     is_in_charge,
     is_in_sync,
+    is_peer_in_sync,
     is_stopped,
 )
 from repl.cluster.catalogue.answers import Answer
@@ -36,6 +37,7 @@ from repl.cluster.catalogue.reports import (
 from repl.config import backing_checks
 from repl.config.settings import Config
 from repl.messages.fences import describe_hold
+from repl.messages.steps import on_node
 from repl.node.supervisor.lifecycle import is_opening
 
 STEP_CHARACTERS_MAX: Final = 300
@@ -131,6 +133,8 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
     replicas = status.get("replicas")
     third = replicas["third"] if replicas else None
     work = work or (third and third["resync"])
+    findings = [each for each in status.get("findings", ()) if each["level"] != "ok"]
+    is_due_to_absence = bool(findings) and health.is_due_to_absence(status, findings[0])
     return ReplicaReport(
         name=status["name"],
         size_bytes=status["size_bytes"],
@@ -173,7 +177,36 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         is_follower=bool(replicas and replicas["is_follower"]),
         third=third["name"] if third else "",
         awaits_snapshots=bool(replicas) and _awaits_snapshots(status, node),
+        missing=_missing_nodes(status),
+        lacks_voter=_lacks_only_a_voter(status),
+        is_due_to_absence=is_due_to_absence,
+        other_problem=_other_problem(status, findings) if is_due_to_absence else None,
+        changing_services=_changing_services(status),
     )
+
+
+def _missing_nodes(status: VolumeStatus) -> tuple[str, ...]:
+    links = copies.links(status) if is_in_charge(status) else []
+    return tuple(each["name"] for each in links if not is_peer_in_sync(each))
+
+
+def _lacks_only_a_voter(status: VolumeStatus) -> bool:
+    codes = [each["code"] for each in failover_blockers(status)]
+    return bool(codes) and all(code in health.VOTER_BLOCKERS for code in codes)
+
+
+def _other_problem(status: VolumeStatus, findings: list[FindingStatus]) -> Trouble | None:
+    """Return the worst finding that would remain if all replicas and voters were back."""
+    for each in findings:
+        if not health.is_due_to_absence(status, each):
+            return Trouble(each["code"], each["sentence"], _short_step(status, each["next"]))
+    return None
+
+
+def _changing_services(status: VolumeStatus) -> tuple[str, ...]:
+    services = status.get("services")
+    entries = services["entries"] if services else []
+    return tuple(each["service"] for each in entries if each["state"] in ("starting", "stopping"))
 
 
 def _usage_of(status: VolumeStatus) -> Usage | None:
@@ -296,8 +329,13 @@ def _has_damage(status: VolumeStatus, node: str) -> bool:
 
 
 def _next_step(status: VolumeStatus) -> str:
-    """Return the step of the worst finding. A long one would swell the report of a large node."""
+    """Return the step of the worst finding."""
     step = next((each["next"] for each in status.get("findings", ()) if each["level"] != "ok"), "")
+    return _short_step(status, step)
+
+
+def _short_step(status: VolumeStatus, step: str) -> str:
+    """Replace a long step, which would swell the report of a large node."""
     return step if len(step) <= STEP_CHARACTERS_MAX else f"replctl status {status['name']}"
 
 
@@ -330,4 +368,5 @@ def _trouble_of(status: VolumeStatus, node: str) -> Trouble | None:
         return None
     why = f"{error['what'].rstrip('.')}: {error['why']}"
     # The cluster's listing is read on any node.
-    return Trouble(error["code"], why, error["next"] and f"on {node}:  {error['next']}", True)
+    step = on_node(node, error["next"], (each["name"] for each in copies.links(status)))
+    return Trouble(error["code"], why, step, True)

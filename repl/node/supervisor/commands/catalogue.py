@@ -8,11 +8,12 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from repl.api import cluster_commands as commands
+from repl.api import folding
 from repl.api.commands import Grow, JsonObject, SnapshotList
-from repl.api.schema import SnapshotEntry
+from repl.api.schema import ClusterStatus, SnapshotEntry
 from repl.attach.mount.filesystems import MAKERS
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import (
@@ -86,7 +87,8 @@ async def read_cluster(member: Member) -> JsonObject:
     stale, _ = await asyncio.gather(member.try_refresh(), member.look_again())
     stale = stale or await ordering.await_first_heartbeats(member)
     found = {"node": member.node, "stale": stale, "voters": member.voters()}
-    return found | overview.of_cluster(member.copy.view())
+    found |= overview.of_cluster(member.view_with_own_node() if stale else member.copy.view())
+    return found | folding.to_json(cast(ClusterStatus, found))
 
 
 @handles(commands.OwnedList)
