@@ -808,6 +808,7 @@ class VolumeStatus(TypedDict):
     space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]
     repaired_sectors: NotRequired[Annotated[RepairedSectorsStatus, "Its unreadable sectors."]]
     snapshots: NotRequired[Annotated[SnapshotsStatus, "Its snapshots."]]
+    snapshot_clients: NotRequired[Annotated[int, "The NBD clients that read its snapshots here."]]
     standby: NotRequired[Annotated[StandbyStatus | None, "Null for an ordinary volume."]]
     line: NotRequired[Annotated[LineStatus, "What its backups record of its descent."]]
     unmarked: NotRequired[

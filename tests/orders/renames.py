@@ -50,7 +50,8 @@ class RenamingOperator(Operator):
             if stops_services:
                 await self._run(primary, ServicesStop(), name)
             before(volume)
-            new_name = self._dice.choice([each for each in NEW_NAMES if each != name])
+            taken = {each["name"] for each in volumes} if self._dice.random() < 0.8 else {name}
+            new_name = self._dice.choice([each for each in NEW_NAMES if each not in taken] or ["e"])
             await self._order(orders.ClusterRename, waits_s=waits_s, name=name, new_name=new_name)
         except ReplError:
             if stops_services:
@@ -154,6 +155,7 @@ class RenameWorld(_Renaming, World):
     checks_class = RenameChecks
     operator_class = RenamingOperator
     stream = 7 << 32
+    storm_s = 120
 
 
 class _ThreeChecks(RenameChecks, ThreeChecks):

@@ -115,10 +115,10 @@ def _list_all(session: Session) -> None:
     for name in _volume_names(session):
         try:
             listings.append(session.client.run(SnapshotList(), name) | {"volume": name})
-        except ReplError as error:
-            if error.code == "DAEMON_UNREACHABLE":
+        except ReplError as failure:
+            if failure.code == "DAEMON_UNREACHABLE":
                 raise
-            failures[name] = error
+            failures[name] = failure
     unlisted = [{"volume": name, "error": error.to_json()} for name, error in failures.items()]
     session.object({"volumes": listings, "unlisted": unlisted})
     rows = [(found["volume"], *_row(each)) for found in listings for each in found["snapshots"]]

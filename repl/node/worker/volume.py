@@ -584,6 +584,7 @@ class ServedVolume:
             "space": None if space is None else cast(SpaceStatus, space.to_json()),
             "worker_pid": os.getpid(),
             "undo": cast(UndoStatus, self._engine.files.undo.summary()),
+            "snapshot_clients": 0 if self._exports is None else len(self._exports.clients),
             "standby": followed,
             "unmarked": standby.decode(stored.generation.followed) if stored.lineage else None,
             "disk_io": {
