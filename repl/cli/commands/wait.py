@@ -170,5 +170,4 @@ def _show_progress(line: ProgressLine, volume: VolumeStatus, state: str, outcome
             text = progress.line(resync, progress.of_resync(peer, resync))
             line.show(volume["name"], text, progress.percent(resync))
             return
-    cause = outcome.why.partition(". ")[0]
-    line.show(volume["name"], f"waiting until it is {_in_words(state)}: {cause}", None)
+    line.show(volume["name"], f"waiting until it is {_in_words(state)}: {outcome.why}", None)
