@@ -341,11 +341,14 @@ class DepartingGuests(
     Command,
     verb="departing-guests",
     route="POST /v1/departing-guests",
-    result="guests",
+    result="guests tokens",
     runs_in=SUPERVISOR,
     timeout_s=3,
 ):
-    """List by UUID the libvirt guests whose migration from a node awaits its destination."""
+    """List by UUID the libvirt guests whose migration from a node awaits its destination.
+
+    `tokens` has, by volume, the token of the guest that uses the node's device.
+    """
 
     node: Annotated[str, "the node to ask, or empty for this one"] = ""
 

@@ -97,7 +97,7 @@ TASKS = {
     "Recovery": {
         "undelete, undo": "Get back a deleted volume, or overwritten data.",
         "persistent-volumes": "Bind restored volumes to their claims in Kubernetes.",
-        "guest": "Take the disks of a libvirt guest from a failed node.",
+        "guest": "Take over a libvirt guest's disks, or renew its token.",
         "resync, splitbrain": "Steer a resync, or keep one of two diverged replicas.",
         "report, metadata": "Collect facts for a bug report.",
     },

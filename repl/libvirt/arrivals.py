@@ -13,16 +13,25 @@ would run the guest on two nodes. So `migrate` leaves a note, and `prepare` chec
 from __future__ import annotations
 
 import json
-import secrets
 import time
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from repl.libvirt.domain import Domain
+from repl.libvirt.tokens import new_token
 from repl.messages.errors import ReplError
 
 #: Both calls belong to one request to libvirt, which at most probes QEMU between them.
 NOTE_LIFETIME_S: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Arrival:
+    """An incoming migration."""
+
+    #: The token that the guest has on the migration's source, or "".
+    source_token: str
 
 
 class Arrivals:
@@ -36,10 +45,17 @@ class Arrivals:
         self._definitions = definitions
 
     def announce(self, domain: Domain) -> str:
-        """Note that a migration of the guest begins, and return its token. Raises ReplError."""
-        token = secrets.token_hex(16)
+        """Note that a migration of the guest begins, and return its new token.
+
+        Raises ReplError.
+        """
+        token = new_token()
         try:
-            note = {"facts": self._facts(domain, token), "time_s": time.monotonic()}
+            note = {
+                "facts": self._facts(domain, token),
+                "source_token": domain.token,
+                "time_s": time.monotonic(),
+            }
             self._folder.mkdir(mode=0o700, exist_ok=True)
             (self._folder / domain.uuid).write_text(json.dumps(note))
         except OSError as error:
@@ -51,17 +67,19 @@ class Arrivals:
             ) from error
         return token
 
-    def take(self, domain: Domain) -> bool:
-        """Remove the guest's note, and return whether this start is the announced migration."""
+    def take(self, domain: Domain) -> Arrival | None:
+        """Remove the guest's note. Return the announced migration, or None for any other start."""
         path = self._folder / domain.uuid
         try:
             text = path.read_bytes()
             path.unlink()
             note = json.loads(text)
-            is_recent: bool = 0 <= time.monotonic() - note["time_s"] <= NOTE_LIFETIME_S
-            return is_recent and note["facts"] == self._facts(domain, domain.token)
+            is_recent = 0 <= time.monotonic() - note["time_s"] <= NOTE_LIFETIME_S
+            if is_recent and note["facts"] == self._facts(domain, domain.token):
+                return Arrival(note["source_token"])
         except (OSError, ValueError, KeyError, TypeError):
-            return False
+            pass  # a missing or damaged note proves no migration
+        return None
 
     def _facts(self, domain: Domain, token: str) -> dict[str, Any]:
         """Return what must be the same at both calls. Raises OSError."""

@@ -7,25 +7,25 @@ from __future__ import annotations
 
 import contextlib
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
 from repl.api.client import NODES_AWAY, Client
-from repl.api.cluster_commands import ClusterList
-from repl.api.commands import DepartingGuests, FailedDevices
+from repl.api.commands import DepartingGuests
 from repl.api.status import holders_of, read_node, read_volume
 from repl.attach import operations
 from repl.attach.holding import Hold
+from repl.attach.host.host import Host
 from repl.attach.registry import LINKS_NAME, Folder, folders
+from repl.libvirt import virsh
+from repl.libvirt.arrivals import Arrival
 from repl.libvirt.domain import Domain
+from repl.libvirt.tokens import new_token, store_token, token_path
 from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, UsageError
 from repl.messages.fences import describe_hold
 
 #: The file in an attachment's folder that has the UUID of its guest. It goes with the device.
 GUEST_NAME: Final = "guest"
-#: How many nodes are asked for their departing guests at a time.
-THREADS: Final = 16
 #: How long a guest waits for the daemon and the primaries, as at a boot or during a failover.
 PRIMARY_WAIT_S: Final = 30.0
 POLL_PAUSE_S: Final = 0.3
@@ -43,8 +43,8 @@ class GuestDisks:
         """Return the volumes that the guest's XML names."""
         return self._domain.volumes(self._run / LINKS_NAME)
 
-    def attach(self, *, is_migration: bool) -> None:
-        """Give the guest a new device for each volume.
+    def attach(self, arrival: Arrival | None) -> None:
+        """Give the guest a new device for each volume. `arrival` is None unless it migrates here.
 
         All volumes are checked before the first is attached. After a failure, libvirt calls the
         hook again, and `release` removes the devices that were made.
@@ -58,20 +58,38 @@ class GuestDisks:
         for volume in volumes:
             self._check_device(volume)
             others[volume] = [each for each in self._holders(volume) if each != node]
-        if is_migration:
+        if arrival:
+            self._check_bypasses_cache()
             source = self._only_holder(others)
-            self._check_is_source(source, volumes)
-            self._check_no_other_source(node, source)
+            self._check_is_source(source, arrival)
+            token = self._domain.token
         else:
             source = ""
+            # A token in the definition may also be that of an older copy.
+            token = new_token()
             self._check_no_other_holder(node, others)
         for volume in volumes:
             # An earlier device may have partitions or a cache. This is refused while it is in use.
             # A migration also ends a hold that a crash has left here, and then joins anew.
-            if is_migration or Folder(self._run, volume).load() is not None:
+            if arrival or Folder(self._run, volume).load() is not None:
                 self._detach(volume)
             operations.attach(self._client, volume, hold=True, beside=source, no_partitions=True)
             self._claim(volume)
+            store_token(Folder(self._run, volume), token)
+        if not arrival:
+            # libvirt lets the hook change the XML of a migration, but not that of a start.
+            virsh.set_token_soon(self._domain, token, token_path(Folder(self._run, volumes[0])))
+
+    def renew_token(self) -> None:
+        """Give a new token to the guest, which runs here, and to each of its devices."""
+        volumes = self.volumes()
+        for volume in volumes:
+            self._check_device(volume)
+            self._check_is_open(volume)
+        token = new_token()
+        virsh.set_token(self._domain, token)
+        for volume in volumes:
+            store_token(Folder(self._run, volume), token)
 
     def release(self) -> list[ReplError]:
         """Detach the guest's volumes and end this node's holds. Return what has failed.
@@ -186,8 +204,21 @@ class GuestDisks:
             )
         return nodes[0]
 
-    def _check_is_source(self, holder: str, volumes: list[str]) -> None:
-        """Raise Refused unless the holder confirms that it is sending this guest, with its disks.
+    def _check_bypasses_cache(self) -> None:
+        """Raise Refused if a host's page cache could hide or undo writes of the other host."""
+        if cached := self._domain.cached_volumes(self._run / LINKS_NAME):
+            guest = self._domain.argument
+            raise Refused(
+                f"The guest {guest} cannot migrate to this node.",
+                f"it uses {cached[0]} through the host's page cache, which does not see the "
+                "writes of another host",
+                "give that disk's driver cache='none', and then shut the guest down and start it. "
+                f"On the migration's source:  virsh edit {guest}",
+                code="ATTACH_IMPOSSIBLE",
+            )
+
+    def _check_is_source(self, holder: str, arrival: Arrival) -> None:
+        """Raise Refused unless the copy that arrives is the one that uses the holder's devices.
 
         libvirt does not name a migration's source. If it were a node that has lost the disks, its
         old copy of the guest would get working disks beside the new one.
@@ -195,8 +226,7 @@ class GuestDisks:
         guest = self._domain.argument
         what = f"The guest {guest} cannot migrate to this node."
         try:
-            is_source = self._is_departing_from(holder)
-            failed = self._client.run(FailedDevices(node=holder))["failed"]
+            answer = self._client.run(DepartingGuests(node=holder))
         except ReplError as error:
             raise Refused(
                 what,
@@ -205,48 +235,42 @@ class GuestDisks:
                 error.next_step,
                 code="VOLUME_HELD",
             ) from error
-        if not is_source:
+        if self._domain.uuid not in answer["guests"]:
             raise Refused(
                 what,
                 f"{holder} holds its volumes and is not migrating it, so this copy has lost them",
                 f"end this copy. On the migration's source:  virsh destroy {guest}",
                 code="HOLD_LOST",
             )
-        # The holder may have taken the volumes back, after another copy has written to them.
-        if lost := [volume for volume in volumes if volume in failed]:
-            raise Refused(
-                what,
-                f"its device of {lost[0]} on {holder} has failed, so its memory is out of date",
-                f"on {holder}:  virsh destroy {guest} && virsh start {guest}",
-                code="HOLD_LOST",
-            )
-
-    def _check_no_other_source(self, node: str, holder: str) -> None:
-        """Raise Refused if two copies of the guest migrate at once. Either could be this one."""
-
-        def is_source(name: str) -> bool:
-            try:
-                return self._is_departing_from(name)
-            except ReplError:
-                return False  # a node that has just failed must not prevent every migration
-
-        listed = self._client.run(ClusterList())["nodes"]
-        names = [each["name"] for each in listed if each["up"]]
-        names = [name for name in names if name not in (node, holder)]
-        with ThreadPoolExecutor(THREADS) as pool:
-            answers = list(pool.map(is_source, names))
-        for name, is_found in zip(names, answers, strict=True):
-            if is_found:
-                guest = self._domain.argument
+        for volume in self.volumes():
+            if not arrival.source_token or answer["tokens"].get(volume) != arrival.source_token:
                 raise Refused(
-                    f"The guest {guest} cannot migrate to this node.",
-                    f"{holder} holds its volumes, and {name} is migrating an older copy of it",
-                    f"end that copy, whose disks have failed. On {name}:  virsh destroy {guest}",
+                    what,
+                    f"{holder} holds {volume}, and this copy of the guest does not have the token "
+                    "of that device. It has lost the disk, or the disk was plugged in later",
+                    f"if the migration's source is not {holder}, end the guest on the source. "
+                    f"Otherwise migrate it again after this, on {holder}:  "
+                    f"replctl guest renew-token {guest}",
                     code="HOLD_LOST",
                 )
 
-    def _is_departing_from(self, node: str) -> bool:
-        return self._domain.uuid in self._client.run(DepartingGuests(node=node))["guests"]
+    def _check_is_open(self, volume: str) -> None:
+        """Raise Refused unless a process uses the volume's present device.
+
+        A guest that has lost a disk keeps the failed device, even if this node has a new one.
+        """
+        found = operations.attachments(self._client).find(volume)
+        if found is not None:
+            monitor = f"{found.monitor_pid} ("
+            if any(not each.startswith(monitor) for each in Host().holders([found.device])):
+                return
+        guest = self._domain.argument
+        raise Refused(
+            f"The guest {guest} does not use a working device of {volume} on this node.",
+            "it does not run here, or its device has failed and its memory is out of date",
+            f"if it runs here, end it, and then start it again:  virsh destroy {guest}",
+            code="HOLD_LOST",
+        )
 
     def _detach(self, volume: str) -> None:
         """Remove this node's device and its hold, if it has them."""

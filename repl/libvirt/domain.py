@@ -19,6 +19,8 @@ NAMESPACE: Final = "urn:repl:libvirt"
 #: The elements below `<domain>` whose `<source>`, at any depth, QEMU opens as a disk. The deeper
 #: ones are backing stores and mirrors.
 _DISKS: Final = (("devices", "disk"), ("os", "nvram"))
+#: The cache modes with which QEMU bypasses the host's page cache.
+_DIRECT_MODES: Final = ("none", "directsync")
 #: A name that needs no quotes in a shell, and that virsh cannot mistake for an id or an option.
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]*")
 
@@ -31,7 +33,9 @@ class Domain:
     uuid: str
     #: The paths of its disks.
     paths: tuple[str, ...]
-    #: The token of `with_token`, or "".
+    #: Those of the paths to which QEMU writes through the host's page cache.
+    cached_paths: tuple[str, ...]
+    #: The token of this copy of the guest (see `repl.libvirt.tokens`), or "".
     token: str
 
     @property
@@ -45,8 +49,15 @@ class Domain:
         The devices of snapshots are left out, because they need no hold. Raises UsageError for a
         path in that folder that no volume can have.
         """
+        return self._volumes_among(self.paths, links)
+
+    def cached_volumes(self, links: Path) -> list[str]:
+        """Return those of `volumes` to which QEMU writes through the host's page cache."""
+        return self._volumes_among(self.cached_paths, links)
+
+    def _volumes_among(self, paths: tuple[str, ...], links: Path) -> list[str]:
         found = []
-        for path in self.paths:
+        for path in paths:
             # The link itself may be missing, or lead to a device. So resolve only its folder.
             folder, name = os.path.split(path)
             if os.path.realpath(folder) != os.path.realpath(links) or "@" in name:
@@ -73,13 +84,37 @@ def read_domain(xml: bytes) -> Domain:
     except ValueError:
         raise _not_a_domain("it has no usable <uuid>") from None
     paths = [
-        source.getAttribute("dev") or source.getAttribute("file")
+        _path_of(source)
         for section_name, disk_name in _DISKS
         for section in _children(root, section_name)
         for disk in _children(section, disk_name)
         for source in disk.getElementsByTagName("source")
     ]
-    return Domain(name, str(identity), tuple(filter(None, paths)), _text_of(_tokens(root)))
+    cached_paths = [
+        _path_of(source)
+        for devices in _children(root, "devices")
+        for disk in _children(devices, "disk")
+        if _is_written_through_cache(disk)
+        for source in _children(disk, "source")
+    ]
+    return Domain(
+        name=name,
+        uuid=str(identity),
+        paths=tuple(filter(None, paths)),
+        cached_paths=tuple(filter(None, cached_paths)),
+        token=_text_of(_tokens(root)),
+    )
+
+
+def _path_of(source: minidom.Element) -> str:
+    return source.getAttribute("dev") or source.getAttribute("file")
+
+
+def _is_written_through_cache(disk: minidom.Element) -> bool:
+    if _children(disk, "readonly"):
+        return False
+    drivers = _children(disk, "driver")
+    return not any(driver.getAttribute("cache") in _DIRECT_MODES for driver in drivers)
 
 
 def with_token(xml: bytes, token: str) -> bytes:
@@ -92,7 +127,7 @@ def with_token(xml: bytes, token: str) -> bytes:
     metadata = _children(root, "metadata")[0]
     for earlier in _tokens(root):
         metadata.removeChild(earlier)
-    element = document.createElementNS(NAMESPACE, "repl:migration")
+    element = document.createElementNS(NAMESPACE, "repl:token")
     element.setAttribute("xmlns:repl", NAMESPACE)
     element.appendChild(document.createTextNode(token))
     metadata.appendChild(element)

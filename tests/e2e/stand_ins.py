@@ -17,6 +17,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -196,15 +197,19 @@ def init(address):
     listener = socket.create_server(str(path), family=socket.AF_UNIX)
     print("up", flush=True)
     while True:
-        with listener.accept()[0] as connection:
-            command, streams, _, _ = socket.recv_fds(connection, 4096, 3)
-            named = dict(zip(("stdin", "stdout", "stderr"), streams, strict=True))
-            status = subprocess.call(command.decode(), shell=True, **named)
-            for stream in streams:
-                os.close(stream)
-            # libvirt ends its `ssh` without waiting for the status.
-            with contextlib.suppress(BrokenPipeError):
-                connection.send(str(status).encode())
+        threading.Thread(target=serve_ssh, args=(listener.accept()[0],), daemon=True).start()
+
+
+def serve_ssh(connection):
+    with connection:
+        command, streams, _, _ = socket.recv_fds(connection, 4096, 3)
+        named = dict(zip(("stdin", "stdout", "stderr"), streams, strict=True))
+        status = subprocess.call(command.decode(), shell=True, **named)
+        for stream in streams:
+            os.close(stream)
+        # libvirt ends its `ssh` without waiting for the status.
+        with contextlib.suppress(BrokenPipeError):
+            connection.send(str(status).encode())
 
 
 if __name__ == "__main__":

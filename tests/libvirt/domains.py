@@ -4,8 +4,8 @@ UUID = "6f1f3c52-8d0e-4b6a-9c53-0a4f6f1d2e77"
 OTHER_UUID = "0b9a7c1e-52d4-4f0b-8a36-7d1e9c4b5a20"
 
 
-def disk(path):
-    return f'<disk type="block"><source dev="{path}"/></disk>'
+def disk(path, settings='<driver cache="none"/>'):
+    return f'<disk type="block">{settings}<source dev="{path}"/></disk>'
 
 
 def domain_xml(*devices, name="web", uuid=UUID, more=""):

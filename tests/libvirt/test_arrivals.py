@@ -27,6 +27,12 @@ def test_announced_migration_counts_once(arrivals):
     assert not arrivals.take(guest)
 
 
+def test_migration_has_the_token_that_the_guest_had_on_its_source(arrivals):
+    sent = with_token(domain_xml(), "theirs")
+    guest = read_domain(with_token(sent, arrivals.announce(read_domain(sent))))
+    assert arrivals.take(guest).source_token == "theirs"
+
+
 def test_start_after_a_migration_that_failed_early_is_no_migration(arrivals):
     announced(arrivals)
     assert not arrivals.take(PLAIN)

@@ -83,6 +83,23 @@ def test_advice_names_a_guest_with_an_awkward_name_by_its_uuid(name):
     assert read_domain(domain_xml(name=name)).argument == UUID
 
 
+@pytest.mark.parametrize(
+    ("settings", "is_cached"),
+    [
+        ('<driver cache="none"/>', False),
+        ('<driver cache="directsync"/>', False),
+        ("<readonly/>", False),
+        ("", True),
+        ('<driver name="qemu"/>', True),
+        ('<driver cache="writethrough"/>', True),
+        ('<driver cache="unsafe"/>', True),
+    ],
+)
+def test_only_a_direct_or_read_only_disk_bypasses_the_page_cache(settings, is_cached):
+    domain = read_domain(domain_xml(disk(LINKS / "vm", settings), disk("/dev/sda", "")))
+    assert domain.cached_volumes(LINKS) == (["vm"] if is_cached else [])
+
+
 def test_token_replaces_an_earlier_one():
     xml = with_token(with_token(domain_xml(), "first"), "second")
     assert read_domain(xml).token == "second"

@@ -1,25 +1,20 @@
-"""`replctl guest`: libvirt's hook, and the takeover of a guest's disks."""
+"""`replctl guest`: libvirt's hook, the takeover of a guest's disks, and its token."""
 
 from __future__ import annotations
 
 import shlex
-import subprocess
 import sys
 from pathlib import Path
-from typing import Final
 
 import click
 
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, report
+from repl.libvirt import virsh
 from repl.libvirt.arrivals import Arrivals
 from repl.libvirt.disks import GuestDisks
 from repl.libvirt.domain import Domain, read_domain, with_token
-from repl.messages.errors import Refused, TimedOut, UsageError
-from repl.messages.sanitize import one_line
-
-VIRSH_TIMEOUT_S: Final = 60.0
-_LIST_GUESTS: Final = "virsh --connect qemu:///system list --all"
+from repl.messages.errors import UsageError
 
 
 @click.group(no_args_is_help=False)
@@ -38,15 +33,9 @@ def take_over(session: Session, name: str, confirm: str | None) -> None:
     node can write to its volumes. If it still runs on another node, its disks fail there, and its
     unsynced writes are lost. If it runs on this node, it is not disturbed.
     """
-    domain = _ask_libvirt(name)
-    disks = GuestDisks(session.client, _run_folder(session), domain)
+    domain = virsh.find_guest(name)
+    disks = _disks_with_volumes(session, domain)
     volumes = disks.volumes()
-    if not volumes:
-        raise UsageError(
-            f"The guest {domain.argument} has no volume as a disk.",
-            f"none of its disks is in {_run_folder(session)}/devices",
-            f"virsh domblklist {domain.argument}",
-        )
     listed = ", ".join(volumes)
     loss = f"any other node that has {listed} attached loses its device and its unsynced writes"
     command = f"replctl guest take-over --confirm={shlex.quote(name)} -- {shlex.quote(name)}"
@@ -56,6 +45,23 @@ def take_over(session: Session, name: str, confirm: str | None) -> None:
     disks.take_over()
     result = {"guest": domain.name, "uuid": domain.uuid, "volumes": volumes}
     session.done(result, f"Only this node holds {listed} now.")
+
+
+@guest.command("renew-token")
+@click.argument("name", metavar="GUEST")
+@pass_session
+def renew_token(session: Session, name: str) -> None:
+    """Let GUEST, which runs on this node, migrate after a volume was plugged into it.
+
+    A migration's destination accepts only the copy of a guest that has the token of its devices.
+    The hook gives them one when the guest starts. This command gives a new one to the guest and
+    to all its present devices. It does not disturb the guest.
+    """
+    domain = virsh.find_guest(name)
+    disks = _disks_with_volumes(session, domain)
+    disks.renew_token()
+    result = {"guest": domain.name, "uuid": domain.uuid, "volumes": disks.volumes()}
+    session.done(result, f"The guest {domain.argument} and its devices have a new token.")
 
 
 @guest.command()
@@ -80,7 +86,7 @@ def hook(session: Session, operation: str, definitions: Path) -> None:
     disks = GuestDisks(session.client, _run_folder(session), domain)
     arrivals = Arrivals(_run_folder(session), definitions)
     if operation == "prepare":
-        disks.attach(is_migration=arrivals.take(domain))
+        disks.attach(arrivals.take(domain))
     elif operation == "release":
         failures = disks.release()
         for failure in failures[:-1]:
@@ -92,32 +98,16 @@ def hook(session: Session, operation: str, definitions: Path) -> None:
         sys.stdout.buffer.write(with_token(xml, arrivals.announce(domain)))
 
 
+def _disks_with_volumes(session: Session, domain: Domain) -> GuestDisks:
+    disks = GuestDisks(session.client, _run_folder(session), domain)
+    if not disks.volumes():
+        raise UsageError(
+            f"The guest {domain.argument} has no volume as a disk.",
+            f"none of its disks is in {_run_folder(session)}/devices",
+            f"virsh domblklist {domain.argument}",
+        )
+    return disks
+
+
 def _run_folder(session: Session) -> Path:
     return Path(session.client.socket_path).absolute().parent
-
-
-def _ask_libvirt(name: str) -> Domain:
-    """Return the guest with this name or UUID. The hook must not call this: libvirt awaits it."""
-    what = f"Cannot read the definition of the guest {name!r}."
-    try:
-        done = subprocess.run(
-            ["virsh", "--connect", "qemu:///system", "dumpxml", "--domain", name],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=VIRSH_TIMEOUT_S,
-            check=False,
-        )
-    except OSError as error:
-        why = f"virsh does not run: {error.strerror}"
-        raise Refused(what, why, "apt-get install libvirt-clients", code="TOOL_MISSING") from error
-    except subprocess.TimeoutExpired:
-        raise TimedOut(what, "libvirt does not answer", "systemctl status libvirtd") from None
-    if done.returncode != 0:
-        why = one_line(done.stderr.decode(errors="replace"))
-        raise UsageError(what, why, f"define the guest on this node, or see:  {_LIST_GUESTS}")
-    domain = read_domain(done.stdout)
-    if name not in (domain.name, domain.uuid):
-        # virsh reads a number as the id of a running guest first.
-        why = f"libvirt takes it for the guest {domain.argument}"
-        raise UsageError(what, why, f"give the guest's UUID:  {_LIST_GUESTS} --uuid --name")
-    return domain

@@ -2,6 +2,7 @@
 
 import io
 import os
+import subprocess
 import sys
 
 import pytest
@@ -10,15 +11,19 @@ from repl.attach import operations
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Phase, Record
 from repl.libvirt import disks
+from repl.libvirt.domain import read_domain, with_token
+from repl.libvirt.tokens import device_tokens
 from repl.messages.errors import Refused
 from tests.cli import recorded
 from tests.libvirt.domains import OTHER_UUID, UUID, disk, domain_xml
 
+TOKEN = "of-the-real-guest"
 SILENT = (503, {"message": "no answer"})
 
 
-def departing(*uuids):
-    return (200, {"guests": list(uuids)})
+def departing(*uuids, tokens=None):
+    """Return the holder's answer. By default both its devices have the real guest's token."""
+    return (200, {"guests": list(uuids), "tokens": tokens or {"a": TOKEN, "b": TOKEN}})
 
 
 class Host:
@@ -35,14 +40,17 @@ class Host:
         self.busy = set()
         monkeypatch.setattr(operations, "attach", self._attach)
         monkeypatch.setattr(operations, "detach", self._detach)
+        #: The tokens that the hook has sent to libvirt.
+        self.sent_tokens = []
+        monkeypatch.setattr(disks.virsh, "set_token_soon", self._set_token_soon)
         self.set_holders(a=[], b=[])
-        nodes = [{"name": name, "up": True} for name in ("alpha", "beta", "gamma")]
-        daemon.on("GET", "/v1/cluster", (200, {"nodes": nodes}))
-        daemon.on("POST", "/v1/failed-devices", (200, {"failed": {}}))
-        self.set_departures(holder=departing(UUID), third=departing())
+        self.set_departures(departing(UUID))
 
-    def set_departures(self, *, holder, third):
-        self._daemon.on("POST", "/v1/departing-guests", holder, third)
+    def set_departures(self, answer):
+        self._daemon.on("POST", "/v1/departing-guests", answer)
+
+    def _set_token_soon(self, _domain, token, _stored_in):
+        self.sent_tokens.append(token)
 
     def set_holders(self, **holders):
         volumes = []
@@ -56,7 +64,10 @@ class Host:
         folder = Folder(self.run, volume)
         folder.path.mkdir(parents=True)
         monitor = ProcessId.of(os.getpid())
-        folder.save(Record(volume, "fuse", monitor, "attach", Phase.ATTACHED, holder=holder))
+        device = str(self.run / f"device-of-{volume}")
+        folder.save(
+            Record(volume, "fuse", monitor, "attach", Phase.ATTACHED, device=device, holder=holder)
+        )
 
     def devices(self):
         return [name for name in "ab" if Folder(self.run, name).load()]
@@ -80,8 +91,9 @@ class Host:
         self._monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(xml or self.xml())))
         return self._replctl("guest", "hook", operation, "--definitions", str(self.run))
 
-    def migrate_in(self):
-        return self.hook("prepare", self.hook("migrate").out.encode())
+    def migrate_in(self, xml=None):
+        announced = self.hook("migrate", xml or with_token(self.xml(), TOKEN))
+        return self.hook("prepare", announced.out.encode())
 
 
 @pytest.fixture
@@ -147,35 +159,59 @@ def test_migration_is_refused_unless_one_other_node_holds_all_volumes(host, hold
 
 
 @pytest.mark.parametrize(
-    ("holder", "third", "code"),
-    [
-        (departing(), SILENT, "HOLD_LOST"),
-        (departing(OTHER_UUID), departing(), "HOLD_LOST"),
-        (SILENT, departing(), "VOLUME_HELD"),
-        (departing(UUID), departing(UUID), "HOLD_LOST"),
-    ],
+    ("answer", "code"),
+    [(departing(), "HOLD_LOST"), (departing(OTHER_UUID), "HOLD_LOST"), (SILENT, "VOLUME_HELD")],
 )
-def test_migration_is_refused_unless_the_holder_alone_sends_the_guest(host, holder, third, code):
+def test_migration_is_refused_unless_the_holder_sends_the_guest(host, answer, code):
     host.set_holders(a=["beta"], b=["beta"])
-    host.set_departures(holder=holder, third=third)
+    host.set_departures(answer)
     assert f"[{code}]" in host.migrate_in().err
     assert host.attached == {}
 
 
-@pytest.mark.parametrize("third", [SILENT, departing(OTHER_UUID)])
-def test_third_node_that_does_not_send_the_guest_prevents_no_migration(host, daemon, third):
+@pytest.mark.parametrize("token", ["of-an-older-copy", ""])
+def test_other_copy_is_refused_while_the_holder_sends_the_real_guest(host, token):
     host.set_holders(a=["beta"], b=["beta"])
-    host.set_departures(holder=departing(UUID), third=third)
-    assert host.migrate_in().exit_status == 0
-    asked = [body["node"] for _, path, body in daemon.requests if path == "/v1/departing-guests"]
-    assert asked == ["beta", "gamma"]
+    assert "[HOLD_LOST]" in host.migrate_in(with_token(host.xml(), token)).err
+    assert host.attached == {}
 
 
-@pytest.mark.parametrize(("volume", "exit_status"), [("b", 5), ("other", 0)])
-def test_only_a_failed_device_of_the_guest_prevents_a_migration(host, daemon, volume, exit_status):
+@pytest.mark.parametrize("tokens", [{"a": TOKEN}, {"a": TOKEN, "b": "another"}])
+def test_migration_is_refused_unless_each_device_of_the_holder_has_the_token(host, tokens):
     host.set_holders(a=["beta"], b=["beta"])
-    daemon.on("POST", "/v1/failed-devices", (200, {"failed": {volume: "it was force-detached"}}))
-    assert host.migrate_in().exit_status == exit_status
+    host.set_departures(departing(UUID, tokens=tokens))
+    assert host.migrate_in().err.endswith("replctl guest renew-token web\n")
+    assert host.attached == {}
+
+
+def test_migration_through_the_page_cache_is_refused(host):
+    host.set_holders(a=["beta"], b=["beta"])
+    xml = domain_xml(disk(host.run / "devices/a", '<driver cache="unsafe"/>'))
+    assert "[ATTACH_IMPOSSIBLE]" in host.migrate_in(with_token(xml, TOKEN)).err
+    assert host.attached == {}
+
+
+def test_start_gives_the_guest_and_its_devices_a_token_that_no_older_copy_has(host):
+    host.hook("prepare", with_token(host.xml(), TOKEN))
+    (token,) = host.sent_tokens
+    assert token != TOKEN
+    assert device_tokens(host.run) == {"a": token, "b": token}
+
+
+def test_migration_gives_the_guest_and_its_devices_a_token_that_its_source_lacks(host):
+    host.set_holders(a=["beta"], b=["beta"])
+    xml = host.hook("migrate", with_token(host.xml(), TOKEN)).out.encode()
+    host.hook("prepare", xml)
+    token = read_domain(xml).token
+    assert token != TOKEN
+    assert device_tokens(host.run) == {"a": token, "b": token}
+
+
+def test_new_device_does_not_inherit_the_token_of_a_failed_one(host):
+    host.hook("prepare")
+    Folder(host.run, "a").remove()
+    host.add_device("a")
+    assert list(device_tokens(host.run)) == ["b"]
 
 
 def test_device_without_a_hold_is_refused_and_stays(host):
@@ -217,7 +253,7 @@ def virsh(host, daemon, monkeypatch):
     """A `virsh` that knows the guest web, whose volumes beta holds."""
     (host.run / "web.xml").write_bytes(host.xml())
     program = host.run / "virsh"
-    program.write_text(f"#!/bin/sh\nexec /bin/cat {host.run}/web.xml\n")
+    program.write_text(f'#!/bin/sh\ncd {host.run}\necho "$@" >>calls\nexec /bin/cat web.xml\n')
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(host.run))
     host.set_holders(a=["beta"], b=["beta"])
@@ -261,3 +297,32 @@ def test_takeover_of_an_unknown_guest_quotes_libvirt(virsh, replctl):
 def test_takeover_without_virsh_names_the_missing_tool(virsh, replctl):
     virsh.unlink()
     assert "[TOOL_MISSING]" in replctl("guest", "take-over", "web", "--confirm", "web").err
+
+
+@pytest.fixture
+def qemu(host):
+    """A process that has the devices of a and b open."""
+    host.hook("prepare")
+    with (host.run / "device-of-a").open("w") as a, (host.run / "device-of-b").open("w") as b:
+        process = subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE, stdout=a, stderr=b)
+    with process:
+        yield process
+
+
+def test_renewal_gives_the_guest_and_a_plugged_disk_the_same_token(qemu, virsh, host, replctl):
+    Folder(host.run, "b").remove()
+    host.add_device("b")
+    assert replctl("guest", "renew-token", "web").exit_status == 0
+    tokens = device_tokens(host.run)
+    assert tokens["a"] == tokens["b"]
+    assert f"<token>{tokens['a']}</token>" in (host.run / "calls").read_text()
+
+
+@pytest.mark.parametrize("is_attached_again", [False, True])
+def test_guest_that_has_lost_a_device_gets_no_token(qemu, virsh, host, replctl, is_attached_again):
+    Folder(host.run, "b").remove()
+    (host.run / "device-of-b").unlink()
+    if is_attached_again:
+        host.add_device("b")
+    assert "[HOLD_LOST]" in replctl("guest", "renew-token", "web").err
+    assert "metadata" not in (host.run / "calls").read_text()

@@ -11,6 +11,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+from repl.libvirt.domain import with_token
 from tests.e2e.readme_blocks import NODES
 from tests.e2e.recipes.hypervisors import HOOK, Hypervisors, example_domain
 from tests.libvirt.domains import UUID, status_xml
@@ -22,7 +23,7 @@ DEVICE = "/run/repl/devices/vm"
 BLOCK_BYTES = 4096
 PORT = 4444
 PREPARE = f"{HOOK} guest prepare begin - <domain.xml"
-PREPARE_MIGRATION = f"{HOOK} guest migrate begin - <domain.xml | {HOOK} guest prepare begin -"
+PREPARE_MIGRATION = f"{HOOK} guest migrate begin - <sent.xml | {HOOK} guest prepare begin -"
 RELEASE = f"{HOOK} guest release end - <domain.xml"
 STATUS_FILE = "/run/libvirt/qemu/guest.xml"
 BEGIN_MIGRATION = f"echo {shlex.quote(status_xml())} | install -D /dev/stdin {STATUS_FILE}"
@@ -69,9 +70,9 @@ def hosts():
         for name in NODES:
             folder = hosts.site.machines[name].folder
             (folder / "domain.xml").write_bytes(ElementTree.tostring(domain))
-        # The takeover asks `virsh dumpxml` for the guest's volumes.
+        # The takeover asks `virsh dumpxml` for the guest's volumes. Other calls just succeed.
         virsh = hosts.site.folder / "sbin/virsh"
-        virsh.write_text("#!/bin/sh\ncat domain.xml\n")
+        virsh.write_text("#!/bin/sh\n[ $3 != dumpxml ] || cat domain.xml\n")
         virsh.chmod(0o755)
         hosts.site.run("alpha", "replctl create vm 16MiB")
         hosts.make_primary("vm", "alpha")
@@ -83,8 +84,16 @@ def start(hosts, name):
     return Qemu(hosts.site.machines[name])
 
 
+def send_xml(hosts, name):
+    """Give a node the XML of the guest that runs on alpha."""
+    token = hosts.output("alpha", "cat /run/repl/attached/vm/guest-token")
+    folder = hosts.site.machines[name].folder
+    (folder / "sent.xml").write_bytes(with_token((folder / "domain.xml").read_bytes(), token))
+
+
 def await_migration(hosts, name):
     hosts.output("alpha", BEGIN_MIGRATION)
+    send_xml(hosts, name)
     hosts.output(name, PREPARE_MIGRATION)
     machine = hosts.site.machines[name]
     return Qemu(machine, "-incoming", f"tcp:{machine.address}:{PORT}")
@@ -163,5 +172,6 @@ def test_rebooted_destination_cannot_start_the_guest_but_can_receive_it(hosts):
 
 def test_destination_does_not_join_a_holder_that_sends_no_guest(hosts):
     hosts.output("alpha", PREPARE)
+    send_xml(hosts, "beta")
     assert "[HOLD_LOST]" in hosts.refusal("beta", PREPARE_MIGRATION)
     assert hosts.holders("vm") == ["alpha"]

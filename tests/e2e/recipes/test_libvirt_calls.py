@@ -4,6 +4,7 @@ The guests are paused, and have nothing to boot. The tests share one cluster.
 """
 
 import re
+from concurrent.futures import ThreadPoolExecutor
 from xml.etree import ElementTree
 
 import pytest
@@ -20,6 +21,12 @@ VOLUMES = ("vm", "extra")
 START = "virsh start guest --paused"
 MIGRATE = "virsh migrate --live --persistent guest qemu+ssh://{}/system"
 TAKE_OVER = "replctl guest take-over guest --confirm guest"
+#: A second hook, which holds the first incoming migration up while /run/held exists.
+HOLDING_HOOK = "/etc/libvirt/hooks/qemu.d/hold-up"
+HOLD_UP = """#!/bin/sh
+[ "$2" = migrate ] && mkdir /run/held 2>/dev/null || exit 0
+while [ -e /run/held ]; do sleep 0.1; done
+"""
 REMOVE_GUESTS = """
 for each in $(virsh list --uuid); do virsh destroy $each; done
 for each in $(virsh list --all --uuid); do virsh undefine --managed-save $each; done
@@ -102,6 +109,27 @@ def test_fenced_copy_on_a_silent_node_cannot_migrate_to_a_third(hosts):
     assert (hosts.holders("vm"), hosts.devices("witness")) == (["beta"], [])
 
 
+def test_fenced_copy_on_a_silent_node_cannot_migrate_while_the_real_guest_does(hosts):
+    hosts.make_primary("vm", "beta")
+    start_on_alpha_and_define_on_beta(hosts)
+    hosts.output("beta", f"{TAKE_OVER} && {START}")
+    wait_for(lambda: hosts.devices("alpha") == [], what="the old device fails")
+    hosts.output("witness", f"printf %s '{HOLD_UP}' | install /dev/stdin {HOLDING_HOOK}")
+    hosts.site.machines["alpha"].drop_arriving([f"iifname eth0 tcp dport {PEER_PORT}"])
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            real = pool.submit(hosts.output, "beta", MIGRATE.format("witness"))
+            wait_for(lambda: hosts.output("witness", "ls -d /run/held"), what="beta's copy leaves")
+            refusal = hosts.refusal("alpha", MIGRATE.format("witness"))
+        finally:
+            hosts.output("witness", f"rm -rf {HOLDING_HOOK} /run/held")
+            hosts.mend()
+            hosts.site.wait_ready()
+    assert "[HOLD_LOST]" in refusal
+    real.result()
+    assert hosts.holders("vm") == ["witness"]
+
+
 def test_new_copy_migrates_while_the_fenced_one_is_left(hosts):
     start_on_alpha_and_define_on_beta(hosts)
     hosts.output("beta", f"{TAKE_OVER} && {START}")
@@ -113,7 +141,8 @@ def test_fenced_copy_cannot_migrate_after_its_node_has_taken_the_disks_back(host
     start_on_alpha_and_define_on_beta(hosts)
     hosts.output("beta", TAKE_OVER)
     wait_for(lambda: hosts.devices("alpha") == [], what="the old device fails")
-    hosts.output("alpha", TAKE_OVER)
+    hosts.output("alpha", f"{TAKE_OVER} && replctl attach vm --hold")
+    assert "[HOLD_LOST]" in hosts.refusal("alpha", "replctl guest renew-token guest")
     assert "[HOLD_LOST]" in hosts.refusal("alpha", MIGRATE.format("witness"))
 
 
@@ -191,6 +220,13 @@ def test_managed_save_releases_the_disk_and_the_restore_attaches_it(hosts):
     hosts.output("beta", "replctl detach vm")
     hosts.output("alpha", START)
     assert hosts.holders("vm") == ["alpha"]
+
+
+def test_restored_guest_migrates(hosts):
+    define(hosts, "alpha", example_domain())
+    hosts.output("alpha", "virsh start guest && virsh managedsave guest && virsh start guest")
+    hosts.output("alpha", MIGRATE.format("beta"))
+    assert hosts.holders("vm") == ["beta"]
 
 
 def test_guest_outlives_a_restart_of_libvirt(hosts):

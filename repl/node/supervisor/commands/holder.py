@@ -19,6 +19,7 @@ from repl.cluster.catalogue.entries import NodeState
 from repl.config.addresses import Address
 from repl.config.settings import Config, PeerSettings
 from repl.libvirt.departures import STATUS_FOLDER, departing_guests
+from repl.libvirt.tokens import device_tokens
 from repl.link import preamble
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.node.supervisor import file_work
@@ -118,7 +119,9 @@ async def failed(call: Call, command: FailedDevices) -> JsonObject:
 async def departing(call: Call, command: DepartingGuests) -> JsonObject:
     if command.node not in ("", call.config.node.name):
         return await call.remote_nodes.run(command.node, command, timeout_s=command.timeout_s)
-    return {"guests": await file_work.run(departing_guests, STATUS_FOLDER)}
+    run = Path(call.config.node.control).parent
+    guests = await file_work.run(departing_guests, STATUS_FOLDER)
+    return {"guests": guests, "tokens": await file_work.run(device_tokens, run)}
 
 
 @handles(Route)
