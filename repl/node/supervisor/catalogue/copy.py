@@ -53,7 +53,7 @@ class Copy:
         #: When this node last got a request on the catalogue. A wait needs reports from after it.
         self.requested_s = -math.inf
         #: Why the last use of etcd has failed. Empty if it has succeeded.
-        self.error = "it has not answered yet"
+        self.error = "no voter has answered yet"
         #: The version of etcd's entries that was found to equal the catalogue.
         self._compared: int | None = None
 
