@@ -13,7 +13,7 @@ from repl.messages.errors import UsageError
 #: command destroys data, takes other arguments, or is one of several. `SPELLINGS` has those that
 #: simply run.
 SYNONYMS: Final = {
-    "rm remove del destroy": ("delete",),
+    "remove del destroy rm": ("delete",),
     "new add make": ("create",),
     "cp copy duplicate": ("clone",),
     "mv": ("rename", "move"),
