@@ -6,7 +6,7 @@ import asyncio
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a new uvloop loop, or a stock loop if uvloop is not installed."""
     try:
-        import uvloop
+        from nbdserver.net.uv_loop import UvLoop
     except ImportError:
         return asyncio.new_event_loop()
-    return uvloop.new_event_loop()
+    return UvLoop()

@@ -126,10 +126,10 @@ def new_watched_loop() -> WatchedLoop:
     """Return a new loop of the kind that `new_event_loop` would choose."""
     if not uses_uvloop():
         return _StockLoop()
-    import uvloop
+    from nbdserver.net.uv_loop import UvLoop
 
-    class UvLoop(WatchedLoop, uvloop.Loop):  # type: ignore[misc]
+    class WatchedUvLoop(WatchedLoop, UvLoop):  # type: ignore[misc]
         def epoll_fileno(self) -> int:
             return int(self._get_backend_id())  # type: ignore[attr-defined]
 
-    return UvLoop()
+    return WatchedUvLoop()
