@@ -156,8 +156,10 @@ class Script:
         await self._pair.until(lambda: node.losses, "the connection is lost")
         await self._pair.until(lambda: self._tap.end.has_ended, "its last ACK is read")
         await self._pair.until(lambda: not node.engine.disk.pending, "the disk is idle")
-        self._observations.append(("the loss", re.sub(r"\d+", "N", node.losses[0])))
-        self._observations.append(("whether it broke", self._tap.connection.broken))
+        # Behind frames that wait for a commit, the input's end may be seen before the bad frame.
+        if is_certain:
+            self._observations.append(("the loss", re.sub(r"\d+", "N", node.losses[0])))
+            self._observations.append(("whether it broke", self._tap.connection.broken))
 
         self._apply(self._tap.last_ack.seq)
         content = node.content()
