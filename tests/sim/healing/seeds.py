@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 #: How long the drill waits for each thing that must happen without faults.
 DRILL_S = 90.0
+#: Data must first go cold, which takes a minute, and may then just miss a background pass.
+COVERED_S = 120.0
 _FAULTS = (
     *("crash", "power", "fuse", "power-both", "cut", "stall", "hang", "stop", "blink"),
     *("demote", "switch", "promote", "burst", "new-disk", "digests-rot", "digests-fail"),
@@ -396,7 +398,8 @@ def _left_open(nodes: list[Node]) -> str:
 
 
 def _wait(scenario: Scenario, rule: Rule, problem: Callable[[], str]) -> None:
-    until_s = scenario.world.clock.now_s + DRILL_S
+    limit_s = COVERED_S if rule is Rule.COVERED else DRILL_S
+    until_s = scenario.world.clock.now_s + limit_s
     while text := problem():
         if scenario.world.clock.now_s > until_s:
             raise Violation(rule, text)
