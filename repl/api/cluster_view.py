@@ -267,15 +267,6 @@ def with_labels(
     return heads, rows
 
 
-def explanations(cluster: ClusterStatus) -> list[tuple[str, str, str]]:
-    """Return (subjects, why, next) for the first messages."""
-    return [
-        (listed(each["machines"] or each["volumes"], _NAMES_MAX), each["sentence"], each["next"])
-        for each in folding.messages(cluster)[:MESSAGES_MAX]
-        if each["machines"] or each["volumes"]
-    ]
-
-
 def settings_lines(settings: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
     """Yield each setting in the form that `replctl set` takes from a shell."""
     for key, value in settings.items():

@@ -48,13 +48,14 @@ def largest_first(volumes: Iterable[ListedVolume]) -> list[ListedVolume]:
 def rows(volumes: Iterable[ListedVolume]) -> list[tuple[str, ...]]:
     """Return the cells under `HEADS`: one row for each replica, the largest volume first."""
     return [
-        (volume["name"], size_cell(volume["size_bytes"] or None), node, *_cells(usage))
+        (volume["name"], size_cell(volume["size_bytes"] or None), node, *cells(usage))
         for volume in largest_first(volumes)
         for node, usage in by_node(volume).items()
     ]
 
 
-def _cells(usage: UsageStatus | None) -> tuple[str, ...]:
+def cells(usage: UsageStatus | None) -> tuple[str, ...]:
+    """Return the cells of one replica, from USED to METADATA."""
     if usage is None:
         return UNKNOWN, "-", "-", "-", "-"
     backing = size_cell(usage["backing_bytes"])
@@ -71,5 +72,5 @@ def describe(usage: UsageStatus | None) -> str:
     """Return one replica's usage in a line."""
     if usage is None:
         return UNKNOWN
-    total, backing, snapshots, undo, metadata = _cells(usage)
+    total, backing, snapshots, undo, metadata = cells(usage)
     return f"{total}: backing {backing}, snapshots {snapshots}, undo {undo}, metadata {metadata}"

@@ -55,6 +55,7 @@ from repl.node.supervisor.launcher import WORKER_COMMAND
 from repl.node.supervisor.monitoring.hook import Hook
 from repl.node.supervisor.monitoring.log_losses import dropped_lines, reporting_losses
 from repl.node.supervisor.monitoring.page import Page
+from repl.node.supervisor.monitoring.page_replicas import PageReplicas
 from repl.node.supervisor.nbd_listener import NbdListener, mkfs_socket_path
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_listener import PeerListener
@@ -131,7 +132,13 @@ class Supervisor:
             is_copied = partial(temporaries.may_be_copied, self._member.copy)
             self._volumes.snapshots.temporaries.may_be_copied = is_copied
         cluster = None if self._member is None else partial(read_cluster, self._member)
-        self._page = Page(self.last_status, self._last_volumes, self.events, self._emit, cluster)
+        view = None if self._member is None else self._member.copy.view
+        replicas = PageReplicas(
+            config.node.name, self._last_shown, self.run_here, self.remote_nodes, view
+        )
+        self._page = Page(
+            self.last_status, self._last_volumes, self.events, self._emit, cluster, replicas
+        )
         self.reloader.subscribe(self._page.prepare)
         self._up = False
         self._started_s = time.monotonic()
@@ -366,6 +373,10 @@ class Supervisor:
 
     def _last_volumes(self) -> list[VolumeStatus]:
         return [worker.last_volume() for worker in self.workers.values()]
+
+    def _last_shown(self, name: str) -> VolumeStatus | None:
+        worker = self.workers.get(name)
+        return None if worker is None else self._shown(worker.last_volume())
 
     async def status_with(self, name: str) -> NodeStatus:
         relay = self._relay(name)

@@ -1,4 +1,4 @@
-"""Headless Chromium. `deploy/setup/setup.sh slow` installs it and its driver."""
+"""Headless Chromium. `deploy/setup/setup.sh release` installs it and its driver."""
 
 import contextlib
 import shutil
@@ -24,7 +24,7 @@ def chromium():
     from playwright.sync_api import sync_playwright
 
     program = shutil.which("chromium")
-    assert program, "chromium is not on PATH; run deploy/setup/setup.sh slow"
+    assert program, "chromium is not on PATH; run deploy/setup/setup.sh release"
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=program, args=_FLAGS)
         with contextlib.closing(browser):
@@ -46,7 +46,8 @@ def opened(browser, url, **options):
         page.set_default_timeout(TIMEOUT_MS)
         page.on("console", on_console)
         page.on("pageerror", lambda error: faults.append(error))
-        page.on("request", lambda request: request.url.startswith(url) or faults.append(request))
+        site = url.partition("#")[0]
+        page.on("request", lambda request: request.url.startswith(site) or faults.append(request))
         page.goto(url)
         yield page
     assert not faults

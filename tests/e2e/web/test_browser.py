@@ -64,9 +64,17 @@ def test_page_follows_a_failover_and_the_resync_after_it(browser, ledger):
                 sees(page, "h1", "Healthy")
                 sees(page, ".machine.primary", "alpha")
                 sees(page, ".witness .ok", "3 of 3")
+            look(at_alpha, "pair-healthy")
+            for page in (at_alpha, at_beta):
+                page.click("#volumes a:text('r0')")
             for series in range(3):
                 sees(at_alpha, f"figure:last-child .legend .series-{series} dd", "s")
-            look(at_alpha, "healthy")
+            sees(at_beta, "figure:first-child .empty", "alpha")
+            sees(at_beta, "#usage tbody.ok", "beta")
+            assert "no-cluster" not in alpha.log_text()
+            look(at_alpha, "pair-volume")
+            for page in (at_alpha, at_beta):
+                page.go_back()
 
             beta.ctl_ok("resync", "r0", "limit", "100kB/s")
             voters.kill(0)
@@ -76,9 +84,12 @@ def test_page_follows_a_failover_and_the_resync_after_it(browser, ledger):
             sees(at_beta, ".machine.primary", "beta")
             sees(at_beta, ".machine.unreachable", "alpha")
             sees(at_beta, ".witness .degraded", "2 of 3")
+            at_beta.click("#events .unfold")
             sees(at_beta, "#events", "CLAIM_GRANTED")
-            sees(at_beta, "[data-node=alpha]", "MiB")
             look(at_beta, "failed-over")
+            for page in (at_alpha, at_beta):
+                page.click("#volumes a:text('r0')")
+            sees(at_beta, "[data-node=alpha]", "MiB")
 
             voters.start(0)
             alpha.start()
@@ -89,7 +100,7 @@ def test_page_follows_a_failover_and_the_resync_after_it(browser, ledger):
             look(at_beta, "resyncing")
 
             beta.ctl_ok("resync", "r0", "limit", "1GB/s")
-            sees(at_beta, "h1", "Healthy")
+            sees(at_beta, "#status .headline.ok")
             assert at_beta.locator("progress").count() == 0
 
             beta.ctl_ok("verify", "r0", "--rate", "1MB/s", "--background")
@@ -113,7 +124,7 @@ def test_page_shows_a_lost_peer_and_then_a_split_brain_with_the_next_command(bro
             sees(page, "h1", "Critical")
             sees(page, ".wire.critical", "split-brain")
             sees(page, "#verdict code", "replctl splitbrain")
-            assert page.locator(".volume h3").all_inner_texts() == ["r0", "archive"]
+            assert page.locator("#volumes a").all_inner_texts() == ["r0", "archive"]
             assert page.title().startswith("Critical")
             look(page, "split-brain")
 
@@ -124,9 +135,9 @@ def test_page_shows_a_lost_peer_and_then_a_split_brain_with_the_next_command(bro
             wait_for(lambda: page.inner_text("#about") != updates)
             assert page.evaluate("getSelection().toString()") == command.inner_text()
 
-        with opened(browser, url) as fresh:
+        with opened(browser, f"{url}#volume=r0") as fresh:
             sees(fresh, "figure:first-child .ticks", "B/s")  # the writes from before it was opened
-            fresh.select_option("#charted", "archive")
+            fresh.goto(f"{url}#volume=archive")
             sees(fresh, "figure:first-child .empty")
 
 

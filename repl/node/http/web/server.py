@@ -21,7 +21,7 @@ from aiohttp import web
 from repl.node.http.server import Handler, http_logger
 from repl.node.http.web.access import Access
 from repl.node.http.web.connections import CONNECTIONS_MAX, HttpServer
-from repl.node.http.web.feed import Feed
+from repl.node.http.web.feed import Feed, Subscription
 from repl.system.background import spawn
 
 #: The most pages that get updates at once. A further page says so, and keeps trying.
@@ -152,16 +152,10 @@ class WebServer(HttpServer):
 
     async def _send_updates(self, request: web.Request, response: web.StreamResponse) -> None:
         """Send updates while the page may have them. If it reads none, it is closed as idle."""
-        feed, volume, sent_s = self._feed, request.query.get("volume", ""), -math.inf
-        sent_cluster = b""
+        subscription = Subscription(self._feed, request.query.get("volume", ""))
+        await subscription.open()
         while self._refusal(request) is None:
-            view = feed.view_line()
-            if (cluster := feed.cluster_line()) != sent_cluster:
-                view, sent_cluster = view + cluster, cluster
-            if (charted := feed.charted(volume)) != volume:
-                volume, sent_s = charted, -math.inf
-            points, sent_s = feed.points_line(volume, sent_s), feed.sampled_s
-            await response.write(view + points)
+            await response.write(subscription.next_update())
             self._on_used(request.protocol)
             await self._ticked.wait()
 

@@ -1,5 +1,6 @@
-"""The page's content as JSON, built from the node's status. `static/view.js` draws it.
+"""What a node knows by itself, as JSON. `static/overview.js` draws it.
 
+Without a cluster, or while etcd is away, it is the page's overview.
 The verdicts and explanations are those of `replctl status`. A *state* is a level, which picks an
 icon and a colour, and the words beside it. The JSON is private to the page, and may change.
 """
@@ -10,41 +11,39 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from repl.api import copies, explanations, headline, health, progress, summaries
+from repl.api import copies, explanations, headline, health, progress, usage_view
 from repl.api.commands import JsonObject
-from repl.api.features import replication, serving
-from repl.api.finding import Level
-from repl.api.schema import (
-    UNKNOWN,
-    NodeStatus,
-    PeerStatus,
-    ProgressStatus,
-    VolumeStatus,
-    VoterStatus,
-)
-from repl.api.status import (
-    has_diverged,
-    is_connected,
-    is_forwarding,
-    is_in_sync,
-    is_split_brain,
-    unfinished_verify,
-)
-from repl.api.summaries import Line
+from repl.api.features import replication
+from repl.api.finding import Finding, Level
+from repl.api.schema import NodeStatus, PeerStatus, VolumeStatus, VoterStatus
+from repl.api.status import is_connected, is_split_brain
 from repl.messages import units
+from repl.node.http.web.tables import row, table
+from repl.node.http.web.texts import presentable, services_of
+from repl.node.http.web.volume import card_of
 
-_DISK_LEVELS: Final = {"up-to-date": "ok", "failed": "critical", UNKNOWN: "unknown"}
-_DIVERGED: Final = {"disk": "diverged", "level": "critical"}
+#: Each is also a head of the cluster's table, whose rows these replace while etcd is away.
+_VOLUME_HEADS: Final = (
+    "VOLUME",
+    "HEALTH",
+    "SIZE",
+    "USED",
+    "SNAPSHOTS",
+    "PRIMARY",
+    "REPLICAS",
+    "STATE",
+)
 _EVENT_KEYS: Final = ("time_s", "severity", "code", "volume", "text")
 
 
 def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
     """Return the view of a node. `events` are the ones to show, newest first."""
     verdict = headline.judge_node(node)
-    volumes = [volume for volume, _verdict in health.worst_first(node["volumes"])]
+    judged = health.worst_first(node["volumes"])
+    volumes = [volume for volume, _verdict in judged]
     explained = explanations.of_volumes(volumes)
     advice = [line for paragraph in explained.shared.values() for line in paragraph]
-    # The worst volume is explained first under the verdict, and any other's own lines in its card.
+    # The worst volume is explained first under the verdict, and any other in its own view.
     if volumes and health.judge_volume(volumes[0]).level is not Level.OK:
         worst = volumes[0]["name"]
         if (lines := explained.own.pop(worst)) and len(volumes) > 1:
@@ -53,7 +52,8 @@ def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
     peer_names = dict.fromkeys(
         peer["name"] for volume in node["volumes"] for peer in copies.links(volume)
     )
-    return {
+    findings = explanations.merged_for_volumes(health.of_node(node), node)
+    view = {
         "node": node["node"],
         "has_cluster": "cluster" in node,
         "version": node["version"],
@@ -65,11 +65,57 @@ def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
         "links": [_link(name, volumes) for name in peer_names],
         "witness": _witness(volumes, node.get("voters", [])),
         "volumes": [
-            _volume(node["node"], volume, explained.own.get(volume["name"], []))
+            card_of(node["node"], volume, explained.own.get(volume["name"], []))
             for volume in volumes
         ],
-        "events": [{key: event[key] for key in _EVENT_KEYS} for event in events],
+        "table": table(_VOLUME_HEADS, (_row(node["node"], *each) for each in judged)),
+        "findings": [_finding(each) for each in findings],
     }
+    return presentable(view, services_of(volumes)) | events_of(events)
+
+
+def events_of(events: Sequence[JsonObject]) -> JsonObject:
+    """Return the field `events`. An old event may name a command that has changed since."""
+    return presentable({"events": [{key: event[key] for key in _EVENT_KEYS} for event in events]})
+
+
+def _finding(finding: Finding) -> JsonObject:
+    """Describe a finding about this node in the form of the cluster's `messages`."""
+    return {
+        "level": "info" if finding.level is Level.OK else finding.level.name.lower(),
+        "code": finding.code,
+        "sentence": finding.sentence,
+        "why": finding.why,
+        "next": finding.next_step,
+    }
+
+
+def _row(node: str, volume: VolumeStatus, verdict: Finding) -> JsonObject:
+    level = verdict.level.name.lower()
+    peers = copies.links(volume)
+    primaries = [each["name"] for each in peers if _answers(each) and each["role"] == "primary"]
+    if volume["role"] == "primary":
+        primaries.insert(0, node)
+    nodes = [node, *(each["name"] for each in peers), copies.unlinked(volume)]
+    states = [replication.redundancy(volume)]
+    states += [f"{int(progress.percent(work))} %" for each in peers if (work := each["resync"])]
+    usage = volume.get("usage")
+    cells = (
+        volume["name"],
+        level,
+        units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "-",
+        usage_view.size_cell(usage["total_bytes"] if usage else None),
+        usage_view.size_cell(usage["snapshots_bytes"] if usage else None),
+        ", ".join(primaries) or "-",
+        ", ".join(filter(None, nodes)),
+        ", ".join(states),
+    )
+    return row(cells, level, "" if verdict.level is Level.OK else verdict.sentence)
+
+
+def _answers(peer: PeerStatus) -> bool:
+    """Return whether what is known of the peer is current."""
+    return is_connected(peer) or peer["connection_state"] == "split-brain"
 
 
 def _state(level: str, words: str) -> JsonObject:
@@ -95,7 +141,7 @@ def _link(name: str, volumes: Sequence[VolumeStatus]) -> JsonObject:
         if peer["name"] == name
     ]
     up = [peer for peer in peers if is_connected(peer)]
-    answering = [peer for peer in peers if peer in up or peer["connection_state"] == "split-brain"]
+    answering = [peer for peer in peers if _answers(peer)]
     if any(is_split_brain(peer) for peer in peers):
         state = _state("critical", "split-brain")
     elif not up:
@@ -147,77 +193,3 @@ def _voter(voter: VoterStatus) -> JsonObject:
     name = voter["name"] or voter["endpoint"].partition("//")[2]
     state = _state("ok", name) if voter["usable"] else _state("degraded", f"{name} lost")
     return state | {"detail": voter["why"] or voter["endpoint"]}
-
-
-def _volume(node: str, volume: VolumeStatus, explanation: list[Line]) -> JsonObject:
-    level = health.judge_volume(volume).level
-    size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "size unknown"
-    own = _replica(node, copies.own_role(volume), volume["disk_state"], serving.state(volume))
-    if has_diverged(volume):
-        own |= _DIVERGED
-    others = [_peer_replica(volume, peer) for peer in copies.links(volume)]
-    if third := copies.unlinked(volume):
-        others.append(_replica(third, *copies.describe_unlinked(volume)))
-    return {
-        "name": volume["name"],
-        "summary": f"{size} · {replication.redundancy(volume)}",
-        "state": _state(level.name.lower(), "healthy" if level is Level.OK else level.name.lower()),
-        "replicas": [_with_damage(volume, replica) for replica in (own, *others)],
-        "progress": list(_progress(volume)),
-        "facts": [*summaries.lines(volume), *explanation],
-        "idle": _why_idle(volume),
-    }
-
-
-def _replica(node: str, role: str, disk: str, detail: str) -> JsonObject:
-    level = _DISK_LEVELS.get(disk, "degraded")
-    return {"node": node, "role": role, "disk": disk, "level": level, "detail": detail}
-
-
-def _with_damage(volume: VolumeStatus, replica: JsonObject) -> JsonObject:
-    """Mark a replica that would otherwise look well, if it has damaged blocks."""
-    found = volume.get("verify")
-    damage = found["damage"].get(replica["node"]) if found else None
-    if not (found and damage and damage["damaged_bytes"]) or replica["level"] != "ok":
-        return replica
-    disk = f"{units.format_size(damage['damaged_bytes'])} damaged"
-    return replica | {"disk": disk, "level": "critical" if found["lost_bytes"] else "degraded"}
-
-
-def _peer_replica(volume: VolumeStatus, peer: PeerStatus) -> JsonObject:
-    if is_split_brain(peer):
-        return _replica(peer["name"], peer["role"], UNKNOWN, "") | _DIVERGED
-    if is_connected(peer):
-        role = copies.role_of(volume, peer)
-        return _replica(peer["name"], role, peer["disk_state"], replication.peer_state(peer))
-    behind_bytes = replication.out_of_sync_bytes(volume, peer)
-    detail = f"{units.format_size(behind_bytes)} out of sync" if behind_bytes else "not connected"
-    return _replica(peer["name"], UNKNOWN, UNKNOWN, detail)
-
-
-def _progress(volume: VolumeStatus) -> Iterator[JsonObject]:
-    for peer in copies.links(volume):
-        if resync := peer["resync"]:
-            way = {"sync-source": "to", "sync-target": "from"}.get(
-                peer["replication_state"], "with"
-            )
-            parts = progress.of_resync(peer, resync) + progress.bottleneck(resync)
-            yield _bar(f"Resync {way} {peer['name']}", resync, parts)
-    if (move := volume.get("move")) and (copy := move["progress"]):
-        is_planned = is_in_sync(volume)
-        parts = progress.of_copy(copy) + progress.bottleneck(copy, is_planned=is_planned)
-        yield _bar(f"{'Move' if is_planned else 'Rebuild'} to {move['to']}", copy, parts)
-    if run := unfinished_verify(volume):
-        yield _bar(progress.run_name(run).capitalize(), run, progress.of_verify(run))
-
-
-def _bar(title: str, work: ProgressStatus, parts: list[str]) -> JsonObject:
-    return {"title": title, "percent": progress.percent(work), "detail": " · ".join(parts)}
-
-
-def _why_idle(volume: VolumeStatus) -> str:
-    """Return the words for a chart without values."""
-    primary = next((peer["name"] for peer in volume["peers"] if peer["role"] == "primary"), None)
-    if volume["serving"] or is_forwarding(volume) or primary is None:
-        return "No requests"
-    return f"Clients use {primary}"

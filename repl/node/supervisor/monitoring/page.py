@@ -13,6 +13,7 @@ from repl.node.http.web.access import Access
 from repl.node.http.web.cluster import ReadCluster
 from repl.node.http.web.feed import Feed
 from repl.node.http.web.server import WebServer, read_files
+from repl.node.http.web.watch import Replicas
 from repl.node.supervisor import file_work
 from repl.node.supervisor.reload_steps import Commit
 from repl.node.supervisor.tcp_listener import Serve
@@ -28,8 +29,9 @@ class Page:
         events: EventRing,
         emit: Callable[..., None],
         read_cluster: ReadCluster | None,
+        replicas: Replicas,
     ) -> None:
-        self._server = WebServer(Feed(status, volumes, events, read_cluster), emit)
+        self._server = WebServer(Feed(status, volumes, events, read_cluster, replicas), emit)
 
     async def open(self, config: Config) -> None:
         """Read the token and the certificate. Raises ConfigInvalid."""

@@ -2,7 +2,8 @@
 
 from repl.cluster.catalogue import overview
 from repl.cluster.catalogue.entries import Catalogue, NodeEntry, PlacedReplica, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport
+from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport, Usage
+from tests.node.http.web.replicas import MIB, usage
 
 NODES = ("alpha", "beta", "gamma", "delta")
 COUNT = 200
@@ -28,6 +29,9 @@ def listed(down=()):
                 is_in_sync=not lost,
                 level="degraded" if lost else "ok",
                 sentence=f"not connected to {lost}" if lost else "",
+                is_due_to_absence=bool(lost),
+                missing=tuple(each for each in pair if each in down),
+                usage=Usage(**usage((37 * number % 1000) * MIB, number % 7 * 20 * MIB)),
             )
     view = ClusterView(
         Catalogue().merged(entries),

@@ -9,7 +9,7 @@ import pytest
 from repl.api.schema import ClusterStatus, conform
 from repl.api.status import read_node
 from repl.node.http.web import cluster, server
-from repl.node.http.web.cluster import UNREAD, ClusterReader, view_of_cluster
+from repl.node.http.web.cluster import ClusterReader, view_of_cluster
 from repl.node.http.web.view import view_of
 from tests.cli import recorded
 from tests.node.http.web.clusters import COUNT, listed
@@ -38,10 +38,10 @@ def test_healthy_cluster_has_a_row_for_everything_and_no_advice():
     assert column(found["nodes"], "name") == ["alpha", "beta", "delta", "gamma"]
     for table in (found["nodes"], found["volumes"]):
         assert {len(row["cells"]) for row in table["rows"]} == {len(table["heads"])}
-    assert len(json.dumps(found)) < 32 << 10
+    assert len(json.dumps(found)) < 48 << 10
 
 
-def test_rows_that_need_attention_come_first_and_one_cause_is_told_once():
+def test_rows_that_need_attention_come_first():
     found = view(listed(down=("gamma", "delta")))
     levels = column(found["volumes"], "level")
     assert levels == ["critical"] * 50 + ["degraded"] * 100 + ["ok"] * 50
@@ -49,15 +49,33 @@ def test_rows_that_need_attention_come_first_and_one_cause_is_told_once():
     assert column(found["nodes"], "name")[:2] == ["delta", "gamma"]
     assert column(found["nodes"], "level") == ["critical", "critical", "ok", "ok"]
     assert found["verdict"]["level"] == "critical"
-    words = [word for word, _ in found["advice"]]
-    assert words == ["Why", "Next"] + ["Why"] * 2 + ["Why", "Next"] * 2
 
 
-def test_advice_stays_short_if_each_volume_has_a_cause_of_its_own():
+def test_degraded_volume_that_lacks_a_copy_comes_before_one_that_is_in_sync():
+    reply = listed()
+    reply["volumes"][0] |= {"level": "degraded"}
+    reply["volumes"][1] |= {"level": "degraded", "in_sync": False}
+    assert column(view(reply)["volumes"], "name")[:3] == ["vol001", "vol000", "vol002"]
+
+
+def test_machine_that_is_off_is_told_once():
+    found = view(listed(down=("gamma",)))
+    (message,) = found["messages"]
+    assert message["machines"] == ["gamma"]
+    assert column(found["volumes"], "is_explained") == [True] * 100 + [False] * 100
+
+
+def test_causes_stay_few_and_the_other_volumes_tell_theirs_in_their_rows():
     reply = listed()
     for each in reply["volumes"]:
-        each |= {"level": "degraded", "why": each["name"], "next": "replctl status"}
-    assert [word for word, _ in view(reply)["advice"]] == ["Why", "Next"] * 10
+        each |= {
+            "level": "degraded",
+            "why": f"cause {int(each['id'], 16)}",
+            "next": "replctl status",
+        }
+    found = view(reply)
+    assert (len(found["messages"]), found["more_messages"]) == (10, COUNT - 10)
+    assert column(found["volumes"], "is_explained").count(True) == 10
 
 
 def test_without_etcd_no_other_node_is_called_down_and_no_volume_critical():
@@ -141,18 +159,19 @@ def test_old_reading_is_not_shown_as_current(monkeypatch, fault):
         asyncio.get_running_loop().set_exception_handler(lambda _, each: reported.append(each))
         reader = ClusterReader(etcd)
 
-        async def wait_until(is_read):
-            while (reader.view() is not UNREAD) != is_read:
+        async def wait_until(state):
+            while reader.view()["state"] != state:
                 assert time.monotonic() < until_s
                 await asyncio.sleep(0.01)
 
+        assert reader.view()["state"] == "loading"
         etcd.answers.set()
-        await wait_until(is_read=True)
+        await wait_until("current")
         if fault == "hangs":
             etcd.answers.clear()
         else:
             etcd.answers = None
-        await wait_until(is_read=False)
+        await wait_until("stale")
         await asyncio.sleep(0)
         assert bool(reported) == (fault == "fails")
         reader.close()

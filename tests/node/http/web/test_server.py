@@ -22,6 +22,7 @@ from repl.node.http.web.feed import Feed
 from repl.node.http.web.server import WebServer, read_files
 from repl.node.supervisor.sockets import listen_tcp
 from tests.cli import recorded
+from tests.node.http.web.replicas import RecordedReplicas
 from tests.support.certificates import make_certificates
 from tests.support.daemon import PORTS
 from tests.support.web import first_view
@@ -43,7 +44,10 @@ class Served:
         self.port, self.events, self.emitted, self.builds = PORTS.take(), EventRing(), [], 0
         self.volumes = [recorded.volume("r0"), recorded.volume("r1")]
         self._member = {"cluster": {"state": "active", "problems": []}} if read_cluster else {}
-        self.feed = Feed(self._status, lambda: self.volumes, self.events, read_cluster)
+        self.replicas = RecordedReplicas()
+        self.feed = Feed(
+            self._status, lambda: self.volumes, self.events, read_cluster, self.replicas
+        )
         self.server = WebServer(self.feed, self._emit)
         self.server.files = read_files()
         self.client = aiohttp.ClientSession(f"http://127.0.0.1:{self.port}")
@@ -174,7 +178,6 @@ def test_stream_follows_the_status_and_ends_when_a_token_is_introduced():
         while (view := await next_of(stream, "view"))["verdict"]["level"] == "ok":
             pass
         assert [event["code"] for event in view["events"][:2]] == ["CODE_99", "CODE_98"]
-        assert (await next_of(stream, "charts"))["volume"] == "r0"
         served.server.access = WITH_TOKEN
         await stream.read()
 

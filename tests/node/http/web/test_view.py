@@ -7,6 +7,7 @@ from repl.messages.units import describe_duration, format_size
 from repl.node.http.web.view import view_of
 from tests.cli import recorded
 from tests.node.http import healthy
+from tests.node.http.web.replicas import usage
 
 DAMAGED = {"differing_bytes": 4096, "damage": {"beta": {"damaged_bytes": 4096}}}
 
@@ -91,6 +92,13 @@ def test_witness_is_critical_without_a_majority(usable, level):
         for n in range(3)
     ]
     assert view(recorded.volume(), voters=voters)["witness"]["state"]["level"] == level
+
+
+def test_table_has_the_worst_volume_first_with_its_primary_and_its_usage():
+    found = view(recorded.secondary("a", usage=usage(1 << 30)), recorded.alone("b"))["table"]
+    rows = [dict(zip(found["heads"], row["cells"], strict=True)) for row in found["rows"]]
+    shown = [(row["VOLUME"], row["HEALTH"], row["PRIMARY"], row["USED"]) for row in rows]
+    assert shown == [("b", "degraded", "alpha", "unknown"), ("a", "ok", "beta", "1 GiB")]
 
 
 def test_node_without_volumes_or_peers_has_no_link():

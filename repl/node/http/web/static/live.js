@@ -1,9 +1,12 @@
-// The entry point: follows the daemon's stream, and says when it has lost it.
+// The entry point: follows the daemon's stream, says when it has lost it, and picks the view.
+//
+// The address "#volume=NAME" shows one volume, and any other the overview.
 
-import { showCharts } from "./charts.js";
-import { showCluster } from "./cluster.js";
 import { html, icon, show } from "./dom.js";
-import { showView } from "./view.js";
+import { levelOf, showOverview } from "./overview.js";
+import { LEVELS, state, unfolded } from "./parts.js";
+import { sortBy } from "./table.js";
+import { showVolume } from "./volume.js";
 
 // The daemon sends an update every second. A frozen daemon or a cut network closes nothing.
 const SILENCE_MS = 5000;
@@ -11,12 +14,14 @@ const RETRY_MS = 1000;
 const CROWDED_RETRY_MS = 10000;
 const KEPT_S = 600;
 
-const select = document.getElementById("charted");
 let view = null;
 let cluster = null;
+// True while the daemon reads the cluster anew, as after a time in which the tab was hidden.
+let isClusterOld = false;
 let heardAt = null;
-let charted = volumeInAddress();
-let points = [];
+// The volume that is shown, with the parts of its view and the points of its charts.
+let opened = { name: volumeInAddress(), parts: {}, chart: null };
+let overviewScroll = 0;
 let stream = null;
 let retry = 0;
 
@@ -48,14 +53,13 @@ async function read(controller) {
   let silence = watch();
   // Not a relative URL: it would inherit a password from the address bar, which fetch refuses.
   const url = new URL("live", location.origin + location.pathname);
-  url.searchParams.set("volume", charted);
+  if (opened.name) url.searchParams.set("volume", opened.name);
   const response = await fetch(url, { signal: controller.signal });
   if (!response.ok) return response.status;
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  points = [];
   for (let rest = ""; ; ) {
     const { value, done } = await reader.read();
-    if (done) return response.status;
+    if (done || controller.signal.aborted) return response.status;
     clearTimeout(silence);
     silence = watch();
     const lines = (rest + value).split("\n");
@@ -67,40 +71,69 @@ async function read(controller) {
 function onMessage(message) {
   if (message.view) onView(message.view);
   if (message.cluster) onCluster(message.cluster);
+  if (message.volume) Object.assign(opened.parts, message.volume);
   if (message.charts) onCharts(message.charts);
 }
 
 function onView(next) {
   if (view && view.version !== next.version) location.reload(); // the daemon was upgraded
   view = next;
-  if (!view.has_cluster) cluster = null;
-  heardAt = new Date();
-  document.querySelector("main").hidden = false;
-  draw();
-  showConnection("live", "Live");
-  show("notice");
+  if (!view.has_cluster) {
+    cluster = null;
+    isClusterOld = false;
+  }
 }
 
 // The daemon sends the cluster only when it has changed.
 function onCluster(next) {
-  cluster = next;
+  const isLoading = next.state === "loading";
+  if (!isLoading) cluster = next;
+  isClusterOld = isLoading && cluster !== null;
+}
+
+// The points end each update.
+function onCharts({ now_s, points, is_new }) {
+  const earlier = is_new ? [] : opened.chart.points;
+  opened.chart = { now_s, points: earlier.concat(points).filter((point) => point[0] >= now_s - KEPT_S) };
+  heardAt = new Date();
+  if (isClusterOld) showConnection("paused", "Updating");
+  else showConnection("live", "Live");
+  show("notice");
   draw();
 }
 
 function draw() {
-  document.getElementById("cluster").hidden = !cluster;
-  if (cluster) showCluster(cluster, view);
-  showView(view, cluster, charted);
+  if (!view) return;
+  const level = levelOf(view, cluster);
+  const isLoading = view.has_cluster && !cluster;
+  document.getElementById("connecting").hidden = true;
+  document.getElementById("overview").hidden = Boolean(opened.name);
+  document.getElementById("volume").hidden = !opened.name;
+  if (opened.name) showVolume(opened.name, opened.parts, opened.chart, view, cluster);
+  else showOverview(view, cluster);
+  show("node", view.node);
+  show("elsewhere", !isLoading && level !== "ok" && state({ level, words: `${cluster ? "cluster" : view.node}: ${level}` }));
+  show("about", `repld ${view.version} · ${view.build} · up ${view.uptime} · read-only`);
+  if (document.body.dataset.connection === "live") {
+    document.title = [!isLoading && LEVELS[level], opened.name, view.node, "repl"].filter(Boolean).join(" · ");
+  }
 }
 
-function onCharts({ volume, now_s, points: added }) {
-  if (volume !== charted) points = [];
-  charted = volume;
-  points = points.concat(added).filter((point) => point[0] >= now_s - KEPT_S);
-  show("charted", view.volumes.map(({ name }) => html("option", { value: name }, name)));
-  if (select.value !== volume) select.value = volume;
-  select.hidden = view.volumes.length < 2;
-  showCharts(points, now_s, view.volumes.find(({ name }) => name === volume)?.idle ?? "");
+function onAddress() {
+  if (!opened.name) overviewScroll = scrollY;
+  opened = { name: volumeInAddress(), parts: {}, chart: null };
+  draw();
+  scrollTo(0, opened.name ? 0 : overviewScroll);
+  follow();
+}
+
+function onClick({ target }) {
+  const { unfold, table, sort, direction } = target.closest("button")?.dataset ?? {};
+  if (!unfold && !sort) return;
+  if (sort) sortBy(table, sort, Number(direction));
+  else if (unfolded.has(unfold)) unfolded.delete(unfold);
+  else unfolded.add(unfold);
+  draw();
 }
 
 function showConnection(state, words) {
@@ -121,26 +154,15 @@ function showLost(status) {
   }[status] ?? [`No contact with ${daemon}.`, "This page keeps trying."];
   const since = heardAt && `Everything below is from ${heardAt.toLocaleTimeString("en-GB")}. `;
   showConnection("lost", "Not connected");
+  document.getElementById("connecting").hidden = true;
   show("notice", html("p", { class: "notice" }, icon("unknown"),
     html("span", {}, html("b", {}, what), " ", since, next)));
   document.title = `No contact · ${view?.node ?? "repl"}`;
 }
 
-select.addEventListener("change", () => {
-  charted = select.value;
-  history.replaceState(null, "", `#${new URLSearchParams({ volume: charted })}`);
-  follow();
-});
-document.getElementById("filter").addEventListener("input", () => showCluster(cluster, view));
-document.getElementById("cluster-volumes").addEventListener("click", (event) => {
-  const link = event.target.closest("a");
-  if (!link) return;
-  event.preventDefault();
-  history.replaceState(null, "", link.hash);
-  charted = volumeInAddress();
-  draw();
-  document.querySelector(`.volume[data-name="${CSS.escape(charted)}"]`)?.scrollIntoView({ block: "center" });
-  follow();
-});
+history.scrollRestoration = "manual";
+addEventListener("hashchange", onAddress);
+document.addEventListener("click", onClick);
+document.getElementById("filter").addEventListener("input", draw);
 document.addEventListener("visibilitychange", follow);
 follow();
