@@ -24,10 +24,11 @@ SMOKE = (
     "e2e/snapshots/test_backups.py::test_a_mounted_backup_has_the_files",
     "interop/test_qemu.py::test_qemu_io_writes_data_that_looks_like_requests",
 )
-#: Never in `make test`: they start daemons, simulate a cluster, or compile.
+#: Never in `make test`: they start daemons or QEMU, simulate a cluster, or compile.
 NEVER_QUICK = (
     "e2e/",
     "interop/",
+    "images/test_source.py",
     "orders/",
     "deploy/test_c_modules.py",
     "deploy/test_compile.py",
