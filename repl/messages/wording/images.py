@@ -27,7 +27,7 @@ CODES = {
         remedy="No file is left. Remove the cause that the message names, and repeat the command.",
     ),
     "QEMU_IMG_MISSING": Code(
-        error="`qemu-img`, which reads and writes images, is not installed on this node.",
+        error="The program `qemu-img`, which reads and writes images, is not installed here.",
         remedy="Install it. On Debian: `apt install qemu-utils`.",
     ),
 }
