@@ -12,6 +12,7 @@ from repl.core.model.holder import Dismissal
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.ledger import WRITES, Op, OpKind
+from tests.sim.limits import Limiter
 from tests.sim.peer_port import UNSENT_BYTES_MAX
 from tests.sim.requests import give
 from tests.sim.violation import Rule, Violation
@@ -43,6 +44,7 @@ class ClientPort:
         self._in_flight: set[Op] = set()
         #: Requests that wait until the peer's socket has taken more, as in the engine.
         self._stalled: list[Op] = []
+        self.limiter = Limiter(node, self._pass_limit)
 
     @property
     def in_flight(self) -> int:
@@ -128,10 +130,19 @@ class ClientPort:
         """The Python path receives a request."""
         if op not in self._in_flight or not self._node.running:
             return  # it waited in a socket that was closed meanwhile
+        if self.limiter.keeps(op.owner, op, is_device=bool(getattr(op.owner, "holder", ""))):
+            return
         if self._must_stall:
             self._stalled.append(op)
         else:
             self._node.turn(lambda: self._feed(op))
+
+    def _pass_limit(self, op: Op) -> None:
+        """No I/O limit holds the request back any more. This is a part of a turn."""
+        if self._must_stall:
+            self._stalled.append(op)
+        else:
+            self._feed(op)
 
     def resume(self) -> None:
         """The turn is over: what was stalled goes on if the socket has room."""
@@ -250,6 +261,8 @@ class ClientPort:
         """Close one client's connection without an answer."""
         self.clients.remove(client)
         client.detached()
+        for op in self.limiter.remove(client):
+            self.free(op)
         if self._lane is not None:
             self._lane.close_clients(client)
 
@@ -287,6 +300,8 @@ class ClientPort:
         for client in list(self.clients):
             client.detached()
         self.clients.clear()
+        for op in self.limiter.remove_all():
+            self.free(op)
         if self._lane is not None:
             self._lane.close_clients()
 

@@ -56,6 +56,7 @@ FEATURES: dict[str, Callable[[Plan], Plan]] = {
     "pacing": lambda plan: replace(plan, is_paced=True),
     "rest": resting.with_rest,
     "lane": with_lane,
+    "limits": lambda plan: replace(plan, is_limited=True),
 }
 #: Each row is one draw: the chances of its alternatives. With the rest, a seed has none of them.
 _DRAWS: tuple[dict[str, float], ...] = (
@@ -77,6 +78,7 @@ _DRAWS: tuple[dict[str, float], ...] = (
 #: These have random streams of their own. Only a seed with holders draws migrations.
 _LANE_CHANCE = 0.5
 _MIGRATIONS_CHANCE = 0.6
+_LIMITS_CHANCE = 0.2
 #: A volume with three replicas has none of these, or moves its replicas in another way.
 _NOT_WITH_THREE = frozenset({"pacemaker", "forwarding", "rest", "moves"})
 #: With more features than this, one round has as many steps as several otherwise.
@@ -106,6 +108,8 @@ def features_of(seed: int, wanted: Iterable[str] = ()) -> frozenset[str]:
     has_migrations = random.Random(f"has migrations {seed}").random() < _MIGRATIONS_CHANCE
     if has_migrations and "holders" in features:
         features.add("migrations")
+    if random.Random(f"has limits {seed}").random() < _LIMITS_CHANCE:
+        features.add("limits")
     return frozenset(features)
 
 
@@ -126,7 +130,7 @@ def plan_of(seed: int, features: Iterable[str] | None = None) -> Plan:
     lies = actions.drawn(lie=True) if "lies" in names else []
     plan = make_plan(seed, actions.drawn(lie=False), lies, actions.drawn(lie=False, aimed=True))
     plan = replace(plan, features=tuple(sorted(drawn)))
-    has_many = len(names - {"lane", "migrations"}) > _FEW
+    has_many = len(names - {"lane", "migrations", "limits"}) > _FEW
     if has_many and plan.geometry.size_bytes > 8 << 20:
         plan = replace(plan, geometry=replace(plan.geometry, size_bytes=(4 << 20) + 512))
     for name, add in FEATURES.items():

@@ -339,6 +339,7 @@ class Node:
         self._tick_after(self.volume.tick_s)
         self.health.tick()
         self._paced_clients.tick(self.volume)
+        self.client_port.limiter.tick()
         self.client_port.tick()
         self.work.look_for_room()
 

@@ -97,6 +97,8 @@ class Plan:
     migrations: bool = False
     #: Background work follows the node's budget, and an idle volume dozes.
     is_paced: bool = False
+    #: Clients' requests wait for I/O limits.
+    is_limited: bool = False
     #: An idle volume may rest.
     rests: bool = False
     #: The nodes that have the lane.

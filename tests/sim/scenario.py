@@ -85,6 +85,8 @@ class Outcome:
     reached: Counter[str] = field(default_factory=Counter)
     #: How often the lanes have done each thing.
     lane_counts: Counter[str] = field(default_factory=Counter)
+    #: The requests that have passed an I/O limit.
+    limited_requests: int = 0
     log: list[str] = field(default_factory=list)
     coverage: Coverage = field(default_factory=Coverage)
 
@@ -111,6 +113,7 @@ class Scenario:
             moves=plan.moves,
             three=plan.three,
             is_paced=plan.is_paced,
+            is_limited=plan.is_limited,
         )
         world = self.world
         for node, factor in zip(world.nodes.values(), plan.slow, strict=True):
@@ -181,6 +184,7 @@ class Scenario:
         outcome.forced, outcome.chosen = len(world.lines.all) - 1, world.lines.granted
         outcome.log, outcome.coverage, outcome.overlaps = world.log, world.coverage, overlaps.pairs
         outcome.lane_counts = world.lane_counts
+        outcome.limited_requests = world.limited_requests
         if self.plan.digests:
             outcome.reached = self.digests.reached
         return outcome

@@ -63,8 +63,12 @@ class World:
         moves: bool = False,
         three: bool = False,
         is_paced: bool = False,
+        is_limited: bool = False,
     ) -> None:
         self.is_paced = is_paced
+        self.is_limited = is_limited
+        #: The requests that have passed an I/O limit.
+        self.limited_requests = 0
         self.names = (*NODE_IDS, "gamma") if moves or three else tuple(NODE_IDS)
         #: Set in a seed with a third node.
         self.mover: Mover | None = None

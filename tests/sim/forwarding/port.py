@@ -173,6 +173,7 @@ class GatewayPort(ClientPort):
         self._node.core.enable_forwarding()
         self.loop.move_to(self._node.backlog)
         self._stalled.clear()
+        self.limiter.remove_all()
         for op in list(self._in_flight):
             self.forget(op)
 
@@ -190,10 +191,17 @@ class GatewayPort(ClientPort):
         op = Op(0, OpKind.FLUSH, 0, 0, False) if request is None else request.op.again()
         op.owner = self._attempts[op] = Attempt(self, job, op, self.term)
         self.enter(op)
-        if self._must_stall:
-            self._stalled.append(op)
+        client = None if request is None or job.session else request.session
+        if not self.limiter.keeps(client, op, is_device=client is not None and client.pinned):
+            super()._pass_limit(op)
+
+    def _pass_limit(self, op: Op) -> None:
+        self._observe()
+        attempt = self._attempts.get(op)
+        if attempt is None or attempt.job.term == self.gateway.term:
+            super()._pass_limit(op)
         else:
-            self._feed(op)
+            self.forget(op)
 
     def before_writes(self, ops: list[Op]) -> None:
         node = self._node
@@ -239,6 +247,8 @@ class GatewayPort(ClientPort):
         """Close the devices. The gateway decides which of its own clients a demotion closes."""
         for device in [each for each in self.clients if each.holder]:
             self.close(device)
+        for op in self.limiter.remove_all():
+            self.forget(op)
 
     def on_stopping(self) -> None:
         """The worker closes its clients and its link before it hands over."""
