@@ -377,6 +377,22 @@ class Checker:
                 self._spoiled[target.name].add(block)
         left_out.clear()
 
+    def _even_out_zeroes(self, newcomer: Node) -> None:
+        """Give a blank newcomer the source's flaws that show zeroes. Its copy skips those."""
+        source = self._world.mover.staying
+        if source is None or newcomer.core.state.peers[newcomer.peer].phase is not Phase.TARGET:
+            return
+        mine, theirs = disk_of(source), disk_of(newcomer)
+        zeroes = bytes(SECTOR_BYTES)
+        for place, flaw in mine.flaws.items():
+            span = slice(place, place + SECTOR_BYTES)
+            is_blank = theirs.image[span] == zeroes and place not in theirs.flaws
+            if flaw.is_exposed and flaw.shown == zeroes and is_blank:
+                theirs.overwrite_durably(place, bytes(mine.image[span]))
+                theirs.plant(place, Flaw(zeroes, self._world.clock.wall_clock_s, True))
+                newcomer.evened_out.add(block_of(place))
+                self._spoiled[newcomer.name].add(block_of(place))
+
     def _check_not_current(self, target: Node, block: int) -> None:
         """No stored digest calls the old content of a block that was left out right."""
         is_left_out = block in self._left_out[self._resync_to(target)]
@@ -468,7 +484,8 @@ class Checker:
                 raise Violation(Rule.COVERED, f"{node.name} drops all digests without a cause")
             if is_new and not self.stored(node, block_of(place)):
                 if before is not None and before[1] == coverage.digests_id:
-                    self._check_proof(node, place, flaw)
+                    has_restarted = before[0] != node.incarnation
+                    self._check_proof(node, place, flaw, has_restarted=has_restarted)
                 flaw.is_exposed = True  # a loss of power can also tear a table
             elif not flaw.is_exposed and (not coverage.is_on or uncovered.any_in(place, 1)):
                 flaw.is_exposed = True
@@ -477,6 +494,7 @@ class Checker:
         if core.state.commits.idle:
             self._proven[node.name] = self.listed_flaws(node)
         if self._is_newcomer(node):
+            self._even_out_zeroes(node)
             return
         for peer in core.state.others():
             target = self._world.every[peer.name]
@@ -492,11 +510,15 @@ class Checker:
             self._findings[node.name] = findings
             self._check_findings(node, findings)
 
-    def _check_proof(self, node: Node, place: int, flaw: Flaw) -> None:
-        """Listed damage that no write has touched keeps its digest through a crash."""
+    def _check_proof(self, node: Node, place: int, flaw: Flaw, *, has_restarted: bool) -> None:
+        """Listed damage that no write has touched keeps its digest through a crash or a grow."""
         was_listed = self._proven.get(node.name, {}).get(place) is flaw and not flaw.is_exposed
-        if was_listed and node.core.coverage.uncovered.any_in(place, 1):
+        if not (was_listed and node.core.coverage.uncovered.any_in(place, 1)):
+            return
+        if has_restarted:
             raise Violation(Rule.COVERED, f"{node.name} has lost the proof for byte {place}")
+        # A grow can enlarge the map's blocks, so that the damage shares a bit with a written block.
+        self._check_uncovered(node, place)
 
     def _keeps_all(self, node: Node) -> bool:
         """Whether a node has no reason to drop all digests at its start."""
