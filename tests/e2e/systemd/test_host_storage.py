@@ -265,7 +265,8 @@ def test_a_node_that_boots_locked_creates_nothing_and_catches_up_once_it_is_unlo
     )
     guest.reboot()
     assert guest.attempt("systemctl is-active repld")[1] == "inactive"
-    assert "[STATE_DIR_NOT_MOUNTED]" in guest.attempt("timeout 120 repld")[1]
+    _status, said = guest.attempt("timeout 120 repld --config /etc/repl/repld.toml")
+    assert "[STATE_DIR_NOT_MOUNTED]" in said
     assert guest.run("find /srv/repldisk /srv/repl /var/lib/repl -mindepth 1") == ""
     promote(guest, ["plain"], ON_BETA)
     write_text(guest, "missed-write", "/run/beta")
