@@ -56,7 +56,7 @@ def test_an_increment_reads_and_stores_only_what_changed(store, new, read_chunks
     assert len(sent) == new_objects
     assert second.stored_bytes == sum(Path(store.location, key).stat().st_size for key in sent)
     listed = {key.partition("/")[0] for method, key in calls if method == "keys"}
-    assert listed == {"index", "condemned", "damaged"}
+    assert listed == {"index", "condemned", "damaged", "renames"}
     patched = bytearray(content("ab..c").ljust(second.size_bytes, b"\0"))
     for offset, data in differences(store, second, first):
         patched[offset : offset + len(data)] = data

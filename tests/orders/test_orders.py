@@ -33,6 +33,7 @@ FIRST_SEEDS = {
     "shrink_keeps_the_dead": 3,
     "pair_in_sync_is_success": 2,
     "third_is_never_rebuilt": 5,
+    "rename_is_not_stored": 4,
 }
 #: Only every so many seeds play what these mutants need. `World` derives that from the seed.
 STRIDES = {

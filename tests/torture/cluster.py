@@ -198,7 +198,7 @@ class Round:
         nodes = ",".join(listed(alpha, RENAMED)["nodes"][:2])
         wait_for(lambda: ctl(alpha, "create", name, "4MiB", f"--nodes={nodes}"), deadline_s=120)
         ctl(alpha, "snapshot", "create", name, "first")
-        blank = Ledger(1024, block_bytes=4096)
+        blank = Ledger(1024, seed=0, block_bytes=4096)
         judge(self._nodes, ledgers | {RENAMED: ledgers[name], name: blank})
         ctl(alpha, "delete", name, "--purge", "--confirm", name)
         self.rename(RENAMED, name)

@@ -110,7 +110,7 @@ def list_(session: Session, volume: str | None) -> None:
 
 def _list_all(session: Session) -> None:
     """List the snapshots of every volume that answers. Then fail if one has not."""
-    listings = []
+    listings: list[dict[str, Any]] = []
     failures: dict[str, ReplError] = {}
     for name in _volume_names(session):
         try:

@@ -200,7 +200,7 @@ class NbdListener:
         begins = option in (Option.GO, Option.EXPORT_NAME)
         is_device = client.signature == DEVICE_SIGNATURE
         if worker.is_closing and not is_device:
-            return Refusal(Reply.ERR_POLICY, f"{worker.name} is being removed from this node")
+            return Refusal(Reply.ERR_POLICY, f"{worker.name} is being removed or renamed")
         if not (is_mkfs or await self._await_creation(worker, is_device)):
             return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being created")
         self._on_client(client)
