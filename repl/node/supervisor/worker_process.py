@@ -8,7 +8,7 @@ The supervisor's thread must never block on a worker. Requests have deadlines, m
 without blocking, and the `Launcher` reports the process's exit. SIGKILL also ends a stopped one.
 
 Status, results and errors may quote a peer or a client, so their text is escaped here. The messages
-are listed in `docs/internals/architecture.md`.
+are listed in `docs/internals/supervisor.md`.
 """
 
 from __future__ import annotations
