@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 from bench import plot, report, targets
+from bench.cells import DISK_LOADS
 from bench.contenders.ours import NO_COMMIT
 from bench.markdown import table
 from bench.results import Run
@@ -15,9 +16,12 @@ PAGE, PLOT, README = "docs/performance.md", "bench/figures/speed.svg", "README.m
 #: The marks around the generated part of `PAGE`.
 BEGIN, END = "<!-- measured: begin -->", "<!-- measured: end -->"
 _BETWEEN = re.compile(f"{re.escape(BEGIN)}\n.*{re.escape(END)}\n", re.DOTALL)
-#: The head of the README's table, by which it is found.
-README_HEAD = "Workload, on the disk, with two replicas | Median | Ratio"
-_README_TABLE = re.compile(rf"\| {re.escape(README_HEAD)} \|\n(\|.*\n)*")
+#: The first column's head in the README's table, by which the table is found.
+README_TITLE = "Workload, with two replicas and TLS"
+README_HEAD = f"{README_TITLE} | Speed | ÷ the C baseline | ÷ QEMU"
+_README_TABLE = re.compile(rf"\| {re.escape(README_TITLE)} \|.*\n(\|.*\n)*")
+#: The README shows the writes with TLS, because its installation turns TLS on. No read crosses it.
+README_ROWS = ("disk-write-4k-1", "disk-write-4k-32", "disk-flush", "disk-write-1m")
 
 
 class Doubtful(Exception):
@@ -45,10 +49,16 @@ def publish(run: Run, root: Path) -> None:
     text, count = _BETWEEN.subn(lambda _: section, (root / PAGE).read_text())
     if count != 1:
         doubts.append(f"{PAGE} needs {BEGIN} and {END} once each")
-    short = "\n".join([*table(map(_readme_line, found), README_HEAD), ""])
+    lines = []
+    for row in README_ROWS:
+        if line := _readme_line(row, run):
+            lines.append(line)
+        else:
+            doubts.append(f"not measured with TLS: {row}")
+    short = "\n".join([*table(lines, README_HEAD), ""])
     readme, count = _README_TABLE.subn(lambda _: short, (root / README).read_text())
     if count != 1:
-        doubts.append(f"{README} needs one table with the head {README_HEAD}")
+        doubts.append(f"{README} needs one table whose head begins with {README_TITLE}")
     if doubts:
         raise Doubtful("\n".join(doubts))
     plot.draw(found, root / PLOT)
@@ -56,6 +66,13 @@ def publish(run: Run, root: Path) -> None:
     (root / README).write_text(readme)
 
 
-def _readme_line(answer: targets.Answer) -> list[str]:
-    other = answer.target.ratio.removeprefix("÷ ")
-    return [answer.target.workload, answer.own_speed, f"{answer.value.median:.2f} × {other}"]
+def _readme_line(row: str, run: Run) -> list[str] | None:
+    """Return a row's speed with TLS and its two ratios; None if one was not measured."""
+    over_baseline = targets.Over((row, "repl-tls"), (row, "limit"))
+    of_baseline = over_baseline.of(run)
+    of_qemu = targets.Over((row, "repl-tls"), (row, "mirror-unix")).of(run)
+    if of_baseline is None or of_qemu is None:
+        return None
+    title, _ = DISK_LOADS[row]
+    speed = over_baseline.own_speed(run)
+    return [title, speed, f"{of_baseline.median:.2f}", f"{of_qemu.median:.2f}"]

@@ -32,9 +32,26 @@ def test_quick_suite_replaces_the_table_with_every_headline_row(page, tmp_path):
     assert "\nold\n" not in text
     assert [row[0] for row in rows_in(text)] == [each.workload for each in targets.HEADLINE]
     assert "within a tenth of each other in every row" in text
+
+
+def test_readme_gets_the_writes_with_tls(page, tmp_path):
+    speeds = {"repl-tls": 50.0, "limit": 200.0, "mirror-unix": 40.0}
+    cells = {
+        row.key: {key: [speeds.get(key, 100.0)] for key in row.contenders} for row in QUICK.rows
+    }
+    publish.publish(run_of(cells), tmp_path)
     readme = (tmp_path / publish.README).read_text()
-    assert [row[0] for row in rows_in(readme)] == [each.workload for each in targets.HEADLINE]
-    assert readme.endswith("| 100/s | 1.00 × a bare filesystem |\n\nafter\n")
+    assert readme.startswith("before\n")
+    assert readme.endswith("|\n\nafter\n")
+    rows = rows_in(readme)
+    assert len(rows) == len(publish.README_ROWS)
+    assert rows[0] == ["4 KiB random write, depth 1", "50/s", "0.25", "1.25"]
+
+
+def test_run_without_tls_is_not_published(page, tmp_path):
+    cells = tuple(cell for cell in RUN.cells if cell.contender != "repl-tls")
+    with pytest.raises(publish.Doubtful, match="not measured with TLS"):
+        publish.publish(RUN.model_copy(update={"cells": cells}), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -62,8 +79,13 @@ def test_committed_table_has_every_target_as_it_is_now():
     assert [(row[0], row[4]) for row in published_rows()] == wanted
 
 
-def test_readme_quotes_the_published_figures():
-    published = {row[0]: [row[1], f"{row[3].split()[0]} ×{row[2][1:]}"] for row in published_rows()}
-    quoted = [row for row in rows_in((ROOT / "README.md").read_text()) if row[0] in published]
-    assert quoted
-    assert all(row[1:] == published[row[0]] for row in quoted)
+def test_readme_quotes_the_published_ratios_with_tls():
+    columns = [*targets.HEAD.split(" | "), *targets.BESIDE]
+    published = {row[0]: dict(zip(columns, row, strict=True)) for row in published_rows()}
+    readme = (ROOT / "README.md").read_text()
+    quoted = [row for row in rows_in(readme) if row[0] in published]
+    assert f"| {publish.README_TITLE} |" in readme
+    assert len(quoted) == len(publish.README_ROWS)
+    for row in quoted:
+        figures = published[row[0]]
+        assert row[-2:] == [figures["TLS ÷ the C baseline"], figures["TLS ÷ QEMU"]]
