@@ -209,6 +209,21 @@ def test_200_volumes_have_the_trouble_first_and_can_be_searched_and_sorted(brows
 
 
 @pytest.mark.slow
+def test_each_of_several_steps_has_a_line_of_its_own(browse):
+    def steps(page, _served, _etcd):
+        sees(page, "#verdict dd")
+        assert page.locator("#verdict dd").all_inner_texts() == ["wait (briefly)", "or give up"]
+
+    reply = listed()
+    reply["volumes"][0] |= {
+        "level": "critical",
+        "why": "x",
+        "next": "wait   (briefly)   or give up",
+    }
+    browse(steps, reply)
+
+
+@pytest.mark.slow
 def test_without_etcd_the_page_says_so_and_still_knows_its_own_volumes(browse):
     def steps(page, _served, _etcd):
         sees(page, "#verdict", "no answer")

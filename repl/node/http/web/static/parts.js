@@ -11,6 +11,9 @@ const ADVICE = ["Next", "Then", "Note", "Failover", "Undo"];
 const COMMAND =
   /\b((?:replctl|systemctl|journalctl|etcdctl|getent|pcs|crm|ss) .+?)(?=[;,] | {2}| \(|[.)]?$)/;
 
+// The daemon puts three spaces between steps. A browser would draw one, and run them together.
+const STEP_END = / {3,}(?![ (])/;
+
 // The ids of the lists that the reader has unfolded.
 export const unfolded = new Set();
 
@@ -53,7 +56,9 @@ export function headline(level, title, sentence) {
 
 // Pairs such as ["Why", "..."] and ["Next", "..."]. One without a word continues the one before.
 export function lines(pairs) {
-  const told = pairs.filter(([, sentence]) => sentence);
+  const told = pairs
+    .filter(([, text]) => text)
+    .flatMap(([word, text]) => text.split(STEP_END).map((step, index) => [index ? "" : word, step]));
   let label = "";
   return told.length > 0 && html("dl", { class: "lines" }, told.map(([word, sentence]) => {
     label = word || label;

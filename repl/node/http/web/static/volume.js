@@ -72,7 +72,7 @@ function replicas(card, isCurrent) {
 
 // Says why the content of a part is not current.
 function doubt({ state: kind, content, read_at_s, error }) {
-  const age = content ? `What follows is from ${moment(read_at_s)}.` : "";
+  const age = content ? `The grey parts are from ${moment(read_at_s)}.` : "";
   if (kind === "failed") return failure(error, age);
   return kind === "stale" && html("div", { class: "failure" },
     html("p", {}, state({ level: "unknown", words: "Waiting for an answer." }), " ", age));
