@@ -1,4 +1,4 @@
-"""The manual's section on a far site: PostgreSQL outlives both of its nodes.
+"""The manual's page on a far site: PostgreSQL outlives both of its nodes.
 
 The witness also plays gamma, the S3 server and the database's clients.
 """
@@ -15,7 +15,7 @@ from tests.support import minio
 from tests.support.daemon import wait_for
 from tests.support.patience import PATIENCE
 
-PAGE = "docs/operations/backup.md"
+PAGE = "docs/operations/far-site.md"
 GAMMA = "witness"
 #: The standby looks for a backup every 30 s.
 FOLLOW_DEADLINE_S = 180.0 * PATIENCE
