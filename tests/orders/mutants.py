@@ -23,7 +23,7 @@ from repl.cluster.catalogue.entries import Catalogue, Trouble
 from repl.cluster.catalogue.wastebasket import HealthProof, Worth
 from repl.core.model.lineage import FIRST_LINE
 from repl.core.model.placement import Placement
-from repl.node.supervisor.catalogue import duties, removal, reporting, stored
+from repl.node.supervisor.catalogue import duties, duty_decision, removal, reporting, stored
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.catalogue.watch import Watch
 
@@ -38,9 +38,9 @@ def undo_trusts_the_flag(_world):
     yield keys, "settings_on", with_services
     yield answers, "is_unwritten", lambda volume, _answers: volume.creation is not None
     yield (
-        duties,
+        duty_decision,
         "_is_ready",
-        lambda status, _entry: status["serving"] and duties.is_in_sync(status),
+        lambda status, _entry: status["serving"] and duty_decision.is_in_sync(status),
     )
 
 

@@ -1,18 +1,20 @@
 """What a node does for one volume beyond running it: creating, rejoining, switching, importing.
 
-Each duty is a task, and is safe to repeat after a crash at any point.
+Each duty is a task, and is safe to repeat after a crash at any point. `duty_decision.py` decides
+which one is due.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, assert_never
 
 from repl.api import commands
 from repl.api.commands import JsonObject
@@ -24,17 +26,9 @@ from repl.api.jobs import (
     RemoveTable,
     UnmountVolume,
 )
-from repl.api.replicas import is_outside_pair
 from repl.api.schema import VolumeStatus
 from repl.api.standby import COPY_SNAPSHOT
-from repl.api.status import (
-    failover_blockers,
-    is_connected,
-    is_in_charge,
-    is_in_sync,
-    problem_code,
-    unfinished_verify,
-)
+from repl.api.status import failover_blockers, is_in_sync, unfinished_verify
 from repl.attach.registry import Folder
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue.entries import Trouble, VolumeEntry
@@ -43,7 +37,8 @@ from repl.cluster.catalogue.homing import Homing, Sight, may_take
 from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor import file_work
-from repl.node.supervisor.catalogue import imports
+from repl.node.supervisor.catalogue import duty_decision, imports
+from repl.node.supervisor.catalogue.duty_decision import Facts, State
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
 from repl.node.supervisor.catalogue.relocation import relocate
@@ -55,9 +50,30 @@ from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
 
+
+class Duty(enum.Enum):
+    """The kinds of duty. The value names the task."""
+
+    RELOCATE = "relocate"
+    ABANDON = "abandon"
+    REUSE = "reuse"
+    ADOPT = "adopt"
+    REJOIN = "rejoin"
+    BEGIN = "begin"
+    CREATE = "create"
+    SWITCH_TO_SOURCE = "switch"
+    PROMOTE = "promote"
+    LEAVE_FILES = "import"
+    HAND_OVER = "hand over"
+    EXCHANGE = "exchange"
+    RETURN = "return"
+
+
 #: A node hands over at most so many volumes at a time.
 SWITCHES_MAX: Final = 4
-SWITCHES: Final = ("hand over", "exchange", "return")
+SWITCHES: Final = (Duty.HAND_OVER, Duty.EXCHANGE, Duty.RETURN)
+#: If one of these duties fails, its trouble is reported as final, unless the error is `_PASSING`.
+_FINAL: Final = (Duty.ADOPT, Duty.CREATE, Duty.LEAVE_FILES)
 RETRY_PAUSE_S: Final = 5.0
 END_PAUSE_S: Final = 0.05
 #: A device counts as blank if it begins with so many zeroes. Every signature lies within them.
@@ -94,8 +110,8 @@ class Duties:
         self._wastebasket, self._inquiry, self._run = wastebasket, inquiry, run
         self._on_change = on_change
         self._node = reloader.config.node.name
-        #: By volume: the running duty's verb, and why the last one has failed.
-        self.running: dict[str, str] = {}
+        #: By volume: the running duty, and why the last one has failed.
+        self.running: dict[str, Duty] = {}
         self.troubles: dict[str, Trouble] = {}
         #: The volumes whose services a switch has stopped in vain. Only an order repeats that.
         self.failed_switches: set[str] = set()
@@ -122,66 +138,83 @@ class Duties:
         self, entry: VolumeEntry | None, status: VolumeStatus, handover: Handover | None
     ) -> None:
         """Begin the duty that is due for a volume, if any. `entry` is None for one of the files."""
-        name, reconciler = status["name"], self._reconciler
+        name = status["name"]
         if name in self.failed_switches:
-            if handover and all(peer["role"] != "primary" for peer in status["peers"]):
-                return None
+            if duty_decision.is_switch_pending(status, handover):
+                return  # another attempt would stop the volume's services again
             self.try_again(name)
-        replica = None if entry is None else reconciler.replica_of(entry)
-        if entry is not None and replica is not None:
-            # A replica that is whole and catches up is not given up before it is in sync.
-            # Of three, it first becomes the follower.
-            is_spare = not entry.has_three or is_outside_pair(status, self._node)
-            is_apart = not any(map(is_connected, status["peers"]))
-            is_ready = (is_in_sync(status) and is_spare) or is_apart
-            if status["role"] != "primary" and is_ready and self.relocate_if_due(entry):
-                return None
-            if self._idle_imports.is_abandoned(entry, status):
-                return self._begin(name, "abandon", lambda: self._abandon(entry))
-            is_new = reconciler.may_create(entry)
-            is_newcomer = entry.move is not None and entry.move.newcomer == replica
-            is_first = is_new and entry.replicas[0] == replica
-            if replica.is_device and problem_code(status) == "BACKING_UNKNOWN":
-                kept_id = self._wastebasket.keeper_of(replica.backing, entry.origin)
-                if kept_id and not entry.revival:
-                    return self._begin(name, "reuse", lambda: self._reuse_device(entry, kept_id))
-                if is_new or is_newcomer:
-                    return self._begin(name, "adopt", lambda: self._adopt(entry, is_first), is_new)
-            elif problem_code(status) == "BACKING_UNKNOWN" and reconciler.copy.is_fresh:
-                return self._begin(name, "rejoin", lambda: self._rejoin(entry))
-            is_alone = is_first and entry.lacks_second
-            if is_alone and status["problem"] is None and status.get("volume_id") == "":
-                return self._begin(name, "begin", lambda: self._begin_alone(name))
-            # A volume that is served has its generation, so the order's age does not matter.
-            if entry.creation and reconciler.copy.is_fresh and _is_ready(status, entry):
-                if entry.awaited_image or (entry.restored_backup and entry.replicas[0] == replica):
-                    return None  # the operator's command writes the data, and ends the creation
-                if not entry.creation.source or entry.replicas[0] == replica:
-                    return self._begin(name, "create", lambda: self._finish_creation(entry), True)
-                if is_in_sync(status):  # only the first replica's node has the snapshot to copy
-                    return self._begin(name, "switch", lambda: self._switch(name, entry.nodes[0]))
-            is_revived = entry.revival is not None and entry.revival.node == self._node
-            if (is_revived or is_alone or (is_first and is_in_sync(status))) and _is_promotable(
-                status
-            ):
-                return self._begin(name, "promote", lambda: self._promote(name))
-            if replica.is_imported and name in self._reloader.file_volumes:
-                return self._begin(name, "import", lambda: self._leave_files(name), True)
-        if handover and is_in_charge(status) and is_in_sync(status):
-            if self._may_switch():
-                self._hand_over(name, handover)
-        elif name not in self.running:
-            self.troubles.pop(name, None)
-        return None
+        facts = None if entry is None else self._gather_facts(entry, status)
+        state = duty_decision.state_of(facts, status, handover)
+        if state is State.IDLE:
+            if name not in self.running:
+                self.troubles.pop(name, None)
+        elif state is State.HANDOVER_DUE:
+            assert handover is not None
+            self._hand_over(name, handover)
+        else:
+            assert facts is not None
+            self._begin_for_replica(name, state, facts)
+
+    def _gather_facts(self, entry: VolumeEntry, status: VolumeStatus) -> Facts:
+        replica = self._reconciler.replica_of(entry)
+        is_abandoned = False
+        # The question also starts or resets a timer, which a leaving replica does not touch.
+        if not duty_decision.may_leave(entry, status, self._node):
+            is_abandoned = self._idle_imports.is_abandoned(entry, status)
+        kept_id = 0
+        if replica.is_device and duty_decision.lacks_metadata(status):
+            kept_id = self._wastebasket.keeper_of(replica.backing, entry.origin)
+        return Facts(
+            entry=entry,
+            replica=replica,
+            is_fresh=self._reconciler.copy.is_fresh,
+            may_create=self._reconciler.may_create(entry),
+            is_abandoned=is_abandoned,
+            kept_id=kept_id,
+            is_in_files=status["name"] in self._reloader.file_volumes,
+        )
+
+    def _begin_for_replica(self, name: str, state: State, facts: Facts) -> None:
+        """Begin the duty of a state that only a volume of the catalogue can be in."""
+        assert state is not State.IDLE and state is not State.HANDOVER_DUE
+        entry = facts.entry
+        match state:
+            case State.LEAVING:
+                self.relocate_if_due(entry)
+            case State.IMPORT_ABANDONED:
+                self._begin(name, Duty.ABANDON, partial(self._abandon, entry))
+            case State.DEVICE_IN_WASTEBASKET:
+                self._begin(name, Duty.REUSE, partial(self._reuse_device, entry, facts.kept_id))
+            case State.DEVICE_NEW:
+                self._begin(name, Duty.ADOPT, partial(self._adopt, entry, facts.is_creator))
+            case State.METADATA_LOST:
+                self._begin(name, Duty.REJOIN, partial(self._rejoin, entry))
+            case State.BLANK_AND_ALONE:
+                self._begin(name, Duty.BEGIN, partial(self._begin_alone, name))
+            case State.AWAITING_DATA:
+                pass  # the operator's command has the next step
+            case State.CREATION_UNFINISHED:
+                self._begin(name, Duty.CREATE, partial(self._finish_creation, entry))
+            case State.SOURCE_ELSEWHERE:
+                switch = partial(self._switch, name, entry.nodes[0])
+                self._begin(name, Duty.SWITCH_TO_SOURCE, switch)
+            case State.AWAITING_PROMOTION:
+                self._begin(name, Duty.PROMOTE, partial(self._promote, name))
+            case State.STILL_IN_FILES:
+                self._begin(name, Duty.LEAVE_FILES, partial(self._leave_files, name))
+            case _:
+                assert_never(state)
 
     def _hand_over(self, name: str, handover: Handover) -> None:
+        if not self._may_switch():
+            return
         if isinstance(handover, Exchange):
-            self._begin(name, "exchange", partial(self._make_follower, name, handover.secondary))
+            self._begin(name, Duty.EXCHANGE, partial(self._make_follower, name, handover.secondary))
         else:
-            self._begin(name, "hand over", partial(self._switch, name, handover.to))
+            self._begin(name, Duty.HAND_OVER, partial(self._switch, name, handover.to))
 
     def _may_switch(self) -> bool:
-        return sum(verb in SWITCHES for verb in self.running.values()) < SWITCHES_MAX
+        return sum(duty in SWITCHES for duty in self.running.values()) < SWITCHES_MAX
 
     def return_if_due(
         self, view: ClusterView, entry: VolumeEntry, status: VolumeStatus, homing: Homing
@@ -209,37 +242,30 @@ class Duties:
         is_busy = self._volumes.snapshots.is_taking or (verify and verify["state"] == "running")
         if sight and self._reconciler.copy.is_fresh and self._may_switch() and not is_busy:
             homing.on_attempt(now_s)
-            self._begin(name, "return", partial(self._return, name, sight.holder))
+            self._begin(name, Duty.RETURN, partial(self._return, name, sight.holder))
 
     async def _return(self, name: str, holder: str) -> None:
         with contextlib.suppress(ReplError):  # the volume works where it is, so this is no trouble
             await self._switch(name, holder)
 
-    def relocate_if_due(self, entry: VolumeEntry) -> bool:
+    def relocate_if_due(self, entry: VolumeEntry) -> None:
         """Begin to give up this node's replica for a new one, if the entry says so."""
-        if entry.relocation is None or entry.relocation.leaving != self._node:
-            return False
-        if self._reconciler.copy.is_fresh:
+        if duty_decision.is_relocated_from(entry, self._node) and self._reconciler.copy.is_fresh:
             work = partial(relocate, entry, self._reconciler, self._volumes, self._inquiry)
-            self._begin(entry.name, "relocate", work)
-        return True
+            self._begin(entry.name, Duty.RELOCATE, work)
 
-    def _begin(
-        self,
-        name: str,
-        verb: str,
-        work: Callable[[], Coroutine[Any, Any, None]],
-        is_final: bool = False,
-    ) -> None:
+    def _begin(self, name: str, duty: Duty, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start a duty, unless the volume has one running or pauses after a failure."""
+
         async def run() -> None:
             try:
                 await work()
                 self.troubles.pop(name, None)
             except ReplError as error:
                 why = f"{error.what.rstrip('.')}: {error.why}"
-                is_stuck = (is_final or verb == "adopt") and error.code not in _PASSING
+                is_stuck = duty in _FINAL and error.code not in _PASSING
                 advice = error.next_step
-                if verb == "hand over" and not isinstance(error, Refused):  # it had begun
+                if duty is Duty.HAND_OVER and not isinstance(error, Refused):  # it had begun
                     self.failed_switches.add(name)
                     advice = f"remove that cause, then:  replctl switch {name}"
                 self.troubles[name] = Trouble(error.code, why, advice, is_stuck)
@@ -249,8 +275,8 @@ class Duties:
                 self._on_change()
 
         if name not in self.running and time.monotonic() >= self._retry_s.get(name, 0.0):
-            self.running[name] = verb
-            self._tasks.start(run(), f"{verb} {name}")
+            self.running[name] = duty
+            self._tasks.start(run(), f"{duty.value} {name}")
 
     async def _promote(self, name: str) -> None:
         with contextlib.suppress(Refused):  # the failover engine may have been faster
@@ -282,7 +308,7 @@ class Duties:
         self._retry_s[name] = time.monotonic() + RETRY_PAUSE_S
         if live.may_rejoin(entry, self._node, await self._inquiry.answers(entry, others)):
             status = await self._volumes.workers[name].ask_volume()
-            if problem_code(status) == "BACKING_UNKNOWN":  # an operator may have been faster
+            if duty_decision.lacks_metadata(status):  # an operator may have been faster
                 await self._run(commands.Adopt(discard=True, by=BY), name)
 
     async def _reuse_device(self, entry: VolumeEntry, kept_id: int) -> None:
@@ -364,37 +390,10 @@ class Duties:
         await self._reloader.forget_file_volume(name)
 
 
-def _is_ready(status: VolumeStatus, entry: VolumeEntry) -> bool:
-    """Return whether the volume is served, and its peer is in sync or has been left behind.
-
-    A third replica must have joined. Only a creation can still be undone if it cannot be made.
-    """
-    if _awaits_third(status, entry):
-        return False
-    is_alone = not any(is_connected(peer) or peer.get("member", True) for peer in status["peers"])
-    may_go_on = is_alone and (entry.lacks_second or not status.get("is_solitary"))
-    return status["serving"] and (is_in_sync(status) or may_go_on)
-
-
-def _awaits_third(status: VolumeStatus, entry: VolumeEntry) -> bool:
-    assert entry.creation is not None
-    if not entry.has_three or entry.lacks_second:
-        return False
-    # Only during the creation may a node judge that its device is blank.
-    if entry.creation.may_lack_third and not entry.replicas[2].is_device:
-        return False
-    replicas = status.get("replicas")
-    return not replicas or len(replicas["in_sync"]) < 3
-
-
 def _is_sound(status: VolumeStatus) -> bool:
     """Return whether both nodes are in sync and fit, and failover is neither blocked nor paused."""
     is_ailing = "fitness" in status and bool(status["fitness"]["ailments"])
     return is_in_sync(status) and not (is_ailing or failover_blockers(status))
-
-
-def _is_promotable(status: VolumeStatus) -> bool:
-    return status["role"] != "primary" and status["promotable"]["ok"]
 
 
 def _with_creation_advice(error: ReplError, name: str) -> ReplError:
