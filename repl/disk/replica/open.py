@@ -30,9 +30,10 @@ from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.pins import PinTable, Trust
 from repl.core.model.placement import Placement
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord, block_shift_for
-from repl.disk.replica import errors, rot
+from repl.disk.replica import content_decision, errors
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.block_identity import attachment_of
+from repl.disk.replica.content_decision import REFUSALS, Decision, Facts, Verdict
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT, Loaded, Metadata
 from repl.disk.replica.metadata.format import CHANGED_ID, PEER_SLOTS, Layout
@@ -484,73 +485,85 @@ def _check_content(
 ) -> tuple[Sampler, Trust, dict[int, bytes]]:
     """Check the backing against its samples and pins. Raises Refused if it must not be opened.
 
-    The last result is `ReplicaFiles.damaged`. The rules are in docs/internals/metadata-format.md,
-    "Samples".
+    The last result is `ReplicaFiles.damaged`. `content_decision.py` has the rules.
     """
-    path, record, stored = request.backing_path, loaded.record, loaded.metadata.samples
-    identified = bool(found.tag or found.serial)
-    anonymous_device = found.kind is BackingKind.BLOCK and not identified
-    attachment = attachment_of(path) if anonymous_device else ""
-    samples = replace(stored, attachment=attachment)
-    sampler = Sampler(backing, samples, record, loaded.maps.intents, spread=not identified)
-    result = sampler.compare()
-    is_marked = loaded.maps.intents.count > 0 and not stored.sealed
-    mostly_equal = result.recognised and result.equal > len(result.changed)
-    is_same_disk = identified or mostly_equal
-    damaged: dict[int, bytes] = {}
-    # A replica that awaits its first or a full resync has nothing that a list could protect.
-    found_rot = None if record.fresh or record.everything_suspect else rot.explain(result.readings)
-    if found_rot is not None and found_rot.blocks and (is_same_disk or found_rot.is_recognised):
-        damaged, is_same_disk = found_rot.blocks, True
-        result = replace(
-            result, changed=(), recognised=result.recognised or found_rot.is_recognised
-        )
-    trust, why = sampler.pins.check(
-        is_marked=is_marked, has_other_proof=result.proven, damaged=damaged
-    )
-    is_doubted = trust in (Trust.UNPROVEN, Trust.REFUTED)
-    is_proven = result.proven or not is_marked or (sampler.pins.has_data and not is_doubted)
-    if result.went_blank and not (is_proven or result.recognised or stored.exhausted):
-        trust, why = Trust.REFUTED, "it is blank where this node had sampled data"
-    can_be_target = record.inconsistent or not (record.fresh or record.alone)
-    has_source = bool(request.peer_names) and can_be_target
-    reason = ""
-    if record.everything_suspect and is_same_disk and (result.changed or trust is not Trust.PROVEN):
-        # The pending full comparison will repair the differences. An operator may also accept the
-        # replica as it is, and the digests may be those of other content.
-        sampler.forget()
-        loaded.record = record.with_digests(0, 0)
-        trust = Trust.PROVEN
-    elif result.changed:
-        reason = (
-            f"{len(result.changed)} of {len(stored.pieces)} sampled pieces differ from what "
-            f"this node stored, the first at byte {min(result.changed)}: {_CAUSES}"
-        )
-    elif trust is Trust.REFUTED and not (has_source and is_same_disk):
-        reason = f"{why}: {_CAUSES}"
-    elif anonymous_device and not (is_proven or result.recognised):
-        if stored.attachment not in ("", attachment):
-            reason = (
-                "the device has no serial number, no sampled data identifies it after the crash, "
-                f"and it is attached elsewhere ({attachment}, not {stored.attachment})"
-            )
-        elif trust is Trust.UNPROVEN and not has_source:
-            reason = f"the device has no serial number, no peer can confirm it, and {why}"
-    if reason:
+    path = request.backing_path
+    sampler, facts = _gather_facts(request, loaded, backing, found)
+    decision = content_decision.decide(facts)
+    verdict = decision.verdict
+    if verdict in REFUSALS:
+        reason = _refusal_reason(decision, facts)
         raise errors.foreign_backing(request.name, path, request.metadata_path, reason)
-    if trust is Trust.REFUTED:
+    damaged = facts.sampled.damaged
+    if verdict is Verdict.RESAMPLE:
+        sampler.forget()
+        # An operator may accept the replica as it is, and the digests may be of other content.
+        loaded.record = loaded.record.with_digests(0, 0)
+    if verdict is Verdict.RESYNC:
         sampler.forget()
         damaged = {}
-    if trust in (Trust.UNPROVEN, Trust.REFUTED) and has_source:
-        text = f"{path} is compared with the peer in full, because {why}"
+    if verdict in (Verdict.RESYNC, Verdict.COMPARE):
+        text = f"{path} is compared with the peer in full, because {decision.clause}"
         warnings.append(("BACKING_DOUBTED", text))
-    elif anonymous_device and not (result.recognised or stored.attachment or record.fresh):
+    if verdict is Verdict.ACCEPT_UNVERIFIED:
         text = (
             f"{path} has no serial number, and the metadata has no samples of it yet: "
             "this start cannot check that it is the right disk"
         )
         warnings.append(("BACKING_UNVERIFIED", text))
-    return sampler, trust, damaged
+    return sampler, decision.trust, damaged
+
+
+def _gather_facts(
+    request: _Request, loaded: Loaded, backing: Backing, found: Stamp
+) -> tuple[Sampler, Facts]:
+    """Read the sampled pieces and the pinned blocks of the backing. This writes nothing."""
+    record = loaded.record
+    stored = loaded.metadata.samples
+    is_identified = bool(found.tag or found.serial)
+    is_anonymous = found.kind is BackingKind.BLOCK and not is_identified
+    attachment = attachment_of(request.backing_path) if is_anonymous else ""
+    samples = replace(stored, attachment=attachment)
+    sampler = Sampler(backing, samples, record, loaded.maps.intents, spread=not is_identified)
+    comparison = sampler.compare()
+    # A damaged block must not refute the backing, so the pins are checked without those.
+    sampled = content_decision.set_damage_aside(comparison, record, is_identified=is_identified)
+    is_marked = loaded.maps.intents.count > 0 and not stored.sealed
+    pin_trust, pin_clause = sampler.pins.check(
+        is_marked=is_marked, has_other_proof=comparison.proven, damaged=sampled.damaged
+    )
+    facts = Facts(
+        record=record,
+        stored=stored,
+        sampled=sampled,
+        pin_trust=pin_trust,
+        pin_clause=pin_clause,
+        has_pinned_data=sampler.pins.has_data,
+        is_marked=is_marked,
+        is_anonymous=is_anonymous,
+        attachment=attachment,
+        has_peers=bool(request.peer_names),
+    )
+    return sampler, facts
+
+
+def _refusal_reason(decision: Decision, facts: Facts) -> str:
+    """Return the words for one of the `REFUSALS`."""
+    if decision.verdict is Verdict.REFUSE_CHANGED:
+        changed = facts.sampled.comparison.changed
+        return (
+            f"{len(changed)} of {len(facts.stored.pieces)} sampled pieces differ from what "
+            f"this node stored, the first at byte {min(changed)}: {_CAUSES}"
+        )
+    if decision.verdict is Verdict.REFUSE_REFUTED:
+        return f"{decision.clause}: {_CAUSES}"
+    if decision.verdict is Verdict.REFUSE_MOVED:
+        return (
+            "the device has no serial number, no sampled data identifies it after the crash, "
+            f"and it is attached elsewhere ({facts.attachment}, not {facts.stored.attachment})"
+        )
+    assert decision.verdict is Verdict.REFUSE_UNCONFIRMED
+    return f"the device has no serial number, no peer can confirm it, and {decision.clause}"
 
 
 def _finish_creation(request: _Request, metadata: Metadata, undo: contextlib.ExitStack) -> Backing:
