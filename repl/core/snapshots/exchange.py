@@ -5,7 +5,7 @@ deleted, and fetches the others. A fetch copies the blocks in which a snapshot d
 one that both hold. If there is none, the nodes first take an **anchor**.
 
 A node that doubts its copy first compares it with the peer's. Equal copies end the doubt, also one
-that both nodes share.
+that both nodes share. `copy_state.py` has the states that a copy passes through.
 
 With three replicas, the secondary and the follower each do all this with the primary. The primary
 fetches from its follower what its secondary cannot supply.
@@ -25,6 +25,7 @@ from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_index import ANCHOR, BACKUP, DELETED_MAX, IMAGE, Snapshot
 from repl.core.model.snapshot_jobs import SnapshotResult
 from repl.core.model.states import AGREED
+from repl.core.snapshots.copy_state import Comparison, CopyStates, Damage
 from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.listing import DAMAGED_MAX, LISTED_MAX, SnapshotListing, listing_from
 from repl.core.snapshots.state import SnapshotState
@@ -75,14 +76,8 @@ class Exchange:
         self.is_peer_old = False
         #: The ids of the snapshots that NBD clients have open here.
         self.in_use: tuple[int, ...] = ()
-        #: The ids of the snapshots in which a read has found damage.
-        self.damaged: set[int] = set()
-        #: Those of them that only a verify has found. They stay until a heal.
-        self._only_listed: set[int] = set()
-        #: The ids of the doubted snapshots that no comparison has shown to equal the peer's.
-        self._unequal: set[int] = set()
-        #: Those of `damaged` that are only known to differ from a copy which the peer doubts too.
-        self._differing: set[int] = set()
+        #: What is known against this node's copy of each snapshot.
+        self._copies = CopyStates()
         #: Whether the snapshot index has yet to doubt all snapshots.
         self._doubts_all = False
         #: The id of the last verify for which this node has checked its snapshots.
@@ -105,6 +100,11 @@ class Exchange:
         self._guest_told = self._told
 
     # Queries.
+
+    @property
+    def damaged(self) -> set[int]:
+        """The ids of the snapshots whose copy on this node counts as damaged."""
+        return self._copies.ids_where(lambda copy: copy.is_damaged)
 
     @property
     def is_expected(self) -> bool:
@@ -180,7 +180,8 @@ class Exchange:
         if not self.is_current:
             return set()
         theirs = {each.id for each in self.theirs.snapshots}
-        incomparable = (self._unequal - self._differing).intersection(self.theirs.doubted)
+        unequal = self._copies.ids_where(lambda copy: copy.comparison is Comparison.UNEQUAL)
+        incomparable = unequal.intersection(self.theirs.doubted)
         return theirs.intersection(self._keeper.index.doubted) - incomparable
 
     @property
@@ -210,20 +211,17 @@ class Exchange:
     def on_damage(self, snapshot_id: int, error: str, *, replaces: bool = True) -> None:
         """Record that a snapshot is damaged. With `replaces`, the peer's takes its place."""
         snapshot = self._keeper.index.find(snapshot_id)
-        if replaces:
-            self._only_listed.discard(snapshot_id)
-        if snapshot is not None and snapshot_id not in self.damaged:
-            self.damaged.add(snapshot_id)
-            if not replaces:
-                self._only_listed.add(snapshot_id)
+        before = self._copies[snapshot_id]
+        if snapshot is None and not before.is_damaged:
+            return
+        self._copies[snapshot_id] = before.after_damage(replaces=replaces)
+        if snapshot is not None and not before.is_damaged:
             self._volume.emit("SNAPSHOT_DAMAGED", name=snapshot.name or snapshot.kind, error=error)
             self._volume.outbox.changed = True
 
     def replace_damaged(self) -> None:
         """Have the peer's snapshots replace all that are damaged here."""
-        # Damage of a backing can make a comparison fail, and the heal may have ended that.
-        self._unequal.clear()
-        self._only_listed.clear()
+        self._copies.on_heal()
         self.retry_now()
 
     def on_handshake_agreed(self, peer: Peer) -> None:
@@ -297,7 +295,7 @@ class Exchange:
         if fields.has("length"):
             work = jobs.Lend(ids[0], cursor, fields.number("length"))
             # The other blocks of a damaged copy have checksums. A doubted one may be wrong.
-            is_sure = ids[0] not in index.doubted or ids[0] in self.damaged - self._differing
+            is_sure = ids[0] not in index.doubted or self._copies[ids[0]].has_bad_blocks
             is_held = bool(index.find(ids[0])) and work.length <= wire.PAYLOAD_BYTES_MAX
             is_held &= is_sure
 
@@ -381,9 +379,7 @@ class Exchange:
             self._deleted, newer = index.deleted, self._deleted
             self._remember_deleted(newer)
         held = {each.id for each in index.snapshots}
-        self.damaged &= held
-        self._unequal.intersection_update(index.doubted)
-        self._differing &= self.damaged
+        self._copies.prune(held, index.doubted)
         if held <= set(index.doubted) and not self._fetch.is_running:
             self._doubts_all = False
         if not keeper.has_area or keeper.is_running(jobs.Edit):
@@ -403,7 +399,8 @@ class Exchange:
         assert all(each.id != target_id for each in dropped), "rollback rule: its target is dropped"
         # The peer tells of a deletion before it has stored it, so a crash can make it forget.
         self._remember_deleted(tuple(each.id for each in dropped if each.id in deleted))
-        suspect = held if self._doubts_all else self.damaged - self._only_listed
+        to_replace = self._copies.ids_where(lambda copy: copy.damage is Damage.TO_REPLACE)
+        suspect = held if self._doubts_all else to_replace
         doubted = suspect.difference(index.doubted)
         renamed = self._renamed(self.theirs, deleted) or self._renamed(self.of_follower, deleted)
         if not (dropped or doubted or renamed or self._deleted != index.deleted):
@@ -508,7 +505,8 @@ class Exchange:
         """
         theirs = self._listing_of(source)
         index = self._keeper.index
-        usable = {each.id for each in index.snapshots} - (self.damaged - self._differing)
+        bad = self._copies.ids_where(lambda copy: copy.has_bad_blocks)
+        usable = {each.id for each in index.snapshots} - bad
         poor = {each for each in theirs.doubted if each in theirs.damaged or each in usable}
         deleted = {*self._deleted, *self.theirs.deleted, *theirs.deleted}
         unwanted = poor | deleted - {self._keeper.pinned_id}
@@ -531,7 +529,7 @@ class Exchange:
         index = self._keeper.index
         if not (index.doubted and self._may_fetch()):
             return None
-        left_out = (self.damaged - self._differing) | self._unequal
+        left_out = self._copies.ids_where(lambda copy: not copy.is_comparable)
         ids = set(index.doubted).difference(left_out, self._deleted, self.theirs.deleted)
         found = (each for each in reversed(index.snapshots) if each.id in ids and each.name)
         offered = {each.id for each in self.theirs.snapshots}
@@ -555,16 +553,14 @@ class Exchange:
             return
         theirs, hello = self.theirs, peer.their_hello
         if difference() and not difference.value:
-            if snapshot.id in self._differing:
-                self.damaged.discard(snapshot.id)
+            self._copies[snapshot.id] = self._copies[snapshot.id].after_match()
             edited: Awaited[SnapshotResult] = Awaited()
             none, trusted = frozenset[int](), frozenset({snapshot.id})
             keeper.submit(jobs.Edit(none, none, keeper.index.deleted, (), trusted), edited.set)
             yield edited
         elif difference() and snapshot.id in theirs.doubted:
-            self._unequal.add(snapshot.id)
             self.on_damage(snapshot.id, peer.reason("copies-differ").why, replaces=False)
-            self._differing.add(snapshot.id)
+            self._copies[snapshot.id] = self._copies[snapshot.id].after_dispute()
         elif (
             snapshot.id in theirs.doubted
             and snapshot.id not in theirs.damaged
@@ -573,7 +569,7 @@ class Exchange:
         ):
             self._wait()
         else:
-            self._unequal.add(snapshot.id)
+            self._copies[snapshot.id] = self._copies[snapshot.id].after_mismatch()
 
     def _sum_both(
         self,
@@ -633,8 +629,7 @@ class Exchange:
         yield from self._copy_blocks(source, snapshot, base, error)
         self.fetched, self._volume.outbox.changed = None, True
         if not error():
-            self.damaged.discard(snapshot.id)
-            self._only_listed.discard(snapshot.id)
+            self._copies[snapshot.id] = self._copies[snapshot.id].after_fetch()
             fetched = source.reason("SNAPSHOT_FETCHED", name=snapshot.name)
             self._volume.emit("SNAPSHOT_FETCHED", fetched, name=snapshot.name)
             self._retry_s = RETRY_S
