@@ -1,4 +1,4 @@
-"""The handshake over its whole (abstracted) input space, and row by row as the design words it."""
+"""The handshake's decision, over its whole (abstracted) input space and then case by case."""
 
 from __future__ import annotations
 

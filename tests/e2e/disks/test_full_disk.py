@@ -1,4 +1,4 @@
-"""A full filesystem fails nothing and forgets nothing: what needs room waits (design §7).
+"""A full filesystem fails no request and loses no data: a write that needs free space waits.
 
 The backing files lie on small tmpfs of their own, filled up by a file beside them.
 """
