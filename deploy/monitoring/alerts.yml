@@ -171,7 +171,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot store new digests of {{ $labels.volume }}"
-          next: "make room in state_dir, or check its disk"
+          next: "free some space in state_dir, or check its disk"
 
       # Proven damage has the alerts above.
       - alert: ReplReplicasDiffer
@@ -210,7 +210,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The snapshots of {{ $labels.volume }} on {{ $labels.instance }} are near the limit at which the oldest is given up"
+          summary: "The snapshots of {{ $labels.volume }} on {{ $labels.instance }} are near the limit at which the oldest is deleted"
           next: "replctl snapshot list {{ $labels.volume }}"
 
       # The next snapshot or a copy from the peer can soon reset these two gauges, so both rules
@@ -219,7 +219,7 @@ groups:
         expr: max_over_time(repl_snapshots_lost[1h]) == 1
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has given up snapshots of {{ $labels.volume }}"
+          summary: "{{ $labels.instance }} had to delete snapshots of {{ $labels.volume }}"
           next: "replctl events {{ $labels.volume }}"
 
       - alert: ReplSnapshotDamaged

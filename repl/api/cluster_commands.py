@@ -146,7 +146,7 @@ class ClusterMove(
 ):
     """Move a replica to another node, or rebuild a dead node's."""
 
-    leaving: Annotated[str, "the node that gives up its replica"] = ""
+    leaving: Annotated[str, "the node that the replica moves away from"] = ""
     to: Annotated[str, "the node that gets one, or empty for any"] = ""
     backing: Annotated[str, "a device on that node, or empty for a file"] = ""
     disk: Annotated[str, "a disk of that node, which may then be the one that leaves"] = ""
@@ -282,7 +282,7 @@ class MakeRoom(
 ):
     """Let this node's wastebasket yield. The workers call it before they would lack space."""
 
-    path: Annotated[str, "a path on the filesystem that needs room"] = ""
+    path: Annotated[str, "a path on the filesystem that needs free space"] = ""
     free_bytes: Annotated[int, "how much is to be free there"] = 0
     volume: Annotated[str, "the volume that needs it, for the event"] = ""
 

@@ -38,7 +38,7 @@ class Statement(NamedTuple):
 def remarks(volume: VolumeStatus, finding: Finding, now_s: float | None) -> Iterator[Statement]:
     """Yield the remarks about a volume and its peers. `finding` is the volume's verdict."""
     if volume.get("is_creating") and volume["serving"]:
-        what = "Its creation has not finished, so it admits no client"
+        what = "Its creation has not finished, so no client can use it"
         yield Statement("Note", f"{what}:  replctl list {volume['name']}")
     for peer in copies.links(volume):
         if not is_connected(peer):

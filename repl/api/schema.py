@@ -281,7 +281,9 @@ class ReplicaChange(TypedDict):
     """A change of a volume's nodes to three, from three, or of one of three."""
 
     kind: Annotated[Word, "`growing`, `shrinking` or `replacing`."]
-    leaving: Annotated[str, "The node that gives up its replica; empty for none, or until chosen."]
+    leaving: Annotated[
+        str, "The node that the replica moves away from; empty for none, or until chosen."
+    ]
     to: Annotated[str, "The node that gets a replica; empty for none."]
 
 
@@ -415,7 +417,7 @@ class SnapshotsStatus(TypedDict):
     count: Annotated[int, "How many this node or its connected peer holds."]
     newest_s: Annotated[int | None, "When the newest was taken."]
     used_bytes: Annotated[int, "The space that they take on this node."]
-    limit_bytes: Annotated[int, "`snapshot_size`, or less if their filesystem has less room."]
+    limit_bytes: Annotated[int, "`snapshot_size`, or less if their filesystem has less free space."]
     low: Annotated[bool, "Whether they take 80 % of that."]
     lacking_here: Annotated[int, "How many only the peer holds."]
     lacking_there: Annotated[int | None, "How many only this node holds; null without a peer."]
@@ -496,7 +498,7 @@ class VolumeNbdStatus(TypedDict):
     bytes_written: Annotated[int, "Bytes that clients sent to be written."]
     limit_waits: Annotated[int, "How often a limit paused reading from a client."]
     limits: Annotated[dict[str, int], "How often each limit was hit, by its name."]
-    finished: Annotated[int, "Connections that ended in order."]
+    finished: Annotated[int, "Connections that were closed cleanly."]
     hung_up: Annotated[int, "Connections on which a send or receive failed."]
     violations: Annotated[int, "Connections closed for a protocol violation."]
     stalled: Annotated[int, "Connections closed for holding buffers without progress."]
@@ -589,7 +591,7 @@ class FitnessStatus(TypedDict):
 
     fit: Annotated[bool, "True while this node has no ailment."]
     ailments: Annotated[list[ProblemStatus], "Those of this node, and of a connected peer."]
-    gives_way: Annotated[bool, "True while this unfit primary is to give way to its fit peer."]
+    gives_way: Annotated[bool, "True while this unfit primary is to hand over to its healthy peer."]
     can_hand_over: Annotated[bool, "True on a primary whose peer could take over from it now."]
     withdrawn: Annotated[bool, "True while this node has stepped down and refuses its peer."]
     successor: Annotated[str | None, "The peer, once it has taken over from a withdrawn node."]
@@ -649,7 +651,9 @@ class DifferenceStatus(TypedDict):
     length: Annotated[int, "Its length."]
     differing_bytes: Annotated[int, "Less than `length` if close ranges were joined into this one."]
     damaged_on: Annotated[
-        str | None, "The node whose replica is damaged; null without a proof, or if all are."
+        str | None,
+        "The node whose replica is damaged; null if the checksums do not show which, or if "
+        "all are.",
     ]
     also_damaged_on: NotRequired[Annotated[str, "The second node, if two of three are damaged."]]
     lost: Annotated[bool, "True if it is damaged on every replica."]
@@ -681,7 +685,9 @@ class VerifyRunStatus(ProgressStatus):
     kind: Annotated[str, "`verify` or `repair`."]
     state: Annotated[str, "`running`, `stopped` or `finished`."]
     source: Annotated[str | None, "For a repair: the node whose replica is kept."]
-    heals: Annotated[bool, "True for a verify that overwrites the blocks that are proven damaged."]
+    heals: Annotated[
+        bool, "True for a verify that overwrites the blocks that fail their stored checksums."
+    ]
     alone_on: Annotated[str | None, "For a self-check: the only node whose replica is read."]
     left_out: NotRequired[
         Annotated[list[str], "Of three replicas: the nodes that were away, and are not compared."]
@@ -1018,7 +1024,7 @@ class ListedNode(TypedDict):
 class ListedMove(TypedDict):
     """A move that is ordered."""
 
-    leaving: Annotated[Word, "The node that gives up its replica."]
+    leaving: Annotated[Word, "The node that the replica moves away from."]
     to: Annotated[Word, "The node that gets one."]
     is_replacement: Annotated[bool, "True if the old replica is dead or has failed."]
 

@@ -51,7 +51,7 @@ def full(location: str, why: str) -> ReplError:
     return ReplError(
         f"The store {location} is full.",
         why,
-        f"make room there, or delete old backups:  replctl backup prune {location} --help",
+        f"free some space there, or delete old backups:  replctl backup prune {location} --help",
         code="STORE_FULL",
     )
 

@@ -64,7 +64,8 @@ def _copy(target: Target, export: str, snapshot_id: str) -> None:
     except Unreadable as error:
         raise Refused(
             f"The snapshot of {source} is not copied.",
-            f"byte {error.offset} cannot be read: it is damaged, or the snapshot is given up",
+            f"byte {error.offset} cannot be read: it is damaged, or the snapshot was deleted to "
+            "free space",
             f"replctl verify {source} --heal",
             code="SNAPSHOT_FAILED",
         ) from error

@@ -247,7 +247,7 @@ class ClusterRestore:
             name = self._movable.pop()
             with contextlib.suppress(Refused, UsageError):
                 self._order(commands.ClusterMove, name, None, leaving=self._node)
-                self._observer.say(f"{name} has moved away from {self._node}, to make room.")
+                self._observer.say(f"{name} has moved away from {self._node}, to free space.")
                 return True
         return False
 

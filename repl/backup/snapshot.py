@@ -77,7 +77,8 @@ class SnapshotSource:
                 ) from error
             raise ReplError(
                 f"The backup of {self._new.volume} is not published.",
-                f"{self._export} cannot be read: it is damaged or given up, or the daemon is away",
+                f"{self._export} cannot be read: it is damaged, it was deleted to free space, or "
+                "the daemon is unreachable",
                 "see the cause, and then repeat the backup on either node:  replctl events",
                 code="SNAPSHOT_FAILED",
             ) from error
@@ -183,7 +184,7 @@ def snapshot_of(
             _delete(client, volume, name, warn)
     raise Refused(
         f"{volume} is not backed up.",
-        f"its snapshot was deleted or given up {ATTEMPTS} times before it could be read",
+        f"its snapshot was deleted or lost {ATTEMPTS} times before it could be read",
         "see the cause:  replctl events",
         code="SNAPSHOT_FAILED",
     )

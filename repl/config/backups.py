@@ -111,9 +111,9 @@ class BackupSettings:
     keep: tuple[tuple[str, int], ...] = setting(
         Kind("a table such as `{ daily = 7, weekly = 4 }`", _keep),
         "The rules of `replctl backup prune`, which runs after each backup: `last`, `hourly`, "
-        "`daily`, `weekly`, `monthly` and `yearly`. They apply to all backups of the volume's "
-        "present line, also those made by hand. A first or weaker rule "
-        "[waits for a day](../operations/backup.md#change-the-retention).",
+        "`daily`, `weekly`, `monthly` and `yearly`. They apply to all backups on the volume's "
+        "current [fork](../operations/backup.md#lines), including those made by hand. A first or "
+        "weaker rule [waits for a day](../operations/backup.md#change-the-retention).",
         default=(),
         default_text="every backup is kept",
     )

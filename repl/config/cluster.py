@@ -24,7 +24,8 @@ class ClusterSettings:
     disks: tuple[str, ...] = setting(
         kinds.PATHS,
         "The directories for the backings of new replicas, one on each "
-        "[disk](../operations/disks.md). Each needs a mark.",
+        "[disk](../operations/disks.md). New replicas are placed only on disks that are "
+        "registered, which `replctl disk mark` does.",
         name="backings",
         default=("/srv/repl",),
         default_text='`"/srv/repl"`',
@@ -37,8 +38,8 @@ class ClusterSettings:
     )
     zone: str = setting(
         kinds.NAME,
-        "What fails together with this node, such as a rack. Two replicas are never placed in "
-        "one zone. Three are placed in three zones if possible, and otherwise in two.",
+        "The node's failure domain, such as its rack. Two replicas are never placed in one zone. "
+        "Three are placed in three zones if possible, and otherwise in two.",
         default="",
         default_text="a zone of its own",
     )
@@ -56,8 +57,8 @@ class ClusterSettings:
     )
     replace_after_s: float = setting(
         kinds.seconds(1, 30 * 86400, or_off=True),
-        "How long another replica of this node's primaries may be unusable before it is rebuilt "
-        "elsewhere. 0 means never.",
+        "For the volumes whose primary is this node: how long another replica may be unusable "
+        "before it is rebuilt elsewhere. 0 means never.",
         name="replace_after",
         default=1800.0,
         default_text='`"30m"`',

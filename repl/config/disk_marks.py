@@ -51,15 +51,16 @@ def check(state_dir: str, node: str, folder: str) -> tuple[str, str]:
     try:
         found = _read(Path(folder, MARK_NAME))
         if found is None:
-            return UNMARKED, "it has no mark" if os.path.isdir(folder) else "it does not exist"
+            why = "it is not registered" if os.path.isdir(folder) else "it does not exist"
+            return UNMARKED, why
         if not isinstance(mark_id := found.get("id"), str):
-            return FOREIGN, "its mark is damaged, or of a later release"
+            return FOREIGN, "its file .repl-disk is damaged, or from a later release"
         if found.get("node") != node:
-            return FOREIGN, "it has the mark of another node"
+            return FOREIGN, "it is registered for another node"
         if (known := _known(state_dir).get(folder)) is None:
             _remember(state_dir, folder, mark_id)
         elif known != mark_id:
-            return FOREIGN, "it has the mark of another disk than before"
+            return FOREIGN, "it is not the disk that was registered there"
         if os.statvfs(folder).f_flag & os.ST_RDONLY or not os.access(folder, os.W_OK | os.X_OK):
             return READ_ONLY, "it cannot be written"
     except OSError as error:

@@ -27,7 +27,7 @@ REPLICAS_KEY: Final = Key(
     "replicas",
     Kind("2 or 3", lambda value, _place: replica_count(value)),
     "The number of the volume's replicas. Only a volume in the catalogue has this key, so it "
-    "cannot stand in a file.",
+    "is not allowed in a configuration file.",
     default_text="`[cluster] replicas`",
 )
 

@@ -236,9 +236,10 @@ class VolumeSettings:
     )
     resync_priority: str = setting(
         kinds.choice("clients", "balanced", "redundancy"),
-        "What a resync or a rebuild may take from clients while the volume lacks a copy: little, "
-        "up to half of the time, or all that it can use. The value on the resync's source "
-        "applies. See [Control a resync](../operations/daily.md#control-a-resync).",
+        "How much a resync or a rebuild may slow clients down while the volume lacks a copy. In "
+        "the order of the values, it takes little of the time, up to half of it, or all that it "
+        "can use. The value on the resync's source applies. See [Control a "
+        "resync](../operations/daily.md#control-a-resync).",
         default="balanced",
     )
     #: 0 for no limit.
@@ -275,8 +276,9 @@ class VolumeSettings:
     )
     snapshot_bytes_max: int | None = setting(
         kinds.SPACE,
-        "The most space for the snapshots on this node. At the limit, the oldest is given up. "
-        "0 keeps none, and no image during a resync.",
+        "The most space for the snapshots on this node. At the limit, the oldest snapshot is "
+        "deleted to free space. With 0, the node keeps no snapshots, not even the one that "
+        "preserves a consistent image during a resync.",
         name="snapshot_size",
         default=None,
         default_text="twice the volume's size, and at least 4 GiB",
@@ -296,7 +298,8 @@ class VolumeSettings:
     )
     snapshot_after: tuple[str, ...] = setting(
         COMMAND,
-        "The same for afterwards. It also runs if `snapshot_before` or the snapshot has failed.",
+        "A program and its arguments, which the primary runs after each snapshot. It also runs if "
+        "`snapshot_before` or the snapshot has failed.",
         default=(),
         default_text="none",
     )
@@ -352,7 +355,7 @@ class VolumeSettings:
     )
     digests: bool = setting(
         kinds.FLAG,
-        "Store a digest for each block in `state_dir`, so that a verify can name and "
+        "Store a checksum (digest) for each block in `state_dir`, so that a verify can name and "
         "[heal](../operations/verify.md) a damaged replica. They take 0.08 % of the data's size. "
         "`false` deletes them, and the nodes may differ.",
         default=True,
@@ -372,8 +375,8 @@ class VolumeSettings:
     )
     serve_after_outage_s: float = setting(
         kinds.seconds(1, 86400),
-        'With `engine = "etcd"`: after this time with a majority of etcd and without its peer, '
-        "a node serves although it cannot prove that it has every acknowledged write. It acts "
+        'With `engine = "etcd"`: if a node has reached a majority of etcd but not its peer for '
+        "this long, it serves the volume even though it may lack acknowledged writes. It acts "
         "as `--lose-data` does. See [One node after an outage]"
         "(../operations/troubleshooting.md#only-one-node-is-back-after-an-outage).",
         default=0.0,
@@ -523,7 +526,7 @@ class Config:
     watchdog: WatchdogSettings | None = setting(
         Table.of(WatchdogSettings),
         "A [hardware watchdog](../operations/services.md#the-hardware-watchdog) that resets this "
-        "machine if it has to give up a volume and cannot.",
+        "machine if it must stop using a volume and cannot.",
         default=None,
     )
 

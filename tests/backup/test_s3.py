@@ -158,9 +158,9 @@ def test_a_create_that_meets_another(server, bucket, fault, created):
     [
         ("reset", ATTEMPTS, "STORE_FAILED", "reset by peer", "AWS_ENDPOINT_URL"),
         ((503, "SlowDown"), ATTEMPTS, "STORE_FAILED", "503", "try again"),
-        ((507, "XMinioStorageFull"), 1, "STORE_FULL", "507", "make room"),
-        ((403, "QuotaExceeded"), 1, "STORE_FULL", "Quota", "make room"),
-        ((403, "AccessDenied", "storage cap exceeded"), 1, "STORE_FULL", "cap", "make room"),
+        ((507, "XMinioStorageFull"), 1, "STORE_FULL", "507", "free some"),
+        ((403, "QuotaExceeded"), 1, "STORE_FULL", "Quota", "free some"),
+        ((403, "AccessDenied", "storage cap exceeded"), 1, "STORE_FULL", "cap", "free some"),
         ((403, "AccessDenied"), 1, "STORE_DENIED", "AccessDenied", "rights"),
         ((400, "ExpiredToken"), 1, "STORE_DENIED", "has expired", "AWS_SESSION_TOKEN"),
         ((403, "RequestTimeTooSkewed"), 1, "STORE_DENIED", "clock", "timedatectl"),

@@ -45,9 +45,9 @@ def line(volume: VolumeStatus) -> str:
     if found["every_s"]:
         parts.append(f"every {units.describe_duration(found['every_s'])} to {found['store']}")
     if (proven_s := found.get("proven_age_s")) is not None:
-        parts.append(f"proven within {units.describe_duration(max(proven_s, 1))}")
+        parts.append(f"verified within {units.describe_duration(max(proven_s, 1))}")
     elif found["every_s"] and age_s is not None and "proven_age_s" in found:
-        parts.append("not proven")
+        parts.append("not verified")
     if (line := volume.get("line")) and line["parent"]:
         parts.append(f"line {line['id']}, begun from {line['parent']}")
     if run := found["running"]:
@@ -77,8 +77,8 @@ def standby_line(volume: VolumeStatus) -> str:
     if not (found := volume.get("standby")):
         if (former := volume.get("unmarked")) and volume["role"] == "primary":
             return (
-                f"activated, but {former['store']} does not know that yet, so the old site would "
-                f"not be told:  replctl backup mark {volume['name']}"
+                f"activated, but that is not recorded in {former['store']} yet, so the old site "
+                f"would not learn of it:  replctl backup mark {volume['name']}"
             )
         return ""
     age = f"its backup was taken {ago(found['made_at_s'])}"

@@ -46,7 +46,8 @@ def backup() -> None:
     """Keep encrypted, incremental backups in a STORE.
 
     STORE is a directory, s3://BUCKET/PREFIX, or the NAME of a table [stores.NAME] in the
-    configuration. A name needs no options, and wins over a directory of that name.
+    configuration. With a name, the key file and the credentials come from that table. If a
+    directory has the same name, the table is used.
 
     In place of a backup's ID, write `latest`, or `VOL@latest` if the store has several volumes.
     """
@@ -58,7 +59,11 @@ for _command in (restore.restore, standby.follow, standby.update, standby.activa
 
 @backup.command()
 @stores.options
-@click.option("--no-key", is_flag=True, help="Do not encrypt: the store's holder can read it all.")
+@click.option(
+    "--no-key",
+    is_flag=True,
+    help="Do not encrypt. Anyone with access to the store can read the backups.",
+)
 @click.option(
     "--chunk-size",
     metavar="SIZE",
@@ -76,7 +81,7 @@ def init(
     no_key: bool,
     chunk_size: int,
 ) -> None:
-    """Make a store in an empty place, and the key file if there is none."""
+    """Create a store in an empty directory or S3 prefix, and the key file if it is missing."""
     access = stores.resolve(session, location, key_file, credentials_file, is_new=True)
     key_file = access.key_file
     if no_key == (key_file is not None):
@@ -101,7 +106,7 @@ def init(
 @stores.options
 @pass_session
 def upgrade(session: Session, /, **where: Any) -> None:
-    """Lock release 0.3 out of STORE, because its prunes ignore lines.
+    """Stop release 0.3 from using STORE, because its prune can delete a fork's last backup.
 
     Run it once no node and no standby of that release uses the store. No backup changes.
     """
@@ -118,18 +123,23 @@ def upgrade(session: Session, /, **where: Any) -> None:
 @click.option(
     "--full",
     is_flag=True,
-    help="Read everything, report what the change map missed, and read back each chunk that the "
-    "store has already.",
+    help="Read the whole volume, report any changes that the change tracking has missed, and read "
+    "back each chunk that the store has already.",
 )
 @click.option(
     "--rate",
     metavar="RATE",
     type=parameters.Parsed("rate", kinds.rate),
-    help="Read at most so much, such as 50MiB/s.",
+    help="Limit the read rate, such as 50MiB/s.",
 )
-@click.option("--here", is_flag=True, help="Read this node's replica, also if it is the primary's.")
 @click.option(
-    "--overrule", is_flag=True, help="Let the schedule go on, although a standby was activated."
+    "--here", is_flag=True, help="Read this node's replica, even if this node is the primary."
+)
+@click.option(
+    "--overrule",
+    is_flag=True,
+    help="Restart a schedule that has stopped because a standby was activated, as after a "
+    "rehearsal.",
 )
 @pass_session
 def create(
@@ -144,12 +154,12 @@ def create(
 ) -> None:
     """Back VOL up. Run it on any node.
 
-    A primary leaves the work to its secondary, if that is in sync and its daemon can open the same
-    store: by the same name, or with the same paths. No key or credential is sent to it. A node
-    without a replica leaves it to the secondary or the primary in the same way.
+    If you run it on the primary, the secondary makes the backup, provided that it is in sync and
+    its daemon can open the same store by the same name or paths. No key or credential is sent to
+    it. A node without a replica hands the work to the secondary or the primary in the same way.
 
-    The backup reads a snapshot of its own, and deletes that afterwards. If the node knows the
-    changes since a backup in STORE, only those are read.
+    The backup is read from a temporary snapshot. If the node has tracked which blocks have changed
+    since a backup in STORE, it reads only those.
     """
     from repl.backup.run import back_up
 
@@ -283,10 +293,10 @@ def mount(
 @click.option("--read-data", is_flag=True, help="Also fetch every chunk, and check its content.")
 @pass_session
 def check(session: Session, /, read_data: bool, **where: Any) -> None:
-    """Check that the store has all that its backups need.
+    """Check that the store has every chunk that its backups need.
 
-    A damaged chunk is marked. If the volume still has its data, the next backup stores it again,
-    which also heals the older backups. A schedule does all this by itself.
+    A damaged chunk is recorded as damaged. If the volume still has that data, the next backup
+    uploads it again, which also repairs the older backups. A schedule does all this by itself.
     """
     from repl.backup import upkeep
 
@@ -319,13 +329,17 @@ def _keep_options(command: Function) -> Function:
 )
 @click.option("--delete", metavar="ID", multiple=True, help="Delete this backup. May be repeated.")
 @click.option(
-    "--delete-line", metavar="LINE", multiple=True, help="Delete all backups of this line."
+    "--delete-line",
+    metavar="LINE",
+    multiple=True,
+    help="Delete all backups of this fork. `backup list` shows its id as LINE.",
 )
 @click.option("--dry-run", is_flag=True, help="Only show which backups would be deleted.")
 @click.option(
     "--alone",
     is_flag=True,
-    help="Also delete what killed commands left. No other backup or prune may run or be paused.",
+    help="Also delete what killed backups and prunes have left behind. No other backup or prune "
+    "may run or be paused.",
 )
 @pass_session
 def prune(
@@ -343,8 +357,10 @@ def prune(
 ) -> None:
     """Delete the backups that no --keep rule keeps, and the chunks that no backup needs.
 
-    The rules apply to each line of each volume by itself, in UTC, and keep its last backup. Without
-    a rule, every backup is kept. Other backups and prunes may run meanwhile.
+    The rules count in UTC, and apply to each volume separately. If a volume's backups have forked,
+    as after a forced promotion, they apply to each fork (LINE in `backup list`) separately. They
+    always keep the last backup of a fork. Without a rule, every backup is kept. Other backups and
+    prunes may run meanwhile.
     """
     from repl.backup import upkeep
 

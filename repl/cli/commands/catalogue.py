@@ -46,7 +46,11 @@ def waiting_options(timeout_s: float | None, default: str = "no limit") -> Calla
         default=timeout_s and f"{timeout_s:g}",
         help=f"Stop waiting. {limit}",
     )
-    background = click.option("--background", is_flag=True, help="Return once it is ordered.")
+    background = click.option(
+        "--background",
+        is_flag=True,
+        help="Return once the request is recorded. The cluster then carries it out.",
+    )
     return lambda command: timeout(background(command))
 
 
@@ -77,7 +81,7 @@ def preview(session: Session, kind: type[commands.OrderCommand], **arguments: An
 
 
 def _confirm_option(metavar: str) -> Callable[[F], F]:
-    text = "Go on although that removes the only copy of a snapshot."
+    text = "Continue even if this deletes the only copy of a snapshot."
     return click.option("--confirm", metavar=metavar, help=text)
 
 
@@ -109,7 +113,8 @@ def finish(session: Session, reply: Reply, sentence: str) -> None:
     """Print an order's result."""
     session.object(reply)
     sentence = sentence if reply["changed"] else f"Nothing has changed. {sentence}"
-    session.say(one_line(sentence) if reply["done"] else "It is ordered. Watch it:  replctl list")
+    pending = "The request is recorded, and runs in the background. Watch it:  replctl list"
+    session.say(one_line(sentence) if reply["done"] else pending)
     for note in reply.get("notes", ()):
         session.say(one_line(note))
 
@@ -135,8 +140,8 @@ def where(entry: Reply) -> str:
     "source",
     metavar="FILE|VOL@SNAPSHOT",
     type=click.Path(readable=False),
-    help="Begin with a copy of an image, a block device or a snapshot, and by default with its "
-    "size. Write ./A@B for a file of that name.",
+    help="Copy the data from an image file, a block device or a snapshot. SIZE then defaults to "
+    "the size of that source. Write ./A@B for a file of that name.",
 )
 @click.option(
     "--format",
@@ -158,7 +163,9 @@ def where(entry: Reply) -> str:
 )
 @click.option("--mkfs", type=click.Choice(sorted(MAKERS)), help="Make this filesystem on it.")
 @click.option(
-    "--nodes", metavar="NODE,NODE[,NODE]", help="By default those with the most free space."
+    "--nodes",
+    metavar="NODE,NODE[,NODE]",
+    help="The nodes for the replicas. By default those with the most free space.",
 )
 @click.option(
     "--backing",
@@ -169,7 +176,8 @@ def where(entry: Reply) -> str:
 @click.option(
     "--allow-degraded",
     is_flag=True,
-    help="If a node that it needs is down or drained, start without that replica.",
+    help="Create the volume even if one of its nodes is down or drained. It starts without that "
+    "replica.",
 )
 @waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with --from or replicas=3")
 @pass_session
@@ -191,11 +199,12 @@ def create(
 ) -> None:
     """Create VOL on two nodes of the cluster, or with replicas=3 on three.
 
-    It takes the settings of `replctl set`. Without replicas=, [cluster] replicas counts.
-    If a node cannot make its replica, nothing is left of the volume.
+    KEY=VALUE is any setting that `replctl set` accepts. Without replicas=, the number of replicas
+    comes from [cluster] replicas. If a node cannot create its replica, the whole volume is removed
+    again.
 
-    FILE is a raw, qcow2, VMDK or VDI image on this node, and needs qemu-img. If its import is
-    interrupted, the volume admits no client, and is removed.
+    FILE is a raw, qcow2, VMDK or VDI image on this node, and needs qemu-img. If the import is
+    interrupted, no client can use the incomplete volume, and it is removed.
     """
     if only_copy and source:
         _copy(session, name, source, only_copy)
@@ -291,16 +300,18 @@ def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
 @click.option(
     "--claim",
     metavar="NAMESPACE/NAME",
-    help="Record its claim in Kubernetes, or none with ''. You may append ,ext4 or ,xfs or ,block "
-    "and then ,ReadWriteOncePod.",
+    help="Record the volume's PersistentVolumeClaim in Kubernetes. '' removes the record. You may "
+    "append ,ext4 or ,xfs or ,block and then ,ReadWriteOncePod.",
 )
 @click.option(
     "--owner",
     metavar="LABEL",
-    help="Record the label by which Proxmox knows it, such as proxmox/repl/vm-100-disk-0, or none "
-    "with ''.",
+    help="Record the label by which Proxmox knows it, such as proxmox/repl/vm-100-disk-0. '' "
+    "removes the label.",
 )
-@click.option("--confirm", metavar="VOL", help="Go on although snapshots are dropped.")
+@click.option(
+    "--confirm", metavar="VOL", help="Continue even if the new settings delete snapshots."
+)
 @previews.DRY_RUN
 @waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with replicas=")
 @pass_session
@@ -320,10 +331,11 @@ def set_(
     The keys are those of a [volumes.VOL] table. KEY+=VALUE and KEY-=VALUE change a list, and KEY=
     removes a key. For example: start+=unit:postgresql snapshots.hourly=24 resync_rate_limit=100M
 
-    A service that is added and does not start is taken out again.
+    If you add a service and it fails to start, it is removed from the list again.
 
-    replicas=3 adds a third replica, and waits until it is in sync. replicas=2 puts one into its
-    node's wastebasket: a dead one if there is one, and usually the follower. Each undoes the other.
+    replicas=3 adds a third replica, and waits until it is in sync. replicas=2 removes one replica:
+    a failed one if there is one, and otherwise usually the follower (the third replica). Its node
+    keeps it for a while, and `replctl list --deleted` shows it.
     """
     arguments: dict[str, Any] = {"name": name, "settings": lines(settings)}
     if claim is not None:
@@ -348,15 +360,30 @@ def set_(
 
 @click.command()
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
-@click.option("--from", "leaving", metavar="NODE", type=parameters.NODE, help="The node to leave.")
 @click.option(
-    "--to", metavar="NODE", type=parameters.NODE, help="By default the one with most room."
+    "--from",
+    "leaving",
+    metavar="NODE",
+    type=parameters.NODE,
+    help="The node that has the replica now.",
 )
-@click.option("--backing", metavar="DEVICE", help="A blank device on the new node, not a file.")
 @click.option(
-    "--disk", metavar="DIR", help="The disk of the new node. By default the one with most room."
+    "--to",
+    metavar="NODE",
+    type=parameters.NODE,
+    help="The new node. By default the node with the most free space.",
 )
-@click.option("--cancel", is_flag=True, help="End the running move, and keep the old replica.")
+@click.option(
+    "--backing",
+    metavar="DEVICE",
+    help="Keep the replica on this blank device of the new node, instead of in a file.",
+)
+@click.option(
+    "--disk",
+    metavar="DIR",
+    help="The disk to use on the new node. By default the disk with the most free space.",
+)
+@click.option("--cancel", is_flag=True, help="Cancel the running move, and keep the old replica.")
 @_confirm_option("VOL")
 @previews.DRY_RUN
 @waiting_options(None)
@@ -376,15 +403,16 @@ def move(
 ) -> None:
     """Move a replica of VOL to another node, with its snapshots, while VOL is in use.
 
-    The old replica stays in sync until the new one has joined, and then goes into its node's
-    wastebasket. If that node is primary, the volume first switches to the other one. The move goes
-    on after Ctrl-C.
+    The old replica stays in sync until the new one has replaced it. Its node then keeps it for a
+    while, and `replctl list --deleted` shows it. If that node is primary, the volume first switches
+    to the other node. Ctrl-C does not stop the move.
 
-    Of three replicas, the old one first becomes the follower, and then stops getting writes. VOL
-    runs on the two others until the new one has joined.
+    If VOL has three replicas, the old one first becomes the follower (the third replica), and then
+    stops getting writes. VOL runs on the other two until the new one is in sync.
 
-    With --disk, the two nodes may be the same. VOL then lacks a replica until the new one is built.
-    If the old replica has the only copy of a snapshot, the command asks first.
+    With --disk, you can move a replica to another disk of the same node. VOL then has one replica
+    fewer until the new one is built. If the old replica has the only copy of a snapshot, the
+    command asks first.
     """
     if cancel == bool(leaving) or (cancel and (to or backing or disk)):
         why = "it needs either --from NODE, or --cancel alone"
@@ -413,9 +441,10 @@ def move(
 @waiting_options(TIMEOUT_S)
 @pass_session
 def import_(session: Session, /, name: str, only_edit_files: bool, **waiting: Any) -> None:
-    """Take VOL from the files of its two nodes into the catalogue, while it is in use.
+    """Move the definition of VOL from configuration files into the cluster's catalogue.
 
-    Each node then removes the volume's table from its files.
+    The catalogue is the list of volumes in etcd. VOL stays in use, and each of its two nodes
+    removes the volume's table from its configuration files.
     """
     if only_edit_files:  # the job `RemoveTable`, for a daemon of 0.3
         session.object({"files": config_edits.remove_table(session.client, name)})
@@ -456,9 +485,10 @@ def drain(
     dry_run: bool,
     **waiting: Any,
 ) -> None:
-    """Move the primaries of NODE away, as for a reboot. It gets no new replica until `resume`.
+    """Move the primaries off NODE, as before a reboot. It gets no new replica until `resume`.
 
-    Of a volume with three replicas, NODE becomes the follower, so two copies remain when it stops.
+    For each volume with three replicas, NODE becomes the follower (the third replica), so that two
+    replicas stay in sync when it stops.
     """
     if dry_run:
         preview(session, commands.NodeDrain, node=name, replicas=replicas)
@@ -476,7 +506,7 @@ def drain(
 @_node_argument
 @pass_session
 def resume(session: Session, name: str) -> None:
-    """Use NODE again. No volume moves back by itself."""
+    """Let NODE take primaries and replicas again. No volume moves back by itself."""
     reply = order(session, commands.NodeResume, name, TIMEOUT_S, False, node=name)
     finish(session, reply, f"{name} takes primaries and replicas again.")
 
@@ -487,9 +517,10 @@ def resume(session: Session, name: str) -> None:
 @waiting_options(None)
 @pass_session
 def remove(session: Session, /, name: str, dry_run: bool, **waiting: Any) -> None:
-    """Remove NODE, which must be empty or down. The replicas of one that is down are rebuilt now.
+    """Remove NODE, which must be empty or down. If it is down, its replicas are rebuilt now.
 
-    `replctl cluster vote` moves its vote. `replctl node resume` takes the removal back.
+    If NODE is an etcd voter, move its vote with `replctl cluster vote`. To undo the removal, run
+    `replctl node resume`.
     """
     if dry_run:
         preview(session, commands.NodeRemove, node=name)
@@ -500,7 +531,7 @@ def remove(session: Session, /, name: str, dry_run: bool, **waiting: Any) -> Non
 
 @click.group()
 def disk() -> None:
-    """Mark, drain or resume a disk of a node. DIR is its directory in [cluster] backings."""
+    """Register, drain or resume a disk of a node. DIR is its directory in [cluster] backings."""
 
 
 _disk_argument = click.argument("path", metavar="DIR")
@@ -511,9 +542,9 @@ _disk_argument = click.argument("path", metavar="DIR")
 @_disk_argument
 @pass_session
 def mark(session: Session, name: str, path: str) -> None:
-    """Use the filesystem that is now at DIR for replicas. Mount the disk first."""
+    """Register the disk at DIR, so that new replicas can be placed on it. Mount it first."""
     reply = order(session, commands.DiskMark, name, TIMEOUT_S, False, node=name, path=path)
-    finish(session, reply, f"{path} on {name} has its mark.")
+    finish(session, reply, f"{path} on {name} is registered, and can take new replicas.")
 
 
 @disk.command("drain")
@@ -522,7 +553,8 @@ def mark(session: Session, name: str, path: str) -> None:
 @click.option(
     "--in-place",
     is_flag=True,
-    help="Build them on the other disks of NODE. Each volume lacks a replica meanwhile.",
+    help="Rebuild the replicas on the other disks of NODE instead. Each volume has one replica "
+    "fewer meanwhile.",
 )
 @_confirm_option("NODE")
 @previews.DRY_RUN
@@ -538,7 +570,7 @@ def drain_disk(
     dry_run: bool,
     **waiting: Any,
 ) -> None:
-    """Move all replicas from a disk to other nodes, as for its replacement."""
+    """Move all replicas from a disk to other nodes, for example before you replace it."""
     arguments: dict[str, Any] = {"node": name, "path": path, "in_place": in_place}
     if dry_run:
         preview(session, commands.DiskDrain, **arguments)

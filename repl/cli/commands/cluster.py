@@ -74,7 +74,7 @@ def cluster() -> None:
     "zones",
     metavar="NODE=ZONE",
     multiple=True,
-    help="What fails together with that node, such as a rack. May be repeated.",
+    help="That node's failure domain, such as its rack. May be repeated.",
 )
 @click.option(
     "--three-nodes",
@@ -232,7 +232,7 @@ def join(
 @click.option(
     "--zone",
     metavar="ZONE",
-    help="What fails together with the node, such as a rack. No volume gets two replicas there.",
+    help="The node's failure domain, such as its rack. No volume gets two replicas there.",
 )
 @_directory
 @pass_session

@@ -52,8 +52,8 @@ def status(session: Session, volume: str | None) -> int:
 def pause(session: Session, volume: str | None) -> None:
     """Stop takeovers and automatic promotions of VOL, or of all volumes.
 
-    Those are this node's, and all of the catalogue. The pause holds on all their nodes, and
-    survives restarts. A primary that loses its peer still continues alone.
+    Without VOL, that means this node's volumes and all volumes of the cluster. The pause applies on
+    all their nodes, and survives restarts. A primary that loses its peer still continues alone.
     """
     _set_paused(session, volume, "pause")
 

@@ -24,7 +24,9 @@ _COLUMN_MAX = 34
 @click.command()
 @parameters.volume
 @click.argument("key", metavar="[KEY]", required=False)
-@click.option("--bare", is_flag=True, help="Print only KEY=VALUE, one a line, quoted for a shell.")
+@click.option(
+    "--bare", is_flag=True, help="Print only KEY=VALUE, one per line, quoted for a shell."
+)
 @pass_session
 def get(session: Session, volume: str, key: str | None, bare: bool) -> None:
     """Show the settings of VOL, with their defaults and whether a change needs a restart.

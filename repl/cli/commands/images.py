@@ -40,9 +40,9 @@ def clone(
 ) -> None:
     """Make NEW a full, independent copy of VOL as it is now. VOL stays in use.
 
-    NEW gets the size, the number of replicas and the settings of VOL, and then each KEY=VALUE.
-    It gets no services, schedules, programs, snapshots, claim or owner's label. The copy goes on
-    after Ctrl-C.
+    NEW gets the size, the number of replicas and the settings of VOL, and then each KEY=VALUE. It
+    gets no services, schedules, programs, snapshots, claim or owner's label. Ctrl-C does not stop
+    the copy.
     """
     own_settings = catalogue.lines(settings)
 
@@ -78,7 +78,7 @@ def clone(
 def export(session: Session, volume: str, file: Path, image_format: str | None) -> None:
     """Write VOL as it is now, or a snapshot, to the new, sparse image FILE. VOL stays in use.
 
-    Run it on any node. FILE appears only when it is whole and synced. It needs qemu-img.
+    Run it on any node. FILE appears only when it is complete and synced. It needs qemu-img.
     """
     if str(file) == "-":
         why = "an image cannot be written to the standard output"

@@ -25,21 +25,29 @@ ROWS_MAX = 40
 @click.command("list")
 @click.argument("name", metavar="[VOL]", type=parameters.VOLUME, required=False)
 @click.option("--all", "shows_all", is_flag=True, help="Show all healthy volumes and all messages.")
-@click.option("--deleted", is_flag=True, help="Show what the nodes' wastebaskets hold.")
+@click.option(
+    "--deleted",
+    is_flag=True,
+    help="Show the deleted volumes and former replicas that the nodes still keep.",
+)
 @click.option("--usage", is_flag=True, help="Show the space of each replica, the largest first.")
-@click.option("--check", is_flag=True, help="Print one line; exit 0 ok, 10 degraded, 11 critical.")
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Print one line, and exit with 0 (ok), 10 (degraded) or 11 (critical).",
+)
 @pass_session
 def list_(
     session: Session, name: str | None, shows_all: bool, deleted: bool, usage: bool, check: bool
 ) -> int:
     """Show the cluster's nodes and volumes, those that need attention first.
 
-    With VOL, show that volume, its usage and its settings, or with --check judge only that volume.
+    With VOL, show that volume, its usage and its settings. --check then checks only that volume.
     """
     if check and deleted:
-        raise click.UsageError("--check judges the nodes and volumes, so not with --deleted.")
+        raise click.UsageError("--check cannot be combined with --deleted.")
     if usage and (check or deleted):
-        raise click.UsageError("--usage is a table of its own, so not with --check or --deleted.")
+        raise click.UsageError("--usage cannot be combined with --check or --deleted.")
     reply = request(session.client, ClusterList())
     if deleted:
         # The import would double the time of a plain `list`.

@@ -40,13 +40,17 @@ _CHECK: Final = RestoreBegin(dry_run=True)
 @click.option(
     "--if-lost", is_flag=True, help="With --volume: only if all replicas of VOL have lost its data."
 )
-@click.option("--all", "is_all", is_flag=True, help="Make every volume of STORE again.")
+@click.option(
+    "--all", "is_all", is_flag=True, help="Recreate every volume that has backups in STORE."
+)
 @click.option(
     "--enable/--no-enable",
     default=None,
     help="With --all: whether the volumes get their services, programs and backup schedules.",
 )
-@click.option("--salvage", is_flag=True, help="Write zeroes for what is damaged, and list that.")
+@click.option(
+    "--salvage", is_flag=True, help="Write zeroes in place of damaged data, and list those ranges."
+)
 @previews.DRY_RUN
 @pass_session
 def restore(
@@ -68,16 +72,17 @@ def restore(
     first, keeps the present data as a snapshot, and writes only what differs. If it is interrupted,
     the volume gets its present data back.
 
-    With --volume and --if-lost, run it where `replctl list` says. It asks the cluster's nodes, and
-    changes nothing if another copy of the data may be left. It then gives VOL new replicas, which
-    admit no client and run no service until the backup is written. Repeat it after an interruption.
+    With --volume and --if-lost, run it on the node that `replctl list` names. It asks the cluster's
+    nodes, and changes nothing if another copy of the data may be left. It then gives VOL new
+    replicas, which admit no client and run no service until the backup is written. Repeat it after
+    an interruption.
 
     With --all, run it on a node of a cluster. It creates each volume that was running from its
     latest backup, with its settings, and asks before it enables any service or program. Each ID
     replaces the latest backup of its volume. A deleted volume comes back only if you give its name
     or such an ID. No volume with data is changed, so repeat it after an interruption.
 
-    With --salvage, the exit status is 10 if any data is lacking.
+    With --salvage, the exit status is 10 if any data could not be restored.
     """
     from repl.backup import choosing, lost_volume
     from repl.backup.access import known_fates

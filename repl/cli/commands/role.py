@@ -69,7 +69,7 @@ def promote(
     if lose_data is not None:
         command = f"replctl promote {volume} --lose-data {volume}"
         command += " --accept-half-copied" if accept_half_copied else ""
-        loss = "the writes that only the other replica has are given up"
+        loss = "the writes that only the other replica has are lost"
         confirm_by_name(volume, lose_data, command, lambda: _stake(session, volume), loss)
         if lose_data:
             # Warn even if the name was on the command line: the last line states a condition.

@@ -54,7 +54,10 @@ def _interval(text: str) -> int:
     help="How often the daemon looks for a new backup.",
 )
 @click.option(
-    "--line", metavar="LINE", default="", help="By default the line of the latest backup."
+    "--line",
+    metavar="LINE",
+    default="",
+    help="The fork to follow, as `backup list` shows it. By default that of the latest backup.",
 )
 @CONFIRM
 @pass_session
@@ -70,10 +73,10 @@ def follow(
 ) -> None:
     """Make VOL a read-only standby, which applies each new backup of the volume SOURCE.
 
-    Run it on the primary of VOL. It returns once VOL holds the newest backup, and the daemon goes
-    on from there. VOL grows with SOURCE. Unless VOL is blank, the command asks first, and a
-    snapshot keeps its data. A standby follows one line of SOURCE. Repeat the command to change what
-    it follows.
+    Run it on the primary of VOL. It returns once VOL holds the newest backup, and the daemon
+    applies later backups by itself. VOL grows with SOURCE. Unless VOL is blank, the command asks
+    first, and a snapshot keeps its data. If the backups of SOURCE have forked, as after a forced
+    promotion, the standby follows one fork. Repeat the command to change what it follows.
     """
     from repl.backup import following
 
@@ -114,8 +117,9 @@ def update(session: Session, volume: str) -> None:
 def activate(session: Session, volume: str, as_is: bool) -> None:
     """Make the standby VOL an ordinary volume, after it has applied the newest backup.
 
-    Run it on the primary of VOL. The source's site must have stopped: nothing here fences it. The
-    volume begins a new line, and marks the store, which stops the source's schedule if it returns.
+    Run it on the primary of VOL. Make sure that the source's site has stopped, because this command
+    does not fence it. The volume's further backups begin a new fork. The activation is recorded in
+    the store, which stops the source's backup schedule if that site returns.
     """
     from repl.backup import following
 
@@ -132,7 +136,7 @@ def activate(session: Session, volume: str, as_is: bool) -> None:
 @click.option("--give-up", is_flag=True, help="Stop trying, because the store is lost for good.")
 @pass_session
 def mark(session: Session, volume: str, give_up: bool) -> None:
-    """Tell the store now that the standby VOL was activated. The daemon does that too."""
+    """Record in the store that the standby VOL was activated. The daemon also retries that."""
     from repl.backup import following
 
     sentence = f"{volume} has no activation to tell of."

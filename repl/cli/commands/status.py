@@ -26,7 +26,11 @@ INTERVAL_S = 1.0
 
 @click.command()
 @parameters.optional_volume
-@click.option("--check", is_flag=True, help="Print one line; exit 0 ok, 10 degraded, 11 critical.")
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Print one line, and exit with 0 (ok), 10 (degraded) or 11 (critical).",
+)
 @click.option("-v", "--verbose", is_flag=True, help="Also show clients and generations.")
 @click.option("--watch", is_flag=True, help="Redraw it until Ctrl-C, with throughput and latency.")
 @click.option(
@@ -47,9 +51,9 @@ def status(
 ) -> int:
     """Show the volumes, and what to do next.
 
-    The verdict comes first: OK, DEGRADED or CRITICAL. With --watch and --json, each reading is one
-    line of JSON. On a witness, this shows its voter. If this node has no replica of VOL, this shows
-    the status of a node that has one.
+    The output begins with the overall state: OK, DEGRADED or CRITICAL. With --watch and --json,
+    each reading is one line of JSON. On a witness, this shows the state of its etcd voter. If this
+    node has no replica of VOL, this shows the status of a node that has one.
     """
     _check_options(check, watch, interval_s)
 

@@ -36,7 +36,7 @@ _NUMBER = click.option(
 _PARTIAL = click.option(
     "--partial",
     is_flag=True,
-    help="Accept a version that is no longer whole, and give only its saved blocks.",
+    help="Accept an incomplete version, and provide only its saved blocks.",
 )
 
 
@@ -62,9 +62,9 @@ def undo_outlook(session: Session, volume: str, node: str, needed_bytes: int | N
         needed = f" for up to {format_size(needed_bytes)}" if needed_bytes else ""
         return Outlook(
             False,
-            f"NO ROOM FOR AN UNDO: {node} has {free}{needed}. What does not fit is overwritten "
-            f"for good.\nTo make room there, see `replctl undo list {volume}`, the free space in "
-            "state_dir, and the volume's undo_size.",
+            f"NOT ENOUGH SPACE FOR AN UNDO: {node} has {free}{needed}. What does not fit is "
+            f"overwritten for good.\nTo free space there, see `replctl undo list {volume}`, the "
+            "free space in state_dir, and the volume's undo_size.",
         )
     limit = f", unless more than {free} differ" if needed_bytes is None else ""
     text = f"Undo    {node} keeps the discarded version{limit}: replctl undo list {volume}"

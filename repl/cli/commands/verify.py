@@ -47,20 +47,26 @@ _OPTIONS = {
 
 @click.command()
 @parameters.optional_volume
-@click.option("--all", is_flag=True, help="Every volume of this node, one after the other.")
+@click.option("--all", is_flag=True, help="Verify every volume of this node, one after the other.")
 @click.option("--rate", type=_RATE, help="Read at most RATE on each node, such as 200M.")
 @click.option("--for", metavar="TIME", type=DURATION, help="Stop after TIME, such as 2h.")
 @click.option("--offset", type=_SIZE, help="Begin at this byte.")
-@click.option("--length", type=_SIZE, help="Cover only so many bytes.")
+@click.option("--length", type=_SIZE, help="Verify only this many bytes.")
 @click.option("--resume", is_flag=True, help="Continue the last verify, if it was stopped.")
 @click.option(
     "--older-than",
     metavar="TIME",
     type=DURATION,
-    help="Only if not verified within TIME.",
+    help="Skip a volume that was verified within the last TIME.",
 )
-@click.option("--heal", is_flag=True, help="Also overwrite the blocks that are proven damaged.")
-@click.option("--alone", is_flag=True, help="Check only this replica, against its digests.")
+@click.option(
+    "--heal",
+    is_flag=True,
+    help="Also repair the blocks that fail their stored checksums, from a good replica.",
+)
+@click.option(
+    "--alone", is_flag=True, help="Check only this replica, against its stored checksums."
+)
 @click.option("--stop", is_flag=True, help="Stop the verify or repair that is running.")
 @click.option("--show", is_flag=True, help="Print the last result, and start nothing.")
 @click.option("--repair", is_flag=True, help="Overwrite the blocks that were found to differ.")
@@ -74,13 +80,15 @@ _OPTIONS = {
 def verify(session: Session, /, volume: str | None, plain: bool, **options: Any) -> int:
     """Compare the replicas of VOL while it is in use, and name the damaged one.
 
-    It runs on any node. Without --heal it overwrites nothing but unreadable sectors. It goes on
+    It runs on any node. Without --heal it overwrites nothing but unreadable sectors. It continues
     after a restart or a lost link, and after Ctrl-C. If a verify is running already, the command
-    follows that one. Without a peer in sync, this node checks its replica against its digests.
+    follows that one. Without a peer in sync, this node checks its replica against its stored
+    checksums (digests).
 
-    Exit status 0 if the replicas are equal, or if the only one or that of --alone is undamaged. 10
-    if a difference or damage is left. Otherwise 5 if the peer or a third replica is not in sync,
-    and 6 if the verify was stopped before its end.
+    The exit status is 0 if the replicas are equal. With --alone, or if the volume has only one
+    replica, it is 0 if that replica is undamaged. It is 10 if a difference or damage remains.
+    Otherwise it is 5 if the peer or a third replica is not in sync, and 6 if the verify was stopped
+    before its end.
     """
     given = {
         f"--{key.replace('_', '-')}": value
@@ -260,7 +268,10 @@ def _confirm_repair(
         write_words(warning)
     if not targets:
         stake = f"The present content of {name} on {source} counts as right from now on."
-        loss = "the damaged blocks count as right from then on, and the proof is lost"
+        loss = (
+            "the damaged blocks count as right from then on, and a verify can no longer detect "
+            "the damage"
+        )
         confirm_by_name(name, given.get("--confirm"), command, lambda: stake, loss)
         return
     outlooks = [_outlook(session, volume, node, found["differing_bytes"]) for node in targets]
@@ -316,7 +327,7 @@ def _follow(session: Session, name: str, reply: dict[str, Any], plain: bool) -> 
                         code="VERIFY_RUNNING",
                     )
     except KeyboardInterrupt:
-        session.say(f"It goes on in the daemon. To stop it:  replctl verify {name} --stop")
+        session.say(f"It continues in the daemon. To stop it:  replctl verify {name} --stop")
         raise
     return reply
 

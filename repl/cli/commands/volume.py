@@ -48,7 +48,9 @@ def stop(session: Session, name: str, drop_clients: bool) -> None:
 @volume.command()
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.option("--discard", is_flag=True, help="Mark this replica as fresh, to be overwritten.")
-@click.option("--lose-data", is_flag=True, help="Go on although the only copy of data may be lost.")
+@click.option(
+    "--lose-data", is_flag=True, help="Continue even if the only copy of data may be lost."
+)
 @click.option("--confirm", metavar="VOL", help="With either of those: the volume's name, repeated.")
 @pass_session
 def adopt(session: Session, name: str, discard: bool, lose_data: bool, confirm: str | None) -> None:
@@ -72,7 +74,7 @@ def adopt(session: Session, name: str, discard: bool, lose_data: bool, confirm: 
         loss = "everything in this node's backing is overwritten"
         confirm_by_name(name, confirm, command, lambda: _stake(session, name), loss)
     elif lose_data:
-        loss = "the writes that only another replica has are given up"
+        loss = "the writes that only another replica has are lost"
         confirm_by_name(name, confirm, command, lambda: f"{loss.capitalize()}.", loss)
     adoption = Adopt(discard=discard, lose_data=True) if lose_data else Adopt(discard=discard)
     reply = session.client.run(adoption, name)

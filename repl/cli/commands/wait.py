@@ -53,7 +53,9 @@ class Outcome:
     required=True,
     help="The state to wait for.",
 )
-@click.option("--timeout", "timeout_s", metavar="S", type=DURATION, help="Give up after S.")
+@click.option(
+    "--timeout", "timeout_s", metavar="S", type=DURATION, help="Stop waiting after S seconds."
+)
 @click.option("--progress", "plain", is_flag=True, help="Print progress even without a terminal.")
 @pass_session
 def wait(session: Session, name: str, state: str, timeout_s: float | None, plain: bool) -> None:

@@ -165,9 +165,9 @@ def repair_warnings(found: dict[str, Any], source: str) -> Iterator[str]:
     )
     if damaged_bytes:
         yield (
-            f"WARNING: {format_size(damaged_bytes)} of the replica on {source} is PROVEN TO BE "
-            "DAMAGED, and this repair keeps that damage in place of the good data.\n"
-            f"To keep the good data instead:  replctl verify {found['volume']} --heal"
+            f"WARNING: {format_size(damaged_bytes)} of the replica on {source} is KNOWN TO BE "
+            "DAMAGED, and this repair keeps that damage in place of the good data.\nTo keep the "
+            f"good data instead:  replctl verify {found['volume']} --heal"
         )
     if found["lost_bytes"]:
         yield (

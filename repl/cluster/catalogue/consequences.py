@@ -504,10 +504,9 @@ def require_relocatable(view: ClusterView, volume: VolumeEntry, seen: Seen) -> N
         if each.id not in volume.expendable_snapshots:
             disk = shlex.quote(volume.relocation.newcomer.folder)
             advice = (
-                f"the move goes on once {' or '.join(move.staying)} has fetched it:  "
-                f"replctl status {name}   "
-                f"Or lose it:  replctl move {name} --from {move.leaving} --to {move.leaving} "
-                f"--disk {disk} --confirm {name}"
+                f"the move continues once {' or '.join(move.staying)} has fetched it:  replctl "
+                f"status {name}   Or lose it:  replctl move {name} --from {move.leaving} --to "
+                f"{move.leaving} --disk {disk} --confirm {name}"
             )
             why = f"it has the only copy of the snapshot {each.name}"
             raise Refused(what, why, advice, code="SNAPSHOTS_AT_STAKE")

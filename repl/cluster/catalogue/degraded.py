@@ -96,6 +96,6 @@ def lost_creation(volume: VolumeEntry, node: str, state_id: int) -> Trouble | No
     if not is_meant or is_maker(volume, node, state_id):
         return None
     name = volume.name
-    why = f"{node} has lost its state since the order, so it cannot tell whether {name} has data"
+    why = f"{node} has lost its state since the request, so it cannot tell whether {name} has data"
     advice = f"bring back {volume.nodes[1]}; or create it again after:  replctl delete {name}"
     return Trouble("CREATION_LOST", why, advice, is_final=True)

@@ -252,7 +252,7 @@ def _of_erasure(view: ClusterView, node: str, report: KeptReport) -> Lag:
 
 
 def _of_removal(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -> Iterator[Lag]:
-    work = "puts its replica away" if view.are_upgraded([replica.node]) else "erases its replica"
+    work = "removes its replica" if view.are_upgraded([replica.node]) else "erases its replica"
     if not view.is_up(replica.node):
         yield _down(replica.node, work)
     elif (report := view.report_of(volume.name, replica)) is not None:
@@ -382,7 +382,7 @@ def _of_ending(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     for replica in (each.replica for each in volume.retired if view.is_up(each.replica.node)):
         lags = [each for each in _of_removal(view, volume, replica) if not each.is_unconfirmed]
         report = view.report_of(volume.name, replica)
-        lag = lags[0] if lags else Lag(replica.node, "it puts its replica away")
+        lag = lags[0] if lags else Lag(replica.node, "it removes its replica")
         # One of three has had no primary since it was excluded, so it reports that it is blocked.
         is_expected = report is not None and bool(report.members) and lag.trouble is None
         yield _ended(lag, report) if lags and not is_expected else lag

@@ -80,7 +80,7 @@ def _lack_of_room(view: ClusterView, node: str, disk: DiskReport) -> str:
         return f"{disk.trouble.why} ({disk.trouble.next})"
     if not view.takes_replicas(node, disk):
         return f"its disk {disk.path} is {'drained' if disk.state == disk_marks.OK else disk.state}"
-    return f"it has room for {units.format_size(view.room_on(node, disk))} in {disk.path}"
+    return f"it has free space for {units.format_size(view.room_on(node, disk))} in {disk.path}"
 
 
 def require_disk(view: ClusterView, node: str, path: str) -> DiskReport:
@@ -227,8 +227,9 @@ def require_room(view: ClusterView, volume: VolumeEntry, size_bytes: int) -> Non
         if size_bytes > most_bytes:
             raise Refused(
                 f"Cannot grow {volume.name} to {units.format_size(size_bytes)}.",
-                f"{replica.node} has room for it to grow to {units.format_size(most_bytes)}",
-                f"make room there, or:  replctl move {volume.name} --from {replica.node}",
+                f"{replica.node} has only enough free space for it to grow to "
+                f"{units.format_size(most_bytes)}",
+                f"free some space there, or:  replctl move {volume.name} --from {replica.node}",
                 code="NO_PLACE",
             )
 
@@ -263,7 +264,7 @@ def no_place_beside(view: ClusterView, volume: VolumeEntry, staying: Sequence[st
     return Refused(
         f"No {'further ' if staying else ''}node can take {replica} of {volume.name} ({size}).",
         "\n".join(lines) or f"the cluster has no other node{besides}",
-        "make room, or add a node:  replctl cluster add NODE=IP --dir DIR",
+        "free some space, or add a node:  replctl cluster add NODE=IP --dir DIR",
         code="NO_PLACE",
     )
 

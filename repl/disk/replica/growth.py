@@ -214,7 +214,7 @@ def _check_free(path: str, filesystem: os.statvfs_result, needed_bytes: int) -> 
     if filesystem.f_blocks and free_bytes < needed_bytes:
         raise NoRoom(
             f"the filesystem of {path} has {free_bytes} bytes free, and {needed_bytes} are needed",
-            f"make room: df -h {quote(path)}",
+            f"free some space: df -h {quote(path)}",
         )
 
 

@@ -191,7 +191,7 @@ class UndoArea:
                 # It equals the new one. A crash has interrupted the command that began it.
                 self.delete(earlier.number)
         if not self.room_bytes(BLOCK_BYTES):
-            raise OSError(errno.ENOSPC, "the undo area has no room")
+            raise OSError(errno.ENOSPC, "the undo area is full")
         header = Header(cause, int(time.time()), self._backing.size_bytes, self._node_id)
         path = path_of(self._folder, number, State.WHOLE)
         try:

@@ -48,7 +48,7 @@ class State(enum.Enum):
 
 #: Why a version in this state is partial.
 WHY_PARTIAL: Final = {
-    State.NO_ROOM: "the undo area had no room for more blocks",
+    State.NO_ROOM: "the undo area had no space for more blocks",
     State.SUPERSEDED: "a newer version was discarded, and only the newest is kept whole",
     State.DISK_ERROR: "the backing or the undo file had a disk error",
     State.REPLACED: "the replica was replaced",

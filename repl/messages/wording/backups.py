@@ -31,16 +31,18 @@ CODES = {
         "and this machine's clock.",
     ),
     "STORE_FULL": Code(
-        error="The backup store has no room.",
-        remedy="Make room in the store, and repeat the command. Published backups are whole.",
+        error="The backup store is full.",
+        remedy="Free some space in the store, and repeat the command. Completed backups are not "
+        "affected.",
     ),
     "STORE_FAILED": Code(
         error="The backup store cannot be reached, or keeps failing.",
-        remedy="Check the store's disk or server, and repeat the command. Published backups are "
-        "whole.",
+        remedy="Check the store's disk or server, and repeat the command. Completed backups are "
+        "not affected.",
     ),
     "STORE_DIFFERS": Code(
-        error="A name or path leads to another store than on the peer, or than before.",
+        error="The store at this name or path is not the one that the peer uses, or not the one "
+        "that was there before.",
         remedy="Give both nodes the same store, and check that its disk is mounted. After you "
         "have replaced a store, back up once by hand.",
     ),
@@ -57,7 +59,10 @@ CODES = {
         remedy="Run `replctl backup create VOL STORE`. It makes a backup, or says why not.",
     ),
     "BACKUPS_EXPIRING": Code(
-        event=("warning", "A schedule's `keep` was weakened, and will delete backups after a day."),
+        event=(
+            "warning",
+            "A schedule's `keep` now keeps fewer backups. The others are deleted after a day.",
+        ),
         remedy="`replctl status VOL` names them. To keep them, put the earlier `keep` back.",
     ),
     "BACKUP_KEY_FILE": Code(
@@ -70,15 +75,17 @@ CODES = {
     ),
     "BACKUP_DAMAGED": Code(
         error="An object of the backup store is missing, changed or unreadable.",
-        event=("error", "A check has found a backup that cannot be restored whole."),
+        event=("error", "A check has found a backup that cannot be restored completely."),
         remedy="Run `replctl backup check STORE --read-data`, and then back up again. That heals "
         "each chunk whose data the volume still has. `replctl backup restore --salvage` reads the "
         "rest of a backup that stays damaged.",
     ),
     "DATA_DAMAGED": Code(
-        error="A backup has met a damaged block of the volume, and no replica supplies it.",
-        remedy="Run `replctl verify VOL --heal` with both nodes in sync. For what stays lost, it "
-        "names the newest snapshot or backup. Write that range again, and repeat the backup.",
+        error="A backup has found a damaged block in the volume, and no replica can supply a good "
+        "copy.",
+        remedy="Run `replctl verify VOL --heal` with both nodes in sync. For a range that it "
+        "cannot repair, it names the newest snapshot or backup that has the data. Write that "
+        "range again, and repeat the backup.",
     ),
     "BACKUP_INTERRUPTED": Code(
         error="A process that the daemon ran for a backup ended without a result.",
@@ -95,12 +102,13 @@ CODES = {
         "--read-data`.",
     ),
     "BACKUP_DIFFERED": Code(
-        event=("warning", "A backup has found changes that the change map lacked."),
-        remedy="Run `replctl verify VOL`. The earlier backups have the other bytes.",
+        event=("warning", "A backup has found changes that the change tracking had missed."),
+        remedy="Run `replctl verify VOL`. The earlier backups have different data in those places.",
     ),
     "LINES_COMPETE": Code(
-        error="Two lines of one volume have backups that the other lacks.",
-        remedy="Name a backup by its id. `replctl backup list STORE` shows the lines.",
+        error="The volume's backups have forked, and each fork has data that the other lacks.",
+        remedy="Name a backup by its id. `replctl backup list STORE` shows each backup's fork as "
+        "`LINE`.",
     ),
     "LATEST_SUPERSEDED": Code(
         error="A standby of the volume was activated after its newest backup.",
@@ -112,12 +120,16 @@ CODES = {
         remedy="Remove the cause that the message names, and run the `replctl set` that it prints.",
     ),
     "DELETION_UNMARKED": Code(
-        event=("warning", "A store could not be told of a deleted or undeleted volume yet."),
+        event=(
+            "warning",
+            "The deletion or undeletion of a volume is not recorded in its backup store yet.",
+        ),
         remedy="The daemon tries again by itself. See the cause with `replctl backup list STORE`.",
     ),
     "STANDBY_OTHER_LINE": Code(
-        error="The newest backup of a standby's source is of another line.",
-        remedy="If that line has the data to keep, run `replctl backup follow` with `--line`. The "
+        error="The newest backup of a standby's source is on another fork than the one that the "
+        "standby follows.",
+        remedy="If that fork has the data to keep, run `replctl backup follow` with `--line`. The "
         "standby keeps its present data as a snapshot.",
     ),
     "STANDBY_AHEAD": Code(
@@ -126,13 +138,13 @@ CODES = {
         "follow`.",
     ),
     "ACTIVATION_UNMARKED": Code(
-        event=("warning", "The store could not be told of an activation yet."),
+        event=("warning", "The activation of a standby is not recorded in the backup store yet."),
         remedy="The daemon tries again by itself. If the store is lost for good, run `replctl "
         "backup mark VOL --give-up`.",
     ),
     "RESTORE_INTERRUPTED": Code(
-        error="A restore onto a volume has not ended, and its writes are undone.",
-        event=("warning", "A restore has not ended, and its writes are undone."),
+        error="A restore onto a volume did not finish, and its writes are undone.",
+        event=("warning", "A restore did not finish, and its writes are undone."),
         remedy="The volume gets its former data back by itself. Remove the cause that the message "
         "names, and repeat the command on the primary.",
     ),
@@ -159,7 +171,7 @@ CODES = {
     ),
     "RESTORE_FILE": Code(
         error="The file for a restore exists already, or cannot be written.",
-        remedy="Name a new file in a directory that has room.",
+        remedy="Name a new file in a directory with enough free space.",
     ),
     "BACKUP_PUBLISHED": Code(event=("info", "This node has made a backup.")),
 }

@@ -4,7 +4,8 @@ from repl.messages.wording import Code
 
 CODES = {
     "NO_CATALOGUE": Code(
-        error="The node has no `[cluster]` table, so its volumes are in its files.",
+        error="The node has no `[cluster]` table, so its volumes are defined in its configuration "
+        "files.",
         remedy="Use `replctl volume create` and `replctl volume remove` on each node.",
     ),
     "CATALOGUE_UNAVAILABLE": Code(
@@ -32,8 +33,8 @@ CODES = {
         remedy="`replctl list` shows the nodes. A new one appears once its repld runs.",
     ),
     "NO_PLACE": Code(
-        error="No node, or not the named one, can take a replica.",
-        remedy="Make room, resume a drained node, or add one with `replctl cluster add`.",
+        error="No node can take the replica, or the node that you named cannot.",
+        remedy="Free some space, resume a drained node, or add one with `replctl cluster add`.",
     ),
     "NODE_IN_USE": Code(
         error="A node that runs cannot be removed while it has or uses a volume.",
@@ -41,7 +42,7 @@ CODES = {
     ),
     "NODE_LAGS": Code(
         error="The change is recorded, but a node has not carried it out yet.",
-        remedy="Bring that node back. It then follows by itself; watch `replctl list`.",
+        remedy="Bring that node back. It then applies the change by itself; watch `replctl list`.",
     ),
     "SETTING_REFUSED": Code(
         error="A node does not accept a setting of a volume.",
@@ -57,14 +58,13 @@ CODES = {
         remedy="See `replctl list`. Add a new disk to `[cluster] backings`, and reload.",
     ),
     "DISK_UNUSABLE": Code(
-        error="A node's disk lacks its mark, has another one, or cannot be written.",
-        remedy="Mount or repair the disk. For a new one, run `replctl disk mark NODE DIR`.",
+        error="A node's disk is not registered, is not the disk that was registered there, or "
+        "cannot be written.",
+        remedy="Mount or repair the disk. To register a new one, run `replctl disk mark NODE DIR`.",
     ),
-    "DISK_MARKED": Code(
-        event=("info", "An operator has declared a filesystem to be one of the node's disks.")
-    ),
+    "DISK_MARKED": Code(event=("info", "An operator has registered a disk for new replicas.")),
     "MOVE_BLOCKED": Code(
-        error="A move makes no progress. It goes on when the cause is removed.",
+        error="A move makes no progress. It continues when the cause is removed.",
         remedy="Remove the cause that the message names, or run `replctl move VOL --cancel`.",
     ),
     "REPLICA_KEPT": Code(
@@ -102,7 +102,7 @@ CODES = {
     "KEPT_NOT_CURRENT": Code(
         error="The kept replica may lack writes from before the deletion.",
         remedy="Bring back the node with a current replica. Otherwise repeat the command with "
-        "`--lose-data`, which gives up the missing writes.",
+        "`--lose-data`, which accepts the loss of the missing writes.",
     ),
     "KEPT_AMBIGUOUS": Code(
         error="Another kept replica is, or may be, newer than the best one that can be used now.",
@@ -119,26 +119,31 @@ CODES = {
         remedy="Copy it under the new name, or remove its claim or label once that is unused.",
     ),
     "KEPT_YIELDED": Code(
-        event=("warning", "A replica in the wastebasket was erased early, for its room."),
-        remedy="To keep deleted volumes for the whole of `keep_deleted`, add room.",
+        event=("warning", "A replica in the wastebasket was erased early to free space."),
+        remedy="To keep deleted volumes for the whole of `keep_deleted`, add disk space.",
     ),
     "BACKUPS_AT_STAKE": Code(
-        error="A weaker `keep` may delete backups, and a node of the volume would not wait a day.",
+        error="The new `keep` may delete backups, and a node of the volume runs an older release "
+        "that would delete them without the usual day of grace.",
         remedy="Upgrade the volume's nodes to release 0.5, and repeat the command. To delete "
         "backups without that, use `replctl backup prune`.",
     ),
     "SNAPSHOTS_AT_STAKE": Code(
         error="A setting, a move or a drain would lose snapshots, and was not confirmed.",
         remedy="`--dry-run` lists them. For `set`, check the values and their units. For a move, "
-        "let the other node fetch them first. `--confirm` gives them up.",
+        "let the other node fetch them first. `--confirm` accepts their loss.",
     ),
     "SERVICE_REJECTED": Code(
-        error="A service that was added has not started, and was taken out again.",
-        event=("warning", "A service that was added has failed, and is taken out again."),
+        error="A service that was added did not start, and was removed from the list again.",
+        event=(
+            "warning",
+            "A service that was added has failed, and is removed from the list again.",
+        ),
         remedy="Correct the service on both nodes, and add it again.",
     ),
     "ORDER_UNCERTAIN": Code(
-        error="The answer to a change of the catalogue was lost. It may be recorded.",
+        error="The answer to a change of the catalogue was lost, so the change may or may not be "
+        "recorded.",
         remedy="See `replctl list`, and repeat the command if it is not in effect.",
     ),
     "OTHER_REPLICA_HAS_DATA": Code(
@@ -158,7 +163,7 @@ CODES = {
     "MOVE_FINISHED": Code(
         error="The move could not be cancelled, because it had gone too far.",
         event=("info", "A new replica has joined in place of an old one."),
-        remedy="If you want the former place back, move the replica again.",
+        remedy="To return the replica to its former place, move it again.",
     ),
     "MOVE_CANCELLED": Code(
         event=("warning", "A move has ended without its new replica."),

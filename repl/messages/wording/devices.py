@@ -23,7 +23,7 @@ CODES = {
     "ATTACH_FROZEN": Code(
         error="Requests to the volume's device are waiting for the daemon.",
         remedy="Bring the volume back; `replctl status VOL` says how. `replctl detach VOL "
-        "--force` gives up the device and its unwritten data.",
+        "--force` removes the device and discards its unwritten data.",
     ),
     "WRITES_LOST": Code(
         error="The volume's device was force-detached before all its data was written.",
@@ -159,7 +159,10 @@ CODES = {
         remedy="Repair that node's disk as the message says, and switch again.",
     ),
     "LETTING_GO": Code(
-        event=("warning", "This node may have been replaced, and gives up services and device."),
+        event=(
+            "warning",
+            "This node may have been replaced, so it stops its services and detaches its device.",
+        ),
         remedy="Unsynced writes are lost, as in a failover. If the node serves again, its "
         "services start by themselves. Repeat a plain `replctl mount` or `replctl attach`.",
     ),

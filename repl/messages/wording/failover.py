@@ -208,7 +208,7 @@ CODES = {
         "start a majority of etcd's voters, or Pacemaker on this node.",
     ),
     "OUTAGE_UNPROVEN": Code(
-        blocker="The peer is away, and the node cannot prove that it has every acknowledged "
+        blocker="The peer is away, and the node cannot verify that it has every acknowledged "
         "write. The reason says what is unknown.",
         remedy="Bring the peer back. If it is gone for good, follow `replctl status VOL`. With "
         "`serve_after_outage_s`, the node serves by itself.",

@@ -61,9 +61,9 @@ CODES = {
     ),
     "GROW_NO_ROOM": Code(
         error="A node's backing or state directory cannot hold the new size.",
-        remedy="On the node that the message names, enlarge the backing device or make room in "
-        "the filesystem. Then repeat `replctl volume grow VOL SIZE`. A replica that has missed a "
-        "grow follows by itself once it has room.",
+        remedy="On the node that the message names, enlarge the backing device or free some space "
+        "in the filesystem. Then repeat `replctl volume grow VOL SIZE`. A replica that has missed "
+        "a grow grows by itself once it has the space.",
     ),
     "GROW_NOT_BLANK": Code(
         error="A backing holds data behind the volume's end, or cannot be read there.",

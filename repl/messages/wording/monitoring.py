@@ -40,7 +40,7 @@ CODES = {
         "s.",
     ),
     "WATCHDOG_STARVED": Code(
-        event=("error", "This node cannot let go of a volume; the watchdog will reset it."),
+        event=("error", "This node cannot stop using a volume; the watchdog will reset it."),
         remedy="Let the reset happen, because the peer may run the same services. Or end the "
         "service or mount that `replctl status` names. Removing `[watchdog]` and running `replctl "
         "config reload` also calls the reset off.",

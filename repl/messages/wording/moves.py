@@ -12,7 +12,7 @@ TEMPLATES = {
     "newcomer-behind": "{peer} does not have all data yet",
     "newcomer-slow": "{peer} has synced too slowly to join without holding clients back",
     "newcomer-lacks-snapshots": "{peer} has yet to fetch these snapshots: {names:, }. If that "
-    "lasts, it has no room for them, or they are damaged on both nodes and must be deleted",
+    "lasts, it has no space for them, or they are damaged on both nodes and must be deleted",
     "move-needs-peer": "{peer} is not in sync, and a move never runs on one replica",
     "move-awaits-switch": "the services are still starting on {node}",
     "move-needs-repair": "the replicas differ, and {peer} may hold the only good copy; see "

@@ -75,7 +75,7 @@ TEMPLATES = {
     f"{_ONE_SIZE}",
     # The peer's refusal, and the fix for each of its codes.
     "peer-refuses": "{peer} refuses the connection: {refusal}",
-    "fix-DISK_FULL": "→ make room under {volume}'s backing on {peer}; it comes back by itself",
+    "fix-DISK_FULL": "→ free some space for {volume}'s backing on {peer}; it comes back by itself",
     "fix-REPLICA_REPLACED": "→ if the former disk of {node} is only not mounted, mount it and "
     "restart repld; if it is gone for good, accept the loss of those writes on {peer}: replctl "
     "promote {volume} --lose-data {volume}",

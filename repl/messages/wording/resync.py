@@ -32,7 +32,7 @@ TEMPLATES = {
     "awaits-promotion": "{peer}, which is no peer any more, may be primary: promote this node",
     "awaits-acceptance": "the replica on {node} is known to lack writes, which an operator has to "
     "accept",
-    "awaits-room": "waiting for room on this node's disk: a write has not ended",
+    "awaits-room": "waiting for free space on this node's disk: a write has not ended",
     "awaits-rejoin": "{peer} was lost right after it joined, and waits before it joins again",
     "awaits-change": "waiting for another change to end: {change}",
     "rate-limited": "held back by the rate limit of {limit:rate}; nothing moved",
@@ -42,7 +42,7 @@ TEMPLATES = {
     "RESYNC_RESUMED": "{by:operator} resumed the resyncs of {volume}",
     "limit-set": "{by:operator} set the rate limit of the resyncs of {volume}: {limit:rate}",
     "limit-lifted": "{by:operator} set the rate limit of the resyncs of {volume}: no limit",
-    "throttle-unchanged": "nothing changes: that was ordered before",
+    "throttle-unchanged": "nothing changes: that was already requested",
     "peer-pauses": "{peer} still pauses them",
     "peer-limits": "{peer} limits them to {limit:rate}",
     # Refusals of a full resync.

@@ -91,7 +91,7 @@ TEMPLATES = {
     "already-primary": "this node is primary already",
     "was-not-primary": "it was not primary",
     "demoted": "all writes are on every replica that is in sync",
-    "demoted-while-full": "writes that waited for room were not carried out",
+    "demoted-while-full": "writes that waited for free space were not carried out",
     "withdrawn": "it has stepped down without its disk",
     # `replctl continue`.
     "arbiter-decides": f"its arbiter decides whether it continues without its peer → {STATUS}",

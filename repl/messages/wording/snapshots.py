@@ -34,7 +34,7 @@ TEMPLATES = {
     "→ wait until both nodes have it: " + _LIST,
     "member-lacks-target": "{lacking} does not hold {name} → wait until it has fetched it: "
     + _LIST
-    + "; if it has no room for it, roll back on its peer while {volume} is stopped on {lacking}",
+    + "; if it has no space for it, roll back on its peer while {volume} is stopped on {lacking}",
     "other-rollback": "a rollback or a restore of {volume} is running, so nothing was begun → "
     + STATUS,
     "not-taken": "it was not taken, because {cause} → " + STATUS,
@@ -42,9 +42,9 @@ TEMPLATES = {
     + AGAIN,
     "role-has-changed": "the role or the replica of {node} has changed meanwhile → " + STATUS,
     "snapshot-not-stored": "{node} cannot store it: {error} → see that snapshot_dir exists and "
-    "has room; or " + _MAKE_ROOM,
+    "has free space; or " + _MAKE_ROOM,
     "snapshot-not-sent": "{peer} cannot read it",
-    "copies-differ": "it differs from the copy on {peer}, and neither node could prove its disk "
+    "copies-differ": "it differs from the copy on {peer}, and neither node could verify its data "
     "after a crash. Read both copies, save the right one, and delete the snapshot",
     "cut-missed": "it is not in sync",
     "rollback-on-primary": "{node} is not primary → run the command on the primary, or first: "
@@ -55,7 +55,7 @@ TEMPLATES = {
     "that backup, or choose another snapshot: " + _LIST,
     "not-rolling-back": "{volume} is not being rolled back → " + STATUS,
     "no-room-for-rollback": "{lacking} needs {needed_bytes:size} to keep the present data for an "
-    "undo, and has room for {room_bytes:size} → on {lacking}, " + _MAKE_ROOM,
+    "undo, and has only {room_bytes:size} free → on {lacking}, " + _MAKE_ROOM,
     "target-unreadable": "{node} cannot read the snapshot: {error} → " + _LIST,
     "rollback-interrupted": "{node} has ceased to be primary. The next primary finishes the "
     "rollback before it serves a client → " + STATUS,
@@ -71,7 +71,7 @@ TEMPLATES = {
     "gets its former data back → " + STATUS,
     "restore-writer-left": "the command has left",
     "restore-activated": "an operator activates the standby",
-    "restore-unknown": "the daemon has given it up",
+    "restore-unknown": "the daemon has aborted it",
     "checking-snapshots": "the snapshots are being checked",
     # Results.
     "restore-begun": "The data from before the restore is kept as snapshot {undo}.",
@@ -95,11 +95,11 @@ TEMPLATES = {
     "SNAPSHOT_MISSED": "{node} does not hold snapshot {name}, and tries again later: {error}",
     "SNAPSHOT_DAMAGED": "snapshot {name} is damaged on {node}: {error}",
     "SNAPSHOT_SPACE_LOW": "the snapshots take {used_bytes:size} of {limit_bytes:size} on {node}. "
-    "At the limit, the oldest is given up → " + _MAKE_ROOM,
-    "SNAPSHOT_GIVEN_UP": "{node} has given up snapshot {name}: {why} → " + _MAKE_ROOM,
+    "At the limit, the oldest is deleted → " + _MAKE_ROOM,
+    "SNAPSHOT_GIVEN_UP": "{node} had to delete snapshot {name}: {why} → " + _MAKE_ROOM,
     "SNAPSHOT_GONE": "snapshot {name} is lost: only the replica that was replaced had it → take a "
     "new one: replctl snapshot create {volume} NAME",
-    "SNAPSHOTS_LOST": "{node} has given up all snapshots of {volume}: {why} → " + _LOOK_AT_DISK,
+    "SNAPSHOTS_LOST": "{node} had to delete all snapshots of {volume}: {why} → " + _LOOK_AT_DISK,
     "RESYNC_IMAGE_LOST": "{node} has no whole image until its resync ends: {why}",
     "ROLLBACK_STARTED": "{volume} is being rolled back to {name}. Its present data is kept as "
     "{undo}",
@@ -151,7 +151,7 @@ CODES = {
     ),
     "SNAPSHOT_MISSED": Code(
         event=("warning", "This node could not store a snapshot that its peer has."),
-        remedy="If the message names a lack of room or a disk error, remove that cause. "
+        remedy="If the message names a lack of space or a disk error, remove that cause. "
         f"{_FETCHED}",
     ),
     "SNAPSHOT_RENAMED": Code(
@@ -167,7 +167,10 @@ CODES = {
         remedy=_ROOM_REMEDY,
     ),
     "SNAPSHOT_GIVEN_UP": Code(
-        event=("error", "This node has given up a snapshot, for room or after damage."),
+        event=(
+            "error",
+            "This node had to delete a snapshot, to free space or because it was damaged.",
+        ),
         remedy=f"{_ROOM_REMEDY} {_FETCHED}",
     ),
     "SNAPSHOT_GONE": Code(
@@ -175,7 +178,7 @@ CODES = {
         remedy="Take a new snapshot. A backup may still have the old data.",
     ),
     "SNAPSHOTS_LOST": Code(
-        event=("error", "This node has given up all snapshots and bookmarks of a volume."),
+        event=("error", "This node had to delete all snapshots and bookmarks of a volume."),
         remedy=f"Repair the disk that the message names. {_FETCHED}",
     ),
     "SNAPSHOT_PROGRAM_FAILED": Code(
@@ -214,8 +217,8 @@ CODES = {
         remedy="Check the filesystem, or restore a backup.",
     ),
     "ROLLBACK_UNFINISHED": Code(
-        error="A rollback to a snapshot has begun and has not ended.",
-        event=("error", "A rollback cannot go on, and no client is served."),
+        error="A rollback to a snapshot has started and has not finished.",
+        event=("error", "A rollback cannot continue, and no client is served."),
         remedy="Wait, and see `replctl status VOL`. If this node cannot read the snapshot, switch "
         "to its peer or roll back to another snapshot. If none is left, `replctl snapshot "
         "rollback VOL --abandon` serves the volume with parts of both states, which may damage "

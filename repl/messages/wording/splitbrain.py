@@ -28,8 +28,8 @@ TEMPLATES = {
     "clients": " and {count} clients hold it",
     "loser-is-busy": "another change of {volume} is in progress",
     "being-discarded": "{node} is already being discarded",
-    "raced": "the opposite was ordered on {winner} at the same time, and that order is carried out "
-    f"→ {_SHOW}",
+    "raced": "the opposite was requested on {winner} at the same time, and that request is "
+    f"carried out → {_SHOW}",
     "agreement-forgotten": "{node} does not remember that it agreed to discard its changes "
     f"→ {_KEEP_PEER}",
     "cut-before-choice": "the connection to {peer} broke before the choice was stored → " + _SHOW,
@@ -57,8 +57,8 @@ TEMPLATES = {
 }
 
 _CHOOSE = (
-    "Compare both sides with `replctl splitbrain show VOL`. Demote the node whose changes you give "
-    "up, and run `replctl splitbrain resolve VOL --keep NODE`."
+    "Compare both sides with `replctl splitbrain show VOL`. Demote the node whose changes you "
+    "want to discard, and run `replctl splitbrain resolve VOL --keep NODE`."
 )
 _AWAIT_RESYNC = "Wait for the resync: `replctl wait VOL --for in-sync`."
 

@@ -12,8 +12,8 @@ CODES = {
         remedy="Check the named path, its permissions and its free space.",
     ),
     "UNDO_PARTIAL": Code(
-        error="The undo version is no longer whole.",
-        event=("warning", "An undo version is no longer whole; only its saved blocks remain."),
+        error="The undo version is incomplete.",
+        event=("warning", "An undo version has become incomplete; only its saved blocks remain."),
         remedy="Get the saved blocks with `replctl undo image VOL FILE --partial`.",
     ),
     "UNDO_KEPT": Code(

@@ -16,8 +16,8 @@ TEMPLATES = {
     "no-difference": f"no difference is known → {_VERIFY}",
     "other-run": "another {kind} of {volume} is running "
     f"→ wait for its end, or: {_VERIFY} --stop",
-    "no-digests": "{volume} keeps no digests on {node}, so one replica proves nothing → "
-    + change_setting("{volume}", "digests", True, on="{node}"),
+    "no-digests": "{volume} keeps no digests on {node}, so that replica cannot be checked by "
+    "itself → " + change_setting("{volume}", "digests", True, on="{node}"),
     "knows-no-digests": "{peer} runs a release that knows no self-check "
     "→ upgrade {peer}, or compare both replicas: " + _VERIFY,
     "nothing-to-check": "the replica on {node} is new or incomplete → " + WAIT_IN_SYNC,
@@ -107,15 +107,20 @@ CODES = {
         remedy="`replctl verify VOL --show` names the newest snapshot or backup that has it.",
     ),
     "DIGESTS_DROPPED": Code(
-        event=("warning", "The digest file is unusable, so all digests are taken anew."),
-        remedy="Check the disk under `state_dir`. New digests are taken by themselves.",
+        event=("warning", "The digest file is unusable, so all digests are computed again."),
+        remedy="Check the disk under `state_dir`. The daemon computes new digests by itself.",
     ),
     "DIGESTS_NOT_STORED": Code(
         event=("warning", "New digests cannot be written to `state_dir`."),
-        remedy="Make room in `state_dir`, or check its disk. It is tried again.",
+        remedy="Free some space in `state_dir`, or check its disk. The daemon tries again by "
+        "itself.",
     ),
     "REPAIR_STARTED": Code(
-        event=("warning", "An operator has the blocks that differ overwritten."), remedy=NOTHING
+        event=(
+            "warning",
+            "An operator has started a repair, which overwrites the blocks that differ.",
+        ),
+        remedy=NOTHING,
     ),
     "REPAIR_FINISHED": Code(
         event=("info", "A repair has finished; the text gives the bytes that it copied."),

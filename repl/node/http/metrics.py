@@ -470,7 +470,8 @@ METRICS: Final = (
     ),
     _SNAPSHOTS.metric(
         "repl_snapshots_lost",
-        "1 after this node has given up snapshots, until the next is taken or the worker restarts.",
+        "1 after this node has had to delete snapshots, until the next is taken or the worker "
+        "restarts.",
         lambda snapshots: snapshots["loss"] is not None,
     ),
     _SNAPSHOTS.metric(
@@ -485,7 +486,7 @@ METRICS: Final = (
     ),
     _SNAPSHOTS.metric(
         "repl_snapshots_limit_bytes",
-        "The space at which the oldest is given up.",
+        "The space at which the oldest snapshot is deleted.",
         lambda snapshots: snapshots["limit_bytes"],
     ),
     _SNAPSHOTS.metric(
@@ -506,12 +507,12 @@ METRICS: Final = (
     _BACKUP.metric(
         "repl_backup_proven_age_seconds",
         "Each chunk of the newest backup was stored or read back within this time. Absent while "
-        "that backup is damaged or not proven.",
+        "that backup is damaged or not verified.",
         lambda backup: backup.get("proven_age_s"),
     ),
     _BACKUP.metric(
         "repl_backup_damaged",
-        "1 while a backup of the volume cannot be restored whole.",
+        "1 while a backup of the volume cannot be restored completely.",
         lambda backup: backup.get("damaged") is not None,
     ),
     _BACKUP.metric(

@@ -69,7 +69,7 @@ def test_two_nodes_are_too_few_for_three_replicas():
 def test_the_refusal_names_the_third_node_that_lacks_space():
     cluster = Cluster("abc")
     cluster.change_report("c", capacity_bytes=GIB // 2)
-    assert "c: it has room for 512" in refusal(lambda: cluster.plan("replicas=3")).why
+    assert "c: it has free space for 512" in refusal(lambda: cluster.plan("replicas=3")).why
 
 
 def test_three_nodes_for_two_replicas_get_the_advice_to_ask_for_three():

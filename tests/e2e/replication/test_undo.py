@@ -122,7 +122,7 @@ def test_full_undo_area_is_announced_and_costs_only_the_undo(
     alpha, beta = pair.nodes
     alpha.ctl_ok("resync", "r0", "limit", "4MB/s")
     done = alpha.ctl("splitbrain", "resolve", "r0", "--keep", "alpha", "--confirm", "r0")
-    assert done.returncode == 0 and "NO ROOM" in done.stderr
+    assert done.returncode == 0 and "NOT ENOUGH SPACE" in done.stderr
     pair.wait_in_sync()
     pair.assert_copies_equal()
     (version,) = versions(beta)

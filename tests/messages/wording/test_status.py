@@ -405,7 +405,7 @@ TEXTS = {
     ),
     "a running backup": (
         status(volume(backup=healthy.backup())),
-        "Backup 4 min 10 s old; every 1 h to offsite; proven within 1 d 1 h; "
+        "Backup 4 min 10 s old; every 1 h to offsite; verified within 1 d 1 h; "
         "running on beta, 1 MiB of 1 GiB",
     ),
     "a failed backup": (

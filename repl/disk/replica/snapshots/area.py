@@ -43,7 +43,7 @@ FETCH_SHARE: Final = 0.9
 
 #: After so many blocks of one read have failed, the rest is not tried: each may take seconds.
 UNREADABLE_MAX: Final = 8
-_NO_ROOM: Final = "the filesystem of snapshot_dir has no room beyond the reserve that stays free"
+_NO_ROOM: Final = "the filesystem of snapshot_dir has no free space beyond its reserve"
 
 
 class Image(Protocol):
@@ -514,7 +514,7 @@ class Area:
             changes.mark(snapshot.size_bytes, base.size_bytes - snapshot.size_bytes)
             self._fetch = _Fetch(snapshot.id, *self._new_delta(snapshot.size_bytes), changes)
         fetch = self._fetch
-        no_room = OSError(errno.ENOSPC, "the snapshots have no room for it")
+        no_room = OSError(errno.ENOSPC, "there is not enough snapshot space for it")
         if fetch is None or base is None or fetch.snapshot_id != snapshot.id:
             raise no_room  # a save has taken the room of the fetch, or of its base
         pieces = transfer.decode(job.payload, fetch.delta.block_count)

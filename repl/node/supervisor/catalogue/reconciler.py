@@ -222,7 +222,9 @@ class Reconciler:
                 await file_work.run(stored.save, self._state_dir, new)
             except OSError as error:
                 why = f"{stored.path_of(self._state_dir)} cannot be written: {error.strerror}"
-                self.troubles[_OF_NODE] = Trouble("NODE_LAGS", why, "make room, or check that disk")
+                self.troubles[_OF_NODE] = Trouble(
+                    "NODE_LAGS", why, "free some space, or check that disk"
+                )
                 return False
             self._stored = new
         if catalogue is not self._followed:

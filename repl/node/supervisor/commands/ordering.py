@@ -192,6 +192,6 @@ def result(
     if any(report and "snapshot_dir" in report.pending for _node, report in reports):
         notes.append(
             f"While it is stopped, move the directories {entry.name}@* to the new snapshot_dir, "
-            "or that node gives up its snapshots."
+            "or that node loses its snapshots."
         )
     return progress(lags, is_changed) | {"entry": overview.of_volume(view, entry), "notes": notes}

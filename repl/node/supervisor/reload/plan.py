@@ -106,7 +106,7 @@ def _advice(running: Config, change: Change) -> str:
     restart = restart_advice(running, change.volume)
     if change.key.endswith(".snapshot_dir"):
         move = f"move the directories {change.volume}@* to the new snapshot_dir while it is stopped"
-        return f"{restart}   ({move}, or this node gives up its snapshots)"
+        return f"{restart}   ({move}, or this node loses its snapshots)"
     return restart
 
 

@@ -355,7 +355,7 @@ class Wastebasket:
             for item in (each for each in self._spare() if each.used_bytes.get(device)):
                 if (before := await file_work.run(spare_room.free_bytes, path)) >= free_bytes:
                     break
-                if await self._let_go(item, "KEPT_YIELDED", f"{volume} needs the room"):
+                if await self._let_go(item, "KEPT_YIELDED", f"{volume} needs the space"):
                     await _await_free(path, before + item.used_bytes[device] // 2)
             await self._publish()
 
