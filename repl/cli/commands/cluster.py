@@ -232,7 +232,7 @@ def join(
 @click.option(
     "--zone",
     metavar="ZONE",
-    help="The node's failure domain, such as its rack. No volume gets two replicas there.",
+    help="The node's failure domain, such as its rack. No volume gets all its replicas there.",
 )
 @_directory
 @pass_session

@@ -97,7 +97,7 @@ def list_(session: Session, volume: str) -> None:
     node = found["node"]
     lines = lines or [f"{node} keeps no discarded version of {volume}."]
     room = format_size(found["rooms"][node]["free_bytes"])
-    lines.append(f"Room    {room} more; undo_size is {format_size(found['bytes_max'])}")
+    lines.append(f"Free    {room}; undo_size is {format_size(found['bytes_max'])}")
     if found["versions"]:
         partial = "" if found["versions"][-1]["whole"] else " --partial"
         lines.append(f"Next    replctl undo image {volume} FILE{partial}")
