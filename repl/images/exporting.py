@@ -30,6 +30,11 @@ from repl.system.files import name_new_file, opened, opened_folder
 _OTHER_SUFFIXES: Final = frozenset(
     {"vhd", "vhdx", "qcow", "qed", "ova", "gz", "xz", "zst", "bz2", "zip", "tar"}
 )
+_ADVICE_BY_ERRNO: Final[dict[int | None, str]] = {
+    errno.EEXIST: "choose another name, or remove that file",
+    errno.ENOENT: "create that directory, or name another",
+    errno.EACCES: "name a directory in which this user may write",
+}
 
 
 def format_for(path: Path) -> str:
@@ -62,7 +67,7 @@ class Export:
                 self._convert(found, partial)
             used_bytes = self.path.stat().st_blocks * 512
         except OSError as error:
-            advice = "name a new file in a directory that has free space:  df -h"
+            advice = _ADVICE_BY_ERRNO.get(error.errno, "check that disk and its free space:  df -h")
             raise self._failure(str(error.strerror), advice) from error
         return {
             "volume": self.volume,

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from repl.images.exporting import _new_file, format_for
-from repl.messages.errors import UsageError
+from repl.images.exporting import Export, _new_file, format_for
+from repl.messages.errors import Refused, UsageError
 
 
 @pytest.mark.parametrize(
@@ -55,3 +55,13 @@ def test_only_its_owner_can_read_the_image(tmp_path):
     with _new_file(tmp_path / "a"):
         pass
     assert stat.S_IMODE((tmp_path / "a").stat().st_mode) == 0o600
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"), [("taken", "choose another name"), ("absent/a", "create that directory")]
+)
+def test_the_advice_fits_what_is_wrong_with_the_path(tmp_path, name, advice):
+    (tmp_path / "taken").touch()
+    with pytest.raises(Refused) as raised:
+        Export(None, "db", tmp_path / name, "raw", None).run("")
+    assert advice in raised.value.next_step

@@ -44,7 +44,9 @@ def _service(volume: VolumeStatus) -> Findings:
         what = f"frozen for {waited}: {wait['peer']} did not respond"
         what += ", and there is no permit to continue degraded"
         yield from_worker(volume, CRITICAL, "no-permit", what)
-    is_due = volume["role"] == "primary" and (absent or not volume.get("standby"))
+    is_being_filled = volume.get("is_creating") and is_restoring(volume)
+    has_no_clients = volume.get("standby") or is_being_filled
+    is_due = volume["role"] == "primary" and (absent or not has_no_clients)
     if is_due and not volume["serving"]:
         what = f"primary, but {absent or 'it does not serve'}"
         yield from_worker(volume, CRITICAL, "not-serving", what)

@@ -19,7 +19,7 @@ def _snapshots(volume: VolumeStatus) -> Findings:
         work = "restored" if rollback["restoring"] else "rolled back"
         if rollback["problem"]:
             yield from_problem(CRITICAL, "rollback", rollback["problem"])
-        elif found and not volume.get("standby"):
+        elif found and not (volume.get("standby") or volume.get("is_creating")):
             what = f"being {work}; clients wait"
             yield Finding(CRITICAL, "rollback", what, found.next_step, found.sentence)
     if found:
@@ -38,6 +38,9 @@ def trouble(volume: VolumeStatus) -> Finding | None:
     listing = f"replctl snapshot list {volume['name']}"
     if (rollback := found["rollback"]) is not None and (problem := rollback["problem"]):
         what, step = problem["why"], problem["next"]
+    elif rollback is not None and volume.get("is_creating"):
+        what = "it is being created, and admits no client until it has all its data"
+        step = f"replctl list {volume['name']}"
     elif rollback is not None and not volume.get("standby"):
         what = "a rollback or a restore has not ended"
         step = "wait; if no node is primary, promote one, which finishes it"

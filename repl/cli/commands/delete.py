@@ -77,7 +77,8 @@ def delete(
         preview(session, commands.ClusterDelete, **arguments)
         return
     keep_s = 0
-    if volume and not (purge or former_on):
+    is_unfilled = volume is not None and volume["is_creating"] and volume.get("source")
+    if volume and not (purge or former_on or is_unfilled):
         keep_s = _say_what_is_kept(cluster, volume)
     what = f"the former replica of {name} on {former_on}" if former_on else name
     for copy in cluster.get("deleted", ()):

@@ -163,6 +163,8 @@ class Deletion:
     is_purged: bool = False
     #: It undoes a creation that has failed.
     is_undo: bool = False
+    #: The volume still waited for its data: see `VolumeEntry.is_unfilled`.
+    was_unfilled: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,6 +327,11 @@ class VolumeEntry:
         return source.removeprefix(BACKUP_SOURCE) if source.startswith(BACKUP_SOURCE) else ""
 
     @property
+    def is_unfilled(self) -> bool:
+        """Whether it waits for the data of an image, a snapshot or a backup, and has no other."""
+        return self.creation is not None and self.creation.is_guarded and bool(self.creation.source)
+
+    @property
     def awaited_image(self) -> str:
         """The NODE:PATH of the image for whose data the volume waits, or ""."""
         source = self.creation.source if self.creation else ""
@@ -412,6 +419,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         bool(entry.expendable_snapshots),
         entry.lacks_second,
         bool(entry.creation and entry.creation.store),
+        bool(entry.deletion and entry.deletion.was_unfilled),
     ]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
     return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count

@@ -345,6 +345,29 @@ def to_delete(view: ClusterView, name: str, entry_id: int, *, must_be_unique: bo
     return last
 
 
+def unfinished_copies(view: ClusterView, name: str, snapshot: str = "") -> list[str]:
+    """Return the volumes that still wait for the data of this snapshot, or of any of the volume."""
+    copies = []
+    for each in view.catalogue.live:
+        source = each.creation.source if each.creation else ""
+        source_volume, _, source_snapshot = source.partition("@")
+        if source_volume == name and snapshot in ("", source_snapshot):
+            copies.append(each.name)
+    return copies
+
+
+def require_uncopied(view: ClusterView, name: str, snapshot: str = "") -> None:
+    """Refuse to delete a volume, or one of its snapshots, before a copy of it has finished."""
+    for copy in unfinished_copies(view, name, snapshot):
+        raise Refused(
+            f"Cannot delete {name}@{snapshot}." if snapshot else f"Cannot delete {name}.",
+            f"it is being copied to {copy}, which does not have the data yet",
+            f"wait until that has ended:  replctl list {copy}   Or give the copy up:  "
+            f"replctl delete {copy}",
+            code="SNAPSHOT_IN_USE" if snapshot else "VOLUME_IN_USE",
+        )
+
+
 def require_purgeable(view: ClusterView, volume: VolumeEntry) -> None:
     """Refuse to purge a live volume by its id, which its former replicas in a listing share."""
     if not (volume.is_deleted or volume.id in view.catalogue.strays):
@@ -379,7 +402,7 @@ def tombstone(volume: VolumeEntry, deletion: Deletion) -> VolumeEntry:
     return replace(
         volume,
         is_deleted=True,
-        deletion=deletion,
+        deletion=replace(deletion, was_unfilled=volume.is_unfilled),
         settings={},
         creation=None,
         retired=tuple(replace(each, generations=()) for each in volume.retired),

@@ -128,11 +128,7 @@ def _require_upgraded(view: ClusterView, volume: VolumeEntry) -> None:
 def _require_settled(view: ClusterView, volume: VolumeEntry) -> None:
     """Refuse a volume on which an earlier request still works."""
     name = volume.name
-    copies = [
-        each.name
-        for each in view.catalogue.live
-        if each.creation is not None and each.creation.source.startswith(f"{name}@")
-    ]
+    copies = orders.unfinished_copies(view, name)
     if volume.creation is not None or volume.revival is not None or volume.lacks_second:
         why = "it is being created, restored or undeleted"
     elif volume.move is not None or volume.relocation is not None:

@@ -551,6 +551,8 @@ class Supervisor:
     def _worker(self, name: str) -> WorkerProcess:
         worker = self.workers.get(name)
         if worker is None:
+            if self._member is not None:
+                self._member.require_volume(name)
             raise NoSuchThing(
                 f"there is no volume {name} on {self._config.node.name}",
                 f"its configuration has: {', '.join(self.workers) or 'no volume'}",

@@ -179,6 +179,31 @@ def test_a_running_import_is_neither_used_nor_replaced(nodes, large_image, tmp_p
 
 
 @pytest.mark.slow
+def test_a_running_import_is_not_critical(nodes, large_image):
+    with half_imported(nodes, large_image):
+        health = primary_of_import(nodes).volume("vm")["health"]
+    assert health["level"] == "degraded", health
+
+
+@pytest.mark.slow
+def test_an_unfinished_import_cannot_be_undeleted(nodes, large_image):
+    with half_imported(nodes, large_image):
+        said = nodes["gamma"].ctl("delete", "vm", "--confirm=vm", deadline_s=DEADLINE_S)
+    assert said.returncode == 0 and "undelete" not in said.stdout + said.stderr
+    assert code_of(nodes["gamma"], "undelete", "vm") == "NOT_KEPT"
+    volume_id = kept_by(nodes["gamma"], "vm")[0]["id"]
+    ctl(nodes["gamma"], "delete", "vm", "--purge", f"--id={volume_id}", "--confirm=vm")
+
+
+@pytest.mark.slow
+def test_an_export_of_a_former_name_tells_the_present_one(nodes, tmp_path):
+    import_data(nodes, tmp_path)
+    ctl(nodes["gamma"], "rename", "vm", "web")
+    error = error_of(nodes["gamma"], "export", "vm", str(tmp_path / "out"))
+    assert (error["code"], error["why"]) == ("NO_SUCH_VOLUME", "it was renamed to web")
+
+
+@pytest.mark.slow
 def test_ctrl_c_removes_the_unfinished_volume(nodes, large_image):
     with half_imported(nodes, large_image) as process:
         process.send_signal(signal.SIGINT)
@@ -358,6 +383,21 @@ def test_a_refused_clone_leaves_no_snapshot(nodes, tmp_path):
     assert error_of(nodes["gamma"], "clone", "vm", "vm")["code"] == "VOLUME_EXISTS"
     assert error_of(nodes["gamma"], "clone", "vm", "new", "a=b")["code"] == "USAGE"
     assert snapshots_of(nodes, "vm") == []
+
+
+@pytest.mark.slow
+def test_the_source_of_an_unfinished_clone_cannot_be_deleted(nodes, tmp_path):
+    alpha, _beta, gamma = nodes
+    import_data(nodes, tmp_path)
+    ctl(alpha, "snapshot", "create", "vm", "then")
+    gamma.kill()  # it still counts as up, so the clone waits for it
+    ctl(alpha, "clone", "vm@then", "new", "--nodes=alpha,gamma", "--background")
+    assert code_of(alpha, "delete", "vm", "--purge", "--confirm=vm") == "VOLUME_IN_USE"
+    assert code_of(alpha, "snapshot", "delete", "vm", "then") == "SNAPSHOT_IN_USE"
+    gamma.start()
+    wait_healthy(alpha, "new")
+    ctl(alpha, "delete", "vm", "--purge", "--confirm=vm")
+    assert served(nodes, "new") == DATA
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ from repl.cluster.catalogue import (
     degraded,
     forgetting,
     handovers,
+    orders,
     rebuilding,
     recovery,
     redundancy,
@@ -253,6 +254,12 @@ class Member:
             return not (report and report.is_serving), node not in entry.nodes or report is None
 
         return tuple(sorted((r.node for r in entry.placed if r.node != self.node), key=rank))
+
+    def require_volume(self, name: str) -> None:
+        """Raise NoSuchThing if etcd has lately shown that no node has a volume of this name."""
+        view = self.copy.view()
+        if self.copy.is_fresh and not orders.in_files(view, name):
+            orders.find(view, name)
 
     def is_newcomer(self, name: str) -> bool:
         """Return whether a move is bringing this volume here."""

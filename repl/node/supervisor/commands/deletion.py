@@ -49,6 +49,8 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
     # A node that passes a deletion on to the primary has made this check, and always adds the id.
     if is_final and entry_id and not (command.is_live or command.here):
         orders.require_purgeable(view, entry)
+    if not command.only_wait:
+        _require_uncopied(view, entry)
     if command.dry_run:
         if not (entry.is_deleted or command.despite_use):
             await _await_unused(member, entry)
@@ -75,6 +77,13 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
     is_last_reply = all(map(ordering.is_stuck, lags))
     notes = await member.deletion_marker.notes_on(entry) if is_last_reply else []
     return ordering.progress(lags, is_changed) | {"id": f"{entry.id:016x}", "notes": notes}
+
+
+def _require_uncopied(view: ClusterView, entry: VolumeEntry) -> None:
+    """Refuse the source of an unfinished copy. A deleted or stray namesake of it may go."""
+    named = view.catalogue.named(entry.name)
+    if named is not None and named.id == entry.id:
+        orders.require_uncopied(view, entry.name)
 
 
 async def _await_unused(
@@ -141,6 +150,7 @@ async def _commit(
                 what = f"{entry.name} is not deleted."
                 why = f"it was renamed to {current.name} meanwhile"
                 raise Refused(what, why, f"replctl list {current.name}", code="VOLUME_BUSY")
+            _require_uncopied(view, current)
             return orders.tombstone(current, deletion)
 
         return await ordering.change(member, deleted)

@@ -1,4 +1,7 @@
-"""The steps of an import that follow `create` with an image. Their caller writes the data."""
+"""The steps of an import that follow `create` with an image, and the guard of a clone's source.
+
+The caller of an import writes the data.
+"""
 
 from __future__ import annotations
 
@@ -142,3 +145,13 @@ async def abandon(call: Call, command: commands.ImageAbandon) -> JsonObject:
         lambda view: effects.of_deletion(view, view.catalogue.current(entry)),
     )
     return ordering.progress(lags, True)
+
+
+@handles(SnapshotDelete)
+async def delete_snapshot(call: Call, command: SnapshotDelete) -> JsonObject:
+    """Keep a snapshot for a copy that has yet to open it. The worker knows only of readers."""
+    member = call.member
+    if member and orders.unfinished_copies(member.copy.view(), call.name, command.name):
+        await member.try_refresh(with_reports=False)  # the copy may have just finished
+        orders.require_uncopied(member.copy.view(), call.name, command.name)
+    return await call.forward(command)

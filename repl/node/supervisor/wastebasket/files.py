@@ -169,6 +169,9 @@ def put_away(state_dir: str, node: str, held: VolumeEntry, entry: VolumeEntry) -
         worth = worth_of(whole_generations(record, boot_id()), final, is_retired=not is_member)
         if is_superseded and worth is Worth.OLDER:  # it may well be newer than the backup
             worth = Worth.UNKNOWN
+        # Either entry alone may be from before the end of the creation.
+        if is_member and held.is_unfilled and entry.deletion and entry.deletion.was_unfilled:
+            worth = Worth.INCOMPLETE
         size_bytes, counter = record.size_bytes, record.lineage[0].counter if record.lineage else 0
     kept = Kept(
         replica.id,

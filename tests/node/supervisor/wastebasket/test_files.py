@@ -9,7 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from repl.cluster.catalogue.entries import Deletion, PlacedReplica, Retired, Revival, VolumeEntry
+from repl.cluster.catalogue import orders
+from repl.cluster.catalogue.entries import (
+    BACKUP_SOURCE,
+    IMAGE_SOURCE,
+    Creation,
+    Deletion,
+    PlacedReplica,
+    Retired,
+    Revival,
+    VolumeEntry,
+)
 from repl.cluster.catalogue.wastebasket import HealthProof, PurgeOrder, Worth
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit
@@ -150,6 +160,30 @@ def test_each_new_name_is_durable_before_the_next_step(tmp_path, monkeypatch):
 def test_only_a_whole_replica_of_the_final_generation_is_current(tmp_path, changes, worth):
     (site := Site(tmp_path, **changes)).put_away()
     assert [each.kept.worth for each in files.read_all(site.state_dir, {}).values()] == [worth]
+
+
+def worth_after_deletion(site, entry):
+    tombstone = orders.tombstone(entry, Deletion(generation=GENERATION_ID))
+    files.put_away(site.state_dir, "alpha", site.held, tombstone)
+    (item,) = files.read_all(site.state_dir, {}).values()
+    return item.kept.worth
+
+
+@pytest.mark.parametrize("source", [f"{IMAGE_SOURCE}alpha:/a.raw", "old@then", f"{BACKUP_SOURCE}1"])
+def test_a_volume_that_is_deleted_before_it_has_its_data_is_incomplete(tmp_path, source):
+    site = Site(tmp_path)
+    site.held = replace(site.held, creation=Creation(source=source, is_guarded=True))
+    assert worth_after_deletion(site, site.held) is Worth.INCOMPLETE
+
+
+@pytest.mark.parametrize("outdated", ["node", "etcd"])
+def test_an_entry_that_has_missed_the_end_of_a_copy_devalues_no_replica(tmp_path, outdated):
+    site = Site(tmp_path)
+    finished = site.held
+    unfinished = replace(finished, creation=Creation(source="old@then", is_guarded=True))
+    site.held = unfinished if outdated == "node" else finished
+    deleted = finished if outdated == "node" else unfinished
+    assert worth_after_deletion(site, deleted) is Worth.CURRENT
 
 
 @pytest.mark.parametrize(
