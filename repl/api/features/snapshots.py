@@ -51,7 +51,7 @@ def trouble(volume: VolumeStatus) -> Finding | None:
         what, step = loss["why"], loss["next"]
     elif found["low"]:
         used, limit = map(units.format_size, (found["used_bytes"], found["limit_bytes"]))
-        what = f"its snapshots take {used} of {limit}, and at the limit the oldest is given up"
+        what = f"its snapshots take {used} of {limit}, and at the limit the oldest is deleted"
         step = f"delete snapshots, free space in snapshot_dir, or raise snapshot_size:  {listing}"
     elif missing := found.get("missing"):
         return _keeps_lacking(volume, missing[0])

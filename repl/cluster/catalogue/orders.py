@@ -231,7 +231,7 @@ def _with_source(view: ClusterView, order: NewVolume, volume: VolumeEntry) -> li
     holders = " or ".join(order.source_nodes)
     raise Refused(
         f"Cannot create {order.name}.",
-        f"one replica needs room on {holders}, where {order.creation.source} is",
+        f"one replica needs free space on {holders}, where {order.creation.source} is",
         "create it there; it can move afterwards:  replctl list",
         code="NO_PLACE",
     )
