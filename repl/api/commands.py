@@ -407,7 +407,7 @@ class SnapshotList(
     """
 
 
-class SnapshotDelete(Command, verb="snapshot-delete", timeout_s=20):
+class SnapshotDelete(Command, verb="snapshot-delete", timeout_s=20, runs_in=BOTH):
     """Delete a snapshot on both nodes."""
 
     name: SnapshotName = ""
