@@ -12,11 +12,11 @@ from repl.api.commands import (
     SnapshotDelete,
     SnapshotList,
 )
+from repl.api.progress_file import ProgressFile
 from repl.api.standby import COPY_ID
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage, Unreadable
 from repl.backup.apply import Target, Writer
-from repl.backup.progress_file import ProgressFile
 from repl.messages.errors import Refused
 from repl.system.images import filled
 

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from repl.backup.progress_file import ProgressFile
+from repl.api.progress_file import ProgressFile
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import cluster_of, code_of, ctl, listed, wait_all_up, wait_listed

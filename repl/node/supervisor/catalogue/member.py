@@ -17,9 +17,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from repl.api.progress_file import ProgressFile
 from repl.api.schema import MemberStatus, ReplicaChange, VolumeStatus, VoterStatus, conform
 from repl.api.status import problem_code
-from repl.backup.progress_file import ProgressFile
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import (
     degraded,
