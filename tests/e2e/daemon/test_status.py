@@ -64,8 +64,8 @@ def test_group_reads_and_changes_nothing(pair: Pair) -> None:
     outlasting = """
 connection = client._open(30)
 print(flush=True); sys.stdin.readline()
-connection.request("POST", "/v1/volumes/r0/stop")
-print(connection.getresponse().status, code_of(client.status))
+status = connection.request("POST", "/v1/volumes/r0/stop")
+print(status, code_of(client.status))
 """
     program = AS_USER.format(user=USER, group=READERS) + outlasting
     command = [sys.executable, "-c", program, str(alpha.control)]
