@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from repl.api import copies, explanations, headline, health, progress, usage_view
+from repl.api.cluster_view import VOLUME_HEADS
 from repl.api.commands import JsonObject
 from repl.api.features import replication
 from repl.api.finding import Finding, Level
@@ -22,17 +23,6 @@ from repl.node.http.web.tables import row, table
 from repl.node.http.web.texts import presentable, services_of
 from repl.node.http.web.volume import card_of
 
-#: Each is also a head of the cluster's table, whose rows these replace while etcd is away.
-_VOLUME_HEADS: Final = (
-    "VOLUME",
-    "HEALTH",
-    "SIZE",
-    "USED",
-    "SNAPSHOTS",
-    "PRIMARY",
-    "REPLICAS",
-    "STATE",
-)
 _EVENT_KEYS: Final = ("time_s", "severity", "code", "volume", "text")
 
 
@@ -68,7 +58,8 @@ def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
             card_of(node["node"], volume, explained.own.get(volume["name"], []))
             for volume in volumes
         ],
-        "table": table(_VOLUME_HEADS, (_row(node["node"], *each) for each in judged)),
+        # These rows replace those of the cluster's table while etcd is away.
+        "table": table(VOLUME_HEADS, (_row(node["node"], *each) for each in judged)),
         "findings": [_finding(each) for each in findings],
     }
     return presentable(view, services_of(volumes)) | events_of(events)
