@@ -49,6 +49,8 @@ class UvLoop(uvloop.Loop):
     ) -> None:
         self._add(self._write_watches, super().add_writer, fd, callback, args)
 
+    # uvloop's type stubs say that these two return None. They return a bool, as asyncio's do.
+
     def remove_reader(self, fd: Any) -> bool:  # type: ignore[override]
         self._read_watches.pop(_number_of(fd), None)
         return bool(super().remove_reader(fd))
