@@ -169,7 +169,7 @@ def headline_rows() -> Iterator[Row]:
         if row.stage is Stage.DISK and "write" in row.workload.pattern:
             more.append("repl-tls")
         if row.workload.pattern == "randread":
-            more.append("repl-fuse")
+            more += ["repl-fuse", "limit-fuse"]
         # The disk stalls in some turns of a stream, so such a sample needs more of them.
         least_s = 1 if row.key == "disk-write-1m" else row.runtime_s_min
         yield replace(row, contenders=(*row.contenders, *more), runtime_s_min=least_s)

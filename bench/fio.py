@@ -133,7 +133,7 @@ def target_options(uri: str) -> tuple[str, ...]:
 def fill_arguments(uri: str, size_bytes: int) -> list[str]:
     """Return the arguments that write the whole volume once."""
     return [
-        *("fio", "--name=fill", "--ioengine=nbd", f"--uri={uri}", "--rw=write", "--bs=1m"),
+        *("fio", "--name=fill", *target_options(uri), "--rw=write", "--bs=1m"),
         *("--iodepth=4", f"--size={size_bytes}", "--output-format=json"),
     ]
 
@@ -141,7 +141,7 @@ def fill_arguments(uri: str, size_bytes: int) -> list[str]:
 def verify_arguments(uri: str, size_bytes: int) -> list[str]:
     """Return the arguments that write blocks with checksums, then read them back."""
     return [
-        *("fio", "--name=verify", "--ioengine=nbd", f"--uri={uri}", "--rw=randwrite"),
+        *("fio", "--name=verify", *target_options(uri), "--rw=randwrite"),
         *("--bsrange=4k-256k", "--blockalign=4k", "--iodepth=16", f"--size={size_bytes}"),
         *("--verify=crc32c", "--do_verify=1", "--verify_fatal=1", "--verify_state_save=0"),
         "--output-format=json",

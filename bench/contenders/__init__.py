@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bench.contender import Contender
 from bench.contenders.limit import COSTS, COSTS_WITH_CORE, Limit
+from bench.contenders.limit_fuse import LimitThroughFuse
 from bench.contenders.ours import NO_LANE, WRITEBACK, NbdServer, Repl, ThroughFuse, Tls
 from bench.contenders.plain import Nbdkit, QemuNbd
 from bench.contenders.qemu import QemuPair
@@ -29,6 +30,12 @@ CONTENDERS: dict[str, Contender] = {
         ),
         Limit("limit", "C baseline, two copies", replicated=True),
         Limit("limit-rules", "C baseline with all our rules' costs", replicated=True, costs=COSTS),
+        LimitThroughFuse(
+            "limit-fuse",
+            "C baseline with our rules' costs, through the driver fuse",
+            replicated=True,
+            costs=COSTS,
+        ),
         Limit(
             "limit-core",
             "C baseline with our rules' costs and our core's turns",
