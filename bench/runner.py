@@ -154,6 +154,8 @@ class Runner:
                 self._fill_together(up, repetition)
             if self._suite.rounds:
                 machine.await_idle_disk(self._folder)
+            if is_together and any(row.workload.pattern == "randwrite" for row in rows):
+                self._scatter_writes(up, repetition)
             for number, row in enumerate(rows):
                 if self._suite.rounds:
                     self._take_rounds(row, up, repetition)
@@ -174,6 +176,18 @@ class Runner:
 
         with ThreadPoolExecutor(len(up) or 1) as pool:
             list(pool.map(fill, list(up)))
+
+    def _scatter_writes(self, up: dict[str, Served], repetition: int) -> None:
+        """Let each of our volumes take random writes alone, until its write intents are wide.
+
+        Under a steady load no intent cools, whatever its width. But a contender is idle between
+        its turns. Single extents would cool then, and each turn would pay for marking them again.
+        """
+        load = fio.Workload("randwrite", block_bytes=4096, depth=1, ramp_ms=0)
+        for key, served in up.items():
+            if served.nodes:
+                with self._noting(key, "warming up", repetition):
+                    fio.run(fio.arguments(load, served.uri, self._sizes[Stage.DISK], WARM_UP_S))
 
     def start(
         self,
