@@ -1,6 +1,7 @@
 """`systemctl` and `ssh` for machines made of namespaces, which have neither systemd nor sshd.
 
     stand_ins.py systemctl VERB [--now] UNIT...   runs the installed units' own Exec lines
+    stand_ins.py systemctl show OPTION... UNIT... prints --property=NAME,... of units or patterns
     stand_ins.py ssh ADDRESS WORD...              runs a command on the machine with that address
     stand_ins.py init ADDRESS                     starts the enabled units, then serves `ssh`
 
@@ -10,6 +11,7 @@ this file's copy.
 
 import contextlib
 import fcntl
+import fnmatch
 import os
 import re
 import shlex
@@ -142,19 +144,45 @@ def stop(unit):
     (STATE / unit).unlink()
 
 
-def show(unit, name):
-    if name == "LoadState":
-        return "loaded" if files_of(unit) else "not-found"
-    assert name.startswith("ActiveState,"), name
+def properties_of(unit):
+    """Return the few properties that are imitated."""
+    files = files_of(unit)
     state = "active" if main_pid(unit) else "failed" if (STATE / unit).exists() else "inactive"
-    return f"ActiveState={state}"
+    return {
+        "Id": unit,
+        "LoadState": "loaded" if files else "not-found",
+        "ActiveState": state,
+        "FragmentPath": str(files[0]) if files else "",
+        "DropInPaths": " ".join(map(str, files[1:])),
+    }
+
+
+def matching(pattern):
+    """Return the units that a name stands for. A pattern matches the started and failed ones."""
+    if "*" not in pattern:
+        return [pattern]
+    return fnmatch.filter(sorted(path.name for path in STATE.glob("*.service")), pattern)
+
+
+def show(patterns, options):
+    """Print one paragraph for each unit. As systemctl does, leave out an unknown property."""
+    (wanted,) = (each for each in options if each.startswith("--property="))
+    names = wanted.removeprefix("--property=").split(",")
+    form = "{value}\n" if "--value" in options else "{name}={value}\n"
+    paragraphs = []
+    for pattern in patterns:
+        for unit in matching(pattern):
+            known = properties_of(unit)
+            lines = [form.format(name=name, value=known[name]) for name in names if name in known]
+            paragraphs.append("".join(lines))
+    print("\n".join(paragraphs), end="")
 
 
 def systemctl(*arguments):
     verb, *names = (word for word in arguments if not word.startswith("--"))
     units = [name.removesuffix(".service") + ".service" for name in names]
     if verb == "show":
-        print(show(*units, arguments[1].removeprefix("--property=")))
+        show(units, arguments)
         return
     if verb == "is-system-running":
         print("running")
