@@ -214,7 +214,7 @@ def targets_command(full: Path, scale: Path) -> None:
 @main.command("publish")
 @click.argument("path", metavar="[RESULTS]", type=Path, default=options.results_path("quick"))
 def publish_command(path: Path) -> None:
-    """Put the table of `make bench-quick` into docs/performance.md, its plot and the README."""
+    """Put the results of `make bench-quick` into the manual, the README and bench/targets.md."""
     try:
         publish.publish(results.load(path), ROOT)
     except (publish.Doubtful, plot.NoMatplotlib) as refused:

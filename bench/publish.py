@@ -1,8 +1,12 @@
-"""Publish a run: the table in `docs/performance.md`, its plot, and the table in the README."""
+"""Publish a run: the results for users, with their chart, and the table of the project's targets.
+
+The results go to `docs/performance.md` and the README. Only `bench/targets.md` shows the targets.
+"""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 from bench import plot, report, targets
@@ -10,18 +14,35 @@ from bench.cells import DISK_LOADS
 from bench.contenders.ours import NO_COMMIT
 from bench.markdown import table
 from bench.results import Run
+from bench.summary import Spread
+from bench.targets import Over
 
-#: All are relative to the repository's root.
-PAGE, PLOT, README = "docs/performance.md", "bench/figures/speed.svg", "README.md"
-#: The marks around the generated part of `PAGE`.
-BEGIN, END = "<!-- measured: begin -->", "<!-- measured: end -->"
+# All four are relative to the repository's root.
+PAGE = "docs/performance.md"
+TARGETS_PAGE = "bench/targets.md"
+CHART = "bench/figures/speed.svg"
+README = "README.md"
+
+#: The marks around the generated part of `PAGE` and of `TARGETS_PAGE`.
+BEGIN = "<!-- measured: begin -->"
+END = "<!-- measured: end -->"
 _BETWEEN = re.compile(f"{re.escape(BEGIN)}\n.*{re.escape(END)}\n", re.DOTALL)
+
 #: The first column's head in the README's table, by which the table is found.
 README_TITLE = "Workload, with two replicas and TLS"
 README_HEAD = f"{README_TITLE} | Speed | ÷ the C baseline | ÷ QEMU"
 _README_TABLE = re.compile(rf"\| {re.escape(README_TITLE)} \|.*\n(\|.*\n)*")
-#: The README shows the writes with TLS, because its installation turns TLS on. No read crosses it.
-README_ROWS = ("disk-write-4k-1", "disk-write-4k-32", "disk-flush", "disk-write-1m")
+
+#: Only writes are measured with TLS, because no read crosses the link between the nodes.
+WRITE_ROWS = ("disk-write-4k-1", "disk-write-4k-32", "disk-flush", "disk-write-1m")
+READ_ROWS = ("disk-read-4k-1", "disk-read-4k-32", "disk-read-1m")
+
+#: The contenders in the chart, with their labels.
+CHARTED = {
+    "repl": "repl without TLS",
+    "repl-tls": "repl with TLS (affects only writes)",
+    "mirror-unix": "QEMU's mirror, without TLS",
+}
 
 
 class Doubtful(Exception):
@@ -29,50 +50,158 @@ class Doubtful(Exception):
 
 
 def publish(run: Run, root: Path) -> None:
-    """Write `PAGE`, `PLOT` and `README` under `root`. Raises Doubtful or plot.NoMatplotlib."""
-    found = [answer for answer in targets.answers(run) if answer.target in targets.HEADLINE]
-    answered = [answer.target for answer in found]
+    """Write both pages, the chart and the README under `root`.
+
+    Raises Doubtful or plot.NoMatplotlib, and then changes nothing.
+    """
+    if doubts := _doubts(run):
+        raise Doubtful("\n".join(doubts))
+    texts = {
+        PAGE: _with_section(root, PAGE, _results(run)),
+        TARGETS_PAGE: _with_section(root, TARGETS_PAGE, [_setting(run), "", *targets.shown(run)]),
+        README: _with_readme_table(root, run),
+    }
+    plot.draw_comparison(_charted(run), list(CHARTED.values()), root / CHART)
+    for name, text in texts.items():
+        (root / name).write_text(text)
+
+
+def _doubts(run: Run) -> list[str]:
+    """Return the reasons not to publish the run."""
     doubts = [*report.differences(run), *run.doubts]
-    doubts += [f"not measured: {t.workload}" for t in targets.HEADLINE if t not in answered]
+    answered = [answer.target for answer in targets.answers(run)]
+    for target in targets.HEADLINE:
+        if target not in answered:
+            doubts.append(f"not measured: {target.workload}")
+    for row in WRITE_ROWS:
+        if run.cell(row, "repl-tls") is None:
+            doubts.append(f"not measured with TLS: {row}")
+    for row in DISK_LOADS:
+        if run.cell(row, "mirror-unix") is None:
+            doubts.append(f"not measured with QEMU: {row}")
     if not targets.twin_ratios(run):
         doubts.append("not measured: two identical contenders")
     if run.commit.endswith("+") or run.commit == NO_COMMIT:
         doubts.append(f"measured with files that are in no commit: {run.commit}")
-    machine = run.machine
-    setting = (
-        f"The suite `{run.suite}` measured this at commit {run.commit}, with {run.repetitions} "
-        f"rounds of {run.runtime_s:g} s a sample, on {machine.cpus} × {machine.cpu_model}, "
-        f"Linux {machine.kernel} and {machine.filesystem}. "
-        f"Other work used {machine.busy_cpus} processors when it began."
-    )
-    section = "\n".join((BEGIN, "", setting, "", *targets.shown(run), "", END, ""))
-    text, count = _BETWEEN.subn(lambda _: section, (root / PAGE).read_text())
+    return doubts
+
+
+def _with_section(root: Path, page: str, lines: list[str]) -> str:
+    """Return the text of a page with these lines between its marks. Raises Doubtful."""
+    section = "\n".join((BEGIN, "", *lines, "", END, ""))
+    text, count = _BETWEEN.subn(lambda _: section, (root / page).read_text())
     if count != 1:
-        doubts.append(f"{PAGE} needs {BEGIN} and {END} once each")
+        raise Doubtful(f"{page} needs {BEGIN} and {END} once each")
+    return text
+
+
+def _with_readme_table(root: Path, run: Run) -> str:
+    """Return the README's text with a new table. Raises Doubtful.
+
+    It shows the figures with TLS, because the README's installation turns TLS on.
+    """
     lines = []
-    for row in README_ROWS:
-        if line := _readme_line(row, run):
-            lines.append(line)
-        else:
-            doubts.append(f"not measured with TLS: {row}")
-    short = "\n".join([*table(lines, README_HEAD), ""])
-    readme, count = _README_TABLE.subn(lambda _: short, (root / README).read_text())
+    for row in WRITE_ROWS:
+        over_baseline = _over(row, "repl-tls", "limit")
+        of_baseline = _ratio(over_baseline, run).median
+        of_qemu = _ratio(_over(row, "repl-tls", "mirror-unix"), run).median
+        speed = over_baseline.own_speed(run)
+        lines.append([_title(row), speed, f"{of_baseline:.2f}", f"{of_qemu:.2f}"])
+    new_table = "\n".join([*table(lines, README_HEAD), ""])
+    text, count = _README_TABLE.subn(lambda _: new_table, (root / README).read_text())
     if count != 1:
-        doubts.append(f"{README} needs one table whose head begins with {README_TITLE}")
-    if doubts:
-        raise Doubtful("\n".join(doubts))
-    plot.draw(found, root / PLOT)
-    (root / PAGE).write_text(text)
-    (root / README).write_text(readme)
+        raise Doubtful(f"{README} needs one table whose head begins with {README_TITLE}")
+    return text
 
 
-def _readme_line(row: str, run: Run) -> list[str] | None:
-    """Return a row's speed with TLS and its two ratios; None if one was not measured."""
-    over_baseline = targets.Over((row, "repl-tls"), (row, "limit"))
-    of_baseline = over_baseline.of(run)
-    of_qemu = targets.Over((row, "repl-tls"), (row, "mirror-unix")).of(run)
-    if of_baseline is None or of_qemu is None:
-        return None
+def _setting(run: Run) -> str:
+    """Return a paragraph that says what was measured, and on which machine."""
+    machine = run.machine
+    return (
+        f"`make bench-{run.suite}` measured commit {run.commit} in {run.repetitions} rounds, "
+        f"on {machine.cpus} × {machine.cpu_model}, with Linux {machine.kernel} and "
+        f"{machine.filesystem}. Other programs used {machine.busy_cpus} processors when it began."
+    )
+
+
+def _results(run: Run) -> list[str]:
+    """Return the generated part of the users' page."""
+    return [
+        _setting(run),
+        "",
+        *_compared(run, "With TLS", "repl-tls", WRITE_ROWS),
+        "",
+        *_compared(run, "Without TLS", "repl", (*WRITE_ROWS, *READ_ROWS)),
+        "",
+        *_through_a_device(run),
+        "",
+        _uncertainty(run),
+    ]
+
+
+def _compared(run: Run, title: str, contender: str, rows: Iterable[str]) -> list[str]:
+    """Return a table of a contender's speeds, and of its ratios to the two other programs."""
+    lines = []
+    for row in rows:
+        over_baseline = _over(row, contender, "limit")
+        over_qemu = _over(row, contender, "mirror-unix")
+        speed = over_baseline.own_speed(run)
+        lines.append([_title(row), speed, _cell(over_baseline, run), _cell(over_qemu, run)])
+    return table(lines, f"{title} | Speed | ÷ the C baseline | ÷ QEMU")
+
+
+def _through_a_device(run: Run) -> list[str]:
+    """Return the table of the loads that use a block device instead of an NBD connection."""
+    loads = [
+        (_title(row), _over(row, "repl-fuse", "repl"), "repl over NBD")
+        for row in ("disk-read-4k-1", "disk-read-4k-32")
+    ]
+    pgbench = _over("pgbench", "repl", "bare")
+    loads.append(("PostgreSQL's pgbench", pgbench, "an unreplicated filesystem"))
+    lines = [[title, over.own_speed(run), other, _cell(over, run)] for title, over, other in loads]
+    return table(lines, "On a FUSE device, without TLS | Speed | Compared with | Ratio")
+
+
+def _uncertainty(run: Run) -> str:
+    """Return a paragraph that gives the error of the method, from the two identical contenders."""
+    error = max(abs(ratio - 1) for ratio in targets.twin_ratios(run).values())
+    return (
+        "The run also measured a second, identical installation of repl. The medians of the two "
+        f"differed by up to {error * 100:.0f} %, so a smaller difference may be noise."
+    )
+
+
+def _charted(run: Run) -> dict[str, dict[str, Spread]]:
+    """Return each charted contender's ratio to the C baseline, by workload and then by label."""
+    ratios: dict[str, dict[str, Spread]] = {}
+    for row in (*WRITE_ROWS, *READ_ROWS):
+        ratios[_title(row)] = {}
+        for contender, label in CHARTED.items():
+            if ratio := _over(row, contender, "limit").of(run):
+                ratios[_title(row)][label] = ratio
+    return ratios
+
+
+def _title(row: str) -> str:
     title, _ = DISK_LOADS[row]
-    speed = over_baseline.own_speed(run)
-    return [title, speed, f"{of_baseline.median:.2f}", f"{of_qemu.median:.2f}"]
+    return title
+
+
+def _over(row: str, ours: str, theirs: str) -> Over:
+    return Over((row, ours), (row, theirs))
+
+
+def _ratio(over: Over, run: Run) -> Spread:
+    """Return a ratio that must have been measured. Raises Doubtful."""
+    ratio = over.of(run)
+    if ratio is None:
+        raise Doubtful(f"not measured in the same rounds: {over.ours} and {over.theirs}")
+    return ratio
+
+
+def _cell(over: Over, run: Run) -> str:
+    """Return a ratio with its range, as a table shows it."""
+    ratio = _ratio(over, run)
+    if over.measures_fio(run):
+        return f"{ratio}, limited by fio"
+    return str(ratio)
