@@ -60,8 +60,9 @@ groups:
           summary: "The services of {{ $labels.volume }} fail, or would fail after a switch"
           next: "replctl status {{ $labels.volume }}"
 
+      # The latency on a secondary that forwards includes the wait for an I/O limit on the primary.
       - alert: ReplWritesSlow
-        expr: histogram_quantile(0.99, rate(repl_volume_request_duration_seconds_bucket{op="write"}[5m])) > 1
+        expr: histogram_quantile(0.99, rate(repl_volume_request_duration_seconds_bucket{op="write"}[5m])) > 1 unless ignoring (op) (repl_volume_serving == 0 and on (job, cluster, volume) rate(repl_volume_limit_wait_seconds_total[5m]) > 0)
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -262,6 +262,40 @@ def test_primary_is_looked_for_in_the_whole_pair_whatever_labels_its_nodes_have(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("slow_node", "limited_cluster", "fires"),
+    [
+        pytest.param("beta", "a", False, id="forwarded writes wait for a limit"),
+        pytest.param("beta", "b", True, id="forwarded writes are slow for another reason"),
+        pytest.param("alpha", "a", True, id="the primary is slow beside its limit"),
+    ],
+)
+def test_only_the_wait_for_a_limit_excuses_slow_writes(tmp_path, slow_node, limited_cluster, fires):
+    """alpha is the primary of cluster a, and beta forwards to it. Cluster b has an r0 too."""
+
+    def series(name, cluster, node, values, more=""):
+        labels = f'job="repl",volume="r0",cluster="{cluster}",instance="{node}"{more}'
+        return {"series": f"repl_volume_{name}{{{labels}}}", "values": f"{values}x{MINUTES}"}
+
+    inputs = []
+    for cluster, node, serving in (("a", "alpha", 1), ("a", "beta", 0), ("b", "gamma", 1)):
+        waits = "0+60" if serving and cluster == limited_cluster else "7"
+        inputs.append(series("serving", cluster, node, serving))
+        inputs.append(series("limit_wait_seconds_total", cluster, node, waits))
+    for bound, counts in (("1.0", "0"), ("2.5", "0+30"), ("+Inf", "0+30")):
+        bucket = f',op="write",le="{bound}"'
+        inputs.append(series("request_duration_seconds_bucket", "a", slow_node, counts, bucket))
+    query = {
+        "expr": 'count(ALERTS{alertname="ReplWritesSlow",alertstate="firing"})',
+        "eval_time": f"{MINUTES}m",
+        "exp_samples": [{"labels": "{}", "value": 1}] if fires else [],
+    }
+    tests = [{"interval": "1m", "input_series": inputs, "promql_expr_test": [query]}]
+    (tmp_path / "test.json").write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": tests}))
+    promtool("test", "rules", tmp_path / "test.json")
+
+
+@pytest.mark.slow
 def test_each_query_of_the_dashboard_gives_a_number(tmp_path):
     def filled(query):
         return re.sub(r"\$\w+", ".+", query.replace("$__rate_interval", "5m"))
