@@ -9,7 +9,7 @@ from repl.api import orders
 from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import BackupTable
-from repl.api.images import is_temporary, temporary_name
+from repl.api.images import is_temporary
 from repl.backup import carried
 from repl.backup.observer import Observer
 from repl.images import temporary
@@ -48,9 +48,9 @@ def clone(
     if snapshot:
         return create(original, settings)
     if name in listed:
-        snapshot = _snapshot_in_use(listed[name], volume)
+        snapshot = _snapshot_in_use(client, listed[name], volume)
     else:
-        snapshot = temporary_name("clone")
+        snapshot = temporary.new_name(client, volume, "clone")
         temporary.take(client, volume, snapshot, observer)
     source = f"{volume}@{snapshot}"
     try:
@@ -64,10 +64,11 @@ def clone(
     return reply
 
 
-def _snapshot_in_use(existing: Mapping[str, Any], volume: str) -> str:
+def _snapshot_in_use(client: Client, existing: Mapping[str, Any], volume: str) -> str:
     """Return the snapshot from which an earlier `clone` still fills a volume. Raises Refused."""
     source, _, snapshot = existing["source"].partition("@")
-    if existing["is_creating"] and source == volume and is_temporary(snapshot):
+    is_being_copied = existing["is_creating"] and source == volume
+    if is_being_copied and is_temporary(snapshot, temporary.volume_id_of(client, volume)):
         return str(snapshot)
     raise Refused(
         f"Cannot create {existing['name']}.",

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import SnapshotList
-from repl.api.images import FORMATS, temporary_name
+from repl.api.images import FORMATS
 from repl.api.snapshots import SnapshotTicket, find_snapshot
 from repl.attach.client.connect import NoConnection, connected
 from repl.attach.daemon_volumes import DaemonVolumes
@@ -83,7 +83,7 @@ class Export:
         """Yield a snapshot's entry in the listing. Without a name, take a temporary one."""
         with contextlib.ExitStack() as stack:
             if not name:
-                name = temporary_name("export")
+                name = temporary.new_name(self.client, self.volume, "export")
                 stack.callback(temporary.delete, self.client, self.volume, name)
                 temporary.take(self.client, self.volume, name, self.observer)
             yield find_snapshot(self.client.run(SnapshotList(), self.volume), self.volume, name)

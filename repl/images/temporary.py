@@ -7,14 +7,15 @@ import time
 
 from repl.api.client import Client
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList
+from repl.api.images import temporary_name
 from repl.api.snapshots import doubt_of
 from repl.backup.observer import Observer
 from repl.backup.snapshot import POLL_PAUSE_S, SETTLE_S
 from repl.messages.errors import Refused, ReplError
 
 
-def take(client: Client, volume: str, name: str, observer: Observer) -> None:
-    """Take the snapshot as an operator's is taken, with programs and a freeze. Raises ReplError."""
+def new_name(client: Client, volume: str, purpose: str) -> str:
+    """Return a name for the snapshot of an "export" or a "clone". Raises ReplError."""
     if client.volume(volume).get("is_creating"):
         raise Refused(
             f"{volume} cannot be copied yet.",
@@ -22,6 +23,16 @@ def take(client: Client, volume: str, name: str, observer: Observer) -> None:
             f"replctl list {volume}",
             code="VOLUME_BUSY",
         )
+    return temporary_name(purpose, volume_id_of(client, volume))
+
+
+def volume_id_of(client: Client, volume: str) -> str:
+    """Return the id to which the names of the volume's temporary snapshots are tied."""
+    return str(client.run(SnapshotList(), volume)["volume_id"])
+
+
+def take(client: Client, volume: str, name: str, observer: Observer) -> None:
+    """Take the snapshot as an operator's is taken, with programs and a freeze. Raises ReplError."""
     taken = client.run(SnapshotCreate(name=name), volume, SnapshotCreate.timeout_s)
     if doubt := doubt_of(client, volume, taken):
         observer.warn(doubt)

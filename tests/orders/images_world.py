@@ -9,6 +9,7 @@ import secrets
 
 from repl.api import cluster_commands as orders
 from repl.api import commands
+from repl.api.images import with_check_value
 from repl.api.jobs import CopySnapshot
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.node.supervisor.services import host_jobs
@@ -153,10 +154,12 @@ class ImageOperator(Operator):
 
     async def _clone(self, name):
         """Take the steps of `replctl clone`, and never delete the snapshot."""
-        snapshot = f"temporary-clone-{secrets.token_hex(8)}"
+        stem = f"temporary-clone-{secrets.token_hex(8)}"
         for replica in self._world.replicas():
             if replica.name == name and replica.is_primary and not replica.settings.is_creating:
-                node, source = replica.node.name, f"{name}@{snapshot}"
+                snapshot = with_check_value(stem, f"{replica.record.volume_id:016x}")
+                node = replica.node.name
+                source = f"{name}@{snapshot}"
                 await self._run(node, commands.SnapshotCreate(name=snapshot), name)
                 new = self._dice.choice(["k", "l"])
                 await self._order(orders.ClusterCreate, on=node, name=new, source=source)

@@ -14,7 +14,7 @@ import click
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
 from repl.api.features.snapshots import describe_rollback, describe_space
-from repl.api.images import is_temporary
+from repl.api.images import looks_temporary
 from repl.api.snapshots import doubt_of, find_snapshot
 from repl.cli import parameters, previews
 from repl.cli.output import Session, format_time, pass_session, write_words
@@ -62,8 +62,8 @@ def create(session: Session, volumes: str, name: str | None) -> None:
     """
     first, *others = (parameters.VOLUME.convert(each, None, None) for each in volumes.split(","))
     together = ",".join(others)
-    if name is not None and is_temporary(name):
-        why = "export and clone use such names, so the daemon would delete the snapshot by itself"
+    if name is not None and looks_temporary(name):
+        why = "export and clone use such names, so the daemon might delete the snapshot by itself"
         raise UsageError(f"{name} cannot be the name of your snapshot.", why, "choose another name")
     if name is None:
         reply = _create_with_any_name(session, first, together)

@@ -53,8 +53,8 @@ def test_any_other_refusal_is_not_repeated(daemon, replctl, words, code):
     assert len(names_sent(daemon)) == 1
 
 
-def test_a_name_that_the_daemon_would_delete_is_refused(daemon, replctl):
-    name = "temporary-export-0123456789abcdef"
+def test_a_name_that_the_daemon_might_delete_is_refused(daemon, replctl):
+    name = "temporary-export-0123456789abcdef-01234567"
     daemon.on(*CREATE, taken(name))
     assert replctl("--json", "snapshot", "create", "db", name).error()["code"] == "USAGE"
     assert names_sent(daemon) == []

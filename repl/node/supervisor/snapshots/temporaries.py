@@ -73,8 +73,12 @@ class TemporarySnapshots:
         now_s = time.monotonic()
         if summary == seen.summary and all(now_s < each for each in seen.due_s.values()):
             return
-        listed = (await worker.run(SnapshotList()))["snapshots"]
-        ids = {each["name"]: each["id"] for each in listed if is_temporary(each["name"])}
+        listing = await worker.run(SnapshotList())
+        ids = {
+            each["name"]: each["id"]
+            for each in listing["snapshots"]
+            if is_temporary(each["name"], listing["volume_id"])
+        }
         seen.summary = summary
         seen.due_s = {name: seen.due_s.get(name, now_s + GRACE_S) for name in ids}
         for name in [name for name, due_s in seen.due_s.items() if due_s <= now_s]:
