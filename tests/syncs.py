@@ -52,9 +52,10 @@ RECORDED = (
 #: What replaces an asynchronous sync. It must still report its end, or nothing would be promised.
 #: It must also wait for the queued writes, or the peer would refuse an ACK that is ahead of them.
 _STAND_INS = {
-    "repl/node/worker/datapath/loop.py::DataPath._sync": (
-        b"(lambda _done, n: self._loop.call_soon(end := lambda: self._loop.call_later(0.001, end) "
-        b"if self.disk.pending else self.run_turn(lambda: self.volume.sync_done(n))))"
+    "repl/node/worker/datapath/syncs.py::Syncer.start": (
+        b"(lambda _done, n, loop=self._disk._loop: "
+        b"loop.call_soon(end := lambda: loop.call_later(0.001, end) "
+        b"if self._disk.pending else self._turns.run_turn(lambda: self._volume.sync_done(n))))"
     ),
 }
 #: Place → the test that fails without it, relative to `tests/`.
@@ -68,7 +69,7 @@ PROOFS = {
     "repl/disk/replica/uncached.py::UncachedReader.sync": (
         "disk/replica/test_probe.py::test_probe_of_the_backing"
     ),
-    "repl/node/worker/datapath/loop.py::DataPath._sync": RECORDED,
+    "repl/node/worker/datapath/syncs.py::Syncer.start": RECORDED,
     "repl/node/supervisor/state_dir.py::_make_durably": (
         "node/supervisor/test_sockets.py::test_state_dir_and_what_is_made_above_it_outlive_a_loss_of_power"
     ),

@@ -118,8 +118,10 @@ class Driver:
     def _connect(self) -> None:
         for name, other, sock in zip(NODES, NODES[::-1], socket.socketpair(), strict=True):
             engine = self._engines[name]
-            receivers = partial(engine.frames_received, other), partial(engine.peer_lost, other)
-            engine.add_peer(other, PeerConnection(self._loops[name], sock, *receivers, 5.0))
+            on_frames = partial(engine.peers.on_frames, other)
+            on_lost = partial(engine.peers.on_connection_lost, other)
+            peer = PeerConnection(self._loops[name], sock, on_frames, on_lost, 5.0)
+            engine.peers.add(other, peer)
         peers = [p for each in self._engines.values() for p in each.volume.state.peers.values()]
         self._run_until(lambda: all(each.is_established for each in peers))
 
@@ -128,9 +130,10 @@ class Driver:
         engine.command(actions.Promote(PromoteRequest()))
         self._run_until(lambda: engine.volume.serving)
         ours, theirs = socket.socketpair()
-        connection = Connection(self._loops[PRIMARY], theirs, ExportInfo("r0", SIZE_BYTES), engine)
+        export = ExportInfo("r0", SIZE_BYTES)
+        connection = Connection(self._loops[PRIMARY], theirs, export, engine.clients)
         connection.latency = RequestLatency()
-        engine.add_client(connection)
+        engine.clients.add(connection)
         self._run_until(lambda: theirs.fileno() in self._loops[PRIMARY].readers)
         return ours
 

@@ -385,19 +385,15 @@ class RecordedPair:
             peer = _Peer(
                 self._loop,
                 sock,
-                lambda peer, frames, engine=engine, other=other: engine.frames_received(  # type: ignore[misc]
-                    other, peer, frames
-                ),
-                lambda peer, reason, engine=engine, other=other: engine.peer_lost(  # type: ignore[misc]
-                    other, peer, reason
-                ),
+                partial(engine.peers.on_frames, other),
+                partial(engine.peers.on_connection_lost, other),
                 PEER_TIMEOUT_S,
             )
             peer.tape, peer.node = self.tape, name
-            engine.add_peer(other, peer)
+            engine.peers.add(other, peer)
 
     def cut(self) -> None:
-        self.engines["alpha"].drop_peer("beta", "cut")
+        self.engines["alpha"].peers.drop("beta", "cut")
 
     async def until(self, seen: Callable[[], object], what: str) -> None:
         deadline = time.monotonic() + DEADLINE_S
@@ -433,9 +429,10 @@ class RecordedPair:
         ours, theirs = socket.socketpair()
         for sock in (ours, theirs):
             sock.setblocking(False)
-        client = _Client(self._loop, theirs, ExportInfo(VOLUME, SIZE_BYTES), self.engines[name])
+        backend = self.engines[name].clients
+        client = _Client(self._loop, theirs, ExportInfo(VOLUME, SIZE_BYTES), backend)
         client.tape = self.tape
-        self.engines[name].add_client(client)
+        backend.add(client)
         self._client = ours
         self._loop.add_reader(ours, self._replied)
 
@@ -448,7 +445,7 @@ class RecordedPair:
         """A clean stop of a secondary, in the steps of `ServedVolume.stop`."""
         engine, files = self.engines.pop(name), self.files.pop(name)
         await self._granted(engine, actions.Leave())
-        engine.drop_peer(_OTHER[name], "this node is stopping")
+        engine.peers.drop(_OTHER[name], "this node is stopping")
         closed: list[bool] = []
         engine.last_commit(lambda: closed.append(True))
         await self.until(lambda: closed, "the last commit")

@@ -86,8 +86,8 @@ class ServedEngine:
     def client(self, terms: Terms = STRUCTURED) -> LoopClient:
         ours, theirs = socket.socketpair()
         export = ExportInfo("r0", SIZE_BYTES, can_fast_zero=True, contexts=CONTEXTS)
-        self.connection = Connection(self.loop, ours, export, self.engine, terms=terms)
-        self.engine.add_client(self.connection)
+        self.connection = Connection(self.loop, ours, export, self.engine.clients, terms=terms)
+        self.engine.clients.add(self.connection)
         return LoopClient(theirs)
 
     async def close(self) -> None:

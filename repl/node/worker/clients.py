@@ -1,7 +1,7 @@
 """The state shared by one volume's NBD clients: limits, a memory budget, counters and events.
 
-It also creates the `Connection` for a client that the supervisor has negotiated with. `DataPath`
-decides whether and when that client is served.
+It also creates the `Connection` for a client that the supervisor has negotiated with. The data
+path's `Clients` decides whether and when that client is served.
 """
 
 from __future__ import annotations

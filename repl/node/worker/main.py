@@ -224,7 +224,7 @@ class Worker:
             self._is_quiet = self._volume.unused_s >= QUIET_AFTER_S and _stands_still(status)
             self._is_at_rest = self._is_quiet and _is_healthy(status)
             if self._volume.is_open:
-                self._volume.require_open().is_at_rest = self._is_quiet
+                self._volume.require_open().activity.is_quiet = self._is_quiet
             takes = {"takes_settings": True, "takes_ailments": True}
             self._channel.send({"kind": "status", "volume": status} | takes | rest)
         if self._beat_s < before_s and self._beat is not None:

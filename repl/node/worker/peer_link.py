@@ -150,13 +150,13 @@ class PeerLink:
         connection = PeerConnection(
             self._loop,
             sock,
-            partial(engine.frames_received, name),
-            partial(engine.peer_lost, name),
+            partial(engine.peers.on_frames, name),
+            partial(engine.peers.on_connection_lost, name),
             self._settings.timeouts.peer_timeout_s,
         )
         # The data path reports changes while it closes the old connection. They are not this one's.
         self._current, self._is_answered, self._tcp = None, False, tcp_state.sample(sock)
-        engine.add_peer(name, connection)
+        engine.peers.add(name, connection)
         self._current = connection, sock
         self._on_change()
 

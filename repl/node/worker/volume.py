@@ -317,9 +317,9 @@ class ServedVolume:
         engine.command(actions.Leave(), lambda verdict: resolve(left, verdict))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(left, HANDOVER_TIMEOUT_S)
-        engine.abandon_clients()
+        engine.clients.abandon_all()
         for name in self._links.names:
-            engine.drop_peer(name, "this node is stopping")
+            engine.peers.drop(name, "this node is stopping")
         closed: asyncio.Future[None] = self._loop.create_future()
         engine.last_commit(lambda: resolve(closed, None))
         await closed
@@ -424,7 +424,7 @@ class ServedVolume:
             return
         backend = None if self.forwarding is None or holder else self.forwarding.backend
         others = self._connections()
-        connection = self._clients.connection(client, backend or engine, others)
+        connection = self._clients.connection(client, backend or engine.clients, others)
         if connection is None:
             text = f"{client.peer_name}: refused, {len(others)} clients attached"
             self.emit("CLIENT_REFUSED", text, client=client.peer_name)
@@ -436,7 +436,7 @@ class ServedVolume:
         if client.primary_only:
             engine.limiter.add_device(connection)
         if backend is None:
-            engine.add_client(connection, holder[0] if holder else "")
+            engine.clients.add(connection, holder[0] if holder else "")
         else:
             backend.add_client(connection, client.primary_only)
 
@@ -455,7 +455,7 @@ class ServedVolume:
             exports.add(connection, export)
 
     def _connections(self) -> Collection[Connection]:
-        direct = () if self._engine is None else self._engine.clients
+        direct = () if self._engine is None else self._engine.clients.connections
         if self.forwarding is not None:
             return {*self.forwarding.backend.clients, *direct}  # a holder uses no gateway
         return direct
@@ -474,7 +474,9 @@ class ServedVolume:
         """How long no client has used the replica."""
         engine = self._engine
         is_forwarded = self.forwarding is not None and bool(self.forwarding.backend.clients)
-        return 0.0 if engine is None or is_forwarded else engine.volume.now - engine.used_s
+        if engine is None or is_forwarded:
+            return 0.0
+        return engine.volume.now - engine.activity.used_s
 
     def require_open(self) -> DataPath:
         """Return the data path. Raises the error that keeps the volume closed."""
@@ -496,7 +498,7 @@ class ServedVolume:
         self._update_link()
         if not enabled:
             for name in self._links.names:
-                engine.drop_peer(name, "an operator disconnected it")
+                engine.peers.drop(name, "an operator disconnected it")
 
     def reopen(self, *, discard: bool, in_contact: bool) -> None:
         """Open the backing with new metadata and a new core. Raises ReplError."""
@@ -539,7 +541,7 @@ class ServedVolume:
             area.give_up(State.DISK_ERROR, volume.failed)
         while area.notes:
             self._on_event(area.notes.popleft())
-        free_bytes = engine.undo_room_bytes // ROOM_STEP_BYTES * ROOM_STEP_BYTES
+        free_bytes = engine.disk_watch.undo_free_bytes // ROOM_STEP_BYTES * ROOM_STEP_BYTES
         volume.set_undo_room(Room(free_bytes, area.has_whole_version))
 
     def emit(self, code: str, text: str, **fields: Any) -> None:
@@ -557,7 +559,7 @@ class ServedVolume:
             )
         core = self._engine.volume
         status = self._links.status(self._engine, self.cut_by)
-        space = self._engine.space
+        space = self._engine.disk_watch.space
         primary = self.node if core.is_primary else status["fitness"]["successor"]
         for peer in status["peers"]:
             if peer["role"] == "primary":
@@ -594,7 +596,7 @@ class ServedVolume:
             },
             "lane": self._lane_report.status(core.now, lane.unavailable, lane.is_enabled),
             "io_limits": self._io_limits_status(self._engine.limiter),
-            "slow_turns": self._engine.slow_turns,
+            "slow_turns": self._engine.turns.slow_count,
             "spin": self.settings.volume.spin,
             "spun_s": self._engine.spin.spun_s,
             "nbd": self._clients.totals(

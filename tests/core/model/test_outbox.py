@@ -31,7 +31,7 @@ def attributes_of(holder: str, tree: ast.AST) -> list[str]:
 
 
 FIELDS = attributes_of("self", method("repl/core/model/outbox.py", "__init__"))
-CARRY_OUT = method("repl/node/worker/datapath/loop.py", "_carry_out")
+CARRY_OUT = method("repl/node/worker/datapath/executor.py", "carry_out")
 
 
 @pytest.mark.parametrize("field", FIELDS)

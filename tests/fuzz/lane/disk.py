@@ -23,7 +23,7 @@ from unittest import mock
 from nbdserver.linux.transfers import Buffer
 from nbdserver.protocol import NBD_CMD_FLAG_FUA
 from repl.disk.replica.backing import Backing
-from repl.node.worker.datapath import loop
+from repl.node.worker.datapath import ticker
 from tests.fuzz.inputs import Choices, claim, parted
 from tests.fuzz.lane import comparison, requests
 from tests.fuzz.lane.client import FLUSH, Request, read, write
@@ -181,7 +181,7 @@ def run(data: bytes) -> Share:
     with (
         tempfile.TemporaryDirectory(prefix="lane-") as folder,
         FailingDisk.make(Path(folder)) as disk,
-        mock.patch.object(loop, "SPACE_INTERVAL_S", 0.0),
+        mock.patch.object(ticker, "SPACE_INTERVAL_S", 0.0),
     ):
         disks = {"beta" if choices.number(5, 3) == 1 else "alpha": disk.mount}
         setup = dataclasses.replace(comparison.setup_of(choices), disks=disks)

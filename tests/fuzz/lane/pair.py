@@ -151,13 +151,13 @@ class Tap:
         self.connection = PeerConnection(
             asyncio.get_running_loop(),
             theirs if their_tls is None else TlsSocket(theirs, *their_tls),
-            partial(node.engine.frames_received, node.peer_name),
-            partial(node.engine.peer_lost, node.peer_name),
+            partial(node.engine.peers.on_frames, node.peer_name),
+            partial(node.engine.peers.on_connection_lost, node.peer_name),
             TIMEOUTS.peer_timeout_s,
         )
         if setup.has_small_buffers:
             theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SMALL_BUFFER_BYTES)
-        node.engine.add_peer(node.peer_name, self.connection)
+        node.engine.peers.add(node.peer_name, self.connection)
 
     def _parse(self) -> None:
         received = self.end.received
@@ -232,10 +232,15 @@ class Pair:
             theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SMALL_BUFFER_BYTES)
         export = ExportInfo("r0", SIZE_BYTES, writers=setup.writers)
         connection = Connection(
-            self._loop, theirs, export, self.alpha.engine, limits=setup.limits, terms=Terms(style)
+            self._loop,
+            theirs,
+            export,
+            self.alpha.engine.clients,
+            limits=setup.limits,
+            terms=Terms(style),
         )
         connection.latency = self.latency
-        self.alpha.engine.add_client(connection)
+        self.alpha.engine.clients.add(connection)
         client = Client(ours, connection, setup.seed + len(self._ends))
         self._ends.append(client.end)
         return client

@@ -124,7 +124,7 @@ class Script:
     async def _begin(self) -> None:
         pair = self.pair
         if not self.is_linked:
-            pair.alpha.engine.drop_peer("beta", "the test wants a lone primary")
+            pair.alpha.engine.peers.drop("beta", "the test wants a lone primary")
         # These connect first, because a new client may wait for one that has just been heard.
         count = 1 if pair.setup.writers == "one" else 1 + self._choices.number(3, 3)
         first_style = self._choices.number(4, len(STYLES))

@@ -43,7 +43,7 @@ class EngineWithAnswers:
 
     def __init__(self, *verdicts: Verdict, clients: tuple[str, ...] = ()) -> None:
         self.volume = CoreWithAnswers(list(verdicts))
-        self.client_names = list(clients)
+        self.clients = SimpleNamespace(names=list(clients))
         self.served = served_by(self)
         self.served.settings = SimpleNamespace(peer="beta")
 

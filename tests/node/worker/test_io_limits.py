@@ -256,7 +256,7 @@ def test_a_closed_connection_leaves_no_request_behind(tmp_path):
         scene = Scene(tmp_path, "primary")
         await scene.promote()
         client = await scene.with_waiting_writes(5)
-        (connection,) = scene.volume.require_open().clients
+        (connection,) = scene.volume.require_open().clients.connections
         connection.abandon()
         assert (connection.requests_in_flight, scene.limiter.waiting_requests) == (0, 0)
         await scene.volume.stop()

@@ -101,7 +101,7 @@ async def demote(call: Call, command: Demote) -> JsonObject:
     if is_guarded:
         _check_forwarding(call)
     call.served.demotions += 1
-    names = [name for name in call.data_path.client_names if not is_holder_client(name)]
+    names = [name for name in call.data_path.clients.names if not is_holder_client(name)]
     if is_guarded and names:
         holders = "1 client holds" if len(names) == 1 else f"{len(names)} clients hold"
         raise _held(call, f"{holders} it", f"attached: {', '.join(names[:8])}")

@@ -17,8 +17,8 @@ from repl.node.worker.commands.call import Call, handles
 async def list_versions(call: Call, _command: UndoList) -> JsonObject:
     volume, engine = call.volume, call.served.require_open()
     files, area = engine.files, engine.files.undo
-    engine.undo_room_bytes = await asyncio.to_thread(area.room_bytes)
-    own = Room(engine.undo_room_bytes, area.has_whole_version)
+    engine.disk_watch.undo_free_bytes = await asyncio.to_thread(area.room_bytes)
+    own = Room(engine.disk_watch.undo_free_bytes, area.has_whole_version)
     return {
         "volume": volume.name,
         "node": volume.node,

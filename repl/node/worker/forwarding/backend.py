@@ -113,7 +113,8 @@ class ForwardingBackend:
         """Serve a negotiated client, once no request of a closed connection can take effect."""
         self.clients[connection] = pinned
         if pinned and self.data_path is not None:
-            self.data_path.clients.add(connection)  # it blocks a demotion, and is closed by one
+            # It blocks a demotion, and is closed by one.
+            self.data_path.clients.connections.add(connection)
         self._barrier.begin(connection)
         self._observe()
         self.gateway.connect(connection, pinned)
@@ -139,7 +140,7 @@ class ForwardingBackend:
         """Remove a disconnected client."""
         self.clients.pop(connection, None)
         if self.data_path is not None:
-            self.data_path.clients.discard(connection)
+            self.data_path.clients.connections.discard(connection)
         self.gateway.disconnect(connection)
         self._run(in_data_path=True)
         self._on_change()
@@ -247,7 +248,7 @@ class ForwardingBackend:
         size_bytes = 0
         for request in requests:
             size_bytes += request.length
-        data_path.execute(requests, len(attempts.jobs), size_bytes)
+        data_path.clients.execute(requests, len(attempts.jobs), size_bytes)
 
     # The turn.
 

@@ -104,7 +104,7 @@ class Forwarding:
         backend = self.backend
         if backend.data_path is not None:
             riding = (each.peer_name for each, pinned in backend.clients.items() if not pinned)
-            backend.data_path.other_client_names = sorted(riding)
+            backend.data_path.clients.other_names = sorted(riding)
         self.report.update()
         self._on_change()
 

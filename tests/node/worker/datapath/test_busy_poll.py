@@ -171,19 +171,22 @@ def test_a_crowded_processor_is_tried_ever_more_rarely(scene: Scene) -> None:
     assert rest_s(scene) == pytest.approx(first_s, rel=0.05)
 
 
-def test_an_engine_is_awake_between_small_requests_only(tmp_path: Path) -> None:
+def test_an_engine_is_awake_between_small_requests_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def follow() -> None:
-        served = await ServedEngine.primary(tmp_path)
         looks: list[None] = []
         # By this clock every request is prompt, and no window ever ends.
         stopped_s = volume_now_s() + 3600
-        served.engine.spin = BusyPoll(
-            served.loop,
+        spin = BusyPoll(
+            asyncio.get_running_loop(),
             [],
             enabled=True,
             now_s=lambda: stopped_s,
             give_way=lambda: looks.append(None),
         )
+        monkeypatch.setattr("repl.node.worker.datapath.loop.BusyPoll", lambda *_, **__: spin)
+        served = await ServedEngine.primary(tmp_path)
         client = served.client(Terms())
 
         async def awake_after(*lengths: int) -> bool:

@@ -19,7 +19,7 @@ def test_an_answer_behind_a_hung_write_is_decided_after_it(
     loop = asyncio.new_event_loop()
     pair = RecordedPair(tmp_path, loop, Tape())
     alpha = pair.engines["alpha"]
-    write, decide = alpha._backing.pwrite, alpha.volume.resubmit
+    write, decide = alpha.files.backing.pwrite, alpha.volume.resubmit
     decided: list[tuple[int, float]] = []
     hung_until_s = 0.0
 
@@ -41,7 +41,7 @@ def test_an_answer_behind_a_hung_write_is_decided_after_it(
         pair.cut()
         await pair.write(1)
         assert not decided
-        monkeypatch.setattr(alpha._backing, "pwrite", hang)
+        monkeypatch.setattr(alpha.files.backing, "pwrite", hang)
         monkeypatch.setattr(alpha.volume, "resubmit", answer_late)
         await pair.write(1)
 

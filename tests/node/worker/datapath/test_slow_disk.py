@@ -71,8 +71,8 @@ def test_a_handshake_waits_for_the_writes_of_the_last_connection(pair: RecordedP
         await pair.until(lambda: beta.disk.running(), "the frame to be on the disk")
         pair.cut()
         pair.connect()
-        turns = beta.turns
-        await pair.until(lambda: beta.turns > turns + 1, "some turns")
+        turns = beta.turns.count
+        await pair.until(lambda: beta.turns.count > turns + 1, "some turns")
         assert not beta.volume.state.peers["alpha"].connected
         disk.holds_writes = False
         await pair.established()
@@ -87,17 +87,18 @@ def test_a_secondary_stops_receiving_while_too_much_waits_for_its_disk(
     monkeypatch.setattr(peer_writes, "STARTED_MAX", 1)
     monkeypatch.setattr(peer_writes, "WAITING_MAX", 1)
     disk, beta = pair.rings["beta"], pair.engines["beta"]
-    sender, receiver = pair.engines["alpha"]._peers["beta"], beta._peers["alpha"]
+    sender = pair.engines["alpha"].peers.connections["beta"]
+    receiver = beta.peers.connections["alpha"]
 
     async def scenario() -> None:
         await pair.write(1)
         disk.holds_writes = True
         first = asyncio.create_task(pair.write(2, 4, 6))
-        await pair.until(lambda: beta._applier.is_full, "frames to wait")
-        received, turns = receiver.received_bytes, beta.turns
+        await pair.until(lambda: beta.peers._applier.is_full, "frames to wait")
+        received, turns = receiver.received_bytes, beta.turns.count
         second = asyncio.create_task(pair.write(8))
         await pair.until(lambda: sender.sent_bytes > received + 4096, "another to be sent")
-        await pair.until(lambda: beta.turns > turns + 1, "some turns")
+        await pair.until(lambda: beta.turns.count > turns + 1, "some turns")
         assert receiver.received_bytes == received
         disk.holds_writes = False
         await asyncio.gather(first, second)
@@ -114,5 +115,5 @@ def test_the_event_loop_never_probes_for_holes(request, monkeypatch) -> None:
 
     monkeypatch.setattr(fallocate, "punch_hole", watched)
     pair = request.getfixturevalue("pair")
-    assert pair.engines["alpha"]._backing.takes_space_back()
+    assert pair.engines["alpha"].files.backing.takes_space_back()
     assert threads and threading.current_thread() not in threads
