@@ -15,7 +15,7 @@ import pytest
 from tests.e2e.failover_checks import Reader, assert_stays_secondary, events, failover_status
 from tests.e2e.judging import assert_promises_kept
 from tests.support import libnbd
-from tests.support.daemon import MIB, POLL_PAUSE_S, VolumeSpec, wait_for
+from tests.support.daemon import MIB, POLL_PAUSE_S, ROOT, VolumeSpec, wait_for
 from tests.support.etcd import Voters, wait_ready
 from tests.support.lab import BLOCK_BYTES, BaseLab
 from tests.support.ledger import Ledger
@@ -34,6 +34,14 @@ LEASE_S = 2.0
 COLD_BYTES = 64 * MIB
 #: Longer than a slow secondary may delay its primary.
 WATCH_SLOW_S = 35.0
+#: A `sitecustomize` module. After a few slow writes, a worker leaves all writes to its threads for
+#: some seconds. On a busy machine that happens at random.
+NO_PAUSE_OF_CACHED_WRITES = """
+import sys
+if "repl.node.worker" in sys.orig_argv:
+    from nbdserver.disk import cached_writes
+    cached_writes.LOST_S_MAX = float("inf")
+"""
 
 
 @dataclass
@@ -172,11 +180,32 @@ def test_sick_primary_gives_way_and_rejoins(make_ward, sickness, mode, timeouts)
     judge_over_nbd(ward.ledger, alpha.uri())
 
 
-def test_primary_whose_worker_waits_for_its_disk_is_replaced(make_ward):
-    """In writeback mode the event loop does small writes itself, so a freeze stops it."""
+def test_primary_whose_writes_wait_in_a_thread_gives_way_in_writeback_mode(make_ward):
+    """A zeroing runs in a thread, so the freeze leaves the event loop running."""
     ward = make_ward(alpha="state and backing frozen", options=cache("writeback"))
     alpha, beta = ward.nodes
-    with ward.writing() as writers:
+    with ward.writing(zero_every=1) as writers:
+        writers.wait_served_by(alpha, 100)
+        ward.faults["alpha"].begin()
+        writers.wait_served_by(beta)
+        wait_ailment(alpha, alpha, "DISK_STUCK")
+        alpha.wait_volume(lambda v: v["role"] == "secondary" and not v["problem"], "has given way")
+    assert ward.assert_recovers() is beta
+
+
+def test_primary_whose_worker_waits_for_its_disk_is_replaced(make_ward, tmp_path, monkeypatch):
+    """In writeback mode the event loop does small writes itself, so a freeze stops it.
+
+    That needs a write whose intent is stored, while no thread is changing the backing. So each
+    writer stays within one extent, and sends no zeroing.
+    """
+    (tmp_path / "sitecustomize.py").write_text(NO_PAUSE_OF_CACHED_WRITES)
+    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{ROOT}")
+    ward = make_ward(
+        alpha="state and backing frozen", options=cache("writeback"), written_bytes=2 * MIB
+    )
+    alpha, beta = ward.nodes
+    with ward.writing(depth=1, zero_every=0) as writers:
         writers.wait_served_by(alpha, 100)
         reader = Reader(alpha)
         ward.faults["alpha"].begin()
