@@ -185,7 +185,7 @@ class ClientPort:
         follower = min(node.world.names_of([follower_id])) if follower_id else ""
         made = ledger.answered(op, node.world.names_of(members), follower)
         if not was_behind and node.peer in ledger.behind:
-            node.world.lines.fell_behind(node.peer)
+            node.world.lines.fell_behind(node.peer, node)
         node.world.check_answer(node, op, members, made)
         client.answered(op)
 

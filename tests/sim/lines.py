@@ -60,6 +60,10 @@ class Lines:
         self._told_nobody: set[int] = set()
         #: When, by the wall clock, a write was first acknowledged without this node.
         self._behind_since_s: dict[str, int] = {}
+        #: By node: the id of the replica that acknowledged that write.
+        self._left_behind_by: dict[str, int] = {}
+        #: The ids of the replicas that an operator has given up with `volume adopt --discard`.
+        self.discarded_ids: set[int] = set()
 
     # Beginnings.
 
@@ -86,9 +90,10 @@ class Lines:
         self._check_choice(node, before, after)
         self._check_time(node, after)
 
-    def fell_behind(self, name: str) -> None:
+    def fell_behind(self, name: str, primary: Node) -> None:
         """A write was acknowledged without this node, the first one since it had them all."""
         self._behind_since_s[name] = self._world.clock.wall_clock_s
+        self._left_behind_by[name] = primary.node_id
 
     def _check_time(self, node: Node, record: VolumeRecord) -> None:
         """An operator who knows that the other node did nothing after the time that is shown may
@@ -98,10 +103,20 @@ class Lines:
             return
         since_s = self._behind_since_s.get(node.name)
         lost_s = record.peer(node.peer).contact_lost_s
-        if since_s is not None and lost_s > since_s:
+        if since_s is not None and lost_s > since_s and not self._has_met_successor(node, record):
             late_s = lost_s - since_s
             text = f"{node.name} lost contact {late_s} s after a write was acknowledged without it"
             raise Violation(Rule.KEPT, text)
+
+    def _has_met_successor(self, node: Node, record: VolumeRecord) -> bool:
+        """Whether the node's time of contact concerns the successor of a discarded replica.
+
+        In a pair, only the discarded replica had the writes that the node lacks. So an operator who
+        trusts the later time loses nothing more. A third replica might still have those writes.
+        """
+        former_id = self._left_behind_by[node.name]
+        is_replaced = record.peer(node.peer).node_id != former_id
+        return self._world.trio is None and former_id in self.discarded_ids and is_replaced
 
     def _left_behind(self, node: Node) -> None:
         """It leaves the volume to the other node, which need not be there any more."""

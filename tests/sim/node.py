@@ -385,6 +385,7 @@ class Node:
             self.client_port = ClientPort(self)
         self.crash()
         self.discarded_id = self.node_id
+        self.world.lines.discarded_ids.add(self.node_id)
         self.world.replace_disk(self, blank=False)
         if port is not None:
             self.start(port)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord
 from tests.sim.node import Node
+from tests.sim.violation import Violation
 from tests.sim.world import World
 
 #: More effects than a promotion has.
@@ -97,3 +100,22 @@ def test_a_copy_that_its_source_has_let_go_keeps_its_line() -> None:
     line = world.alpha.ledger
     world.overwritten(world.alpha)
     assert world.alpha.ledger is line
+
+
+@pytest.mark.parametrize(
+    ("is_discarded", "has_met_another"), [(False, False), (False, True), (True, False)]
+)
+def test_a_late_time_of_contact_is_a_violation_unless_it_concerns_a_discarded_replicas_successor(
+    is_discarded: bool, has_met_another: bool
+) -> None:
+    world, beta = _apart()
+    beta.ledger.behind.add(beta.name)
+    world.lines.fell_behind(beta.name, world.alpha)
+    if is_discarded:
+        world.lines.discarded_ids.add(world.alpha.node_id)
+    record = beta.stored_facts()
+    known = replace(record.peer("alpha"), contact_lost_s=world.clock.wall_clock_s + 1)
+    if has_met_another:
+        known = replace(known, node_id=known.node_id + 100)
+    with pytest.raises(Violation, match="lost contact 1 s after"):
+        world.lines.stored(beta, record, replace(record, peers=(known,)))
