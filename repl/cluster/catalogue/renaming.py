@@ -161,7 +161,7 @@ def _require_unused(volume: VolumeEntry, node: str, answer: Answer | None) -> No
     report = answer.report
     if report.services not in _IDLE_SERVICES:
         why = f"its services run on {node}"
-        advice = f"replctl services stop {name};  they start again after the rename"
+        advice = f"on {node}:  replctl services stop {name};  they start again after the rename"
     elif report.holder:
         why = f"it is {describe_hold(report.holder)}"
         advice = advice_for_fence(report.holder, name)

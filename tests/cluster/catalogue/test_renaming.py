@@ -104,6 +104,11 @@ def test_a_volume_of_the_csi_driver_is_refused_without_a_recorded_claim(cluster,
     assert error.code == "VOLUME_OWNED"
 
 
+def test_the_advice_to_stop_the_services_names_their_node(cluster):
+    cluster.change_replica("a", services="running")
+    assert error_of(planned, cluster).next_step.startswith("on a:  replctl services stop db")
+
+
 def test_a_node_that_counts_as_up_must_answer(cluster):
     assert error_of(planned, cluster, answers_of(cluster) | {"b": None}).code == "NODE_UNREACHABLE"
 
