@@ -16,7 +16,8 @@ WITHOUT_ETCD = "docs/operations/without-etcd.md"
 #: cluster. Every entry but the last leaves `r0` mounted on alpha and ready to fail over.
 HOW_TOS = {
     "daily": [
-        (DAILY, "Read the status", "Switch the primary", "Control a resync"),
+        (DAILY, "Read the status", "Switch the primary"),
+        ("docs/failover-and-resync.md", "Control a resync"),
         ("docs/operations/security.md", "Let a group read the status", "TLS for NBD clients"),
         ("docs/operations/mounting.md",),
         ("docs/operations/services.md",),
