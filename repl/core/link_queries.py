@@ -52,7 +52,7 @@ def may_outrun_receiver(parts: Parts) -> bool:
     """
     peers = parts.state.peers.values()
     is_needed = any(peer.is_member or peer.phase is Phase.JOINING for peer in peers)
-    return not (is_needed or parts.writes.frozen)
+    return not (is_needed or parts.writes.freezes.is_frozen)
 
 
 def unsent_write_bytes(parts: Parts) -> int:

@@ -121,7 +121,7 @@ def _replicas(parts: Parts) -> dict[str, Any] | None:
 
 def _is_frozen(parts: Parts) -> bool:
     """Return whether new requests wait, other than for a moment beside a resync."""
-    return parts.writes.frozen and not parts.is_held_by_backlog
+    return parts.writes.freezes.is_frozen and not parts.is_held_by_backlog
 
 
 def _generation(volume: VolumeState) -> dict[str, Any]:

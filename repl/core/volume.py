@@ -377,8 +377,8 @@ class Volume:
 
         From then on, the generation's `answered` mark can no longer be removed.
         """
-        if self._writes.marked_ahead and replies:
-            self._writes.make_mark_final()
+        if self._writes.replies.marked_ahead and replies:
+            self._writes.replies.make_mark_final()
 
     def resubmit(self, replies: Iterable[Op], reads: Iterable[Op]) -> None:
         """Return replies and reads that were approved before a pause but not carried out.
@@ -431,7 +431,7 @@ class Volume:
         state.change_record(state.record.mark_failed())
         self.parts.roles.disk_failed()
         state.outbox.abandon_clients = state.is_primary
-        self._writes.remove_mark()  # an unmarked generation can yield to a healthy replica
+        self._writes.replies.remove_mark()  # an unmarked generation can yield to a healthy replica
         self._writes.abandon()
         state.fail(reason)
         state.commits.request(self._failure_stored)
@@ -647,7 +647,7 @@ class Volume:
 
     def close(self) -> None:
         """Finish a clean stop: sync, and commit the record as closed. `Outbox.closed` follows."""
-        self._writes.suppress_replies()
+        self._writes.replies.suppress()
         if self.state.failed:
             # The record of the failure must be durable before the exit. The data cannot be synced.
             self.state.commits.request(self._on_closed)

@@ -509,7 +509,7 @@ class Scenario:
                 f" {node.peer}: {session.phase.value} ({rule})"
                 f" changes={volume.state.generation_change} task={volume.state.role_task}"
                 f" pending={volume.parts.writes.pending}"
-                f" freezes={sorted(volume.parts.writes._freezes)}"
+                f" freezes={sorted(volume.parts.writes.freezes.reasons)}"
                 f" blockers={failover.blockers(node)}"
             )
         return "; ".join(parts)

@@ -55,7 +55,7 @@ class Following(Feature):
         if not volume.is_primary:
             self._primary_since_s = volume.now
             return
-        if self._writes.has_held_replies and _is_beside_follower(volume.record):
+        if self._writes.replies.held and _is_beside_follower(volume.record):
             for each in volume.named():
                 if not each.is_established and not each.has_stored_generation:
                     each.note_needed()
@@ -73,7 +73,7 @@ class Following(Feature):
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         if self._volume.is_primary and _is_beside_follower(new):
             # A handshake too can show that a replica has stored the generation.
-            self._writes.reply_to_waiting()
+            self._writes.replies.reply_to_waiting()
 
     @property
     def needs_poll(self) -> bool:
@@ -86,7 +86,7 @@ class Following(Feature):
     def poll(self) -> None:
         if self._awaited is not None and not self._is_worth_waiting(self._awaited):
             self._awaited = None
-            self._writes.thaw(_FREEZE)
+            self._writes.freezes.thaw(_FREEZE)
         self._exchange.advance()
 
     # The no-vote rule: a follower is dropped without a claim.
@@ -115,7 +115,7 @@ class Following(Feature):
         """Hold new requests until a follower that a generation has left out has joined again."""
         self._awaited = left_out
         self._awaited_since_s = self._volume.now
-        self._writes.freeze(_FREEZE)
+        self._writes.freezes.freeze(_FREEZE)
         self._volume.hooks.ask_for_polls()
 
     def _is_worth_waiting(self, awaited: Peer) -> bool:

@@ -244,7 +244,7 @@ class Holding(Feature):
             yield self._rollback.flush()
             since_s = volume.now
             if not (self._generations.may_renew and writes.drained):
-                writes.thaw(_FREEZE)
+                writes.freezes.thaw(_FREEZE)
                 yield lambda: volume.now > since_s  # noqa: B023
             elif not (verdict := self._judge_releases(wanted)).ok:
                 self._stop(verdict)
@@ -254,7 +254,7 @@ class Holding(Feature):
                 current = volume.record.generation
                 self._generations.renew(current.rollback_to, current.standby, renewed.end, wanted)
                 yield renewed
-                writes.thaw(_FREEZE)
+                writes.freezes.thaw(_FREEZE)
         # A flush ends when each member has stored the generation, or has been removed.
         yield self._rollback.flush()
         yield self._try_to_make_final
@@ -267,7 +267,7 @@ class Holding(Feature):
         # These two waits keep the long part of the sync, and a busy peer, out of the pause.
         yield self._rollback.flush()
         yield lambda: self._generations.may_renew and not self._volume.full
-        self._writes.freeze(_FREEZE)
+        self._writes.freezes.freeze(_FREEZE)
         yield lambda: self._writes.drained
 
     def _judge_releases(self, wanted: Holds) -> Verdict:
@@ -292,16 +292,17 @@ class Holding(Feature):
 
     def _try_to_make_final(self) -> bool:
         """Take the next step that bars a rewind of the generation. Return whether it is barred."""
-        volume, writes = self._volume, self._writes
-        if volume.is_changing_generation or not self._is_sure() or writes.mark_removals_pending:
+        volume = self._volume
+        replies = self._writes.replies
+        if volume.is_changing_generation or not self._is_sure() or replies.mark_removals_pending:
             return False
         if not volume.record.alone:
             return True
         if not volume.record.generation.answered:
-            writes.mark_answered()
+            replies.mark_answered()
         if volume.commits.stored.generation != volume.record.generation:
             return False
-        writes.make_mark_final()
+        replies.make_mark_final()
         return True
 
     def _stop(self, verdict: Verdict) -> None:
@@ -353,7 +354,7 @@ class Holding(Feature):
             self.state.has_command = False
             self._dismissal = None
             self._keep_clients_out(False)
-            self._writes.thaw(_FREEZE)
+            self._writes.freezes.thaw(_FREEZE)
 
 
 def _knows_holders(peer: Peer) -> bool:

@@ -33,7 +33,7 @@ from repl.core.model.lane import (
     WriteGrant,
 )
 from repl.core.model.outbox import Op, WriteKind
-from repl.core.model.write import Write
+from repl.core.model.write import Stage, Write
 from repl.core.parts import Parts
 from repl.core.replication.receiver import Receiver
 from repl.core.state.durability import Then
@@ -94,7 +94,7 @@ class LaneAccess:
 
     def permit(self, conditions: Conditions) -> Permit:
         """Return what the lane may do now. The outbox must be empty. Nothing changes."""
-        busy = [*conditions.on_disk, *self._writes.claimed_ranges()]
+        busy = [*conditions.on_disk, *self._writes.locks.busy_ranges()]
         if len(busy) > BUSY_RANGES_MAX:
             return self.permit_nothing(conditions, Decline.LIMIT)
         if self._volume.is_primary:
@@ -303,7 +303,7 @@ class LaneAccess:
         """Take over a client's write that has begun in the lane. This has no effect yet."""
         write = Write(op, WriteKind.WRITE, span[0], span[1], is_fua)
         write.number = progress.number
-        write.is_issued = progress.is_issued
+        write.stage = Stage.ISSUED if progress.is_issued else Stage.LAUNCHED
         write.syncs_early = progress.syncs_early
         if progress.seqs[0]:
             frames = -(-write.length // wire.PAYLOAD_BYTES_MAX)

@@ -33,9 +33,9 @@ def against_reads(parts: Parts) -> Decline | None:
 def against_writes(parts: Parts) -> Decline | None:
     """Judge clients' writes and flushes, if reads are permitted."""
     volume, writes = parts.state, parts.writes
-    if volume.is_changing_generation or not writes.replies_at_once:
+    if volume.is_changing_generation or not writes.replies.are_immediate:
         return Decline.GENERATION
-    if writes.has_recovering_member:
+    if writes.replies.recovering_members:
         return Decline.MEMBER
     for peer in volume.peers_and_guest():
         if peer.phase is Phase.JOINING or (peer.is_named and not peer.is_in_sync):

@@ -158,7 +158,7 @@ class Generations:
         answered = agreed or waits
         self._extend(members, volume.record.node_id, Origin.ALONE, permit, answered)
         if waits and not agreed:
-            self._writes.on_created_with_mark()
+            self._writes.replies.on_created_with_mark()
         volume.commits.request(lambda: self._lose_stored(absent, follower), with_maps=True)
 
     def _lose_stored(self, lost: list[Peer], follower: Peer | None) -> None:
@@ -291,7 +291,7 @@ class Generations:
             volume.hooks.change_peer()  # the first replica to finish becomes the secondary
         self._begin(ChangeKind.JOIN)
         peer.move(Phase.JOINING)
-        self._writes.freeze("joining")
+        self._writes.freezes.freeze("joining")
         self._step = lambda: self._join_drained(peer)
 
     def _is_still_joining(self, peer: Peer) -> bool:
@@ -342,7 +342,7 @@ class Generations:
 
     def _join_aborted(self) -> None:
         self._end()
-        self._writes.thaw("joining")
+        self._writes.freezes.thaw("joining")
 
     def _join_stored(self, peer: Peer) -> None:
         self._end()
@@ -354,13 +354,13 @@ class Generations:
         # It is safe to thaw before the peer confirms. Writes follow the announcement in the stream,
         # and the peer applies and acknowledges none until it has stored the generation. Other
         # client requests need not wait for the peer's disk.
-        self._writes.thaw("joining")
+        self._writes.freezes.thaw("joining")
 
     def begin_swap(self) -> None:
         """Freeze for the join of a newcomer. `swap` or `abort_swap` must follow."""
         self._begin(ChangeKind.JOIN)
         self._syncs_before = self._volume.syncs.ended
-        self._writes.freeze("joining")
+        self._writes.freezes.freeze("joining")
 
     def abort_swap(self) -> None:
         self._join_aborted()
@@ -413,7 +413,7 @@ class Generations:
                 volume.change_record(volume.record.confirm_join())
                 volume.commits.empty(MapName.REMAINING)
             volume.commits.empty(MapName.DIRTY, peer.name)
-            self._writes.on_recovery_ended(peer)
+            self._writes.replies.on_recovery_ended(peer)
             peer.rejoin_backoff.joined(volume.now)
             volume.hooks.on_peer_in_sync(peer)
             peer.send_clear_intents(peer.durable_seq)
@@ -490,7 +490,7 @@ class Generations:
                 peer.mark_intents_in(volume.maps.dirty[peer.name], hot=True)
             if peer not in staying:
                 # Acknowledgements wait for a local sync only to protect a member.
-                self._writes.on_recovery_ended(peer)
+                self._writes.replies.on_recovery_ended(peer)
         members = tuple(sorted({me, *(peer.node_id for peer in staying)}))
         current = volume.record.generation
         unchanged = members == current.members == (me,) and current.primary == me

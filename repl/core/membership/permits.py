@@ -133,7 +133,9 @@ class Permits(Feature):
         """Return the permit if dropping the member cannot lead to two primaries, else ""."""
         volume = self._volume
         demotes = volume.role_task in (Task.DEMOTING, Task.LEAVING)
-        has_stopped_serving = demotes and (self._writes.replies_suppressed or self._writes.drained)
+        has_stopped_serving = demotes and (
+            self._writes.replies.are_suppressed or self._writes.drained
+        )
         # With a lease, the member may be overdue although no write waits. A primary that can still
         # reply to any request must ask, because it needs neither lease nor ACK without the member.
         must_ask = bool(volume.lease.length_s) and not has_stopped_serving
@@ -148,7 +150,7 @@ class Permits(Feature):
         self.question = question
         self._volume.hooks.ask_for_polls()
         self.since_s, self.since_wall_s = volume.now, volume.wall_clock_s
-        self._writes.freeze(_FREEZE)
+        self._writes.freezes.freeze(_FREEZE)
         volume.emit("FROZEN", peer=question.peer, generation=question.counter)
         volume.outbox.changed = True
 
@@ -184,7 +186,7 @@ class Permits(Feature):
         if number:
             verdict = granted(why) if waiting else refused("VOLUME_BUSY", why)
             volume.answer(number, verdict)
-        self._writes.thaw(_FREEZE)
+        self._writes.freezes.thaw(_FREEZE)
         volume.outbox.changed = True
 
     def give(self, number: int, by: str) -> bool:

@@ -83,7 +83,7 @@ class ProcessPause:
         volume = self._volume
         in_split_brain = any(peer.phase is Phase.SPLIT_BRAIN for peer in volume.peers.values())
         if volume.is_primary and not in_split_brain:
-            self._writes.remove_mark()
+            self._writes.replies.remove_mark()
         to_confirm = volume.members()
         if not to_confirm and not volume.is_sole_survivor:
             to_confirm = list(volume.peers.values())
@@ -99,7 +99,7 @@ class ProcessPause:
             self._follows_long_pause = pause_s >= SHORT_PAUSE_S
         for peer in to_confirm:
             volume.unconfirmed_peers[peer.name] = peer.ping() if peer.connected else 0
-        self._writes.freeze(_FREEZE)
+        self._writes.freezes.freeze(_FREEZE)
         if pause_s > LONG_PAUSE_S:
             volume.emit("NODE_WAS_ABSENT", away_s=round(pause_s, 1))
 
@@ -145,7 +145,7 @@ class ProcessPause:
         asked = any(volume.unconfirmed_peers.values())
         # The timer also restarts while a cleared `answered` mark is being committed, because this
         # node sends no hello before that.
-        if self._writes.mark_removals_pending or greeting or asked:
+        if self._writes.replies.mark_removals_pending or greeting or asked:
             self._back_at_s = volume.now
         if volume.unconfirmed_peers and volume.now - self._back_at_s >= volume.timeouts.meeting_s:
             volume.note(
@@ -160,5 +160,5 @@ class ProcessPause:
             self._proceed()
 
     def _proceed(self) -> None:
-        self._writes.thaw(_FREEZE)
-        self._writes.reply_to_waiting()
+        self._writes.freezes.thaw(_FREEZE)
+        self._writes.replies.reply_to_waiting()

@@ -298,10 +298,10 @@ class Roles:
     def _begin_demotion(self, task: Task, drop_clients: bool, then: Callable[[], None]) -> None:
         volume = self._volume
         self._begin(task)
-        self._writes.freeze("demoting")
+        self._writes.freezes.freeze("demoting")
         if drop_clients:
             volume.outbox.abandon_clients = True
-            self._writes.suppress_replies()
+            self._writes.replies.suppress()
         for peer in volume.peers.values():
             if peer.phase is Phase.HANDSHAKE:
                 peer.drop("demotion does not wait for a handshake")
@@ -337,8 +337,8 @@ class Roles:
         # Requests that arrived after the drain had no effect. Drop them without a reply.
         volume.outbox.abandon_clients = True
         self._writes.drop_held()
-        self._writes.allow_replies()
-        self._writes.thaw("demoting")
+        self._writes.replies.allow()
+        self._writes.freezes.thaw("demoting")
         then()
 
     def _demoted(self) -> None:
@@ -354,7 +354,7 @@ class Roles:
         volume.outbox.abandon_clients = True
         self._writes.abandon()
         self._become_secondary()
-        self._writes.thaw("demoting")
+        self._writes.freezes.thaw("demoting")
         volume.change_record(volume.record.become_secondary())
         volume.cancel_resume()
         volume.commits.request(with_maps=True)
@@ -511,7 +511,7 @@ class Roles:
         assert volume.commits.stored.generation.primary == volume.record.node_id
         volume.set_role(Role.PRIMARY)
         volume.emit("ROLE_PRIMARY")
-        self._writes.release_held()
+        self._writes.freezes.release_held()
         volume.send_status()
         self._process_pause.became_primary()
 

@@ -4,8 +4,25 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import deque
+from enum import Enum, auto
+from typing import Final
 
 from repl.core.model.outbox import Op, WriteKind
+
+
+class Stage(Enum):
+    """How far a write has come. It passes through these in order."""
+
+    #: No replica has it. It may wait for its range, for intent slots or for its intents.
+    UNSENT = auto()
+    #: It has been sent to the peers, or marked dirty for them. The local disk does not have it.
+    LAUNCHED = auto()
+    #: It has also been sent to the local disk.
+    ISSUED = auto()
+
+
+#: An alias for use in every write: looking up an enum member is several times slower.
+_UNSENT: Final = Stage.UNSENT
 
 
 class Write:
@@ -17,8 +34,7 @@ class Write:
     soon as they have applied it, because a flush is certain or likely to follow.
 
     `holds` counts the members that must learn of a launched write before it may go to the local
-    disk (the receipt rule), and its save at the gate. `is_issued` means that it has gone there.
-    No frame up to `after_seq` belongs to it.
+    disk (the receipt rule), and its save at the gate. No frame up to `after_seq` belongs to it.
 
     `changes` is None unless the write is a trim of a range with holes. It then lists the parts
     (offset, length) that hold data. Intents must cover `intent_bytes` from `intent_offset`.
@@ -31,14 +47,13 @@ class Write:
         "holds",
         "intent_bytes",
         "intent_offset",
-        "is_issued",
         "kind",
-        "launched",
         "length",
         "needs_local_sync",
         "number",
         "offset",
         "op",
+        "stage",
         "syncs_early",
         "waiting",
     )
@@ -52,9 +67,8 @@ class Write:
         self.syncs_early = fua
         self.number = 0
         self.waiting = 0
-        self.launched = False
+        self.stage = _UNSENT
         self.holds = 0
-        self.is_issued = False
         self.after_seq = 0
         self.needs_local_sync = False
         self.changes: list[tuple[int, int]] | None = None

@@ -363,7 +363,7 @@ class Moves(Feature):
         elif not self._is_steady():
             return
         elif newcomer.node_id not in identity.possibly_newer(record):
-            if not self._writes.marked_ahead:
+            if not self._writes.replies.marked_ahead:
                 self._go_back(left, record)
         elif (before := self._before_unseen_swap(newcomer)) is not None:
             self._go_back(left, record.start_generation(before))

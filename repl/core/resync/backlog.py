@@ -56,7 +56,7 @@ class Backlog:
         self._bytes += cost_bytes
         if self._bytes >= self._limit_bytes:
             self.holds_clients = True
-            self._writes.freeze(self._freeze)
+            self._writes.freezes.freeze(self._freeze)
 
     def update(self, limit_bytes: int | None) -> None:
         """Set the limit, or None for none. Let requests go on if the backlog is below it."""
@@ -77,4 +77,4 @@ class Backlog:
 
     def _release(self) -> None:
         self.holds_clients = False
-        self._writes.thaw(self._freeze)
+        self._writes.freezes.thaw(self._freeze)

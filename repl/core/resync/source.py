@@ -28,7 +28,9 @@ from repl.core.model.coverage import mask_of, spans_of
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
-from repl.core.replication.writes import ClientWrites, Reservation, send_zeroes
+from repl.core.replication.range_locks import Reservation
+from repl.core.replication.trims import send_zeroes
+from repl.core.replication.writes import ClientWrites
 from repl.core.resync import listed, recovery, resuming
 from repl.core.resync.pace import Pace
 from repl.core.resync.recovery import Form
@@ -180,7 +182,7 @@ class Source:
         assert their_hello is not None
         half_copied = self.action is not Action.SETTLE_SOURCE
         if peer.is_member and (their_hello.cache_lost or half_copied):
-            self._writes.on_recovery_started(peer)
+            self._writes.replies.on_recovery_started(peer)
         owed = recovery.owed_by_source(peer)
         about_listed = listed.to_json(peer, owed)
         if self._form is Form.AS_RESYNC:
@@ -446,7 +448,7 @@ class Source:
             self._sent(seq, chunk.length, chunk.length)
             self._equal.append((seq, chunk.offset, chunk.length))
         if chunk.reservation is not None:
-            self._writes.release(chunk.reservation)
+            self._writes.locks.release(chunk.reservation)
         elif not chunk.stale:
             self._chunk_bytes = min(CHUNK_BYTES, self._chunk_bytes * 2)
         self.advance()
@@ -464,7 +466,7 @@ class Source:
         todo, end = chunk.withheld or (self._compare, chunk.offset + chunk.length)
         if chunk.reservation is not None:
             self._reserved.remove(chunk.reservation)
-            self._writes.release(chunk.reservation)
+            self._writes.locks.release(chunk.reservation)
 
         def retry() -> None:
             self._unreadable.remove((chunk.offset, chunk.length))
@@ -581,7 +583,7 @@ class Source:
         retry = _Chunk(chunk.offset, chunk.length, chunk.offset + chunk.length, chunk.compare)
         retry.reservation = Reservation(chunk.offset, chunk.length, lambda: self._read(retry))
         self._reserved.append(retry.reservation)
-        self._writes.reserve(retry.reservation)
+        self._writes.locks.reserve(retry.reservation)
 
     def ended(self) -> None:
         """Release all reservations, because the connection has ended."""
@@ -591,7 +593,7 @@ class Source:
         self.pace.on_connection_ended()
         reserved, self._reserved = self._reserved, []
         for reservation in reserved:
-            self._writes.release(reservation)
+            self._writes.locks.release(reservation)
 
     def _send_hole(self, chunk: _Chunk, end: int) -> None:
         length = max(chunk.length, end - chunk.offset)
@@ -785,6 +787,6 @@ class Source:
         peer = self._peer
         if peer.source is self and peer.phase is Phase.JOINING:
             peer.send(Type.SETTLED)
-            self._writes.on_recovery_end_sent(peer)
+            self._writes.replies.on_recovery_end_sent(peer)
             self._volume.hooks.on_peer_in_sync(peer)
             peer.send_clear_intents(self._target_durable)

@@ -193,7 +193,7 @@ class Cuts:
         self._keeper.cut(snapshot, stored.set)
         yield stored
         self._on_stored(snapshot, stored.value)
-        self._writes.thaw(_FREEZE)
+        self._writes.freezes.thaw(_FREEZE)
         yield lambda: answered() or not connection()
         yield has_follower_cut
         if self._was_primary and not answered():
@@ -215,11 +215,11 @@ class Cuts:
             # This takes the long part of both syncs out of the clients' pause.
             yield self._flush()
             self._until_s = min(until_s, volume.now + HOLD_S)
-            self._writes.freeze(_FREEZE)
+            self._writes.freezes.freeze(_FREEZE)
             yield lambda: self._writes.drained or not self._is_settled()
             if self._is_settled():
                 return
-            self._writes.thaw(_FREEZE)
+            self._writes.freezes.thaw(_FREEZE)
             self._until_s, since_s = until_s, volume.now
             yield lambda: volume.now > since_s and not volume.is_changing_generation  # noqa: B023
 
@@ -286,7 +286,7 @@ class Cuts:
     def _end(self, verdict: Verdict) -> None:
         order, self._order = self._order, None
         assert order is not None
-        self._writes.thaw(_FREEZE)
+        self._writes.freezes.thaw(_FREEZE)
         if self._snapshot is not None and order.name:
             if verdict.ok:
                 self._volume.emit("SNAPSHOT_TAKEN", name=order.name, kind=order.kind)

@@ -67,7 +67,7 @@ class Snapshots(Feature):
         )
         verification.awaits_snapshots = self.check.is_awaited
         verification.damaged_snapshots = self.damaged
-        writes.peer_saves = lambda: bool(
+        writes.trims.peer_saves = lambda: bool(
             self.exchange.theirs.snapshots or self.exchange.of_third.snapshots
         )
         self._is_due = True

@@ -11,7 +11,9 @@ No further write to the piece is admitted until the check ends. A waiting write 
 
 from __future__ import annotations
 
-from repl.core.replication.writes import ClientWrites, Reservation
+from repl.core.model.write import Stage
+from repl.core.replication.range_locks import Reservation
+from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.pieces import Pieces
 
@@ -32,13 +34,15 @@ def begin_checks(
                 continue
             others = [other for each in (*paired, alone) for other in each.reservations]
             if not any(other.is_granted and reservation.overlaps(other) for other in others):
-                writes.overtake(reservation)
+                writes.locks.overtake(reservation)
 
 
 def _stands_still(volume: VolumeState, writes: ClientWrites, reservation: Reservation) -> bool:
+    if any(reservation.overlaps(trim) for trim in writes.trims.in_survey.values()):
+        return False
     for write in writes.in_flight.values():
         if reservation.overlaps(write):
             lacking = [peer for peer in volume.named() if write in peer.waiting_writes]
-            if not write.launched or write.waiting > len(lacking):
+            if write.stage is Stage.UNSENT or write.waiting > len(lacking):
                 return False
     return True

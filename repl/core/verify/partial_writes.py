@@ -12,39 +12,67 @@ from collections.abc import Callable
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span, overlapping
 from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import Fetched
+from repl.core.replication.heals import Verdict
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.state import VerifyState
 from repl.core.verify.urgent import Urgent
 
 
-def heal_before(
-    volume: VolumeState,
-    state: VerifyState,
-    findings: Findings,
-    urgent: Urgent,
-    span: Span,
-    then: Callable[[bool], None],
-) -> bool:
-    """Return whether a write must wait. `then` learns if it may go on, perhaps at once."""
-    offset, end = span[0], sum(span)
-    # A write uncovers whole blocks of the bitmap, which may be larger than a digest's.
-    unit_bytes = max(BLOCK_BYTES, 1 << volume.coverage.uncovered.block_shift)
-    rests = [
-        (offset - offset % unit_bytes, offset),
-        (end, min(end + -end % unit_bytes, volume.size_bytes)),
-    ]
-    in_sync = [peer for peer in volume.named() if peer.is_established]
-    theirs = [findings.damage_of(peer.node_id).ranges for peer in in_sync]
-    spans = [part for each in (state.damaged, *theirs) for part in _within(each, rests)]
-    if not (spans and volume.coverage.is_on):
-        return False
+class PartialWrites:
+    """The `Healer` of `replication/heals.py`: it finds and heals the damage that a write meets."""
 
-    def on_healed(healed: Fetched) -> None:
-        lost = _within(state.damaged, rests) if healed.is_interrupted else healed.unreadable
-        then(not any(_shares_a_block(each, offset, end) for each in lost))
+    def __init__(
+        self,
+        volume: VolumeState,
+        state: VerifyState,
+        findings: Callable[[], Findings],
+        urgent: Urgent,
+    ) -> None:
+        self._volume = volume
+        self._state = state
+        self._findings = findings
+        self._urgent = urgent
 
-    urgent.heal_for_write(spans, on_healed)
-    return True
+    def judge(self, span: Span) -> Verdict:
+        """Return `PROCEED` or `HEAL_FIRST` for a write to `span`. This changes nothing."""
+        if self._damage_in(self._rests_of(span)) and self._volume.coverage.is_on:
+            return Verdict.HEAL_FIRST
+        return Verdict.PROCEED
+
+    def heal(self, span: Span, then: Callable[[Verdict], None]) -> None:
+        """Heal the blocks for that write. `then` gets `PROCEED` or `REJECT`, perhaps at once."""
+        offset, length = span
+        rests = self._rests_of(span)
+
+        def on_healed(healed: Fetched) -> None:
+            lost = (
+                _within(self._state.damaged, rests) if healed.is_interrupted else healed.unreadable
+            )
+            if any(_shares_a_block(each, offset, offset + length) for each in lost):
+                then(Verdict.REJECT)
+            else:
+                then(Verdict.PROCEED)
+
+        self._urgent.heal_for_write(self._damage_in(rests), on_healed)
+
+    def _rests_of(self, span: Span) -> list[tuple[int, int]]:
+        """Return (start, end) of the parts of its first and last block that a write leaves."""
+        volume = self._volume
+        offset, length = span
+        end = offset + length
+        # A write uncovers whole blocks of the bitmap, which may be larger than a digest's.
+        unit_bytes = max(BLOCK_BYTES, 1 << volume.coverage.uncovered.block_shift)
+        return [
+            (offset - offset % unit_bytes, offset),
+            (end, min(end + -end % unit_bytes, volume.size_bytes)),
+        ]
+
+    def _damage_in(self, bounds: list[tuple[int, int]]) -> list[Span]:
+        """Return the damage within these bounds, here and on each replica that is in sync."""
+        findings = self._findings()
+        in_sync = [peer for peer in self._volume.named() if peer.is_established]
+        theirs = [findings.damage_of(peer.node_id).ranges for peer in in_sync]
+        return [part for each in (self._state.damaged, *theirs) for part in _within(each, bounds)]
 
 
 def _within(ranges: Differences, bounds: list[tuple[int, int]]) -> list[Span]:

@@ -17,7 +17,8 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
 from repl.core.model.verify_jobs import Fail, VerifyResult
-from repl.core.replication.writes import ClientWrites, Reservation
+from repl.core.replication.range_locks import Reservation
+from repl.core.replication.writes import ClientWrites
 from repl.core.verify.proof import UnitProof, judge, stored_form
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.requests import PIECE_BYTES_MAX, VerifyRequest, VerifyStep, span_bytes
@@ -85,12 +86,12 @@ class Pieces:
 
         def end(outcome: PieceOutcome) -> None:
             del self._checks[check]
-            self._writes.release(check.reservation)
+            self._writes.locks.release(check.reservation)
             then(outcome)
 
         check = self._kind(self.replicas, span, aim, end)
         self._checks[check] = self._volume.now
-        self._writes.reserve(check.reservation)
+        self._writes.locks.reserve(check.reservation)
 
     def abort(self) -> None:
         """End all checks, because the term has ended."""
@@ -108,7 +109,7 @@ class Pieces:
         """
         volume = self._volume
         held_s = volume.now - min(self._checks.values(), default=volume.now)
-        factor = 1 if self._writes.has_blocked_write else SYNC_TIMEOUT_FACTOR
+        factor = 1 if self._writes.locks.has_blocked_write else SYNC_TIMEOUT_FACTOR
         if held_s > factor * volume.timeouts.peer_timeout_s:
             self.replicas.end_term()
 

@@ -28,11 +28,12 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.state.feature import Feature, Opening, PollTime
 from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.verify import orders, overtaking, partial_writes, report
+from repl.core.verify import orders, overtaking, report
 from repl.core.verify.background import Background
 from repl.core.verify.failed_reads import FailedReads
 from repl.core.verify.links import Link, Links
 from repl.core.verify.pair import Pair
+from repl.core.verify.partial_writes import PartialWrites
 from repl.core.verify.pieces import Pieces
 from repl.core.verify.replica import LocalReplica
 from repl.core.verify.replicas import Replicas
@@ -86,9 +87,7 @@ class Verification(Feature):
         self._links = Links(volume, self.replica, writes, self._on_term_ended)
         self.urgent = Urgent(volume, self._links, self._alone, self._activate, self._note)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
-        writes.heal_before = lambda span, then: partial_writes.heal_before(
-            volume, self.state, self.findings, self.urgent, span, then
-        )
+        writes.heals.healer = PartialWrites(volume, self.state, lambda: self.findings, self.urgent)
         self._background = Background(volume, self.count_client_requests, self._note)
 
     @property

@@ -170,7 +170,7 @@ def test_a_second_holder_is_refused_beside_an_older_peer():
     source = pair.acquire("gamma")
     assert pair.tell(pair.alpha, Acquire("delta", beside="gamma")) == "PEER_TOO_OLD"
     assert pair.judge(pair.alpha, source) == ""
-    assert not pair.alpha.core.parts.writes.frozen
+    assert not pair.alpha.core.parts.writes.freezes.is_frozen
 
 
 def test_an_older_peer_stays_out_while_it_would_lose_a_hold(request):

@@ -28,10 +28,10 @@ AGAINST_READS = [
     ("state.is_withheld", True, Decline.ROLE),
     ("parts.introduction.forwards", True, Decline.FORWARDING),
     ("state.unconfirmed_peers", {"beta"}, Decline.FROZEN),
-    ("parts.writes._freezes", {"a cut"}, Decline.FROZEN),
-    ("parts.writes._held", ["a request"], Decline.FROZEN),
+    ("parts.writes.freezes.reasons", {"a cut"}, Decline.FROZEN),
+    ("parts.writes.freezes.held", ["a request"], Decline.FROZEN),
     ("parts.writes._awaiting_lease", ["a read"], Decline.FROZEN),
-    ("parts.writes.replies_suppressed", True, Decline.FROZEN),
+    ("parts.writes.replies.are_suppressed", True, Decline.FROZEN),
     ("state.lease.is_resting", True, Decline.RESTING),
     ("state.lease.reads_wait", True, Decline.LEASE),
     ("parts.verification.state.damaged", ["a range"], Decline.DAMAGE),
@@ -46,10 +46,10 @@ AGAINST_CHANGES = [
 ]
 AGAINST_WRITES = [
     ("state.is_changing_generation", True, Decline.GENERATION),
-    ("parts.writes._may_acknowledge", lambda: False, Decline.GENERATION),
-    ("parts.writes.marked_ahead", 7, Decline.GENERATION),
-    ("parts.writes._unacknowledged", ["a write"], Decline.GENERATION),
-    ("parts.writes._recovering_members", {"beta": 1}, Decline.MEMBER),
+    ("parts.writes.replies._may_acknowledge", lambda: False, Decline.GENERATION),
+    ("parts.writes.replies.marked_ahead", 7, Decline.GENERATION),
+    ("parts.writes.replies.held", ["a write"], Decline.GENERATION),
+    ("parts.writes.replies.recovering_members", {"beta": 1}, Decline.MEMBER),
     ("state.named", list, Decline.MEMBER),
     ("parts.writes.slots.waiting", ["a write"], Decline.INTENT_SLOTS),
     *AGAINST_CHANGES,
@@ -163,8 +163,8 @@ def test_an_obstacle_of_the_data_path_stops_all_changes(world: World) -> None:
 
 def test_the_grant_lists_what_python_has_claimed_or_blocked(world: World, force: Force) -> None:
     core = world.alpha.core
-    force(core, "parts.writes.ranges.all", lambda: [(0, 512)])
-    force(core, "parts.writes._blocked", [SimpleNamespace(offset=4096, length=512)])
+    force(core, "parts.writes.locks.ranges.all", lambda: [(0, 512)])
+    force(core, "parts.writes.locks.blocked", [SimpleNamespace(offset=4096, length=512)])
     assert _permit(core).grant.busy == [(0, 512, False), (4096, 4608, False)]
 
 

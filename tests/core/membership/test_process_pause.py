@@ -30,7 +30,7 @@ def test_requests_wait_for_the_answer_to_a_ping_of_now() -> None:
     after_absence(pair)
     read, write = pair.alpha.read(), pair.alpha.write(0, data(1))
     pair.run()
-    assert pair.alpha.volume.parts.writes.frozen
+    assert pair.alpha.volume.parts.writes.freezes.is_frozen
     assert not pair.alpha.reads and not pair.alpha.replies
     pair.beta.hold_incoming = False
     pair.run()

@@ -405,13 +405,13 @@ def test_what_the_peer_made_durable_is_not_dirty_when_it_drops() -> None:
 def test_a_frozen_volume_keeps_requests_in_their_order() -> None:
     pair = established_pair()
     warm(pair)
-    pair.alpha.volume.parts.writes.freeze("test")
+    pair.alpha.volume.parts.writes.freezes.freeze("test")
     first, second = pair.alpha.write(0, data(1)), pair.alpha.write(0, data(2))
     read = pair.alpha.read()
     pair.run()
     assert not pair.alpha.replies and not pair.alpha.reads
     assert pair.alpha.volume.parts.writes.pending == 3
-    pair.alpha.begin_turn().parts.writes.thaw("test")
+    pair.alpha.begin_turn().parts.writes.freezes.thaw("test")
     pair.run()
     assert pair.alpha.replies == [first, second]
     assert pair.alpha.reads == [read]

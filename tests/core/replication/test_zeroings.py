@@ -60,7 +60,7 @@ class Beside:
         for node in pair.nodes:
             node.disk[:] = content or data(1, SIZE)
         self.areas = [Area(node) for node in pair.nodes if node.name in savers]
-        self.alpha.volume.parts.writes.peer_saves = lambda: "beta" in savers
+        self.alpha.volume.parts.writes.trims.peer_saves = lambda: "beta" in savers
 
     def saved_until(self, is_done) -> int:
         """Let the areas work. Return the most that one of them has saved meanwhile."""
@@ -121,7 +121,7 @@ def test_an_overlapping_write_follows_the_trim(is_frozen):
     alpha, writes = beside.alpha, beside.alpha.volume.parts.writes
     ops = [alpha.write(0, TRIMMED, kind=TRIM), alpha.write(TRIMMED - BLOCK, data(2))]
     if is_frozen:
-        writes.freeze("test")
+        writes.freezes.freeze("test")
     beside.saved_for(*ops)
     assert alpha.disk[:TRIMMED] == bytes(TRIMMED - BLOCK) + data(2)
     beside.check()
@@ -133,11 +133,11 @@ def test_a_freeze_waits_for_one_piece_and_keeps_the_order(kind):
     alpha, writes = beside.alpha, beside.alpha.volume.parts.writes
     trim = alpha.write(0, TRIMMED, kind=kind)
     beside.pair.run()
-    writes.freeze("test")
+    writes.freezes.freeze("test")
     write = alpha.write(TRIMMED - BLOCK, data(2))
     assert beside.saved_until(lambda: writes.drained) == PIECE
     assert not alpha.replies and writes.pending == 2
-    writes.thaw("test")
+    writes.freezes.thaw("test")
     beside.saved_for(trim, write)
     assert alpha.disk[:TRIMMED] == bytes(TRIMMED - BLOCK) + data(2)
     beside.check()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from repl.core.replication.writes import Reservation
+from repl.core.replication.range_locks import Reservation
 from tests.core.pair_of_cores import BLOCK, EXTENT, Pair, data, established_pair
 
 
@@ -10,9 +10,9 @@ def overtake(pair: Pair, offset: int, grants: list[int]) -> Reservation:
     """Reserve a block that a write holds, and have the reservation granted."""
     writes = pair.alpha.volume.parts.writes
     reservation = Reservation(offset, BLOCK, lambda: grants.append(offset))
-    writes.reserve(reservation)
+    writes.locks.reserve(reservation)
     assert not grants
-    writes.overtake(reservation)
+    writes.locks.overtake(reservation)
     assert grants == [offset]
     return reservation
 
@@ -28,7 +28,7 @@ def test_an_earlier_queued_write_waits_although_its_range_becomes_free() -> None
     pair.connect()
     pair.run()
     assert pair.alpha.replies == [first] and grants == [0]
-    pair.alpha.volume.parts.writes.release(reservation)
+    pair.alpha.volume.parts.writes.locks.release(reservation)
     pair.run()
     assert pair.alpha.replies == [first, second]
 
@@ -45,6 +45,6 @@ def test_a_write_that_gets_its_intent_slot_still_waits() -> None:
     pair.run()
     assert not writes.slots.waiting and not writes.drained
     assert ("disk", write) not in pair.alpha.events
-    writes.release(reservation)
+    writes.locks.release(reservation)
     pair.run()
     assert write in pair.alpha.replies

@@ -12,6 +12,7 @@ from repl.core.model.findings import Findings
 from repl.core.model.outbox import CopyJob, SendJob
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched, StoreDigests
+from repl.core.replication.heals import Verdict
 from repl.core.wire import Type
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import DigestFile
@@ -78,8 +79,9 @@ class DigestWork:
         port.has_bad_sector = lambda op: bool(self.disk.bad_in(op.offset, op.length))
         if self.has_gateway:
             # The history of forwarded requests knows no error.
-            writes, heal_before = core.parts.writes, core.parts.writes.heal_before
-            writes.heal_before = lambda span, then: heal_before(span, lambda _may: then(True))
+            healer = core.parts.writes.heals.healer
+            heal = healer.heal
+            healer.heal = lambda span, then: heal(span, lambda _verdict: then(Verdict.PROCEED))
 
     @property
     def has_gateway(self) -> bool:

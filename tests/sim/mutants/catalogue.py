@@ -105,7 +105,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     mutant(
         "take-the-data-in-a-trim-for-a-hole",
-        "ClientWrites.on_surveyed",
+        "Trims.on_surveyed",
         "write.limit_changes(parts)",
         "write.limit_changes(parts[1:])",
         Rule.ORDER,
@@ -320,7 +320,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     mutant(
         "answer-before-the-mark-is-stored",
-        "ClientWrites._may_acknowledge",
+        "Replies._may_acknowledge",
         "answered = generation.answered and not self.mark_removals_pending",
         "answered = not self.mark_removals_pending",
         Rule.ORDER,
@@ -329,7 +329,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "answer-from-the-cache-beside-a-member-that-gives-way",
         "ClientWrites._complete",
-        "elif self._recovering_members or write.needs_local_sync:",
+        "elif replies.recovering_members or write.needs_local_sync:",
         "elif False:",
         Rule.LEDGER,
     ),
@@ -1170,7 +1170,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "compare-a-piece-without-its-reservation",
         "Pieces.check",
-        "self._writes.reserve(check.reservation)",
+        "self._writes.locks.reserve(check.reservation)",
         "check.reservation.granted()",
         Rule.FALSE_DIFFERENCE,
         Rule.REPAIR,
@@ -1570,9 +1570,9 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     mutant(
         "write-into-listed-damage",
-        "ClientWrites._meets_damage",
-        "if self.heal_before((offset, length), on_judged):",
-        "if False:",
+        "Heals.judge",
+        "self.healer.judge((write.offset, write.length))",
+        "Verdict.PROCEED",
         Rule.LAUNDERED,
         features="digests",
     ),

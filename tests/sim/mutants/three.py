@@ -179,7 +179,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "no-wait-for-the-follower",
         "a_takeover_acknowledges_nothing_on_one_disk",
-        Edit("Following.await_rejoin", "self._writes.freeze(_FREEZE)", "return"),
+        Edit("Following.await_rejoin", "self._writes.freezes.freeze(_FREEZE)", "return"),
     ),
     _bug(
         "resume-without-hearing-the-follower",

@@ -139,7 +139,7 @@ def test_a_read_over_a_standstill_waits_until_it_is_known_who_is_primary(
         time.sleep(PAUSE_S + 0.1)  # as a stopped process does
         runs_on.set()
         await eventually(lambda: volume.is_revalidating, "the peer may be primary")
-        await eventually(lambda: bool(volume.parts.writes._held), "it waits")
+        await eventually(lambda: bool(volume.parts.writes.freezes.held), "it waits")
         assert served.connection.requests_in_flight == 1
         served.engine.run_turn(volume.parts.process_pause.end_revalidation)
         assert await client.receive(24) == simple_reply(0) + bytes(8)
@@ -470,7 +470,7 @@ def test_new_client_waits_for_the_writes_of_one_who_left(tmp_path: Path, run: Ru
         served = await ServedEngine.primary(tmp_path)
         first = served.client()
         engine, volume = served.engine, served.engine.volume
-        volume.parts.writes.freeze("test")
+        volume.parts.writes.freezes.freeze("test")
         await first.send(write(0, b"old"))
         await eventually(lambda: volume.parts.writes.pending == 1, "the write is held")
         old = served.connection
@@ -480,7 +480,7 @@ def test_new_client_waits_for_the_writes_of_one_who_left(tmp_path: Path, run: Ru
         for _ in range(50):
             await asyncio.sleep(0)
         assert (volume.parts.writes.pending, old.requests_in_flight) == (1, 1)
-        volume.parts.writes.thaw("test")
+        volume.parts.writes.freezes.thaw("test")
         engine.run()
         assert await second.receive(16) == simple_reply(0)
         (chunk,) = await answers(second, read(0, 3))
@@ -496,10 +496,10 @@ def test_status_waits_while_the_volume_is_frozen(tmp_path: Path, run: Run) -> No
         served = await ServedEngine.primary(tmp_path)
         client = served.client(STRUCTURED)
         volume = served.engine.volume
-        volume.parts.writes.freeze("test")
+        volume.parts.writes.freezes.freeze("test")
         await client.send(request(STATUS, 0, MIB) + request(nbd.NBD_CMD_CACHE, 0, MIB))
         await eventually(lambda: volume.parts.writes.pending == 2, "both are held")
-        volume.parts.writes.thaw("test")
+        volume.parts.writes.freezes.thaw("test")
         served.engine.run()
         assert len(await client.receive(16 + 2 * 32)) == 80
         await served.close()
