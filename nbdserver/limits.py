@@ -67,7 +67,8 @@ class Limits:
         30.0,
         0.01,
         86400,
-        "time a large payload may stall; under 1 MiB is a stall while others wait for memory",
+        "time that a large payload may stall; while other clients wait for memory, sending less "
+        "than 1 MiB counts as a stall",
     )
     reply_stall_s: float = _limit(
         30.0, 0.01, 86400, "time for a client to read 1 MiB of replies while others wait for memory"

@@ -10,7 +10,7 @@ _SUPERVISOR: Final = Process.SUPERVISOR
 _OF_VOLUME: Final = "done waiting changed entry notes"
 _Node = Annotated[str, "the node's name"]
 _Settings = Annotated[str, "lines of KEY=VALUE, KEY+=VALUE or KEY-=VALUE"]
-_ONLY_COPY: Final = "true to go on although that removes the only copy of a snapshot"
+_ONLY_COPY: Final = "true to continue even if that removes the only copy of a snapshot"
 DryRun = Annotated[bool, "true to change nothing, and return `dry_run` and `preview` instead"]
 
 
@@ -135,7 +135,7 @@ class ClusterSet(
     """Change a volume's settings while it runs."""
 
     settings: _Settings = ""
-    confirm: Annotated[bool, "true to go on although that drops snapshots"] = False
+    confirm: Annotated[bool, "true to continue even if that deletes snapshots"] = False
     pvc: Annotated[str | None, "its new claim in Kubernetes, or empty for none"] = None
     owner: Annotated[str | None, "its new owner's label, or empty for none"] = None
     dry_run: DryRun = False
@@ -280,7 +280,7 @@ class TryAgain(Command, verb="try-again", route="", result="", runs_in=_SUPERVIS
 class MakeRoom(
     Command, verb="make-room", route="POST /v1/cluster/make-room", result="", runs_in=_SUPERVISOR
 ):
-    """Let this node's wastebasket yield. The workers call it before they would lack space."""
+    """Free space by erasing replicas in the wastebasket. Workers call it before they run out."""
 
     path: Annotated[str, "a path on the filesystem that needs free space"] = ""
     free_bytes: Annotated[int, "how much is to be free there"] = 0

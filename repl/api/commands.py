@@ -228,9 +228,9 @@ class Adopt(
     """Declare this replica to be the volume's data, or discard it."""
 
     discard: Flag = False
-    lose_data: Annotated[bool, "true to go on although the only copy of some data may be lost"] = (
-        False
-    )
+    lose_data: Annotated[
+        bool, "true to continue even if the only copy of some data may be lost"
+    ] = False
     #: The catalogue sets it for a blank device, which has nothing to lose.
     is_blank: bool = False
 
@@ -265,7 +265,7 @@ _VERSIONS: Final = "volume node backing bytes_max rooms versions"
 
 
 class UndoList(Command, verb="undo", route="GET /v1/volumes/NAME/undo", result=_VERSIONS):
-    """List the undo versions, and the room for more."""
+    """List the undo versions, and the free space for more."""
 
 
 class UndoDelete(Command, verb="undo-delete", result=_VERSIONS, timeout_s=30, is_local=True):
@@ -423,7 +423,7 @@ class SnapshotRollback(
     """Roll back to a snapshot. While `done` is false, the caller repeats the request."""
 
     name: SnapshotName = ""
-    abandon: Annotated[bool, "true to end a rollback that cannot go on"] = False
+    abandon: Annotated[bool, "true to end a rollback that cannot finish"] = False
     dry_run: cluster_commands.DryRun = False
 
 
@@ -516,7 +516,7 @@ class BackupFound(Command, verb="backup-found", result="", runs_in=SUPERVISOR, i
     age_s: Annotated[int, "its age in whole seconds"] = 0
     is_new: Annotated[bool, "true if the caller has just published it"] = False
     store_id: Annotated[str, "the store's id"] = ""
-    line: Annotated[str, "the backup's line"] = ""
+    line: Annotated[str, "the backup's fork"] = ""
     healed_chunks: Annotated[int, "the damaged chunks that a new backup has stored again"] = 0
     missed_chunks: Annotated[int, "the changes that it found outside the change map"] = 0
 
@@ -624,9 +624,9 @@ class Activate(Command, verb="activate", timeout_s=120, needs_caller=True, is_lo
 
 
 class ActivationMarked(Command, verb="activation-marked", timeout_s=30, is_local=True):
-    """Record that the store knows of an activation, or is given up."""
+    """Record that the store knows of an activation, or that the daemon stops trying to tell it."""
 
-    root_line: Annotated[str, "the line that the activation has begun"] = ""
+    root_line: Annotated[str, "the fork that the activation has begun"] = ""
 
 
 # Resyncs and verifies.

@@ -116,6 +116,6 @@ def _lagging(subject: str, lags: list[Reply], notes: list[str]) -> ReplError:
     return (TimedOut if code == "NODE_LAGS" else Refused)(
         f"The change of {subject} is recorded, but is not in effect everywhere.",
         "\n".join([*lines[:8], *map(one_line, notes)]),
-        one_line(first["next"]) or "it goes on by itself; watch it:  replctl list",
+        one_line(first["next"]) or "it continues by itself; watch it:  replctl list",
         code=code,
     )

@@ -62,11 +62,11 @@ class GenerationStatus(TypedDict):
 
 
 class LineStatus(TypedDict):
-    """The volume's [line](../operations/backup.md#lines), which its backups record."""
+    """The [fork](../operations/backup.md#lines) that the volume's new backups belong to."""
 
     id: Annotated[str, "In hexadecimal; empty while the replica has no generation."]
-    parent: Annotated[str, "The line that it has begun from; empty for a volume's first line."]
-    root: Annotated[str, "The line that the last activation has begun, or else the first."]
+    parent: Annotated[str, "The fork that it has begun from; empty for a volume's first one."]
+    root: Annotated[str, "The fork that the last activation began, or else the first."]
 
 
 class PromotableStatus(TypedDict):
@@ -183,7 +183,7 @@ class StrangerStatus(TypedDict):
 
 
 class RecoveryStep(TypedDict):
-    """A command in the advice for a volume. Read `next` for what it gives up."""
+    """A command in the advice for a volume. Read `next` for what it may lose."""
 
     node: Annotated[str, "The node on which to run it; empty for any."]
     command: Annotated[str, "The command line."]
@@ -196,7 +196,7 @@ class RecoveryStatus(TypedDict):
         Word, "`replica`, `waiting`, `wastebasket`, `backup`, `restoring` or `no-copy`."
     ]
     why: Annotated[str, "What is left of each replica."]
-    next: Annotated[str, "The ways on. The one that loses least is first."]
+    next: Annotated[str, "The possible next steps. The one that loses least is first."]
     steps: Annotated[list[RecoveryStep], "The commands in `next`, unless it quotes a replica."]
 
 
@@ -370,7 +370,7 @@ class RollbackStatus(TypedDict):
     name: Annotated[str, "The snapshot; empty for the image from before a resync."]
     done_bytes: Annotated[int, "What the primary has written."]
     total_bytes: Annotated[int, "What it has to write; 0 until that is known."]
-    problem: Annotated[ProblemStatus | None, "Why it cannot go on."]
+    problem: Annotated[ProblemStatus | None, "Why it cannot finish."]
     restoring: Annotated[bool, "On the primary: it only follows if a running restore fails."]
 
 
@@ -397,9 +397,9 @@ class StandbyStatus(TypedDict):
     every_s: Annotated[int, "How often the primary looks for a new backup."]
     backup: Annotated[str, "The id of the backup that it holds."]
     made_at_s: Annotated[int, "When that was taken."]
-    line: Annotated[str, "The line that it follows; empty until its first update after 0.3."]
-    root_line: Annotated[str, "The root of that line."]
-    position: Annotated[list[int], "That backup's place in the line."]
+    line: Annotated[str, "The fork that it follows; empty until its first update after 0.3."]
+    root_line: Annotated[str, "The `root` of that fork."]
+    position: Annotated[list[int], "That backup's position on the fork."]
     problem: NotRequired[Annotated[ProblemStatus | None, "On the primary: why an update failed."]]
 
 
@@ -421,13 +421,15 @@ class SnapshotsStatus(TypedDict):
     low: Annotated[bool, "Whether they take 80 % of that."]
     lacking_here: Annotated[int, "How many only the peer holds."]
     lacking_there: Annotated[int | None, "How many only this node holds; null without a peer."]
-    missing: NotRequired[Annotated[list[MissingSnapshotsStatus], "Those that keep lacking."]]
+    missing: NotRequired[
+        Annotated[list[MissingSnapshotsStatus], "Those that a node has lacked for a while."]
+    ]
     fetching: Annotated[str | None, "The one that this node is copying from its peer."]
     damaged: Annotated[int, "In how many a read has failed on this node."]
     doubted: NotRequired[
         Annotated[int, "How many this node has yet to compare with its peer's, or to replace."]
     ]
-    loss: Annotated[ProblemStatus | None, "Why this node has lately given some up."]
+    loss: Annotated[ProblemStatus | None, "Why this node has lately had to delete some."]
     has_image: Annotated[bool, "Whether a resync target keeps its last whole image."]
     rollback: Annotated[RollbackStatus | None, "The rollback that is under way."]
 
@@ -476,7 +478,7 @@ class SnapshotEntry(TypedDict):
     """One snapshot, in the result of the command `snapshots`."""
 
     name: Annotated[str, "Its name."]
-    id: Annotated[str, "Tells it from an earlier one of the same name."]
+    id: Annotated[str, "Distinguishes it from an earlier one of the same name."]
     kind: Annotated[str, "`operator`, `rollback`, `backup`, `restored`, or a period."]
     order: NotRequired[Annotated[int, "Higher than that of the earlier snapshots."]]
     made_at_s: Annotated[int, "When it was taken."]
@@ -589,8 +591,8 @@ class WaitingClientsStatus(TypedDict):
 class FitnessStatus(TypedDict):
     """Whether the nodes can serve a volume."""
 
-    fit: Annotated[bool, "True while this node has no ailment."]
-    ailments: Annotated[list[ProblemStatus], "Those of this node, and of a connected peer."]
+    fit: Annotated[bool, "True while this node has no fault that affects the volume."]
+    ailments: Annotated[list[ProblemStatus], "The faults of this node and of a connected peer."]
     gives_way: Annotated[bool, "True while this unfit primary is to hand over to its healthy peer."]
     can_hand_over: Annotated[bool, "True on a primary whose peer could take over from it now."]
     withdrawn: Annotated[bool, "True while this node has stepped down and refuses its peer."]
@@ -610,7 +612,7 @@ class FailoverStatus(TypedDict):
     armed: Annotated[bool, "True while this node may claim the volume."]
     stranded: Annotated[bool, "True if no primary is known, and this node cannot take over."]
     score: Annotated[int | None, "Under Pacemaker: the promotion score; null if it has none."]
-    has_lease: Annotated[bool, "False while the read lease has lapsed, except for a rest."]
+    has_lease: Annotated[bool, "False while the read lease has lapsed, unless the volume is idle."]
     blockers: Annotated[list[ProblemStatus], "Empty if a failover would work now."]
 
 
@@ -816,10 +818,11 @@ class VolumeStatus(TypedDict):
     snapshots: NotRequired[Annotated[SnapshotsStatus, "Its snapshots."]]
     snapshot_clients: NotRequired[Annotated[int, "The NBD clients that read its snapshots here."]]
     standby: NotRequired[Annotated[StandbyStatus | None, "Null for an ordinary volume."]]
-    line: NotRequired[Annotated[LineStatus, "What its backups record of its descent."]]
+    line: NotRequired[Annotated[LineStatus, "The fork that its new backups belong to."]]
     unmarked: NotRequired[
         Annotated[
-            StandbyStatus | None, "What it has followed, until that store knows of its activation."
+            StandbyStatus | None,
+            "A former standby's source, until the store records its activation.",
         ]
     ]
     holder: NotRequired[Annotated[HolderStatus | None, "Null unless a node has acquired it."]]
@@ -855,7 +858,7 @@ class VolumeStatus(TypedDict):
     usage: NotRequired[Annotated[UsageStatus | None, "Its space on this node; null if unknown."]]
     in_catalogue: NotRequired[Annotated[bool, "True if the catalogue defines it, not a file."]]
     entry_id: NotRequired[Annotated[str, "Its `id` in the catalogue; empty for one of the files."]]
-    is_creating: NotRequired[Annotated[bool, "True while its creation keeps clients away."]]
+    is_creating: NotRequired[Annotated[bool, "True until its creation admits clients."]]
     replica_change: NotRequired[
         Annotated[ReplicaChange, "Only while one of three replicas is added, removed or replaced."]
     ]
@@ -1022,7 +1025,7 @@ class ListedNode(TypedDict):
 
 
 class ListedMove(TypedDict):
-    """A move that is ordered."""
+    """A pending move of a replica."""
 
     leaving: Annotated[Word, "The node that the replica moves away from."]
     to: Annotated[Word, "The node that gets one."]
@@ -1117,14 +1120,14 @@ class ListedKept(TypedDict):
     size_bytes: Annotated[int, "The volume's size."]
     used_bytes: Annotated[int, "The space that it takes, with its snapshots."]
     snapshots: Annotated[int, "The number of its snapshots."]
-    since_s: Annotated[int, "When it was put away."]
+    since_s: Annotated[int, "When it was moved to the wastebasket."]
     until_s: Annotated[int | None, "When it is erased, at the earliest; null if it stays."]
     why: Annotated[str, "Why it stays; empty if it does not."]
     next: Annotated[str, "What to do about that."]
 
 
 class ListedStray(TypedDict):
-    """A volume that lies behind the horizon, and that only an old copy of the catalogue names."""
+    """A volume that the cluster has forgotten, but that an old copy of the catalogue lists."""
 
     name: Annotated[Word, "The name that it had."]
     id: Annotated[str, "Its id."]

@@ -92,7 +92,7 @@ def latest(store: Store, volume: str, line: str = "") -> Manifest:
         return only_one(store, volume, lines.contenders(forks.heads), forks.unreadable)
     found = [each for each in forks.heads if each.line == line]
     unreadable = [each for each in forks.unreadable if each.line_tag in ("", store.tag(line))]
-    return only_one(store, f"{volume} in the line {line}", found, unreadable)
+    return only_one(store, f"{volume} on the fork {line}", found, unreadable)
 
 
 def read_forks(store: Store, volume: str) -> Forks:
@@ -195,7 +195,7 @@ def describe(backup: Manifest) -> str:
     """Return a backup's line, and what else an operator needs to choose."""
     taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(backup.made_at_s))
     parent = f", begun from {backup.parent_line}," if backup.parent_line else ""
-    return f"line {backup.line}{parent} has {backup.id}, taken {taken} on {backup.node}"
+    return f"fork {backup.line}{parent} has {backup.id}, taken {taken} on {backup.node}"
 
 
 def no_backup(store: Store, of_what: str) -> NoSuchThing:

@@ -118,7 +118,7 @@ def notices_of_lines(store: Store, heads: list[Manifest], line: str) -> list[str
     rivals, found = lines.contenders(heads), []
     if len(rivals) > 1:
         other = next(each for each in rivals if each.line != line)
-        found.append(f"another line competes for `latest`: {choosing.describe(other)}")
+        found.append(f"another fork competes for `latest`: {choosing.describe(other)}")
     if len(heads) > 1 and store.admits_0_3:
         found.append(warning_of_0_3(store))
     return found
@@ -126,7 +126,7 @@ def notices_of_lines(store: Store, heads: list[Manifest], line: str) -> list[str
 
 def warning_of_0_3(store: Store) -> str:
     return (
-        "a prune by release 0.3 ignores lines, and can delete a line's last backup. Once no node "
+        "a prune by release 0.3 ignores forks, and can delete a fork's last backup. Once no node "
         f"runs 0.3, lock it out:  replctl backup upgrade {store.backend.words}"
     )
 

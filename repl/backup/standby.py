@@ -70,9 +70,9 @@ def next_backup(
     if rival is not None:
         return newest, Refused(
             f"{volume} does not follow the newest backup of {source}.",
-            f"it follows line {standby['line'] or 'of an earlier volume'}, but "
+            f"it follows the fork {standby['line'] or 'of an earlier volume'}, but "
             f"{choosing.describe(rival)}. That data may lack what {volume} holds",
-            f"if that line is the one to keep:  {follow} --line {rival.line}",
+            f"if that fork is the one to keep:  {follow} --line {rival.line}",
             code="STANDBY_OTHER_LINE",
         )
     if newest is None:

@@ -33,7 +33,7 @@ def list_backups(store: Store) -> tuple[list[dict[str, Any]], list[Damaged], lis
         lacking.update(proof.load(store, volume, now_s).damaged)
         if len(rivals := lines.contenders(own)) > 1:
             warnings.append(
-                f"the lines {', '.join(each.line for each in rivals)} of {volume} compete"
+                f"the forks {', '.join(each.line for each in rivals)} of {volume} compete"
             )
     if store.admits_0_3 and len(heads) > len({each.volume for each in heads}):
         warnings.append(schedule.warning_of_0_3(store))
@@ -130,7 +130,7 @@ def unwanted_backups(
     backups = list(store.manifests(lambda _: None, volume)) if keep or delete_line else []
     for line in delete_line:
         if not (ids := [each.id for each in backups if each.line == line]):
-            raise choosing.no_backup(store, f"the line {line!r}")
+            raise choosing.no_backup(store, f"the fork {line!r}")
         unwanted.update(ids)
     if keep:
         proofs = (proof.load(store, it, int(time.time())) for it in {b.volume for b in backups})

@@ -103,8 +103,9 @@ class BackupSettings:
     )
     every_s: int = setting(
         Kind('text like `"15m"`, `"6h"` or `"1d"`', _every, placeholder=1),
-        "The period. Periods count from 1970 in UTC, so a daily backup begins at midnight UTC. A "
-        "period that has a backup in the store gets no other.",
+        "The period. Periods count from 1970 in UTC, so a daily backup begins at midnight UTC. "
+        "If the store already has a backup from the current period, the schedule makes no "
+        "further one.",
         name="every",
         example='every = "1h"',
     )
@@ -112,8 +113,9 @@ class BackupSettings:
         Kind("a table such as `{ daily = 7, weekly = 4 }`", _keep),
         "The rules of `replctl backup prune`, which runs after each backup: `last`, `hourly`, "
         "`daily`, `weekly`, `monthly` and `yearly`. They apply to all backups on the volume's "
-        "current [fork](../operations/backup.md#lines), including those made by hand. A first or "
-        "weaker rule [waits for a day](../operations/backup.md#change-the-retention).",
+        "current [fork](../operations/backup.md#lines), including those made by hand. If you add "
+        "the key, or change it to keep fewer backups, the deletions [wait for a "
+        "day](../operations/backup.md#change-the-retention).",
         default=(),
         default_text="every backup is kept",
     )

@@ -51,7 +51,8 @@ class ClusterSettings:
     )
     commands: str = setting(
         kinds.PATH,
-        "The directory with the programs that the catalogue may run on this node, as root.",
+        "The directory with the programs that volume settings from `replctl set` may run on this "
+        "node, as root.",
         default="",
         default_text="none",
     )

@@ -189,7 +189,7 @@ def check_pacemaker_volume(volume: str, contents: FileContents) -> None:
     """Report the keys of a volume whose job Pacemaker does."""
     for key, advice in _PACEMAKERS_JOBS.items():
         if contents.has("volumes", volume, key):
-            problem = f'does not go with engine = "pacemaker"; {advice}'
+            problem = f'cannot be combined with engine = "pacemaker"; {advice}'
             contents.report(("volumes", volume, key), problem)
 
 

@@ -43,7 +43,7 @@ def choice(*words: str, convert: Callable[[str], Any] = str) -> Kind:
 
 def seconds(low_s: float, high_s: float, *, or_off: bool = False) -> Kind:
     """Return the kind whose value is a time from `low_s` to `high_s`, or with `or_off` also 0."""
-    form = f"{low_s:g} to {high_s:g} seconds{', or 0' if or_off else ''}"
+    form = f"{low_s:.10g} to {high_s:.10g} seconds{', or 0' if or_off else ''}"
 
     def parse(value: Any, _place: KeyPosition) -> float:
         if isinstance(value, str):

@@ -132,8 +132,8 @@ class NbdSettings:
     )
     when_secondary: str = setting(
         kinds.choice("refuse", "hold"),
-        "Whether a secondary refuses an NBD client that it does not forward, or holds it until "
-        "the volume is served.",
+        "Whether a secondary refuses an NBD client that it does not forward, or keeps it waiting "
+        "until the volume is served.",
         default="refuse",
     )
     limits: Limits = setting(
@@ -236,10 +236,10 @@ class VolumeSettings:
     )
     resync_priority: str = setting(
         kinds.choice("clients", "balanced", "redundancy"),
-        "How much a resync or a rebuild may slow clients down while the volume lacks a copy. In "
-        "the order of the values, it takes little of the time, up to half of it, or all that it "
-        "can use. The value on the resync's source applies. See [Control a "
-        "resync](../operations/daily.md#control-a-resync).",
+        "How much a resync or a rebuild may slow clients down while a replica is not in sync. "
+        "With `clients` it takes little of the time, with `balanced` up to half, and with "
+        "`redundancy` all that it can use. The value on the resync's source applies. See "
+        "[Control a resync](../operations/daily.md#control-a-resync).",
         default="balanced",
     )
     #: 0 for no limit.
@@ -337,19 +337,20 @@ class VolumeSettings:
     )
     cache: str = setting(
         kinds.choice("direct", "writeback"),
-        'With `"direct"`, the backing is read and written past the page cache. With '
-        '`"writeback"`, the page cache holds its data. Flushes are equally safe in both modes, '
-        "and the nodes may differ. See [Choose the cache mode]"
-        "(../operations/disks.md#choose-the-cache-mode).",
+        'With `"direct"`, the backing is read and written with direct I/O, which bypasses the '
+        'page cache. With `"writeback"`, the page cache holds its data. Flushes are equally safe '
+        "in both modes, and the nodes may differ. See [Choose the cache "
+        "mode](../operations/disks.md#choose-the-cache-mode).",
         default="direct",
     )
     #: None if the key is absent.
     wide_intents: bool | None = setting(
         kinds.FLAG,
-        "Widen the [write intents](../internals/replication.md#scattered-writes) while writes "
-        "scatter. That makes such writes faster. After a crash of both nodes, the volume then "
-        "has no redundancy until up to all of it is compared. `false` on either node keeps at "
-        "most 4,096 extents marked.",
+        "Widen the [write intents](../internals/replication.md#scattered-writes) (the "
+        "counterpart of DRBD's activity log) while writes are scattered, which makes such writes "
+        "faster. The price comes after a crash of both nodes: up to the whole volume must then "
+        "be compared, and it has no redundancy meanwhile. `false` on either node keeps at most "
+        "4,096 extents marked.",
         default=None,
         default_text='`true`; `false` with `alone = "ask"`',
     )
@@ -362,7 +363,8 @@ class VolumeSettings:
     )
     writers: str = setting(
         kinds.choice("many", "one"),
-        'With `"one"`, the newest NBD connection that writes evicts the previous writer.',
+        'With `"one"`, the previous writer is disconnected when a newer NBD connection begins to '
+        "write.",
         default="many",
     )
     prefer: str = setting(
@@ -458,8 +460,8 @@ class TimeoutSettings:
     )
     disk_timeout_s: float = setting(
         kinds.seconds(1, 3600, or_off=True),
-        "How long a disk may take for one operation before the node is "
-        "[unfit](../operations/troubleshooting.md#a-disk-hangs-or-is-slow). With 0, the disks "
+        "How long a disk may take for one operation before it counts as "
+        "[hanging](../operations/troubleshooting.md#a-disk-hangs-or-is-slow). With 0, the disks "
         "and the supervisor are not watched.",
         default=10.0,
     )

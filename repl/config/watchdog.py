@@ -31,7 +31,8 @@ class WatchdogSettings:
     )
     timeout_s: float = setting(
         kinds.seconds(TIMEOUT_S_MIN, 600),
-        "How long after its last feed it resets the machine. The hardware may round this.",
+        "How long after the daemon's last keepalive it resets the machine. The hardware may "
+        "round this.",
         default=30.0,
     )
 

@@ -278,7 +278,7 @@ class Parts:
 
     def on_withdrawing(self) -> None:
         if self.failover is not None:
-            self.failover.arbiter.disarm("it has given the volume up to its peer")
+            self.failover.arbiter.disarm("it has handed the volume over to its peer")
 
     def may_join(self, peer: Peer) -> bool:
         return not any(feature.prevents_join(peer) for feature in self.features)

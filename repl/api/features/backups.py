@@ -49,7 +49,7 @@ def line(volume: VolumeStatus) -> str:
     elif found["every_s"] and age_s is not None and "proven_age_s" in found:
         parts.append("not verified")
     if (line := volume.get("line")) and line["parent"]:
-        parts.append(f"line {line['id']}, begun from {line['parent']}")
+        parts.append(f"fork {line['id']}, begun from {line['parent']}")
     if run := found["running"]:
         done, total = units.format_size(run["done_bytes"]), units.format_size(run["total_bytes"])
         amount = f", {done} of {total}" if run["total_bytes"] else ""

@@ -69,8 +69,8 @@ def _keeps_lacking(volume: VolumeStatus, missing: MissingSnapshotsStatus) -> Fin
         what = f"{missing['count']} snapshots have {copies}: {node} has not fetched them"
     step = (
         f"free space for snapshots on {node}, or repair their disk; then have it try again:  "
-        f"replctl snapshot create {name} trial && replctl snapshot delete {name} trial   "
-        f"Or give the snapshot up:  replctl snapshot delete {name} {missing['newest']}"
+        f"replctl snapshot create {name} trial && replctl snapshot delete {name} trial   Or "
+        f"delete the snapshot:  replctl snapshot delete {name} {missing['newest']}"
     )
     return Finding(DEGRADED, "snapshots", what, step)
 

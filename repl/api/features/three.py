@@ -129,7 +129,7 @@ def _reconnect(volume: VolumeStatus, peer: PeerStatus) -> str:
         return f"{step}; to build that replica on a spare node now:  {rebuild}"
     # A volume has one move at a time.
     if node == change["to"] and node != change["leaving"]:
-        return f"{step}; to give the move up:  replctl move {name} --cancel"
+        return f"{step}; to cancel the move:  replctl move {name} --cancel"
     return step
 
 

@@ -76,14 +76,14 @@ driver_option = click.option(
 @click.option(
     "--hold",
     is_flag=True,
-    help="Become the holder of VOL even if this node is its primary. The device then outlasts a "
-    "failover, and another node can join it with --beside.",
+    help="Attach VOL as its holder (the only node that may use it), even if this node is its "
+    "primary. The device then survives a failover, and another node can share VOL with --beside.",
 )
 @click.option(
     "--beside",
     metavar="NODE",
-    help="For a live migration to this node: hold VOL together with NODE, its only holder. Both "
-    "can write until one of them detaches.",
+    help="For a live migration to this node: share VOL with NODE, which must be its only holder. "
+    "Both can write until one of them detaches.",
 )
 @dead_after_option
 @driver_option
@@ -105,12 +105,12 @@ def attach(
     """Attach VOL as a block device of this node and print its path.
 
     If VOL is already attached, print the existing path. A node of the cluster that is not the
-    primary uses VOL over the network. For a volume in files, a node with a replica must be the
-    primary. Its partitions appear as PATHp1, PATHp2 and so on.
+    primary uses VOL over the network. If VOL is defined in configuration files, a node with a
+    replica can attach it only as the primary. Its partitions appear as PATHp1, PATHp2 and so on.
 
     VOL@SNAPSHOT gives a read-only device of that snapshot, on any node of the cluster and beside
-    any other user of VOL. It is force-detached when no node has served it for --dead-after, whose
-    default is then 60 s.
+    any other user of VOL. If no node serves the snapshot for the time of --dead-after, the device
+    is force-detached. For a snapshot, that time is 60 s by default.
     """
     operations.attachments(session.client).check_allowed()
     if is_snapshot(volume):
@@ -129,7 +129,9 @@ def attach(
         raise UsageError("--beside is empty.", why, f"replctl status {volume}")
     if beside and take_over:
         why = f"--beside keeps the hold of {beside}, and --take-over ends it"
-        raise UsageError("--beside does not go with --take-over.", why, "leave out one of the two")
+        raise UsageError(
+            "--beside cannot be combined with --take-over.", why, "leave out one of the two"
+        )
     if take_over:
         command = f"replctl attach {volume}"
         command += " --hold" if hold else ""
@@ -154,7 +156,9 @@ def _refuse_for_snapshot(name: str, options: dict[str, bool]) -> None:
     for option, is_given in options.items():
         if is_given:
             why = "a snapshot is read-only, so it has no holder"
-            raise UsageError(f"{option} does not go with {name}.", why, f"leave out {option}")
+            raise UsageError(
+                f"{option} cannot be combined with {name}.", why, f"leave out {option}"
+            )
 
 
 def _report(session: Session, found: Attachment) -> None:
@@ -190,8 +194,8 @@ def _hiding_warnings(found: Attachment) -> list[str]:
         )
     if found.no_partitions and stack.partitions(found.device):
         warnings.append(
-            f"{found.device} has partition devices all the same. "
-            f"Stop what uses them, then:  partx --delete {found.device}"
+            f"{found.device} has partition devices anyway. Stop what uses them, then:  partx "
+            f"--delete {found.device}"
         )
     return warnings
 

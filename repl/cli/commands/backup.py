@@ -227,7 +227,7 @@ def list_(session: Session, /, **where: Any) -> None:
     for warning in (*(each.why for each in damaged), *warnings):
         session.say(f"Warning: {warning}.")
     if deleted := sorted({each["line"] for each in found if each["is_deleted"]}):
-        session.say(f"These lines are of deleted volumes: {', '.join(deleted)}.")
+        session.say(f"These forks (LINE) belong to deleted volumes: {', '.join(deleted)}.")
     if not found:
         session.say("The store has no backups. To make one:  replctl backup create VOL STORE")
 

@@ -49,7 +49,8 @@ def waiting_options(timeout_s: float | None, default: str = "no limit") -> Calla
     background = click.option(
         "--background",
         is_flag=True,
-        help="Return once the request is recorded. The cluster then carries it out.",
+        help="Do not wait for the result. The cluster carries the request out by itself, and "
+        "`replctl list` shows how far it is.",
     )
     return lambda command: timeout(background(command))
 

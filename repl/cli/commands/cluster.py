@@ -115,7 +115,7 @@ def init(
         places = {name: path.rstrip("/") or path for name, path in places.items()}
         addresses, zone_of = _addresses(machines), _pairs(zones, "NODE=ZONE")
         if unknown := zone_of.keys() - addresses.keys():
-            raise ValueError(f"--zone names {min(unknown)!r}, which is no machine")
+            raise ValueError(f"--zone names {min(unknown)!r}, which is not one of the machines")
         if three_nodes and len(addresses) != 3:
             raise ValueError(f"--three-nodes needs three machines, not {len(addresses)}")
         first = []
@@ -191,7 +191,7 @@ def join(
             bundle = bundles.unpack(stream.read(bundles.BYTES_MAX + 1))
     except (OSError, ValueError) as failure:
         raise UsageError(
-            f"{file} is no usable bundle.",
+            f"{file} is not a usable bundle.",
             getattr(failure, "strerror", None) or str(failure),
             "copy this machine's NAME.tgz from the directory that  replctl cluster init  wrote",
             code="CLUSTER_BUNDLE",
@@ -239,8 +239,8 @@ def join(
 def add(session: Session, machine: str, zone: str | None, folder: Path) -> None:
     """Write a bundle for one more data node. The other machines need no change.
 
-    The witness's NAME makes the witness a data node too. Any other new node runs no voter. The
-    command needs no running machine, and it can be repeated.
+    If NAME is the witness, that machine becomes a data node too. Any other new node runs no voter
+    (etcd member). The command needs no running machine, and it can be repeated.
     """
     from repl.cluster.setup import directory
 
@@ -255,7 +255,7 @@ def add(session: Session, machine: str, zone: str | None, folder: Path) -> None:
 @_directory
 @pass_session
 def replace(session: Session, machine: str, folder: Path) -> None:
-    """Write a new bundle for the lost machine NAME, and exchange its voter in etcd.
+    """Write a new bundle for the lost machine NAME, and replace its voter (etcd member).
 
     With IP, the new machine has another address. This machine must reach the other voters.
     """
@@ -299,10 +299,11 @@ def replace(session: Session, machine: str, folder: Path) -> None:
 )
 @pass_session
 def vote(session: Session, leaving: str, root: Path) -> None:
-    """Give another machine's vote to this node, and start a voter here.
+    """Move an etcd member (a voter) from another machine to this node.
 
-    The other nodes follow by themselves, and no daemon restarts. The command needs etcd on this
-    machine, and all other voters. If it is interrupted, run it again.
+    The other nodes begin to use the new voter by themselves, and no daemon restarts. etcd must be
+    installed on this machine, and all other voters must be running. If it is interrupted, run it
+    again.
     """
     from repl.cluster.setup.vote import take_vote
 
@@ -321,14 +322,15 @@ def vote(session: Session, leaving: str, root: Path) -> None:
     "voters",
     metavar="NODE",
     multiple=True,
-    help="Give it twice to go from three voters to five. First stop the three.",
+    help="Make this node a voter too. Give the option twice to go from three voters to five, and "
+    "stop the three first.",
 )
 @_directory
 @pass_session
 def rebuild(
     session: Session, machines: tuple[str, ...], voters: tuple[str, ...], folder: Path
 ) -> None:
-    """Write bundles that start all voters afresh, after two or more were lost.
+    """Write bundles that start a new, empty etcd, after two or more voters were lost.
 
     The volumes keep their data, and the nodes write their records into the empty etcd again.
     NAME=IP gives a machine another address.
@@ -373,7 +375,8 @@ def renew(session: Session, folder: Path, hosts: tuple[str, ...], days: int) -> 
 def rotate(session: Session, folder: Path, finish: bool) -> None:
     """Replace the CAs for replication and for etcd, without a pause in replication.
 
-    This takes three rounds, each with a join on every machine: rotate, renew, rotate --finish.
+    This takes three commands: `cluster rotate`, `cluster renew` and `cluster rotate --finish`.
+    After each of them, join every machine with its new bundle.
     """
     from repl.cluster.setup import directory, pki
 

@@ -35,7 +35,7 @@ def config() -> None:
     "--node",
     type=parameters.NODE,
     metavar="NAME",
-    help="If FILE describes both nodes: which this is.",
+    help="If FILE describes both nodes: the node to check it for.",
 )
 @pass_session
 def check(session: Session, file: str, node: str | None) -> None:

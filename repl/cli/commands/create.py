@@ -53,7 +53,7 @@ def create(
     no_peer: bool,
     directory: str | None,
 ) -> None:
-    """Add VOL on this node while the daemon runs. Then run it on the peer too.
+    """Add VOL to this node's configuration files, and start it. Then run it on the peer too.
 
     A lost replica of such a volume is never rebuilt. In a cluster, use `replctl create`.
     """
@@ -78,9 +78,8 @@ def create(
     notes = [*plan["notes"], *_prepare_mount(config, name, directory, bool(peers))]
     if config.cluster is not None:
         step = f"Once {peers[0]} has it too, change that:  replctl import {name}" if peers else ""
-        notes.append(
-            f"{name} is a volume in files, so a lost replica is never rebuilt. {step}".strip()
-        )
+        note = f"{name} is defined in configuration files, so a lost replica is never rebuilt."
+        notes.append(f"{note} {step}".strip())
         notes.append("For a new volume in a cluster, use:  replctl create VOL SIZE")
     size_bytes = volume["size_bytes"] or size_bytes
     command = f"replctl volume create {name}"

@@ -28,19 +28,26 @@ _id_option = click.option(
     "--id",
     "volume_id",
     metavar="ID",
-    help="One kept copy, as `list --deleted` shows it. A volume's id names all its copies.",
+    help="Choose a copy in the wastebasket by the id that `list --deleted` shows. The id of a "
+    "volume stands for all its copies.",
 )
 
 
 @click.command()
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
-@click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
-@click.option("--purge", is_flag=True, help="Erase it at once. It cannot be undeleted.")
+@click.option("--confirm", metavar="VOL", help="The volume's name, to confirm without a prompt.")
+@click.option(
+    "--purge",
+    is_flag=True,
+    help="Erase the data at once, so that it cannot be undeleted. This also works for a volume "
+    "that is already deleted.",
+)
 @click.option(
     "--former-on",
     metavar="NODE",
     type=parameters.NODE,
-    help="Erase only the former replica that NODE keeps.",
+    help="Keep the volume, and erase only the old replica that a move or a rebuild has left on "
+    "NODE.",
 )
 @_id_option
 @previews.DRY_RUN
@@ -57,10 +64,14 @@ def delete(
     dry_run: bool,
     **waiting: Any,
 ) -> None:
-    """Delete VOL from the cluster. Its nodes keep it for a day, for `replctl undelete`.
+    """Delete VOL from the cluster. By default, you can undelete it for a day.
 
-    Its services are stopped first. If one does not stop, or anything else uses the volume, nothing
-    is deleted. Its backups stay.
+    Its nodes keep its replicas and snapshots in their wastebaskets for that time ([cluster]
+    keep_deleted), but erase them earlier if they need the space. `replctl list --deleted` shows
+    them, and `replctl undelete` brings the volume back.
+
+    The volume's services are stopped first. If one does not stop, or anything else uses the volume,
+    nothing is deleted. Its backups are never deleted with it.
     """
     cluster = request(session.client, commands.ClusterList())  # without a catalogue, it refuses
     if volume_id or purge:
@@ -171,11 +182,12 @@ def undelete(
     lose_data: bool,
     **waiting: Any,
 ) -> None:
-    """Bring VOL back from the wastebasket, with its snapshots and its settings.
+    """Bring the deleted volume VOL back, with its snapshots and its settings.
 
-    It uses the newest copy. If it cannot tell which that is, it lists them, and you choose one with
-    --id. The result is a new volume, whose second replica is built while it is in use.
-    Services that would collide with another volume's stay off.
+    The nodes keep deleted replicas in their wastebaskets for a while, and the command uses the
+    newest of those copies. If it cannot tell which that is, it lists them, and you choose one with
+    --id. The result is a new volume, whose second replica is built while it is in use. A service
+    that would collide with one of another volume is not enabled.
     """
     require_wastebasket(request(session.client, commands.ClusterList()))
     arguments: dict[str, Any] = {

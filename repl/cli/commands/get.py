@@ -34,8 +34,8 @@ def get(session: Session, volume: str, key: str | None, bare: bool) -> None:
     `replctl set` takes each KEY=VALUE as it is printed. A key without a value is not set. KEY may
     also name a group, such as backup. `replctl explain KEY` describes a key.
 
-    What may be secret, such as the arguments of a program, is shown as [removed]. If you pass such
-    a value back to `replctl set`, the volume keeps what it has there.
+    A value that may be secret, such as the arguments of a program, is shown as [removed]. If you
+    pass that back to `replctl set`, the volume keeps its present value.
     """
     result = cast(SettingsResult, session.client.run(SettingsShow(), volume))
     if key is not None:

@@ -39,7 +39,11 @@ CLIENTS: Final = (
     multiple=True,
     help="Zero what NODE's backing holds between the old and the new size. Can be repeated.",
 )
-@click.option("--confirm", metavar="VOL", help="With --overwrite: the volume's name, repeated.")
+@click.option(
+    "--confirm",
+    metavar="VOL",
+    help="With --overwrite: the volume's name, to confirm without a prompt.",
+)
 @click.option("--stop", is_flag=True, help="Without SIZE: stop a grow that is still checking.")
 @pass_session
 def grow(
@@ -59,7 +63,7 @@ def grow(
     it refuses and changes nothing.
     """
     if stop and (size is not None or overwrite or confirm is not None):
-        raise click.UsageError("--stop goes without SIZE and the other options.")
+        raise click.UsageError("--stop cannot be combined with SIZE or another option.")
     if stop:
         session.done(session.client.run(GrowStop(), name), "")
         return
@@ -67,7 +71,7 @@ def grow(
         raise click.UsageError("Missing argument 'SIZE'.")
     if confirm is not None and not overwrite:
         raise UsageError(
-            "--confirm goes with --overwrite NODE.",
+            "--confirm needs --overwrite NODE.",
             "growing into blank space loses nothing and needs no confirmation",
             f"replctl volume grow {name} {one_line(size)}",
         )

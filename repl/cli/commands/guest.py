@@ -53,9 +53,10 @@ def take_over(session: Session, name: str, confirm: str | None) -> None:
 def renew_token(session: Session, name: str) -> None:
     """Let GUEST, which runs on this node, migrate after a volume was plugged into it.
 
-    A migration's destination accepts only the copy of a guest that has the token of its devices.
-    The hook gives them one when the guest starts. This command gives a new one to the guest and
-    to all its present devices. It does not disturb the guest.
+    When a guest starts, the libvirt hook marks it and its volumes' devices with a random token. A
+    migration is accepted only if those tokens match, which keeps a stale copy of the guest from
+    migrating. A device that you add later has no token, so this command gives a new one to the
+    guest and to all its present devices. It does not disturb the guest.
     """
     domain = virsh.find_guest(name)
     disks = _disks_with_volumes(session, domain)

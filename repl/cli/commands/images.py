@@ -26,7 +26,11 @@ from repl.system.lifetime import interruptible
 @parameters.volume_or_snapshot
 @click.argument("name", metavar="NEW", type=parameters.VOLUME)
 @click.argument("settings", metavar="[KEY=VALUE]...", nargs=-1)
-@click.option("--nodes", metavar="NODE,NODE[,NODE]", help="One of them must have a replica of VOL.")
+@click.option(
+    "--nodes",
+    metavar="NODE,NODE[,NODE]",
+    help="The nodes for the replicas of NEW. One of them must have a replica of VOL.",
+)
 @catalogue.waiting_options(None)
 @pass_session
 def clone(
@@ -41,8 +45,8 @@ def clone(
     """Make NEW a full, independent copy of VOL as it is now. VOL stays in use.
 
     NEW gets the size, the number of replicas and the settings of VOL, and then each KEY=VALUE. It
-    gets no services, schedules, programs, snapshots, claim or owner's label. Ctrl-C does not stop
-    the copy.
+    does not get the services, schedules, snapshot programs or snapshots of VOL, nor its Kubernetes
+    claim or Proxmox label. Ctrl-C does not stop the copy.
     """
     own_settings = catalogue.lines(settings)
 

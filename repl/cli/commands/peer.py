@@ -27,7 +27,7 @@ def disconnect(session: Session, volume: str, peer: str | None) -> None:
     """Disconnect VOL from its peer until `connect` or a restart of repld.
 
     Writes in the meantime are tracked in the dirty bitmap and resynced after reconnecting. With
-    three replicas, this node leaves both others, and PEER cannot be given.
+    three replicas, this node disconnects from both others, and PEER cannot be given.
     """
     reply = session.client.run(Disconnect(peer=peer), volume)
     session.done(reply, f"{volume} is disconnected from {peer or 'its peers'}.")

@@ -18,7 +18,8 @@ from repl.messages.sanitize import one_line
 def reload(session: Session, dry_run: bool) -> None:
     """Apply the daemon's configuration files while it runs.
 
-    If anything in them is wrong, nothing changes. Volumes without a change notice nothing.
+    If anything in them is wrong, nothing changes. Volumes whose settings have not changed are not
+    disturbed.
     """
     plan = ask_for_reload(session.client, dry_run=dry_run)
     session.object(dict(plan))

@@ -18,7 +18,7 @@ from repl.messages.sanitize import one_line
 @click.command()
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.option("--delete-data", is_flag=True, help="Also delete its backing file and its metadata.")
-@click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
+@click.option("--confirm", metavar="VOL", help="The volume's name, to confirm without a prompt.")
 @pass_session
 def remove(session: Session, name: str, delete_data: bool, confirm: str | None) -> None:
     """Remove VOL from this node while the daemon runs. It must not be mounted or in use.

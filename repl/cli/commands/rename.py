@@ -23,8 +23,9 @@ from repl.messages.errors import Refused
 def rename(session: Session, /, name: str, new_name: str, **waiting: Any) -> None:
     """Give VOL the name NEW. Its data, settings, snapshots and backups stay with it.
 
-    Nothing may use it, and all its replicas must be in sync. They restart, and no data is copied.
-    Afterwards, change the name in your clients, and have each standby follow the new one.
+    VOL must not be in use, and all its replicas must be in sync. They restart, and no data is
+    copied. Afterwards, change the name in your clients, and repeat `replctl backup follow` with the
+    new name for each standby.
     """
     _require_upgraded_daemon(request(session.client, commands.ClusterList()), name)
     reply = order(session, commands.ClusterRename, name, **waiting, name=name, new_name=new_name)

@@ -72,15 +72,16 @@ def restore(
     first, keeps the present data as a snapshot, and writes only what differs. If it is interrupted,
     the volume gets its present data back.
 
-    With --volume and --if-lost, run it on the node that `replctl list` names. It asks the cluster's
+    With --volume and --if-lost, run it on the node that `replctl list` names. It first asks all
     nodes, and changes nothing if another copy of the data may be left. It then gives VOL new
-    replicas, which admit no client and run no service until the backup is written. Repeat it after
-    an interruption.
+    replicas. No client or service can use them until the backup is written. Repeat it after an
+    interruption.
 
-    With --all, run it on a node of a cluster. It creates each volume that was running from its
-    latest backup, with its settings, and asks before it enables any service or program. Each ID
-    replaces the latest backup of its volume. A deleted volume comes back only if you give its name
-    or such an ID. No volume with data is changed, so repeat it after an interruption.
+    With --all, run it on a node of a cluster. It creates each volume from its latest backup, with
+    its settings, and asks before it enables any service or program. To restore a volume from
+    another backup, give that backup's ID. A deleted volume comes back only if you give its name or
+    such an ID. A volume that already has data is not changed, so you can repeat the command after
+    an interruption.
 
     With --salvage, the exit status is 10 if any data could not be restored.
     """
@@ -96,7 +97,7 @@ def restore(
         raise _usage("--if-lost needs --volume VOL")
     if not is_all and (len(words) != (1 if volume else 2) or enable is not None):
         raise _usage(
-            "it needs ID and FILE, or ID and --volume VOL, or --all. Only that takes --enable"
+            "it needs ID and FILE, or ID and --volume VOL, or --all. Only --all takes --enable"
         )
     context = click.get_current_context()
     file = None if is_all or volume else parameters.PATH.convert(words[1], None, context)

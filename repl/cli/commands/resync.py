@@ -38,7 +38,7 @@ UNRELATED_RULES = frozenset({"no-common-contact", "unrelated", "not-a-member"})
     "--from", "source", metavar="NODE", type=parameters.NODE, help="With --full: the node to keep."
 )
 @click.option(
-    "--confirm", metavar="VOL", help="With --full: the volume's name, instead of being asked."
+    "--confirm", metavar="VOL", help="With --full: the volume's name, to confirm without a prompt."
 )
 @pass_session
 def resync(

@@ -57,8 +57,9 @@ def promote(
 ) -> None:
     """Make this node the primary of VOL.
 
-    With a failover engine, --peer-dead takes the place of the arbiter's grant. It also lets a
-    primary continue that is frozen because it has lost both its peer and the arbiter.
+    With automatic failover, a node needs permission from etcd or Pacemaker to serve without its
+    peer. --peer-dead takes the place of that permission. It also lets a primary continue that is
+    frozen because it has lost both its peer and etcd or Pacemaker.
     """
     if accept_half_copied and lose_data is None:
         raise UsageError(
@@ -91,7 +92,7 @@ def promote(
 def demote(session: Session, volume: str, drop_clients: bool) -> None:
     """Make this node a secondary of VOL.
 
-    With a failover engine, a peer that is in sync then promotes itself, unless failover is paused.
+    With automatic failover, a peer that is in sync then promotes itself, unless failover is paused.
     With --drop-clients, a local mount or device is synced first.
     """
     try:
@@ -114,7 +115,7 @@ def continue_(session: Session, volume: str) -> None:
     """Let a frozen VOL continue degraded, when alone = "ask".
 
     The peer's replica becomes outdated and is resynced when the peer returns. The operator's user
-    id is recorded. With a failover engine, use `promote --peer-dead` instead.
+    id is recorded. With automatic failover, use `promote --peer-dead` instead.
     """
     try:
         reply = session.client.run(Continue(), volume)

@@ -48,7 +48,11 @@ class _WithName(click.Command):
 
 @click.group()
 def snapshot() -> None:
-    """Keep a volume as it is now, on both nodes, and get that data back later."""
+    """Take, mount and roll back to snapshots of a volume.
+
+    A snapshot keeps the content of a volume at one instant. Each node with a replica stores it, so
+    it survives a failover. It takes space only as the volume's blocks are overwritten.
+    """
 
 
 @snapshot.command(cls=_WithName)
@@ -56,9 +60,12 @@ def snapshot() -> None:
 @click.argument("name", metavar="[NAME]", required=False)
 @pass_session
 def create(session: Session, volumes: str, name: str | None) -> None:
-    """Take the snapshot NAME. Several volumes are taken at one instant. Run it on any node.
+    """Take a snapshot of VOL, and call it NAME. Run it on any node.
 
-    Without NAME, it is called `manual-DATE-TIME`, in UTC. No schedule deletes it.
+    If you name several volumes, their snapshots are all from the same instant.
+
+    Without NAME, the snapshot is called `manual-DATE-TIME`, in UTC. The retention of a snapshot
+    schedule does not apply to it.
     """
     first, *others = (parameters.VOLUME.convert(each, None, None) for each in volumes.split(","))
     together = ",".join(others)
@@ -97,8 +104,9 @@ def _create_with_any_name(session: Session, volume: str, together: str) -> dict[
 def list_(session: Session, volume: str | None) -> None:
     """List the snapshots of VOL, or of all volumes, oldest first.
 
-    HOLDS is the space that a snapshot takes on this node, and FREES what deleting it would free.
-    If this node has no replica of the volume, both are from a node that has one.
+    The column HOLDS is the space that a snapshot takes on this node. FREES is the space that
+    deleting it would free, which is less if an older snapshot needs some of its blocks. If this
+    node has no replica of the volume, both figures are from a node that has one.
     """
     if volume is None:
         _list_all(session)
@@ -184,12 +192,12 @@ def mount(
 ) -> None:
     """Mount the snapshot NAME read-only at DIR, to copy files out of it.
 
-    Run it as root on either node, also while VOL is mounted. It needs FUSE and loop devices. The
-    filesystem's journal is replayed into a temporary file in $TMPDIR or /var/tmp, so every synced
-    file is there and the snapshot does not change.
+    Run it as root on a node with a replica, even while VOL is mounted. It needs FUSE and loop
+    devices. The filesystem's journal is replayed into a temporary file in $TMPDIR or /var/tmp, so
+    every synced file is there and the snapshot does not change.
 
     A background process serves the mount until `umount DIR` or `replctl snapshot umount DIR`.
-    Meanwhile the snapshot cannot be deleted. If the daemon is away, reads wait for 60 s, and then
+    Meanwhile the snapshot cannot be deleted. If the daemon stops, reads wait for 60 s, and then
     fail until it is back.
     """
     from repl.attach.host import shell
@@ -259,7 +267,7 @@ def umount(session: Session, directory: str) -> None:
 @_NAME
 @pass_session
 def delete(session: Session, volume: str, name: str) -> None:
-    """Delete the snapshot NAME on both nodes. Its space is freed in the background."""
+    """Delete the snapshot NAME on all nodes. Its space is freed in the background."""
     reply = session.client.run(SnapshotDelete(name=name), volume)
     session.object(reply)
     session.say(f"Snapshot {name} of {volume} is deleted. {reply['reason']}".rstrip())
@@ -268,11 +276,12 @@ def delete(session: Session, volume: str, name: str) -> None:
 @snapshot.command(cls=_WithName)
 @parameters.volume
 @click.argument("name", metavar="NAME", type=parameters.SNAPSHOT, required=False)
-@click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
+@click.option("--confirm", metavar="VOL", help="The volume's name, to confirm without a prompt.")
 @click.option(
     "--abandon",
     is_flag=True,
-    help="In place of NAME: end a rollback that cannot go on, and serve its mixture of two states.",
+    help="Instead of NAME: abandon a rollback that cannot finish. VOL is then served with a "
+    "mixture of old and new blocks, which may damage its files.",
 )
 @previews.DRY_RUN
 @pass_session
@@ -284,10 +293,11 @@ def rollback(
     abandon: bool,
     dry_run: bool,
 ) -> None:
-    """Give VOL the data of the snapshot NAME, on both nodes.
+    """Roll VOL back to the snapshot NAME, on all its nodes.
 
-    First stop the volume's services and clients. All snapshots stay, and a new one keeps the
-    present data, so the rollback can be undone. It goes on if this command is interrupted.
+    First stop the volume's services and clients. No snapshot is deleted. The present data is first
+    saved as a new snapshot, so you can undo the rollback. If this command is interrupted, the
+    rollback continues.
     """
     from repl.cli import lost, overwrites
     from repl.cli.commands.grow import size_hint

@@ -70,7 +70,7 @@ def show(session: Session, volume: str) -> None:
     required=True,
     help="The node whose replica is kept. Writes that only the other node has are discarded.",
 )
-@click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
+@click.option("--confirm", metavar="VOL", help="The volume's name, to confirm without a prompt.")
 @pass_session
 def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> None:
     """Keep one replica of VOL and overwrite the blocks that differ on the other."""

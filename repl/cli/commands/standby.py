@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from repl.backup.manifest import Manifest
 
 EVERY_S_MAX: Final = 86400
-CONFIRM: Final = click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
+CONFIRM: Final = click.option(
+    "--confirm", metavar="VOL", help="The volume's name, to confirm without a prompt."
+)
 _VOLUME: Final = click.argument("volume", metavar="VOL", type=parameters.VOLUME)
 
 
@@ -32,7 +34,7 @@ def amounts(manifest: Manifest, written_bytes: int) -> str:
 
 def confirm_loss(volume: str, given: str | None, loss: str) -> None:
     command = f"repeat the command with  --confirm {volume}"
-    confirm_by_name(volume, given, command, lambda: f"If you go on, {loss}.", loss)
+    confirm_by_name(volume, given, command, lambda: f"If you continue, {loss}.", loss)
 
 
 def _interval(text: str) -> int:
@@ -136,10 +138,18 @@ def activate(session: Session, volume: str, as_is: bool) -> None:
 @click.option("--give-up", is_flag=True, help="Stop trying, because the store is lost for good.")
 @pass_session
 def mark(session: Session, volume: str, give_up: bool) -> None:
-    """Record in the store that the standby VOL was activated. The daemon also retries that."""
+    """Record in the store that the standby VOL was activated.
+
+    That record stops the backup schedule of the original site. You need this command only if
+    `backup activate` could not reach the store. The daemon also keeps trying by itself.
+    """
     from repl.backup import following
 
-    sentence = f"{volume} has no activation to tell of."
+    sentence = f"{volume} has no activation that still has to be recorded."
     if changed := following.mark(session.client, volume, gives_up=give_up):
-        sentence = "The store is not told." if give_up else "The store knows of the activation."
+        sentence = (
+            "The activation will not be recorded in the store."
+            if give_up
+            else "The activation is recorded in the store."
+        )
     session.done({"volume": volume, "changed": changed}, sentence)

@@ -80,9 +80,9 @@ def status(
 
 def _check_options(check: bool, watch: bool, interval_s: float | None) -> None:
     if check and watch:
-        raise click.UsageError("--check prints once, so it does not go with --watch.")
+        raise click.UsageError("--check prints once, so it cannot be combined with --watch.")
     if interval_s is not None and not watch:
-        raise click.UsageError("--interval goes with --watch.")
+        raise click.UsageError("--interval needs --watch.")
     if interval_s is not None and not 0.1 <= interval_s <= 3600:
         raise click.UsageError("--interval must be 0.1 to 3600 seconds.")
 

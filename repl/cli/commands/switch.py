@@ -43,7 +43,7 @@ def services() -> None:
 def start(session: Session, volume: str) -> None:
     """Start the services of VOL on its primary, after a failure or `services stop`.
 
-    Run it on any node. All nodes forget their failures.
+    Run it on any node. It also clears the services' earlier failures on all nodes.
     """
     reply = act_on_services(session.client, volume, ServicesStart())
     found = read_volume(reply.get("volume")).get("services")

@@ -81,7 +81,11 @@ def _listing(session: Session, volume: str) -> dict[str, Any]:
 
 @click.group(no_args_is_help=False)
 def undo() -> None:
-    """Get back what a split-brain resolution, a repair or a full resync overwrote."""
+    """Get back what a split-brain resolution, a repair or a full resync overwrote.
+
+    Before one of those overwrites a replica, that node saves the old content as a discarded
+    version. Run these commands on that node.
+    """
 
 
 @undo.command("list")
@@ -182,7 +186,7 @@ def export(session: Session, volume: str, path: str, number: int | None, partial
 @undo.command()
 @parameters.volume
 @click.argument("number", metavar="N", type=click.IntRange(min=1))
-@click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
+@click.option("--confirm", metavar="VOL", help="The volume's name, to confirm without a prompt.")
 @pass_session
 def delete(session: Session, volume: str, number: int, confirm: str | None) -> None:
     """Delete the discarded version N of VOL, and free its space."""

@@ -73,7 +73,11 @@ _OPTIONS = {
 @click.option(
     "--from", metavar="NODE", type=parameters.NODE, help="With --repair: the node to keep."
 )
-@click.option("--confirm", metavar="VOL", help="With --repair: the name, instead of being asked.")
+@click.option(
+    "--confirm",
+    metavar="VOL",
+    help="With --repair: the volume's name, to confirm without a prompt.",
+)
 @click.option("--background", is_flag=True, help="Return as soon as it has started.")
 @click.option("--progress", "plain", is_flag=True, help="Print progress even without a terminal.")
 @pass_session
@@ -117,10 +121,10 @@ def _check_usage(volume: str | None, given: dict[str, Any]) -> None:
         )
     if "--heal" in given and "--alone" in given:
         why = "a heal takes the good blocks from the peer"
-        raise UsageError("--heal does not go with --alone.", why, f"{example} --heal")
+        raise UsageError("--heal cannot be combined with --alone.", why, f"{example} --heal")
     for option, value in given.items():
         if option != action and option not in _OPTIONS[action]:
-            what = f"{option} does not go with {action or 'a plain verify'}."
+            what = f"{option} cannot be combined with {action or 'a plain verify'}."
             why = f"its options are: {', '.join(sorted(_OPTIONS[action]))}"
             raise UsageError(what, why, "replctl verify --help")
         if option in ("--length", "--for") and not value:

@@ -51,19 +51,24 @@ def stop(session: Session, name: str, drop_clients: bool) -> None:
 @click.option(
     "--lose-data", is_flag=True, help="Continue even if the only copy of data may be lost."
 )
-@click.option("--confirm", metavar="VOL", help="With either of those: the volume's name, repeated.")
+@click.option(
+    "--confirm",
+    metavar="VOL",
+    help="With --discard or --lose-data: the volume's name, to confirm without a prompt.",
+)
 @pass_session
 def adopt(session: Session, name: str, discard: bool, lose_data: bool, confirm: str | None) -> None:
     """Declare the data in this node's backing of VOL to be the volume's data.
 
     With --discard, discard this replica instead, so that it is resynced from the peer.
 
-    For a volume of the catalogue, every node that has it is asked first. Adopting is refused while
-    another replica may have data, and discarding while no other node serves it.
+    For a volume that `replctl create` made or that was imported, the command first asks its other
+    nodes. It refuses to adopt while another replica may have data, and to discard while no other
+    node serves the volume.
     """
     if confirm is not None and not (discard or lose_data):
         raise UsageError(
-            "--confirm goes with --discard or --lose-data.",
+            "--confirm needs --discard or --lose-data.",
             "adopting a replica as it is loses nothing and needs no confirmation",
             f"replctl volume adopt {name}",
         )

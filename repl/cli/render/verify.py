@@ -136,8 +136,8 @@ def _next_steps(found: dict[str, Any]) -> Iterator[str]:
         yield f"{when}heal the damage from the good replica:  replctl verify {name} --heal"
     elif away := left_out(run):
         yield (
-            f"see what keeps {' and '.join(away)} away, and verify again once it is in sync:  "
-            f"replctl status {name}"
+            f"bring back {' and '.join(away)}, and verify again once it is in sync:  replctl "
+            f"status {name}"
         )
     elif not all(map(_is_proven, ranges)):
         others = "others" if _has_three(found) else "other"

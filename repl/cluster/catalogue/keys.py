@@ -34,7 +34,7 @@ REPLICAS: Final = "replicas"
 _LISTS: Final = ("start", "clients", "snapshot_before", "snapshot_after")
 #: The keys that release 0.4 ignores, and what a node of that release does instead.
 _NEW_IN_0_5: Final = {
-    "resync_priority": "a resync from there makes way for clients",
+    "resync_priority": "a resync from there always gives priority to clients",
     "lane": "all requests there take the Python path",
     "iops_limit": "requests are not limited while the primary is there",
     "bandwidth_limit": "requests are not limited while the primary is there",

@@ -260,7 +260,7 @@ def _replica(
     view: ClusterView, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
 ) -> PlacedReplica:
     if device and not (os.path.isabs(device) and device.isprintable()):
-        raise UsageError(f"{device!r} cannot be a backing.", "it is no absolute path")
+        raise UsageError(f"{device!r} cannot be a backing.", "it is not an absolute path")
     users = [n for n, each in view.reports[node].files.items() if each.backing == device]
     for volume in view.catalogue.live if device else ():
         held = volume.named_replicas
@@ -362,7 +362,7 @@ def require_uncopied(view: ClusterView, name: str, snapshot: str = "") -> None:
         raise Refused(
             f"Cannot delete {name}@{snapshot}." if snapshot else f"Cannot delete {name}.",
             f"it is being copied to {copy}, which does not have the data yet",
-            f"wait until that has ended:  replctl list {copy}   Or give the copy up:  "
+            f"wait until that has ended:  replctl list {copy}   Or delete the unfinished copy:  "
             f"replctl delete {copy}",
             code="SNAPSHOT_IN_USE" if snapshot else "VOLUME_IN_USE",
         )

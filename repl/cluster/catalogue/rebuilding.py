@@ -262,7 +262,7 @@ def why_blocked(volume: VolumeEntry, move: Move, primary: Primary) -> Trouble | 
     """Return the trouble of a move that has made no progress for too long."""
     name, why = volume.name, primary.report.move_why or "it makes no progress"
     cancel = f"end the move:  replctl move {name} --cancel"
-    advice = f"remove that cause, and the move goes on; or {cancel}"
+    advice = f"remove that cause, and the move continues; or {cancel}"
     if primary.is_resync_paused:
         why, advice = "its resyncs are paused", f"replctl resync {name} resume   Or {cancel}"
     elif primary.move.still_s < _patience_s(primary):
@@ -337,7 +337,10 @@ def awaits_peer(
         return Trouble("MOVE_BLOCKED", why, f"replctl status {name}")
     if volume.move is not None and _is_to_leave(view, volume, peer):
         # A cancellation would discard what the newcomer has copied.
-        advice = f"wait: the move goes on as a rebuild if that stays away:  replctl list {name}"
+        advice = (
+            "wait: if that replica does not return, the move continues as a rebuild:  replctl "
+            f"list {name}"
+        )
         return Trouble("MOVE_BLOCKED", why, advice)
     cancel = f"replctl move {name} --cancel && " if volume.move or volume.relocation else ""
     advice = f"bring that back; or rebuild it:  {cancel}replctl move {name} --from {peer.node}"

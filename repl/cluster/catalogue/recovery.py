@@ -478,7 +478,9 @@ def _await_former_replicas(
     for node in dict.fromkeys([*retired, *(node for node, _each in kept)]):
         if view.is_up(node):
             if node in retired:
-                steps.append(Step(f"wait until {node} has put its former replica away"))
+                steps.append(
+                    Step(f"wait until {node} has moved its former replica to the wastebasket")
+                )
         elif view.state_of(node) is not NodeState.REMOVED:
             steps += [Step(f"bring back {node}, which has a former replica"), _remove(node)]
     for node, each in kept:

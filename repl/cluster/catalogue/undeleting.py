@@ -455,5 +455,5 @@ def _usable_settings(
             break
         settings = tried
     if "backup" in settings and old is not None and old.name == volume.name:
-        notes.append("Its backups go on in a new line. The old ones stay.")
+        notes.append("Its further backups begin a new fork. The old ones stay.")
     return settings, notes

@@ -155,7 +155,7 @@ class Keeper:
             if result.error:
                 self._volume.note("warning", f"old snapshots were not removed: {result.error}")
         elif job.area_id != self._area_id:
-            result = SnapshotResult(error=result.error or "the snapshots were given up")
+            result = SnapshotResult(error=result.error or "the snapshots had to be deleted")
         elif result.holdings is not None:
             self._take(result.holdings, result.given_up)
             if isinstance(job.work, jobs.Save):

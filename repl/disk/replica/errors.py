@@ -237,7 +237,7 @@ def no_size(name: str, path: str, found_bytes: int | None) -> Refused:
 def too_many_peers(name: str, peer_names: tuple[str, ...], limit: int) -> Refused:
     """Build the error for more peers than the metadata file has dirty bitmaps."""
     return Refused(
-        f"Volume {name} has {len(peer_names)} peers; its metadata has room for {limit}.",
+        f"Volume {name} has {len(peer_names)} peers; its metadata can record only {limit}.",
         f"It remembers what each of these lacks: {', '.join(peer_names)}.",
         "Take a peer out of the configuration.",
         code="METADATA_MISMATCH",
@@ -301,8 +301,8 @@ def other_volume(name: str, recorded_name: str) -> Refused:
 def no_space(name: str, generations: int, clause: str) -> ReplError:
     """Build the error for a superblock record that is too large for its slot."""
     return ReplError(
-        f"The metadata of volume {name} has no room for its history.",
-        f"It would take {clause}. {generations} generations are kept because a peer that is away "
+        f"The metadata of volume {name} has no space left for its history.",
+        f"It would take {clause}. {generations} generations are kept because a disconnected peer "
         "may still need them.",
-        "Connect the peer that is away.",
+        "Connect that peer.",
     )

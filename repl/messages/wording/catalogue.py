@@ -9,7 +9,8 @@ CODES = {
         remedy="Use `replctl volume create` and `replctl volume remove` on each node.",
     ),
     "CATALOGUE_UNAVAILABLE": Code(
-        error="The catalogue cannot be used, because etcd does not answer.",
+        error="The catalogue (the cluster's list of volumes) cannot be used, because etcd does not "
+        "answer.",
         remedy="Follow `replctl failover status`, then repeat the command.",
     ),
     "CATALOGUE_DAMAGED": Code(
@@ -25,7 +26,8 @@ CODES = {
         remedy="Remove the table from the files and reload, or run `replctl delete VOL`.",
     ),
     "STRAY_ENTRY": Code(
-        error="Only an old copy of the catalogue names this volume.",
+        error="The cluster has forgotten this volume, but an old copy of its catalogue still lists "
+        "it.",
         remedy="Run the `undelete` or the `delete` with `--id` that `replctl list` names.",
     ),
     "NO_SUCH_NODE": Code(
@@ -100,12 +102,13 @@ CODES = {
         remedy="See `replctl list --deleted`. Bring its node or disk back, or restore a backup.",
     ),
     "KEPT_NOT_CURRENT": Code(
-        error="The kept replica may lack writes from before the deletion.",
+        error="The replica in the wastebasket may lack writes from before the deletion.",
         remedy="Bring back the node with a current replica. Otherwise repeat the command with "
         "`--lose-data`, which accepts the loss of the missing writes.",
     ),
     "KEPT_AMBIGUOUS": Code(
-        error="Another kept replica is, or may be, newer than the best one that can be used now.",
+        error="Another deleted replica in a wastebasket may be newer than the best one that can "
+        "be used now.",
         remedy="Bring back the node or the disk that the message names. Otherwise choose one of "
         "the listed copies with `--id ID`. The others are kept.",
     ),
@@ -167,7 +170,7 @@ CODES = {
     ),
     "MOVE_CANCELLED": Code(
         event=("warning", "A move has ended without its new replica."),
-        remedy="If nobody has cancelled it, read `replctl events` on the new node.",
+        remedy="If no operator has cancelled it, read `replctl events` on the new node.",
     ),
     "REPLICA_REBUILDING": Code(
         event=("warning", "A replica that is unusable is rebuilt."),

@@ -75,7 +75,7 @@ CODES = {
         remedy="Find the other process with `ss -lnp` and stop it, or configure another address.",
     ),
     "ADDRESS_WAITING": Code(
-        error="The daemon runs nothing until this machine has the node's address.",
+        error="The daemon starts no volume until this machine has the node's IP address.",
         event=("warning", "The daemon cannot listen on a TCP address, and keeps trying."),
         remedy="Give the machine that address, or correct it in the configuration. `ip address` "
         "shows those that it has.",
@@ -91,7 +91,8 @@ CODES = {
         "mount a new one, or remove its line from `/etc/fstab`.",
     ),
     "CALLER_GONE": Code(
-        error="The command was not run: its client is not known to be waiting any longer.",
+        error="The command was not run, because the program that sent it may have stopped waiting "
+        "for the result.",
         remedy="Check `replctl status`, and repeat the command if it is still needed.",
     ),
     "NO_REPLICA_HERE": Code(
@@ -104,7 +105,8 @@ CODES = {
         "can be reached.",
     ),
     "NODE_REFUSES": Code(
-        error="Another node takes no call from this one, so the command was not run there.",
+        error="Another node does not accept commands from this one, so the command was not run "
+        "there.",
         remedy="Give both nodes a `[cluster]` table, and certificates of the same CA. `replctl "
         "list` must show both.",
     ),

@@ -102,7 +102,10 @@ CODES = {
         "services, and move the files away.",
     ),
     "MOUNT_FORCED_OFF": Code(
-        event=("warning", "A mount that had to go was in use, and was force-detached."),
+        event=(
+            "warning",
+            "A filesystem had to be unmounted but was in use, so its device was force-detached.",
+        ),
         remedy="Unsynced writes are lost, as in a crash. Add whatever used the mount to the "
         "volume's `start` list, so that it is stopped first.",
     ),

@@ -38,7 +38,7 @@ TEMPLATES = {
     "→ {cause:next}",
     "maybe-claimed": "{peer} has claimed the volume, because {engine} cannot tell",
     "maybe-forced": "an operator has forced {peer} to serve while it had no {engine}",
-    "maybe-lost": "its power loss took writes that were acknowledged but not flushed",
+    "maybe-lost": "it lost power, and with it writes that were acknowledged but not flushed",
     "never-serves": "→ without its peer, this node serves by itself only with serve_after_outage_s",
     "serves-soon": "→ unless its peer returns, this node serves in {left_s:.0f} s "
     "(serve_after_outage_s)",
@@ -84,7 +84,7 @@ TEMPLATES = {
     "may-continue": "{node} continues without {peer}, which does not answer",
     "may-take-over": "{node} takes over from {peer}, which does not answer",
     "took-over": "{node} took over from {peer}",
-    "SERVES_AFTER_OUTAGE": "{node} serves without {peer}, which may have more: "
+    "SERVES_AFTER_OUTAGE": "{node} serves without {peer}, which may have newer writes: "
     "serve_after_outage_s = {delay_s:g}",
     "frozen-for-grant": "{volume} is frozen: {peer} did not answer, and {engine} has not allowed "
     "{node} to continue without it",
@@ -131,7 +131,7 @@ CODES = {
         remedy=_FAIL_OVER_BY_HAND,
     ),
     "WRONG_ENGINE": Code(
-        error="The command does not go with the node's `[failover] engine`.",
+        error="The command cannot be used with the node's `[failover] engine`.",
         remedy="Under Pacemaker, use its commands to move or stop a volume. To let Pacemaker "
         'manage this node, set `engine = "pacemaker"` and restart repld.',
     ),
@@ -139,7 +139,7 @@ CODES = {
     "FOLLOWER_UNREACHABLE": Code(
         blocker="With three replicas: the secondary cannot reach the follower. It would take over, "
         "but then serve on one replica. The nodes test that link every 30 s.",
-        remedy="Let each two of the three nodes reach each other's replication port.",
+        remedy="Let each of the three nodes reach the replication ports of both others.",
     ),
     "PEER_WITHOUT_ARBITER": Code(
         blocker="The peer has no engine, other voters or another prefix.",
@@ -166,12 +166,12 @@ CODES = {
         remedy="Follow `replctl status VOL` on the secondary.",
     ),
     "NOT_ARMED": Code(
-        blocker="The node may not claim the volume until it has asked the arbiter and then heard "
-        "from its peer.",
+        blocker="The node is not ready for a failover until it has asked the arbiter and then "
+        "heard from its peer.",
         remedy=_PASSING,
     ),
     "FAILOVER_DISARMED": Code(
-        event=("warning", "This node may not claim the volume until it is armed again."),
+        event=("warning", "For now, this node may not take over or continue alone by itself."),
         remedy=_PASSING,
     ),
     "RECORD_MISSING": Code(
@@ -179,21 +179,25 @@ CODES = {
         remedy=_PASSING,
     ),
     "RECORD_FOREIGN": Code(
-        blocker="The record names a generation that the node does not have.", remedy=_PASSING
+        blocker="The volume's record in etcd names a generation that the node does not have.",
+        remedy=_PASSING,
     ),
     "PEER_HAS_CLAIM": Code(
-        blocker="The peer has claimed the volume, and may serve it alone.",
+        blocker="The arbiter has allowed the peer to serve the volume alone.",
         remedy=f"{_PASSING} If the peer is down, bring it back: it has probably acknowledged "
         "writes alone.",
     ),
     "ARBITER_RESTORED": Code(
-        event=("warning", "A restored or rebuilt etcd may have lost a claim."),
-        blocker="etcd was restored from a backup or rebuilt, and may have lost the peer's claim. "
-        "The node has not been armed since.",
+        event=(
+            "warning",
+            "A restored or rebuilt etcd may have forgotten that it let a node continue alone.",
+        ),
+        blocker="etcd was restored from a backup or rebuilt, and may have forgotten that it let "
+        "the peer continue alone. The node has not heard from its peer since.",
         remedy=TEMPLATES["arbiter-restored"],
     ),
     "RECORD_SHARED": Code(
-        blocker="Another cluster, such as a clone of this one, writes the same record.",
+        blocker="Another cluster, such as a clone of this one, writes the same record in etcd.",
         remedy=TEMPLATES["record-shared"],
     ),
     "FAILOVER_NO_RECORD": Code(
@@ -201,25 +205,27 @@ CODES = {
         remedy="Run the command on the primary.",
     ),
     "ARBITER_UNREACHABLE": Code(
-        error="The arbiter does not answer, or its answer cannot be used.",
+        error="The arbiter (etcd or Pacemaker) does not answer, or its answer cannot be used.",
         event=("warning", "The arbiter cannot be used. Replication continues."),
-        blocker="The node cannot read or write the record, or cannot ask Pacemaker.",
-        remedy="`replctl failover status` gives the cause and its remedy. Mostly, that is to "
-        "start a majority of etcd's voters, or Pacemaker on this node.",
+        blocker="The node cannot read or write the volume's record in etcd, or cannot ask "
+        "Pacemaker.",
+        remedy="`replctl failover status` gives the cause and its remedy. Usually you must start "
+        "a majority of etcd's voters, or Pacemaker on this node.",
     ),
     "OUTAGE_UNPROVEN": Code(
-        blocker="The peer is away, and the node cannot verify that it has every acknowledged "
-        "write. The reason says what is unknown.",
+        blocker="The peer is not connected, and the node cannot verify that it has every "
+        "acknowledged write. The reason says what is unknown.",
         remedy="Bring the peer back. If it is gone for good, follow `replctl status VOL`. With "
         "`serve_after_outage_s`, the node serves by itself.",
     ),
     "SERVES_AFTER_OUTAGE": Code(
-        event=("warning", "A node serves although its absent peer may have more."),
+        event=("warning", "A node serves although its absent peer may have newer writes."),
         remedy="Bring the peer back. If both nodes have writes that the other lacks, they report "
         "a split-brain, and you choose.",
     ),
     "PROMOTE_UNRECORDED": Code(
-        error="A forced promotion has not reached etcd, and has not waited 11 s yet.",
+        error="A forced promotion could not be recorded in etcd. It must then wait for 11 s, and "
+        "was ended earlier.",
         remedy="Run the command again, and keep the peer down until it returns.",
     ),
     "CLAIM_GRANTED": Code(
@@ -314,7 +320,9 @@ CODES = {
     "PEER_STOPPED": Code(
         event=("info", "Pacemaker confirms that the volume was stopped on the peer.")
     ),
-    "FAILOVER_ARMED": Code(event=("info", "This node may claim the volume if it loses its peer.")),
+    "FAILOVER_ARMED": Code(
+        event=("info", "This node is ready to take over or continue alone if it loses its peer.")
+    ),
     "FAILOVER_RESUMED": Code(
         event=("info", "An operator resumed the volume's automatic failover.")
     ),

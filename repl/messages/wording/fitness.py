@@ -27,7 +27,7 @@ TEMPLATES = {
     "serve-on-peer": "→ or let the other node serve, and lose what the clients have not synced:  "
     "replctl switch {volume} --drop-clients",
     "succeeded": "{peer} has taken over from {node}",
-    "gave-up": "{node} has given {volume} up to {peer}",
+    "gave-up": "{node} has handed {volume} over to {peer}",
     "was-unfit": "its disk was unfit",
     "promote-heir": "→ if no node serves, on {peer}:  replctl promote {volume}",
     "asked-to-withdraw": "{peer} is connected, but its disk is stuck: it is asked to step down "
@@ -48,18 +48,21 @@ TEMPLATES = {
     "DISK_HAS_ROOM": "the local replica has free space again",
     "SECTOR_REPAIRED": "{length:size} at byte {offset} was unreadable; rewritten from {peer}",
     "NODE_FIT": "{node} is fit to serve {volume} again",
-    "gives-way": "{node} gives {volume} up to {peer}: {cause}",
+    "gives-way": "{node} hands {volume} over to {peer}: {cause}",
     "PEER_LEFT_BEHIND": "{node} continues without {peer} until its disk has recovered",
 }
 
 
 CODES = {
     "NODE_UNFIT": Code(
-        event=("warning", "This node has an ailment, and cannot serve the volume well."),
-        remedy="Run `replctl status VOL`, which names the ailment and its remedy.",
+        event=(
+            "warning",
+            "This node cannot serve the volume well, for example because a disk hangs.",
+        ),
+        remedy="Run `replctl status VOL`, which names the fault and its remedy.",
     ),
     "GAVE_WAY": Code(
-        event=("error", "This unfit primary has given the volume up to its peer."),
+        event=("error", "This primary has a fault, and has handed the volume over to its peer."),
         remedy="Remove the cause that the message names. The node then rejoins as the secondary.",
     ),
     "PEER_LEFT_BEHIND": Code(
@@ -93,5 +96,5 @@ CODES = {
     "DISK_HAS_ROOM": Code(
         event=("info", "The local replica has free space again; waiting requests continue.")
     ),
-    "NODE_FIT": Code(event=("info", "This node has no ailment any more.")),
+    "NODE_FIT": Code(event=("info", "This node can serve the volume well again.")),
 }

@@ -19,7 +19,11 @@ CODES = {
         "the clients to the primary.",
     ),
     "CLIENTS_CLOSED": Code(
-        event=("warning", "Clients could not ride through safely, and were closed."),
+        event=(
+            "warning",
+            "Clients could not safely stay connected across a change of the primary, and were "
+            "disconnected.",
+        ),
         remedy="Read the reason before you reconnect a client. If writes were lost, restart it "
         "and check its filesystem, because its cache may be newer than the volume.",
     ),

@@ -39,8 +39,7 @@ TEMPLATES = {
     # Results.
     "grow-stops": "The grow of {volume} stops. Nothing has changed.",
     "grows-later": "{peer} is not connected. Its replica grows when it returns, {need}",
-    "grows-apart": "{peer} is in a split-brain with this node. Its replica grows all the same, "
-    "{need}",
+    "grows-apart": "{peer} is in a split-brain with this node. Its replica grows anyway, {need}",
     "if-room": "if its backing can hold {size_bytes} bytes",
     "if-blank": "if its backing can hold {size_bytes} bytes and is blank in the new space",
     "peer-zeroes": "The release on {peer} zeroes new space without a check.",
@@ -66,7 +65,7 @@ CODES = {
         "a grow grows by itself once it has the space.",
     ),
     "GROW_NOT_BLANK": Code(
-        error="A backing holds data behind the volume's end, or cannot be read there.",
+        error="A backing holds data beyond the volume's end, or cannot be read there.",
         remedy="On the node that the message names, save that data or use another backing. To "
         "zero it for good, run `replctl volume grow VOL SIZE --overwrite NODE --confirm VOL`. If "
         "that node has missed the grow, run the command there.",
@@ -83,14 +82,17 @@ CODES = {
         "resyncs by itself.",
     ),
     "VOLUME_GROWN": Code(
-        event=("info", "Every member has grown, and new clients get the new size."),
+        event=(
+            "info",
+            "Every replica in the in-sync set has grown, and new clients get the new size.",
+        ),
         remedy="Reconnect the NBD clients that need the new size.",
     ),
     "SIZE_DIFFERS": Code(
         event=("warning", "The configured size is not the stored one, which is used."),
-        remedy="A volume of the catalogue follows its primary's size by itself. For a volume of "
-        "the files, set `size` to the stored size, or remove the key. To enlarge the volume, run "
-        "`replctl volume grow VOL SIZE`.",
+        remedy="A volume that the cluster manages takes its primary's size by itself. For one in "
+        "configuration files, set `size` to the stored size, or remove the key. To enlarge the "
+        "volume, run `replctl volume grow VOL SIZE`.",
     ),
     "REPLICA_RESIZED": Code(event=("info", "This node has stored a new size for its replica.")),
 }

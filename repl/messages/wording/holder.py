@@ -44,7 +44,8 @@ CODES = {
         "dead, add `--take-over` to `replctl mount` or `replctl attach`.",
     ),
     "FENCE_OUTDATED": Code(
-        error="A fence names another volume id or hold number than the primary has.",
+        error="A request to fence a node is out of date: the volume's id or its holder's number "
+        "has changed.",
         remedy="Read the status of the volume again. If the node must still be fenced, repeat the "
         "command with the volume id and the hold number from there.",
     ),

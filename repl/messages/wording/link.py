@@ -22,8 +22,8 @@ _FOLLOW: Final = "follow `Next` in the output of: replctl status {volume}"
 #: All codes, the most telling first. Of several recent causes, status reports the first in here.
 KINDS: Final[dict[str, Kind]] = {
     "LINK_STRANGER": Kind(
-        "The peer takes this machine for a copy of the node, because it is not at the node's "
-        "address.",
+        "The peer suspects that this machine is a clone of the node, because it is not at the "
+        "node's address.",
         "if this node has moved, correct its address on {peer}, and there run: replctl config "
         "reload; if this machine is a clone, stop repld on it, and see: replctl explain STRANGER",
     ),
@@ -48,7 +48,7 @@ KINDS: Final[dict[str, Kind]] = {
         "give both nodes a [tls] table, or neither, and restart repld where you changed it",
     ),
     "LINK_PLAINTEXT": Kind(
-        "A node takes no clear-text connection from another machine.",
+        "A node accepts no clear-text connection from another machine.",
         "give both nodes a [tls] table, or set insecure = true in [node] on both",
     ),
     "LINK_UNKNOWN_VOLUME": Kind(
@@ -83,7 +83,7 @@ KINDS: Final[dict[str, Kind]] = {
         "The peer rejects this node's certificate.", f"see what it objects to, {PEER_STATUS}"
     ),
     "LINK_STALLS": Kind(
-        "Connections come about, but stall again and again.",
+        "The nodes connect, but the connection stalls again and again.",
         "check that the path carries large packets: ping -M do -s {ping_bytes} {host}; if it does "
         "not, lower the MTU on both nodes; otherwise look for packet loss or overload",
     ),
@@ -96,7 +96,7 @@ KINDS: Final[dict[str, Kind]] = {
         "look at the disk of {peer}, or raise peer_timeout_s in [timeouts]",
     ),
     "LINK_DROPS": Kind(
-        "Connections come about, but end again and again.",
+        "The nodes connect, but the connection ends again and again.",
         "see whether repld restarts, on {peer}: replctl events; otherwise look for a firewall or "
         "proxy that resets connections",
     ),
@@ -159,7 +159,10 @@ CODES = {
         remedy=f"Do not restart a node that is still connected. {_RENEW}",
     ),
     "CERTIFICATE_UNUSABLE": Code(
-        event=("error", "A certificate's files are damaged, or it does not fit."),
+        event=(
+            "error",
+            "A certificate's files are damaged, or it does not match its key, its CA or this node.",
+        ),
         remedy="Copy the node's own certificate, its key and the CA's certificate again, and "
         "check the clock. Then run `replctl config reload`.",
     ),

@@ -27,7 +27,7 @@ CODES = {
         event=("info", "All replicas are in sync again, after one of three was missing.")
     ),
     "LOG_LINES_LOST": Code(
-        event=("warning", "The log takes no more lines, so the daemon drops them."),
+        event=("warning", "The log cannot be written, so the daemon drops its log messages."),
         remedy="Find what should read the daemon's stderr: `systemctl status systemd-journald`, a "
         "pipe's reader, or the disk of a log file. The volumes are not affected, and `replctl "
         "events` still lists every event.",
@@ -46,7 +46,10 @@ CODES = {
         "config reload` also calls the reset off.",
     ),
     "WEB_CROWDED": Code(
-        event=("warning", "The web page is at a limit. At most one event a minute."),
+        event=(
+            "warning",
+            "The web page has too many visitors or requests. Emitted at most once a minute.",
+        ),
         remedy="Close pages that are not needed. `ss -tnp` shows where the connections come from. "
         "For a large audience, use the Grafana dashboard.",
     ),

@@ -31,7 +31,7 @@ TEMPLATES = {
 
 CODES = {
     "MOVE_SET_BACK": Code(
-        event=("warning", "A new replica has not completed its join. The former peer stays."),
+        event=("warning", "The new replica of a move did not get in sync, so the old one stays."),
         remedy="The move begins again by itself. If the new node is down, cancel the move.",
     ),
     "REPLICA_MOVED": Code(event=("info", "A new replica has joined in place of the peer's.")),

@@ -57,8 +57,8 @@ TEMPLATES = {
     "in-sync set. → {advice:next}",
     "two-primaries": "Both nodes are primary, although their replicas show the same history. "
     "→ on the node whose clients can be stopped: replctl demote {volume}",
-    "equal-unsettled": "Both replicas have the same writes but for some in flight: those blocks "
-    "are compared.",
+    "equal-unsettled": "Both replicas have the same writes, except for some that were in flight: "
+    "those blocks are compared.",
     "equal": "Both replicas have the same writes.",
     "split-brain": "Both replicas acknowledged writes that the other lacks. "
     "→ replctl splitbrain show {volume}",
@@ -102,7 +102,7 @@ TEMPLATES = {
     "goodbye-failed": "its replica failed: {error}",
     "goodbye-full": "its replica has no space left: {error}",
     "goodbye-slow": "it continues without {peer}, whose disk is slow",
-    "goodbye-withdrawn": "it has given up the volume because of its disk",
+    "goodbye-withdrawn": "it has stepped down because of its disk",
     # Commands that need the peer.
     "not-connected": "{peer} is not connected → " + STATUS,
     "handshaking": "the handshake with {peer} is in progress → " + AGAIN,
@@ -120,7 +120,7 @@ TEMPLATES = {
     "ended": "connection to {peer} ended: {reason}",
     "ended-early": "connection to {peer} ended ({phase}): {reason}",
     "PEER_SLOW": "{peer} is slow: {what} for {for_s:g} s; it is dropped after {limit_s:g} s",
-    "PEER_PROMPT": "{peer} answers as it should again",
+    "PEER_PROMPT": "{peer} answers in time again",
     "PEER_IN_SYNC": "{peer} has every write",
     "PEER_RENAMED": "{peer} has the replica that was known under the name {former}",
 }
@@ -166,7 +166,7 @@ CODES = {
         remedy="Run `replctl connect VOL` on this node to restore redundancy.",
     ),
     "PEER_RENAMED": Code(
-        event=("info", "A peer with a new name has shown the replica of the former peer.")
+        event=("info", "The peer has a new name, and still has the same replica.")
     ),
     "PEER_CONNECTED": Code(
         event=(

@@ -21,7 +21,8 @@ CODES = {
         error="The configuration already has a volume or a file of that name, or another "
         "volume has that owner's label.",
         remedy="Choose another. If the old volume is no longer needed, `replctl delete VOL` "
-        "deletes it with its data. For a volume of the files, run `replctl volume remove VOL`.",
+        "deletes it with its data. For a volume that is defined in configuration files, run "
+        "`replctl volume remove VOL`.",
     ),
     "CONFIG_NOT_EDITED": Code(
         error="The command cannot change the configuration file.",

@@ -15,7 +15,7 @@ TEMPLATES = {
     "RESYNC_INTERRUPTED": "the resync between {node} and {peer} was interrupted with "
     "{remaining_bytes:size} left; it resumes when they are connected again",
     "RESYNC_STALLED": "the resync between {node} and {peer} is stalled: {why}",
-    "RESYNC_MOVING": "the resync between {node} and {peer} moves again",
+    "RESYNC_MOVING": "the resync between {node} and {peer} makes progress again",
     "FULL_COMPARISON_ORDERED": "a full resync compares the replica on {node} with {peer}'s; blocks "
     "that differ are overwritten",
     "CACHE_LOST": "{node} lost power, or its boot id is unknown: unsynced writes may be gone from "

@@ -44,9 +44,9 @@ TEMPLATES = {
     "peer-has-other-data": "{peer} has data under this name, too, and may be serving it: "
     "{decision} → {decision:next}   (or, to continue without {peer}:  replctl disconnect {volume})",
     "peer-is-primary": "{peer} is primary → " + _DEMOTE_PEER,
-    "peer-serves": "{peer} is connected and primary, and its replica is up to date: there would be "
-    f"two primaries, and the replicas would diverge → {_DEMOTE_PEER}; to make two all the same, "
-    "first: replctl disconnect {volume}",
+    "peer-serves": "{peer} is connected and primary, and its replica is up to date: there "
+    f"would be two primaries, and the replicas would diverge → {_DEMOTE_PEER}; to have two "
+    "primaries anyway, first: replctl disconnect {volume}",
     "no-such-peer": "the volume has no peer {peer} → name one of: {known:, }",
     "peer-not-dead": "{peer} is connected: it is not dead → replctl promote {volume}",
     "lease-runs": "if {peer} is not dead, it may still serve reads under its lease → " + AGAIN,
@@ -57,8 +57,8 @@ TEMPLATES = {
     "→ start {peer}, or promote there; {peer_dead:next}",
     "just-started": "this node has just started, or was paused, and {peer} may still report a "
     f"newer generation → {AGAIN}",
-    "releaser-alive": "{peer} runs, refuses the connection ({refusal}), and may have gone on since "
-    "it released the volume → let {peer} connect; or {peer_dead:next}",
+    "releaser-alive": "{peer} runs, refuses the connection ({refusal}), and may have accepted "
+    "writes since it released the volume → let {peer} connect; or {peer_dead:next}",
     "no-evidence": "{peer} is not connected and may be primary, or may hold newer writes "
     "→ connect {peer}; or {peer_dead:next}",
     "not-agreed": "{objection} → {advice:next}",
@@ -153,7 +153,7 @@ CODES = {
         remedy="Mount the right disk, or discard this replica as the message says.",
     ),
     "PROMOTE_FRESH": Code(
-        error="The volume has no generation of data yet.",
+        error="This replica is new, and has no data yet.",
         remedy="Let the nodes connect, and wait for any resync. If no other node has the data, "
         "run the command that the message gives.",
     ),
@@ -173,7 +173,7 @@ CODES = {
         error="A resync between the two nodes has not finished.", remedy=TEMPLATES["being-resynced"]
     ),
     "PROMOTE_RELEASED": Code(
-        error="This node gave its peer a promotion grant when it stopped.",
+        error="When this node stopped, it allowed its peer to be promoted without it.",
         remedy="Let the nodes connect, or promote the peer. Do not force this node: the peer may "
         "be promoted at any time.",
     ),
@@ -193,11 +193,11 @@ CODES = {
         "no node is primary, run `replctl promote VOL`.",
     ),
     "CONTINUE_NOT_NEEDED": Code(
-        error="The volume is not waiting for a permit to continue degraded.",
+        error="The volume is not waiting for permission to continue degraded.",
         remedy="If requests wait for another reason, `replctl status VOL` gives it.",
     ),
     "FROZEN": Code(
-        event=("error", "Requests wait for the peer, the arbiter or an operator's permit."),
+        event=("error", "Requests wait for the peer, the arbiter or an operator's permission."),
         remedy="Bring back the peer or the arbiter. `replctl status VOL` says how to continue "
         "without them.",
     ),
@@ -210,12 +210,16 @@ CODES = {
         remedy="Let the nodes connect. This replica is then resynced.",
     ),
     "NODE_WAS_ABSENT": Code(
-        event=("warning", "This process was paused; clients wait until the peer is revalidated."),
+        event=(
+            "warning",
+            "This process was paused. Clients wait until it has checked that the peer did not "
+            "take over.",
+        ),
         remedy="The node recovers by itself. Find out what paused it: swapping, a snapshot or "
         "migration of the machine, or a suspend.",
     ),
     "ALONE_PERMITTED": Code(
-        event=("warning", "A primary got a permit to continue without its peer."),
+        event=("warning", "A primary got permission to continue without its peer."),
         remedy="Bring the peer back. Until it is in sync, only this node has the new writes.",
     ),
     "ROLE_PRIMARY": Code(event=("info", "This node is primary.")),

@@ -69,7 +69,7 @@ TEMPLATES = {
     "→ upgrade {peer}, then repeat the command",
     "restore-interrupted": "it was interrupted, because {cause}. Unless it had ended, {volume} "
     "gets its former data back → " + STATUS,
-    "restore-writer-left": "the command has left",
+    "restore-writer-left": "the command was ended",
     "restore-activated": "an operator activates the standby",
     "restore-unknown": "the daemon has aborted it",
     "checking-snapshots": "the snapshots are being checked",
@@ -110,9 +110,11 @@ TEMPLATES = {
     "ROLLBACK_FINISHED": "{volume} is rolled back to {name}",
     "ROLLBACK_ABANDONED": "an operator has abandoned the rollback of {volume}, which now holds "
     "parts of two states",
-    "ROLLBACK_UNFINISHED": "the rollback of {volume} cannot go on, so no client is served: {why} "
-    "→ if a peer holds the snapshot, wait until {node} has fetched it; otherwise roll back to "
-    "another one: " + _LIST + "; if none is left, see --abandon: replctl snapshot rollback --help",
+    "ROLLBACK_UNFINISHED": "the rollback of {volume} cannot finish, so no client is served: "
+    "{why} → if a peer holds the snapshot, wait until {node} has fetched it; otherwise roll back "
+    "to another one: "
+    + _LIST
+    + "; if none is left, see --abandon: replctl snapshot rollback --help",
 }
 
 
@@ -178,7 +180,11 @@ CODES = {
         remedy="Take a new snapshot. A backup may still have the old data.",
     ),
     "SNAPSHOTS_LOST": Code(
-        event=("error", "This node had to delete all snapshots and bookmarks of a volume."),
+        event=(
+            "error",
+            "This node had to delete all snapshots of a volume, and its record of changes for "
+            "incremental backups.",
+        ),
         remedy=f"Repair the disk that the message names. {_FETCHED}",
     ),
     "SNAPSHOT_PROGRAM_FAILED": Code(
@@ -227,7 +233,13 @@ CODES = {
     "SNAPSHOT_TAKEN": Code(event=("info", "A snapshot was taken.")),
     "SNAPSHOT_DELETED": Code(event=("info", "An operator or the schedule deleted a snapshot.")),
     "SNAPSHOT_FETCHED": Code(event=("info", "This node has copied a snapshot from its peer.")),
-    "RESYNC_IMAGE_LOST": Code(event=("info", "A resync target cannot keep its last whole image.")),
+    "RESYNC_IMAGE_LOST": Code(
+        event=(
+            "info",
+            "The target of a resync cannot keep a snapshot of "
+            "its consistent data from before the resync.",
+        )
+    ),
     "ROLLBACK_FINISHED": Code(
         event=("info", "A rollback has ended, and clients are served again.")
     ),

@@ -48,7 +48,7 @@ TEMPLATES = {
     "discarded-there": "{node} is kept; {peer} has discarded its changes, and the blocks that "
     "differ are copied to it",
     "kept-untold": f"{_KEPT} (it is told at the next contact)",
-    "kept-unobeyed": _KEPT + " (it does not obey yet: {refusal})",
+    "kept-unobeyed": _KEPT + " (it does not discard its changes yet: {refusal})",
     # Events.
     "SPLIT_BRAIN_RESOLVED": "{node} and {peer} have one history again",
     "COPY_KEPT": _KEPT,

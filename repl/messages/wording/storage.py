@@ -87,7 +87,7 @@ CODES = {
         error="The local replica has failed: a read, a write or a sync returned an error.",
         event=("error", "The local replica has failed and is no longer used."),
         remedy="If this node was primary and its peer is in sync, promote the peer. Read "
-        f"`dmesg`. After a passing error, run {_RESTART}. Otherwise replace the disk between "
+        f"`dmesg`. After a temporary error, run {_RESTART}. Otherwise replace the disk between "
         f"these two commands, and overwrite it with {_OVERWRITE}, but only while the peer has "
         "every write.",
     ),
@@ -115,8 +115,9 @@ CODES = {
     ),
     "ADOPT_SIZE": Code(
         error="The volume would cut off the backing's data, or include DRBD's metadata.",
-        remedy="Only a volume of the files can take another size for an adoption. Set its `size` "
-        "on both nodes to the number in the message, and run `replctl config reload`.",
+        remedy="Only a volume that is defined in configuration files can be given another size "
+        "before an adoption. Set its `size` on both nodes to the number in the message, and run "
+        "`replctl config reload`.",
     ),
     "ADOPT_STALE": Code(
         error="DRBD's metadata marks the backing as outdated or inconsistent.",

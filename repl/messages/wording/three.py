@@ -51,7 +51,7 @@ TEMPLATES = {
     "exchange-needs-primary": "only the primary chooses its secondary, and {node} is not primary",
     "exchange-needs-three": "the secondary and the follower can change places only while all three "
     "replicas are in sync",
-    "made-way": "{peer} has made way for {follower}",
+    "made-way": "{peer} has changed places with {follower}",
     "exchanged": "{peer} is the secondary now",
 }
 

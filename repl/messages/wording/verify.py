@@ -86,11 +86,11 @@ CODES = {
         "overwrites those ranges on the other node.",
     ),
     "NO_DIGESTS": Code(
-        error="The replica has no stored digests against which it could check itself.",
+        error="The replica has no stored checksums (digests) to check its data against.",
         remedy="Run `replctl verify VOL` while both replicas are in sync.",
     ),
     "DAMAGE_FOUND": Code(
-        event=("warning", "Blocks of a replica differ from their stored digests."),
+        event=("warning", "Blocks of a replica do not match their stored checksums."),
         remedy="Unless `DAMAGE_HEALED` follows, run `replctl verify VOL --heal` while both "
         "replicas are in sync. Read that node's kernel log.",
     ),
@@ -107,11 +107,15 @@ CODES = {
         remedy="`replctl verify VOL --show` names the newest snapshot or backup that has it.",
     ),
     "DIGESTS_DROPPED": Code(
-        event=("warning", "The digest file is unusable, so all digests are computed again."),
+        event=(
+            "warning",
+            "The file of stored checksums (digests) is unusable, so all of them are computed "
+            "again.",
+        ),
         remedy="Check the disk under `state_dir`. The daemon computes new digests by itself.",
     ),
     "DIGESTS_NOT_STORED": Code(
-        event=("warning", "New digests cannot be written to `state_dir`."),
+        event=("warning", "New checksums (digests) cannot be written to `state_dir`."),
         remedy="Free some space in `state_dir`, or check its disk. The daemon tries again by "
         "itself.",
     ),

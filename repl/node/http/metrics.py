@@ -691,7 +691,7 @@ METRICS: Final = (
     ),
     _VOLUME.metric(
         "repl_volume_fit",
-        "1 while this node has no ailment that keeps it from serving the volume well.",
+        "1 while this node has no fault that keeps it from serving the volume well.",
         lambda volume: volume["fitness"]["fit"] if "fitness" in volume else None,
     ),
     _VOLUME.metric(

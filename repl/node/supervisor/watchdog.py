@@ -167,8 +167,8 @@ class Watchdog:
 
     def _why_starved(self) -> str:
         return (
-            f"{self._node} cannot let go of {', '.join(self._overdue)}, so the watchdog resets it "
-            f"within {self._timeout_s} s"
+            f"{self._node} cannot stop using {', '.join(self._overdue)}, so the watchdog resets "
+            f"it within {self._timeout_s} s"
         )
 
     def _problem(self, settings: WatchdogSettings) -> ProblemStatus | None:

@@ -497,7 +497,10 @@ class Backups:
             return
         await self._ask_for_report(ExchangeReports(report=self._report()))
         if not self.tracker.theirs["knows_lines"]:
-            what, why = "It makes no backup.", "its release does not know the volume's line"
+            what, why = (
+                "It makes no backup.",
+                "its release does not know which fork the volume's backups are on",
+            )
             raise Refused(what, why, "upgrade it", code="PEER_TOO_OLD")
 
     async def _on_order(self, command: BackupOnPeer) -> Message:
@@ -521,7 +524,7 @@ class Backups:
             return own
         url = command.location
         if not (url.startswith("/") or S3_URL.fullmatch(url)):
-            raise UsageError("The store's address is not valid.", "it is no absolute path")
+            raise UsageError("The store's address is not valid.", "it is not an absolute path")
         return StoreSettings("", url, command.key_file or None, command.credentials_file or None)
 
     async def _obey(

@@ -160,6 +160,6 @@ def _note(store: str, fate: Fate, why: str) -> str:
         news = f"{fate.name} is undeleted"
         effect = f"may leave {fate.name} out"
     return (
-        f"The store {store} may not know yet that {news}. {why} The nodes go on trying. "
-        f"Until one succeeds, `backup restore --all {store}` {effect}."
+        f"The store {store} may not know yet that {news}. {why} The nodes keep trying. Until one "
+        f"succeeds, `backup restore --all {store}` {effect}."
     )

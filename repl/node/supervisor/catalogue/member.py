@@ -155,7 +155,7 @@ class Member:
 
     def open(self, client: EtcdClient) -> None:
         self.copy.connect(EtcdCatalogue(client, self._reloader.config.failover.prefix))
-        self._tasks.start(self._measure(), "measure the room for replicas", essential=True)
+        self._tasks.start(self._measure(), "measure the free space for replicas", essential=True)
         self._tasks.start(self._follow(), "follow the catalogue", essential=True)
         self._tasks.start(self._talk(), "read the catalogue", essential=True)
         self._tasks.start(self.wastebasket.tend(), "tend the wastebasket", essential=True)
@@ -390,7 +390,7 @@ class Member:
 
     async def mark_disk(self, path: str, by: str) -> bool:
         """Mark one of this node's disks. Return whether it lacked its mark. Raises ReplError."""
-        config, what = self._reloader.config, f"{path} on {self.node} is not marked."
+        config, what = self._reloader.config, f"{path} on {self.node} is not registered."
         assert config.cluster is not None
         if path not in config.cluster.disks:
             advice = f"add it, then on {self.node}:  replctl config reload"
@@ -508,7 +508,7 @@ class Member:
             report = replace(report, is_backing_back=is_back)
         is_revived = entry is not None and entry.revival and entry.revival.node == self.node
         if is_revived and status.get("volume_id") == "":
-            why = f"{self.node} keeps the replica no longer that was to become {name}"
+            why = f"{self.node} no longer has the replica that was to become {name}"
             advice = f"delete {name}, and undelete another replica:  replctl list --deleted"
             report = replace(report, trouble=Trouble("NOT_KEPT", why, advice, is_final=True))
         if entry is not None and status.get("volume_id") == "":
@@ -738,7 +738,7 @@ class Member:
         elif to in new.nodes:
             code, text = "MOVE_FINISHED", f"{to} has the replica that was on {leaving}"
         else:
-            code, text = "MOVE_CANCELLED", f"the move from {leaving} to {to} is given up"
+            code, text = "MOVE_CANCELLED", f"the move from {leaving} to {to} is cancelled"
         self._volumes.emit(name, code, text, leaving=leaving, to=to)
 
 

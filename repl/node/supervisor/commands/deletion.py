@@ -329,7 +329,7 @@ async def make_room(call: Call, command: commands.MakeRoom) -> JsonObject:
     wastebasket = ordering.member_of(call, "replctl status").wastebasket
     ordering.require_name(command.volume)
     if not (command.path.startswith("/") and command.path.isprintable()):
-        raise UsageError(f"{command.path!r} cannot be used.", "it is no absolute path")
+        raise UsageError(f"{command.path!r} cannot be used.", "it is not an absolute path")
     with _explained(call):
         await wastebasket.make_room(command.path, command.free_bytes, command.volume)
     return {}

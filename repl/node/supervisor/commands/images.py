@@ -53,7 +53,7 @@ def _require_waiting(entry: VolumeEntry) -> None:
 
 
 def _interrupted(name: str, why: str) -> Refused:
-    what = f"The import of {name} cannot go on."
+    what = f"The import of {name} cannot continue."
     return Refused(what, why, f"replctl list {name}", code="IMPORT_INTERRUPTED")
 
 
@@ -63,7 +63,7 @@ async def _primary_of(member: Member, entry: VolumeEntry) -> str:
     primaries = live.serving(answers)
     answer = answers[primaries[0]] if len(primaries) == 1 else None
     if answer is None or not answer.is_creating:
-        what = f"The import of {entry.name} cannot go on."
+        what = f"The import of {entry.name} cannot continue."
         why = "no node is its primary"
         raise Refused(what, why, f"replctl list {entry.name}", code="NOT_PRIMARY")
     return primaries[0]

@@ -52,7 +52,7 @@ class RehearseRollback(PeerCommand, verb="rollback-rehearse"):
     """
 
     name: Annotated[str, "the snapshot's name"] = ""
-    abandon: Annotated[bool, "true for the end of a rollback that cannot go on"] = False
+    abandon: Annotated[bool, "true for the end of a rollback that cannot finish"] = False
 
 
 @dataclass(slots=True)

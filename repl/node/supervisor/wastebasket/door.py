@@ -38,7 +38,7 @@ from repl.node.supervisor.wastebasket.files import Item
 def objection(item: Item, warrant: Warrant) -> str:
     """Return why the warrant does not cover a kept replica; "" if it does."""
     if isinstance(warrant, PurgeOrder):
-        return "" if warrant.entry_id == item.kept.entry_id else "the order is for another volume"
+        return "" if warrant.entry_id == item.kept.entry_id else "the request is for another volume"
     return _unproven(item, warrant)
 
 

@@ -274,7 +274,7 @@ class Wastebasket:
                     what = f"{item.kept.name} is not deleted on {self._name}."
                     raise Refused(what, "it is being undeleted", "replctl list", code="VOLUME_BUSY")
             for item in named:
-                await self._erase(item, PurgeOrder(entry_id), "KEPT_ERASED", f"{by} ordered that")
+                await self._erase(item, PurgeOrder(entry_id), "KEPT_ERASED", f"{by} requested that")
             await self._publish()
             return len(named)
 

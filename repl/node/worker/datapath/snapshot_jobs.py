@@ -152,7 +152,7 @@ class SnapshotJobs:
                 self._place.purge()
                 return SnapshotResult()
             if area is None or area.is_void:
-                return SnapshotResult(error="the snapshots were given up")
+                return SnapshotResult(error="the snapshots had to be deleted")
             area.bytes_max, area.pinned_id = job.bytes_max, job.pinned_id
             try:
                 saves = [each.job.work for each in batch if isinstance(each.job.work, jobs.Save)]
