@@ -59,7 +59,8 @@ def draw_comparison(
         first_place = group - BAR_STEP * (len(of_workload) - 1) / 2
         for number, (contender, ratio) in enumerate(of_workload.items()):
             place = first_place + number * BAR_STEP
-            legend[contender] = axes.barh(place, ratio.median, BAR_STEP, color=colours[contender])
+            bars = axes.barh(place, ratio.median, BAR_STEP, color=colours[contender])
+            legend[contender] = bars.patches[0]
             axes.hlines(place, ratio.low, ratio.high, color="#222222", linewidth=0.8)
             axes.text(0.01, place, f"{ratio.median:.2f}", va="center", fontsize=8)
     axes.axvline(1, color="#222222", linestyle="--", linewidth=0.8)
