@@ -438,7 +438,8 @@ def _usable_settings(
     twins = [each for each in view.catalogue.live if kept.entry_id in (each.id, each.origin)]
     if twins and (services or settings.pop("backup", None)):
         settings.pop("backup", None)
-        notes.append(f"Its services and backups stay off, because {twins[0].name} has them.")
+        cause = f"{twins[0].name} is another copy of the same volume"
+        notes.append(f"Its services and backups stay off, because {cause}.")
         services = []
     for node in volume.nodes:
         for key, why in keys.refused_by(view.reports[node], volume.name, settings).items():

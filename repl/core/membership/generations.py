@@ -305,7 +305,7 @@ class Generations:
         if not self._is_still_joining(peer):
             self._join_aborted()
         elif volume.full:
-            peer.drop("a write waits for room on this disk: the join begins anew")
+            peer.drop("a write waits for free space on this disk, so the join starts again")
             self._join_aborted()
         elif self._writes.drained:
             peer.ask_sync()

@@ -206,7 +206,7 @@ class Roles:
         self._restores_image = restores
         image_id = volume.hooks.image_id() if restores else 0
         if restores and not image_id:
-            self.fail_task("its image from before the resync was given up")
+            self.fail_task("its image from before the resync was deleted")
             return
         self._generations.promote(origin, permit, self._during(self._promoted), asked, image_id)
 
@@ -291,7 +291,7 @@ class Roles:
         blocks that they may have changed, and the next handshake has those blocks compared.
         """
         volume = self._volume
-        self.step_down("it is demoted while writes wait for room on its disk")
+        self.step_down("it is demoted while writes wait for free space on its disk")
         verdict = granted(volume.reason("demoted-while-full"))
         volume.commits.request(lambda: volume.answer(number, verdict))
 

@@ -219,7 +219,7 @@ class Moves(Feature):
             self._settle(guest)
             return
         if guest.connected and not self.wants_guest:
-            guest.drop("the move does not go on now")
+            guest.drop("the move does not continue now")
         if self._procedure.is_running:
             if self._why_no_swap(guest) is not None:
                 self._call_off()
