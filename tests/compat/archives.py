@@ -17,6 +17,8 @@ TAR = ("tar", "--sparse", "--xattrs", "--xattrs-include=user.*", "--xz")
 _FILES_WITH_PLACES = (
     "*/state/catalogue.json",
     "*/state/disks.json",
+    "*/state/machine.json",
+    "*/state/peers.json",
     "*/state/backups/*.json",
     "*/state/wastebasket/*/kept.json",
 )

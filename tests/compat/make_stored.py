@@ -1,8 +1,8 @@
 """Make the fixtures in `stored/`: `python -m tests.compat.make_stored`, as root.
 
 Runs a pair of each release into each state, and keeps the files that `stored_files.py` lists. It
-also keeps the directories that `replctl cluster init` writes, and two whole clusters
-(`stored_cluster.py`, `stored_recovery.py`).
+also keeps the directories that `replctl cluster init` writes, and three whole clusters
+(`stored_cluster.py`, `stored_recovery.py`, `stored_features.py`).
 
 Run it only to add a state: existing fixtures are left alone, because they
 stand for data on users' disks.
@@ -17,13 +17,20 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from tests.compat import stored_cluster, stored_recovery
+from tests.compat import stored_cluster, stored_features, stored_recovery
 from tests.compat.stored_files import STORED, Stored, metadata_of, undo_file_of
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.libnbd import load
 from tests.support.pair import Pair
 from tests.support.rebooting import give_own_boot_ids
-from tests.support.released import RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, released_tree
+from tests.support.released import (
+    RELEASE_0_1,
+    RELEASE_0_2,
+    RELEASE_0_3,
+    RELEASE_0_4,
+    RELEASE_0_5,
+    released_tree,
+)
 from tests.support.scatter import client_of
 from tests.support.sparse import BLOCK_BYTES, differing, read_blocks
 
@@ -148,6 +155,7 @@ STATES = {
     | {wide_intents: LARGE_BYTES, long_recovery: LARGE_BYTES, undo: SMALL_BYTES},
     RELEASE_0_3: _OF_EVERY_RELEASE | {undo: SMALL_BYTES},
     RELEASE_0_4: _OF_EVERY_RELEASE | {undo: SMALL_BYTES},
+    RELEASE_0_5: _OF_EVERY_RELEASE | {undo: SMALL_BYTES},
 }
 
 
@@ -202,14 +210,17 @@ def main():
         for reach, size_bytes in states.items():
             if not (stored := Stored(release, reach.__name__)).folder.exists():
                 make_state(stored, reach, size_bytes)
-    for release, name in itertools.product((RELEASE_0_2, RELEASE_0_3, RELEASE_0_4), CLUSTERS):
+    with_clusters = (RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5)
+    for release, name in itertools.product(with_clusters, CLUSTERS):
         if not cluster_archive(release, name).exists():
             make_cluster(release, name)
-    for release in (RELEASE_0_3, RELEASE_0_4):
+    for release in (RELEASE_0_3, RELEASE_0_4, RELEASE_0_5):
         if not stored_cluster.archive_of(release).exists():
             stored_cluster.make(release)
     if not stored_recovery.archive_of(RELEASE_0_4).exists():
         stored_recovery.make(RELEASE_0_4)
+    if not stored_features.archive_of(RELEASE_0_5).exists():
+        stored_features.make(RELEASE_0_5)
 
 
 if __name__ == "__main__":

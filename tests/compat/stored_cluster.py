@@ -48,7 +48,8 @@ def write_day(node, volume, day):
 
 
 @contextlib.contextmanager
-def _nodes():
+def nodes_with_store():
+    """Yield three nodes that do not run yet, and have the store `nas` in their configuration."""
     with Nodes.make(3, lease_s=2) as nodes:
         store = f'[stores.nas]\nurl = "{nodes.folder}/store"\nkey_file = "{nodes.folder}/key"\n'
         for node in nodes:
@@ -57,7 +58,7 @@ def _nodes():
 
 
 def make(release):
-    with _nodes() as nodes:
+    with nodes_with_store() as nodes:
         alpha, _beta, gamma = nodes
         for node in nodes:
             node.root = released_tree(release)
@@ -88,6 +89,6 @@ def make(release):
 @contextlib.contextmanager
 def restored(release, *, with_etcd=True):
     """Yield nodes with the stored files, which do not run yet, and the backups' ids by day."""
-    with _nodes() as nodes:
+    with nodes_with_store() as nodes:
         facts = archives.install(archive_of(release), nodes, with_etcd=with_etcd)
         yield nodes, facts["backups"]

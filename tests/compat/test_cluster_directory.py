@@ -14,12 +14,12 @@ from repl.config.settings import load_config
 from repl.system.tls.ca import check_issued, names_of_pem, validity_of_pem
 from tests.compat.make_stored import CLUSTERS, cluster_archive
 from tests.support.cluster import contents, done, refusal
-from tests.support.released import RELEASE_0_2, RELEASE_0_3, RELEASE_0_4
+from tests.support.released import RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5
 
 NODES = ("alpha", "beta")
 
 
-@pytest.fixture(params=[RELEASE_0_2, RELEASE_0_3, RELEASE_0_4])
+@pytest.fixture(params=[RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5])
 def unpack(request, tmp_path, monkeypatch):
     """Return a function that unpacks a stored directory, so many days after it was written."""
 

@@ -19,12 +19,19 @@ from tests.disk.replica.power_loss_disk import PowerLossDisk
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.pair import Pair
 from tests.support.rebooting import give_own_boot_ids
-from tests.support.released import RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, released_tree
+from tests.support.released import (
+    RELEASE_0_1,
+    RELEASE_0_2,
+    RELEASE_0_3,
+    RELEASE_0_4,
+    RELEASE_0_5,
+    released_tree,
+)
 from tests.support.scatter import client_of
 from tests.support.sparse import BLOCK_BYTES, differing, read_blocks
 
 #: The metadata format of each release.
-FORMATS = {RELEASE_0_1: 1, RELEASE_0_2: 3, RELEASE_0_3: 8, RELEASE_0_4: 10}
+FORMATS = {RELEASE_0_1: 1, RELEASE_0_2: 3, RELEASE_0_3: 8, RELEASE_0_4: 10, RELEASE_0_5: 13}
 _OF_EVERY_RELEASE = {
     "clean": ([], []),
     "crashed": ([0, 6 * MIB], []),
@@ -34,7 +41,9 @@ _OF_EVERY_RELEASE = {
 WIDE_INTENTS, LONG_RECOVERY = (
     Stored(RELEASE_0_2, state) for state in ("wide_intents", "long_recovery")
 )
-UNDOS = [Stored(release, "undo") for release in (RELEASE_0_2, RELEASE_0_3, RELEASE_0_4)]
+UNDOS = [
+    Stored(release, "undo") for release in (RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5)
+]
 #: Fixture → some offsets of alpha's intents, and of its dirty bitmap for beta.
 FIXTURES = {
     **{

@@ -7,10 +7,16 @@ from tests.compat.stored_cluster import DAYS, content_of, restored
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy, wait_listed
-from tests.support.released import RELEASE_0_3, RELEASE_0_4
+from tests.support.released import RELEASE_0_3, RELEASE_0_4, RELEASE_0_5
 
 
-@pytest.fixture(params=[pytest.param(RELEASE_0_3, marks=pytest.mark.slow), RELEASE_0_4])
+@pytest.fixture(
+    params=[
+        pytest.param(RELEASE_0_3, marks=pytest.mark.slow),
+        RELEASE_0_4,
+        pytest.param(RELEASE_0_5, marks=pytest.mark.slow),
+    ]
+)
 def release(request):
     return request.param
 

@@ -17,6 +17,8 @@ RELEASE_0_1 = "5d933ce"
 RELEASE_0_2 = "d5ec730"
 RELEASE_0_3 = "b56226c7"
 RELEASE_0_4 = "f8d58bd9"
+#: The first commit with that version. It stores the same formats as the release.
+RELEASE_0_5 = "0a553f5f"
 
 
 def released_tree(release: str = RELEASE_0_1) -> Path:
