@@ -225,7 +225,6 @@ def delete_volume_with_data(cluster):
 def upgrade_node(cluster, node):
     if cluster.primary("db") == node:
         cluster.run(node, "replctl switch db --drop-clients")
-        cluster.wait_ok()
     cluster.follow("1. Upgrade each node", node)
 
 
@@ -257,9 +256,8 @@ def assert_mount_has_kept_every_write(cluster, appender):
     status = cluster.site.client(cluster.primary("r0")).volume("r0")
     assert status["holder"] == {"node": "gamma", "number": 1}
     cluster.run("gamma", "replctl umount /srv/data; replctl mount r0 /srv/data")
-    is_whole = appender.path.read_bytes() == b"".join(
-        map(appender.block, range(appender.acknowledged))
-    )
+    written = b"".join(map(appender.block, range(appender.acknowledged)))
+    is_whole = appender.path.read_bytes() == written
     assert is_whole
     cluster.run("gamma", "replctl umount /srv/data")
     cluster.run("gamma", f"e2fsck -fn {cluster.listed('volumes')['r0']['backings']['gamma']}")
@@ -292,7 +290,6 @@ def test_cluster_in_use_follows_the_changelog_from_0_4_to_three_replicas_and_los
             upgraded = []
             for node in NAMES:
                 with workload.stage(f"after-{node}"):
-                    cluster.wait_ok()
                     upgrade_node(cluster, node)
                     upgraded.append(node)
                     assert_upgraded_are(cluster, upgraded)
