@@ -259,6 +259,14 @@ def with_id(view: ClusterView, name: str, copy_id: int) -> tuple[str, Kept] | No
     return None
 
 
+def nodes_with_other_copies(view: ClusterView, kept: Kept) -> list[str]:
+    """Return the nodes that keep another copy of the same volume, each of them once."""
+    others = {
+        node for node, each in view.kept() if each.entry_id == kept.entry_id and each.id != kept.id
+    }
+    return sorted(others)
+
+
 def require_erasable(
     view: ClusterView, node: str, kept: Kept, former_on: str, *, is_purge: bool
 ) -> None:

@@ -15,7 +15,7 @@ from repl.cluster.catalogue.entries import (
     Provenance,
     VolumeEntry,
 )
-from repl.cluster.catalogue.kept_copies import Inventory, KeptFacts
+from repl.cluster.catalogue.kept_copies import Inventory, KeptFacts, nodes_with_other_copies
 from repl.cluster.catalogue.reports import (
     FEATURE_LEVEL,
     ClusterView,
@@ -261,3 +261,11 @@ def test_a_copy_from_before_a_restore_is_not_passed_over():
     before = node, replace(facts, history=replace(facts.history, volume_id=8))
     restored = [copy(each, "ab", worth=Worth.CURRENT) for each in "ab"]
     assert outcome([*restored, before]) == "KEPT_AMBIGUOUS"
+
+
+def test_a_node_with_several_other_copies_is_named_once():
+    _node, first = copy("a", "ab")
+    second = replace(first, kept=replace(first.kept, id=IDS["a"] + 1))
+    _node, erased = copy("b", "ab")
+    view, _inventories = cluster([("a", first), ("a", second), ("b", erased)])
+    assert nodes_with_other_copies(view, erased.kept) == ["a"]

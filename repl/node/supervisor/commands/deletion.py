@@ -210,7 +210,7 @@ async def _erase_copy(
 
     # The node has confirmed the erasure. This wait only keeps the next listing from showing it.
     view, _lags = await ordering.wait(member, math.ceil(ordering.REPORT_AGE_S), lags_of)
-    others = [n for n, each in view.kept() if each.entry_id == kept.entry_id and each.id != kept.id]
+    others = kept_copies.nodes_with_other_copies(view, kept)
     if others:
         note = f"Other copies stay on {' and '.join(others)}:  replctl list {kept.name} --deleted"
         result["notes"] = [note]
