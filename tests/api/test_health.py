@@ -123,3 +123,11 @@ def test_node_has_the_verdict_of_its_worst_volume(volumes, level: Level, cause: 
 )
 def test_status_of_another_form_is_read_as_no_volumes(status: dict[str, Any]) -> None:
     assert read_node(status)["volumes"] == []
+
+
+def test_stranded_node_gives_its_reason_once() -> None:
+    reason = "beta does not know whether it has every write"
+    blocker = {"code": "OUTAGE_UNPROVEN", "why": reason, "next": ""}
+    failover = {"engine": "etcd", "stranded": True, "blockers": [blocker]}
+    fields = recorded.cut_off() | {"failover": failover, "why": f"alpha is away; {reason}"}
+    assert judge_volume(read_volume(fields)).why.count(reason) == 1

@@ -29,7 +29,9 @@ OF_FAILOVER = {
 def _failover(volume: VolumeStatus) -> Findings:
     def explained(cause: str, reasons: list[str]) -> tuple[str, str]:
         parts = [OF_FAILOVER[cause], *reasons[:1]]
-        return ": ".join(parts), "; ".join(filter(None, (*parts, volume["why"])))
+        # After an outage, the worker's own explanation already quotes the blocker.
+        unsaid = [part for part in parts if part not in (volume["why"] or "")]
+        return ": ".join(parts), "; ".join(filter(None, (*unsaid, volume["why"])))
 
     blockers = failover_blockers(volume)
     if (failover := volume.get("failover")) and failover["stranded"]:

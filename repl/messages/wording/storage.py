@@ -20,7 +20,9 @@ CODES = {
     ),
     "BACKING_SIZE": Code(
         error="The backing is smaller than the volume, or gives no size where none is set.",
-        remedy=f"Enlarge the backing, or put the right one in its place. Then run {_RESTART}.",
+        remedy=f"Put the right backing in its place, or enlarge a new one. Then run {_RESTART}. "
+        "Enlarging a backing that was cut short does not bring its data back: if the peer has "
+        f"every write, replace the backing and overwrite it with {_OVERWRITE}.",
     ),
     "BACKING_FOREIGN": Code(
         error="The backing is not the one that the metadata was made for.",
