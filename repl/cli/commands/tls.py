@@ -152,12 +152,11 @@ def renew(
     _list_files(session, folder, made, fingerprints=prints)
     for name in filter(prints.__contains__, nodes):
         session.say(f"If its peer pins {name}, first add the fingerprint {prints[name]} there.")
-    session.say(
-        "Copy each node's .crt and .key to it, and run there:  replctl config reload\n"
-        "Copy each client's folder to that client."
-    )
+    if any(name in nodes for name in chosen):
+        session.say("Copy each node's .crt and .key to it, and run there:  replctl config reload")
+    session.say("Copy each client's folder to that client.")
     if is_rotating:
-        session.say(f"When all have theirs:  replctl tls rotate {quote(str(folder))} --finish")
+        session.say(f"When all have theirs:  {_rotate_command(folder)} --finish")
 
 
 @tls.command()
@@ -182,6 +181,19 @@ def rotate(session: Session, folder: Path, finish: bool) -> None:
     )
     if not finish:
         session.say(f"When all have it:  replctl tls renew {quote(str(folder))}")
+
+
+def _rotate_command(folder: Path) -> str:
+    """Return the command that changes the CA in `folder`.
+
+    In a cluster directory, `tls rotate` would write no bundles, and would leave etcd's CA as it is.
+    """
+    from repl.cluster.setup.directory import DESCRIPTION
+
+    parent = folder.resolve().parent
+    if os.path.exists(parent / DESCRIPTION):
+        return f"replctl cluster rotate --dir {quote(str(parent))}"
+    return f"replctl tls rotate {quote(str(folder))}"
 
 
 def _list_files(session: Session, folder: Path, made: dict[str, bytes], **more: object) -> None:
@@ -294,10 +306,10 @@ def _signer(session: Session, folder: Path, days: int) -> Authority:
     from repl.cluster.setup import pki
 
     now = datetime.datetime.now(datetime.UTC)
+    rotate = _rotate_command(folder)
     with _reported(folder):
-        authority = pki.signer(folder, now)
+        authority = pki.signer(folder, now, rotate)
     if warning := pki.shortened(authority, now, days):
-        rotate = f"replctl tls rotate {quote(str(folder))}"
         session.say(f"Warning: {warning}. For a new CA:  {rotate}")
     return authority
 

@@ -179,3 +179,17 @@ def test_cluster_keeps_its_floating_addresses_through_every_new_certificate(tmp_
     for place in ("nodes", "voters"):
         assert verifies(folder / place / "ca.crt", *(folder / place).glob("*.crt"))
         assert not verifies(folder / place / "ca.crt", old / place / "alpha.crt")
+
+
+def test_client_renewed_in_a_cluster_directory_is_told_to_finish_both_cas(tmp_path, capsys):
+    directory = tmp_path / "cluster"
+    nodes = str(directory / "nodes")
+    machines = ("alpha=10.0.0.1", "beta=10.0.0.2", "witness=10.0.0.3")
+    main(["cluster", "init", str(directory), *machines])
+    main(["tls", "client", nodes, "backup"])
+    main(["cluster", "rotate", "--dir", str(directory)])
+    capsys.readouterr()
+    main(["tls", "renew", nodes, "backup"])
+    said = "".join(capsys.readouterr())
+    assert f"replctl cluster rotate --dir {directory} --finish" in said
+    assert "tls rotate" not in said
