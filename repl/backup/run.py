@@ -206,7 +206,11 @@ class Run:
         }
 
     def _create(
-        self, compared_percent: float = 0, before_publishing: Callable[[], None] = lambda: None
+        self,
+        compared_percent: float = 0,
+        before_publishing: Callable[[], None] = lambda: None,
+        *,
+        is_scheduled: bool = False,
     ) -> Created:
         client, volume, began_s = self.client, self.volume, time.monotonic()
         address, fields = DaemonVolumes(client).address(volume), carried.of_volume(client, volume)
@@ -214,6 +218,8 @@ class Run:
             self._telling() as progress,
             snapshot_of(client, address, volume, fields, self.warn) as source,
         ):
+            if is_scheduled:
+                schedule.require_no_blank_rival(self.store, source)
             done = create(
                 self.store,
                 source,
@@ -250,7 +256,7 @@ class Run:
                 return found["id"], found["root"]
 
             def back_up(self, compared_percent: float, before: Callable[[], None], /) -> Manifest:
-                return run._create(compared_percent, before).manifest
+                return run._create(compared_percent, before, is_scheduled=True).manifest
 
             def tell(self, standing: schedule.Standing) -> None:
                 newest = standing.newest

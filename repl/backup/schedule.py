@@ -15,6 +15,7 @@ from typing import Final, Protocol
 from repl.backup import activations, choosing, lines, proof, retention
 from repl.backup.activations import Activation
 from repl.backup.check import Checked, check, check_some
+from repl.backup.create import Source
 from repl.backup.manifest import Manifest
 from repl.backup.proof import DAY_S, SKEW_S, SLICES, BackupProof, credible
 from repl.backup.prune import prune
@@ -134,6 +135,31 @@ def warning_of_0_3(store: Store) -> str:
 def taken_over(volume: str, activation: Activation) -> str:
     where = f" on {activation.node} as {activation.volume}" if activation.volume else ""
     return f"a standby of {volume} was activated{where}, with backup {activation.backup}"
+
+
+def require_no_blank_rival(store: Store, source: Source) -> None:
+    """Refuse to begin a fork with a blank volume, if another fork of that name has data.
+
+    Such a volume usually waits for a restore or a `follow`. The two forks would compete, and the
+    backup that it waits for would no longer be `latest`.
+    """
+    new = source.describe()
+    heads = lines.indexed_heads(store, store.index_of(new.volume))
+    if any(each.line == new.line for each in heads):
+        return
+    rival = next((each for each in heads if each.stored_pages()), None)
+    if rival is None or any(source.data()):
+        return
+    name = new.volume
+    words = store.backend.words
+    raise Refused(
+        f"{name} is not backed up.",
+        f"it is blank, and the store has backups of another {name} with data, such as {rival.id}",
+        f"to get that data:  replctl backup restore {words} {name}@latest --volume {name}; "
+        f"for a standby:  replctl backup follow {words} {name} {name}; "
+        "for a new volume, do nothing: its backups begin once it has data",
+        code="BACKUP_FOREIGN",
+    )
 
 
 class _PeriodHasBackup(Exception):

@@ -131,3 +131,12 @@ def test_stranded_node_gives_its_reason_once() -> None:
     failover = {"engine": "etcd", "stranded": True, "blockers": [blocker]}
     fields = recorded.cut_off() | {"failover": failover, "why": f"alpha is away; {reason}"}
     assert judge_volume(read_volume(fields)).why.count(reason) == 1
+
+
+@pytest.mark.parametrize("disk_state", ["inconsistent", "failed"])
+def test_unusable_replica_is_critical_once_no_other_node_serves(disk_state: str) -> None:
+    fields = recorded.cut_off() | {"disk_state": disk_state, "volume_id": "5f0c"}
+    assert judge_volume(read_volume(fields)).level is Level.DEGRADED
+    fields["recovery"] = {"state": "waiting", "why": "no node serves it", "next": "start alpha"}
+    finding = judge_volume(read_volume(fields))
+    assert (finding.level, finding.why or finding.sentence) == (Level.CRITICAL, "no node serves it")

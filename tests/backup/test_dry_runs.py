@@ -2,6 +2,9 @@
 
 from pathlib import Path
 
+import pytest
+
+from repl.cli.main import main
 from tests.backup import test_commands
 from tests.backup.scene import file_of, published
 
@@ -37,3 +40,14 @@ def test_a_dry_run_refuses_a_restore_into_a_file_that_exists(run, filled):
     Path("image").touch()
     restore = f"restore store {ids[0]} image --key-file key"
     assert run(f"{restore} --dry-run")["error"] == run(restore)["error"]
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_a_dry_run_prints_bare_ids_only_for_a_script(filled, capsys, monkeypatch, is_terminal):
+    _store, ids = filled
+    monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
+    prune = ["backup", "prune", "store", "--key-file", "key", "--keep-last", "1", "--dry-run"]
+    assert main(["--socket", "absent.sock", *prune]) == 0
+    printed = capsys.readouterr()
+    assert ids[0] in printed.err
+    assert printed.out.split() == ([] if is_terminal else ids[:1])

@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -12,11 +13,12 @@ from repl.api.jobs import (
     MakeBackup,
 )
 from repl.api.status import read_volume
-from repl.backup.schedule import is_of_period
+from repl.backup.schedule import is_of_period, require_no_blank_rival
 from repl.config.backups import BackupSettings
 from repl.messages.errors import ReplError
 from repl.node.supervisor.backups import child, tracker
 from repl.node.supervisor.backups.backups import leads
+from tests.backup.scene import Image, back_up, code_of
 from tests.cli import recorded
 
 HOUR_S = 3600
@@ -139,3 +141,28 @@ def test_the_daemon_loads_nothing_of_a_store():
     script = "import sys, repl.node.supervisor.supervisor; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
     assert not {"repl.backup", "obstore", "zstandard"} & set(loaded)
+
+
+class OfNewFork(Image):
+    def describe(self):
+        return replace(super().describe(), line="new")
+
+
+def test_a_blank_volume_begins_no_fork_beside_backups_with_data(store):
+    back_up(store, "ab")
+    assert code_of(require_no_blank_rival, store, OfNewFork("..")) == "BACKUP_FOREIGN"
+
+
+@pytest.mark.parametrize(
+    ("stored", "source"),
+    [
+        pytest.param([], OfNewFork(".."), id="the first of its name"),
+        pytest.param([".."], OfNewFork(".."), id="the other fork is blank too"),
+        pytest.param(["ab"], OfNewFork(".c"), id="it has data"),
+        pytest.param(["ab"], Image(".."), id="it was wiped"),
+    ],
+)
+def test_any_other_volume_is_backed_up(store, stored, source):
+    for letters in stored:
+        back_up(store, letters)
+    assert require_no_blank_rival(store, source) is None

@@ -67,7 +67,8 @@ def _recovery(volume: VolumeStatus) -> Findings:
         return
     if volume.get("is_creating"):
         yield Finding(CRITICAL, "rollback", advice["why"], advice["next"])
-    elif volume.get("volume_id") == "":
+    elif volume.get("volume_id") == "" or volume["disk_state"] in ("inconsistent", "failed"):
+        # The advice means that no other node serves the volume, and this replica cannot.
         yield Finding(CRITICAL, "no-replica", advice["why"], advice["next"])
 
 

@@ -125,7 +125,8 @@ class Monitor:
         self._attempt_requested = asyncio.Event()
         self._detach_requested = asyncio.Event()
         self._force_requested = asyncio.Event()
-        self._force_reason = "an operator requested it"
+        # A signal does not say who has sent it. The daemon sends one to stop a service.
+        self._force_reason = "the daemon or an operator requested it (see replctl events)"
         self._release_requested = asyncio.Event()
         self._has_lost_a_thread = False
         self._is_force_detached = False

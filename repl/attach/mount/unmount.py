@@ -155,37 +155,40 @@ class Unmounting:
                 f"Nothing is mounted on {given}.",
                 "it was never mounted, is already unmounted, or was force-detached because "
                 "the daemon was gone or another node became primary",
-                self._what_to_unmount(demote),
+                self._what_to_unmount(given, demote),
                 code="NOT_MOUNTED",
             )
         name = image.name_of(mounted)
         return Refused(
             f"The filesystem on {given} is not an attached volume.",
             one_line(f"it is {name or mounted.source} ({mounted.kind})"),
-            shell.command("umount", directory) if name else self._what_to_unmount(demote),
+            shell.command("umount", directory) if name else self._what_to_unmount(given, demote),
             code="NOT_MOUNTED",
         )
 
-    def _what_to_unmount(self, demote: bool) -> str:
-        """Return a choice of commands that release the volumes in use on this node."""
-        commands, attached = [], set()
-        for attachment in self._attachments.all():
+    def _what_to_unmount(self, given: str, demote: bool) -> str:
+        """Return the commands that the operator may have meant by `given`, which is no mount."""
+        commands = []
+        attached = list(self._attachments.all())
+        for attachment in attached:
             volume = attachment.volume
-            attached.add(volume)
             usage = usage_of(self._host, attachment.device)
-            if demote and not is_snapshot(volume):
-                commands.append(usage.demoting(volume))
-            else:
-                commands.append(usage.freeing() or f"replctl detach {volume}")
+            is_demoted = demote and not is_snapshot(volume)
+            release = usage.demoting(volume) if is_demoted else usage.freeing()
+            if given in (volume, attachment.device):
+                return f"to release {volume}:  {release or f'replctl detach {volume}'}"
+            # A volume that is in use elsewhere has nothing to do with this directory.
+            if is_demoted and not usage.steps:
+                commands.append(release)
         if demote:
             # A primary that is already unmounted and detached only needs the demotion.
+            names = {each.volume for each in attached}
             with contextlib.suppress(ReplError):
-                left = [name for name in self._volumes.primaries() if name not in attached]
+                left = [name for name in self._volumes.primaries() if name not in names]
                 commands += [f"replctl demote {name}" for name in left]
         if not commands:
-            return "nothing is attached on this node; see its volumes:  replctl status"
-        found = "primary or attached" if demote else "attached"
-        return f"what is {found} on this node:  " + "   or   ".join(commands[:8])
+            return "see where this node's volumes are mounted:  replctl status"
+        return "to demote a volume that is not mounted:  " + "   or   ".join(commands[:8])
 
     def _check_demotion(self, given: str, attachment: Attachment) -> None:
         """Refuse before unmounting if the daemon would refuse the demotion afterwards."""

@@ -7,6 +7,7 @@ libraries.
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -379,8 +380,10 @@ def prune(
         sentence = f"Backups deleted: {len(unwanted)}. Chunks deleted: {done.deleted_chunks}."
         if done.unfinished:
             sentence += " Another backup or prune is running, or was killed: see --alone."
-    for backup_id in reply["deleted"]:
-        session.data(backup_id)
+    # The bare ids are for scripts. On a terminal, the preview has just listed them.
+    if not (dry_run and sys.stdout.isatty()):
+        for backup_id in reply["deleted"]:
+            session.data(backup_id)
     session.done(reply, sentence)
 
 

@@ -214,6 +214,8 @@ def join(
         session.say(f"{joined.machine} is installed. To start it:")
     for command in joined.commands:
         session.data(command)
+    if overwrite or bundle.cluster.serial > 1:
+        return  # the cluster is not new, so it probably has volumes
     if joined.volumes or (peer := bundle.cluster.peer_of(bundle.machine)) is None:
         return
     if bundle.cluster.has_voters:
@@ -271,9 +273,9 @@ def replace(session: Session, machine: str, folder: Path) -> None:
     session.say(f"On the new {name}, run:  replctl cluster join {name}.tgz")
     if peer := described.peer_of(new):
         session.say(
-            "Warning: of the volumes in files, the bundle has only those of `cluster init`, as "
-            f"they were then. Copy later changes from {peer.name}: join with --no-start, copy "
-            f"/{FRAGMENTS}, correct `peers` in it, and join again."
+            f"Only if you have added or changed volumes in /{FRAGMENTS} since `cluster init`: "
+            f"join with --no-start, copy that directory from {peer.name}, correct `peers` in it, "
+            "and join again."
         )
     for each in others:
         session.say(

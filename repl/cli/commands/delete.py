@@ -91,7 +91,7 @@ def delete(
     is_unfilled = volume is not None and volume["is_creating"] and volume.get("source")
     if volume and not (purge or former_on or is_unfilled):
         keep_s = _say_what_is_kept(cluster, volume)
-    what = f"the former replica of {name} on {former_on}" if former_on else name
+    what = f"the data that {former_on} kept of {name}" if former_on else name
     for copy in cluster.get("deleted", ()):
         if volume_id and copy.get("copy_id") == volume_id:
             what = f"the copy {volume_id} of {name} on {copy['node']}"

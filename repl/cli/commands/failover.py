@@ -35,10 +35,14 @@ def status(session: Session, volume: str | None) -> int:
     """List every reason why VOL, or any volume, would not fail over now.
 
     The exit status is 0 if a failover would work, and 10 otherwise. On the follower of a volume
-    with three replicas, the answer is the primary's.
+    with three replicas, the answer is the primary's. A node without any replica answers for all
+    volumes of the cluster.
     """
     node, volumes = _volumes(session, volume)
-    reports = [_report(*_as_a_member_sees_it(session, each, node)) for each in volumes]
+    reports = _reports(session, node, volumes)
+    if not volumes:
+        for name in _names_on_other_nodes(session):
+            reports += _reports(session, *_volumes(session, name))
     is_ready = bool(reports) and all(report["ready"] for report in reports)
     session.object({"node": node, "ready": is_ready, "volumes": reports})
     told: dict[tuple[str, ...], str] = {}
@@ -78,6 +82,19 @@ def _volumes(session: Session, name: str | None) -> tuple[str, list[VolumeStatus
     return str(reply.get("node")), cast(list[VolumeStatus], volumes)
 
 
+def _names_on_other_nodes(session: Session) -> list[str]:
+    """Return the catalogue's volumes for a node that has none; nothing if they are not known."""
+    try:
+        names, stale = _all_names(session)
+    except ReplError:  # `_without_volumes` gives the cause
+        return []
+    return [] if stale else names
+
+
+def _reports(session: Session, node: str, volumes: list[VolumeStatus]) -> list[dict[str, Any]]:
+    return [_report(*_as_a_member_sees_it(session, each, node)) for each in volumes]
+
+
 def _as_a_member_sees_it(
     session: Session, volume: VolumeStatus, node: str
 ) -> tuple[VolumeStatus, str]:
@@ -91,7 +108,7 @@ def _as_a_member_sees_it(
 
 def _without_volumes(session: Session) -> str:
     """Return the text for a node without volumes. Errors that concern etcd lead here too."""
-    lines = ["No volumes are configured."]
+    lines = ["No volumes are configured on this node."]
     status = session.client.status()
     for problem in status["cluster"]["problems"] if "cluster" in status else ():
         if problem["code"] == "CATALOGUE_UNAVAILABLE":

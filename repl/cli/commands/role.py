@@ -279,7 +279,10 @@ def _stake(session: Session, volume: str) -> str:
     if found["promotable"]["reason"]:
         lines.append(f"Why   {one_line(found['promotable']['reason'])}")
     lines.append("Writes that only another replica has are discarded on this node.")
-    lines.append("If that replica returns, it is not overwritten until you choose which to keep.")
+    lines.append(
+        "If that replica returns with acknowledged writes that this one may lack, it is not "
+        "overwritten until you choose which to keep. Otherwise it is resynced from this one."
+    )
     if found.get("released"):
         peers = ", ".join(one_line(peer["name"]) for peer in found["peers"]) or "the other node"
         lines.append(

@@ -344,7 +344,7 @@ def revive(
     if old is not None and old.wanted_replicas == 3:
         volume, third_notes = _with_third_replica(view, volume, kept, random_id)
         room_notes += third_notes
-    settings, notes = _usable_settings(view, volume, kept)
+    settings, notes = _usable_settings(view, volume, kept, choice.is_current)
     try:
         label = owners.last_label(view.catalogue, kept.entry_id)
         volume = owners.labelled(view.catalogue, volume, label)
@@ -426,8 +426,23 @@ def _with_further_replica(
     raise placement.no_place_beside(view, volume, volume.nodes)
 
 
+def _twins(
+    view: ClusterView, volume: VolumeEntry, kept: Kept, is_current: bool
+) -> list[VolumeEntry]:
+    """Return the other copies of the volume that keep its services and backups off."""
+    twins = [each for each in view.catalogue.live if kept.entry_id in (each.id, each.origin)]
+    if not is_current or volume.name != kept.name:
+        return twins
+    # The volume itself returns. A copy that was undeleted only to be read does not replace it.
+    return [
+        each
+        for each in twins
+        if each.id == kept.entry_id or each.settings.get("start") or each.settings.get("backup")
+    ]
+
+
 def _usable_settings(
-    view: ClusterView, volume: VolumeEntry, kept: Kept
+    view: ClusterView, volume: VolumeEntry, kept: Kept, is_current: bool
 ) -> tuple[dict[str, Any], list[str]]:
     settings, notes = dict(kept.settings), []
     services = settings.pop("start", [])
@@ -435,7 +450,7 @@ def _usable_settings(
     if settings.get("prefer") not in volume.nodes:
         settings.pop("prefer", None)
     old = view.catalogue.volumes.get(kept.entry_id)
-    twins = [each for each in view.catalogue.live if kept.entry_id in (each.id, each.origin)]
+    twins = _twins(view, volume, kept, is_current)
     if twins and (services or settings.pop("backup", None)):
         settings.pop("backup", None)
         cause = f"{twins[0].name} is another copy of the same volume"

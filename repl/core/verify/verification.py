@@ -188,6 +188,8 @@ class Verification(Feature):
             return granted(volume.reason("run-possible", kind=planned.kind))
         self._change(self.findings.begin(planned))
         self._work()
+        if planned.cursor > planned.start:
+            return granted(volume.reason("run-continued", kind=planned.kind))
         return granted(volume.reason("run-started", kind=planned.kind))
 
     def stop(self, number: int, by: str) -> None:

@@ -92,9 +92,10 @@ CODES = {
         remedy="See `dmesg` for a lack of memory. A schedule tries again by itself.",
     ),
     "BACKUP_FOREIGN": Code(
-        error="A schedule finds that a standby of its volume has been activated.",
+        error="A schedule finds that a standby of its volume has been activated, or that its "
+        "volume is blank while the store has data under the same name.",
         remedy="If a far site has taken over, follow its backups. After a rehearsal, run `replctl "
-        "backup create VOL STORE --overrule`.",
+        "backup create VOL STORE --overrule`. A blank volume is backed up once it has data.",
     ),
     "BACKUP_HEALED": Code(
         event=("warning", "A backup has stored chunks again that the store had lost."),

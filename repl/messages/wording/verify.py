@@ -26,6 +26,7 @@ TEMPLATES = {
     "same-run": "a {kind} is running already",
     "run-possible": "the {kind} can start",
     "run-started": "the {kind} has started",
+    "run-continued": "the {kind} continues",
     "run-stopped": "the {kind} of {volume} is stopped",
     "no-run": "nothing was running",
     "run-stalled": "no progress for over {for_s:g} s: a disk or the link is slow",

@@ -284,3 +284,13 @@ def test_unmounting_that_has_ended_is_none(stage: Stage) -> None:
     assert unmount is not None and unmount.directory == "/mnt"
     (folder.path / "umount.json").write_text("{")
     assert folder.unmount() is None
+
+
+@pytest.mark.parametrize("demote", [False, True])
+def test_repeated_umount_does_not_advise_unmounting_another_volume(
+    stage: Stage, demote: bool
+) -> None:
+    stage.mounted()
+    with pytest.raises(Refused) as refused:
+        stage.unmounting.umount(str(stage.directory.with_name("other")), demote=demote)
+    assert refused.value.next_step.endswith("  replctl status")

@@ -111,3 +111,16 @@ def test_all_volumes_are_not_known_without_the_catalogue(daemon, replctl, verb):
     daemon.on("GET", "/v1/cluster", (200, {"stale": "etcd does not answer", "volumes": []}))
     result = replctl("--json", "failover", verb)
     assert (result.exit_status, result.error()["code"]) == (5, "CATALOGUE_UNAVAILABLE")
+
+
+@pytest.mark.parametrize(("codes", "exit_status"), [([], 0), (["VOTER_DOWN"], 10)])
+def test_node_without_replicas_answers_for_the_cluster(daemon, replctl, codes, exit_status):
+    empty = recorded.status() | {"node": "gamma", "cluster": {"problems": []}}
+    relayed = recorded.status(with_engine("r0", *codes))
+    daemon.on("GET", "/v1/status", (200, empty))
+    daemon.on("GET", "/v1/status?volume=r0", (200, relayed))
+    daemon.on("GET", "/v1/cluster", (200, {"stale": "", "volumes": [{"name": "r0", "id": "07"}]}))
+    result = replctl("--json", "failover", "status")
+    (volume,) = json.loads(result.out)["volumes"]
+    assert (result.exit_status, volume["primary"]) == (exit_status, "alpha")
+    assert [each["code"] for each in volume["blockers"]] == codes

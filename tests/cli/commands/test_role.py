@@ -206,6 +206,7 @@ def test_typed_name_confirms_after_the_stake_was_shown(
     stake, question, _ = screen.getvalue().partition(QUESTION)
     assert question and "consistent" in stake and "discarded" in stake
     assert recorded.cut_off()["promotable"]["reason"] in stake
+    assert "Otherwise it is resynced from this one" in stake
     assert len(posted(daemon)) == 1
 
 

@@ -269,3 +269,23 @@ def test_a_node_with_several_other_copies_is_named_once():
     _node, erased = copy("b", "ab")
     view, _inventories = cluster([("a", first), ("a", second), ("b", erased)])
     assert nodes_with_other_copies(view, erased.kept) == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("of_twin", "new_name", "is_backed_up"),
+    [({}, "db", True), ({}, "other", False), ({"start": ["unit:app"]}, "db", False)],
+)
+def test_a_copy_that_was_undeleted_to_be_read_takes_no_settings_from_the_volume(
+    of_twin, new_name, is_backed_up
+):
+    settings = {"backup": {"store": "far", "every": "1h"}}
+    replicas = (PlacedReplica("c", 5, "/srv/old.img"),)
+    twin = VolumeEntry(8, "old", 1 << 20, replicas, of_twin, origin=TOMBSTONE.id)
+    view, inventories = cluster(MOVED[:2], entries=(TOMBSTONE, twin))
+    reports = {node: replace(each, stores=("far",)) for node, each in view.reports.items()}
+    view = replace(view, reports=reports)
+    order = Undelete("db", new_name)
+    choice = undeleting.choose(view, order, inventories)
+    kept = replace(choice.chosen.kept, settings=settings)
+    volume, _notes = undeleting.revive(view, order, choice, kept, itertools.count(100).__next__)
+    assert ("backup" in volume.settings) == is_backed_up

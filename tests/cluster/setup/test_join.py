@@ -10,6 +10,7 @@ import subprocess
 
 import pytest
 
+from repl.cli.main import main
 from repl.cluster.setup import files, host
 from repl.config.settings import load_config
 from repl.messages.errors import Refused, ReplError
@@ -302,3 +303,12 @@ def test_failed_start_names_the_commands_that_are_left():
         host.run_all([["true"], ["false"], ["echo", "later"]])
     assert raised.value.code == "CLUSTER_START_FAILED"
     assert raised.value.next_step.endswith("false && echo later")
+
+
+@pytest.mark.parametrize("is_rebuilt", [False, True])
+def test_only_a_new_cluster_is_told_to_create_a_volume(tmp_path, root, capsys, is_rebuilt):
+    done("init", tmp_path / "c", *MACHINES)
+    if is_rebuilt:
+        done("rebuild", "--dir", tmp_path / "c")
+    assert main(["cluster", "join", str(tmp_path / "c/alpha.tgz"), "--root", str(root)]) == 0
+    assert ("replctl create" in capsys.readouterr().err) != is_rebuilt

@@ -181,3 +181,13 @@ def test_malformed_frame_is_a_protocol_error(
 ) -> None:
     with pytest.raises(PeerError):
         rig.beta.core.peer_frames("alpha", [(kind, 1, offset, length, 0, flags, payload)])
+
+
+def test_resumed_verify_says_that_it_continues(rig: Rig) -> None:
+    slow = VerifyOrder(rate_bytes_per_s=64 << 10, resumes=True)
+    assert rig.order(rig.alpha, slow).reason == "the verify has started"
+    verification = rig.alpha.core.verification
+    rig.until(lambda: verification.findings.run.cursor)
+    rig.alpha.command(actions.StopVerify("root"), lambda _verdict: None)
+    rig.finish()
+    assert rig.order(rig.alpha, slow).reason == "the verify continues"

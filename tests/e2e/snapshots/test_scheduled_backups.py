@@ -18,6 +18,7 @@ from repl.backup.directory import Directory
 from repl.backup.keys import make_key, read_key
 from repl.backup.store import Store
 from repl.config.retention import KeepHistory
+from tests.backup.scene import back_up
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.test_backups import backup
 from tests.support import minio
@@ -289,3 +290,16 @@ def test_a_peer_of_release_0_2_keeps_replicating(old):
         pair.assert_copies_equal()
         for node in pair.nodes:
             assert not node.events("PEER_DISCONNECTED") and "Traceback" not in node.log_text()
+
+
+@slow
+def test_a_blank_volume_is_not_backed_up_beside_another_of_its_name(served):
+    store = new_store(served)
+    other = back_up(store, "ab")
+    schedule(served, RARELY)
+    assert (
+        shown(served.alpha, lambda found: found["failure"])["failure"]["code"] == "BACKUP_FOREIGN"
+    )
+    assert ids(store) == [other.id]
+    steps.write(served.alpha, (0, MIB))
+    assert shown(served.alpha, is_done)["last_id"] != other.id

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject
+from repl.api.remarks import listed
 from repl.cluster.catalogue import orders, overview
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
@@ -184,7 +185,7 @@ def result(
         raise NoSuchThing(f"{entry.name} was deleted meanwhile.", "", "replctl list")
     reports = [(each.node, view.report_of(entry.name, each)) for each in entry.replicas]
     notes = list(notes) + [
-        f"On {node}, {', '.join(report.pending)} takes effect when {entry.name} starts again: "
+        f"On {node}, {_take_effect(report.pending)} when {entry.name} starts again: "
         f"replctl volume stop {entry.name} && replctl volume start {entry.name}"
         for node, report in reports
         if report is not None and report.pending
@@ -195,3 +196,8 @@ def result(
             "or that node loses its snapshots."
         )
     return progress(lags, is_changed) | {"entry": overview.of_volume(view, entry), "notes": notes}
+
+
+def _take_effect(keys: Sequence[str]) -> str:
+    """Return "cache takes effect", or "spin and cache take effect"."""
+    return f"{listed(keys)} {'takes' if len(keys) == 1 else 'take'} effect"
