@@ -223,7 +223,7 @@ def join(
     else:
         session.say(
             f"There is no volume yet. On both nodes, write {root / FRAGMENTS}/r0.toml, then "
-            "restart repld. Here:\n"
+            "run  replctl config reload  on each. Here:\n"
             '  [volumes.r0]\n  size = "10GiB"\n  backing = "/srv/repl/r0.img"\n'
             f'  peers = ["{peer.name}"]'
         )

@@ -140,6 +140,16 @@ def idle_removals(volume: VolumeEntry, changes: Iterable[str]) -> list[str]:
     ]
 
 
+def notes_on_access(old: VolumeEntry, new: VolumeEntry) -> list[str]:
+    """Return a warning if a change has emptied `clients`, which lifts the restriction."""
+    if not old.settings.get("clients") or new.settings.get("clients"):
+        return []
+    return [
+        f"Warning: clients is empty now, so {new.name} admits every client. To admit none, give a "
+        f"name that no certificate has:  replctl set {new.name} clients=nobody"
+    ]
+
+
 def notes_on_old_nodes(view: ClusterView, volume: VolumeEntry) -> list[str]:
     """Return a note for each key of the volume that one of its nodes does not know yet.
 

@@ -18,11 +18,18 @@ _HEADER = """\
 
 
 def merged(
-    existing: Table, cluster: Cluster, node: Machine, prefix: str = "", former_address: str = ""
+    existing: Table,
+    cluster: Cluster,
+    node: Machine,
+    prefix: str = "",
+    former_address: str = "",
+    *,
+    keeps_lease: bool = False,
 ) -> Table:
     """Return `existing` with the keys that the cluster decides.
 
     `prefix` goes before every absolute path. `former_address` is that of the last join.
+    With `keeps_lease`, `lease_s` stays as the operator has set it.
     """
     table = copy.deepcopy(existing)
     own = table.setdefault("node", {})
@@ -45,8 +52,9 @@ def merged(
             engine="etcd",
             endpoints=[each.client_url for each in cluster.voters],
             certificates=os.path.relpath(files.VOTER_TLS, files.SETTINGS),
-            lease_s=cluster.lease_s,
         )
+        if not keeps_lease:
+            table["failover"]["lease_s"] = cluster.lease_s
         for key in ("user", "password_file"):  # these voters ask for no login
             table["failover"].pop(key, None)
         member = table.setdefault("cluster", {"backings": f"{prefix}/{files.BACKINGS}"})

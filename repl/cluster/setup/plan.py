@@ -252,8 +252,17 @@ def _plan_configuration(plan: JoinPlan) -> bool:
         present = None
     contents = {}
     former = plan.installed.machine(node.name).address if plan.installed else ""
-    if configuration.merged(everything, cluster, node, plan.prefix, former) != everything:
-        table = configuration.merged(existing, cluster, node, plan.prefix, former)
+    # After the first join the lease is the operator's, because no cluster command changes it.
+    is_rejoining = plan.installed is not None and plan.installed.id == cluster.id
+    keeps_lease = is_rejoining and "lease_s" in everything.get("failover", {})
+
+    def merged(table: Table) -> Table:
+        return configuration.merged(
+            table, cluster, node, plan.prefix, former, keeps_lease=keeps_lease
+        )
+
+    if merged(everything) != everything:
+        table = merged(existing)
         if "cluster" in everything and "cluster" not in existing:
             table.pop("cluster", None)  # it is in conf.d, which is the operator's
         contents[files.CONFIGURATION] = _main_file(plan, table, present)

@@ -3,6 +3,7 @@
 import datetime
 import errno
 import os
+import re
 import shutil
 import socket
 import stat
@@ -312,3 +313,12 @@ def test_only_a_new_cluster_is_told_to_create_a_volume(tmp_path, root, capsys, i
         done("rebuild", "--dir", tmp_path / "c")
     assert main(["cluster", "join", str(tmp_path / "c/alpha.tgz"), "--root", str(root)]) == 0
     assert ("replctl create" in capsys.readouterr().err) != is_rebuilt
+
+
+def test_later_join_keeps_a_lease_that_the_operator_has_changed(folder, root):
+    done("join", folder / "alpha.tgz", "--root", root)
+    path = root / files.CONFIGURATION
+    path.write_text(re.sub("lease_s.*", "lease_s = 0.7", path.read_text()))
+    done("rebuild", "beta=10.0.0.9", "--dir", folder)
+    done("join", folder / "alpha.tgz", "--root", root, "--overwrite")
+    assert load_config(path).failover.lease_s == 0.7

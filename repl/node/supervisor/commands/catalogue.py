@@ -323,6 +323,7 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
     if is_labelling and not changes:  # no node has anything to apply
         return ordering.result(member.copy.view(), entry, [], is_changed)
     notes = [] if command.only_wait else keys.idle_removals(old, changes)
+    notes += keys.notes_on_access(old, new)
     notes += expiry.notes(old.name, backups)
     notes += keys.notes_on_old_nodes(member.copy.view(), entry)
     if count is not None and not command.only_wait:
