@@ -114,7 +114,7 @@ def busy_filesystem(on):
     on.unmounting.umount(str(on.directory))
 
 
-@says("nothing is attached")
+@says("see where this node's volumes are mounted")
 def nothing_to_unmount(on):
     on.unmounting.umount(str(on.directory))
 
