@@ -54,7 +54,8 @@ KINDS: Final[dict[str, Kind]] = {
     "LINK_UNKNOWN_VOLUME": Kind(
         "One node does not have the volume.",
         "for a volume of the catalogue: replctl list {volume}; for one of the files, "
-        "on the node that lacks it: replctl volume create {volume} --size SIZE; or give it one "
+        "on the node that lacks it: replctl volume create {volume} --size SIZE (to use a disk that "
+        "has the data already, add the volume to that node's files instead); or give it one "
         f"name in both nodes' files, {_RELOAD}",
     ),
     "LINK_WRONG_NODE": Kind(
