@@ -10,7 +10,6 @@ from functools import partial
 
 import pytest
 
-from tests.cli.conftest import labelled
 from tests.e2e.conftest import BLOCK_BYTES, SMALL_BYTES
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support import libnbd
@@ -127,7 +126,7 @@ def assert_says_why(node: Node, volume: str, state: str, reason: str) -> None:
     assert status["lane"]["recent_share"] == 0
     assert status["lane"]["recent_reason"] == reason
     assert status["health"]["level"] == "ok"
-    assert reason in labelled(node.ctl_ok("status", volume, "--verbose"))["Lane"]
+    assert f"({reason})." in node.ctl_ok("status", volume, "--verbose")
 
 
 def test_a_daemon_without_the_lane_says_why_beside_one_with_it(unlike_pair):
