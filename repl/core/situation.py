@@ -9,7 +9,7 @@ from __future__ import annotations
 from repl.core.failover.controller import ClaimWait, Failover
 from repl.core.fitness.advice import serve_on_peer
 from repl.core.handshake.decision import Action
-from repl.core.membership import dead_nodes, identity, promotion, replacement
+from repl.core.membership import dead_nodes, identity, promotion, replacement, succession
 from repl.core.membership.promotion import PromoteRequest, judge, last_resort, peer_dead
 from repl.core.model import fitness
 from repl.core.model.failover import PACEMAKER
@@ -132,6 +132,10 @@ def _of_the_third(parts: Parts) -> list[Reason]:
     volume = parts.state
     if volume.third is None or parts.splits:
         return []
+    bar = succession.refusal(volume)
+    has_primary = any(peer.status.role == "primary" for peer in volume.peers.values())
+    if bar is not None and not has_primary and judge(volume, PromoteRequest()).verdict == bar:
+        return [bar.cause]
     for each in volume.others():
         if is_in_split_brain(each):
             return [each.reason("third-diverged")]

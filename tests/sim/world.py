@@ -463,6 +463,8 @@ class World:
         self.fencing.on_primary(node)
         if self.mover is not None:
             self.mover.on_primary(node)
+        if self.trio is not None:
+            self.trio.on_primary(node)
         if len(node.core.record.lineage) > 1:
             # Whoever promotes a node that is alone already has said that it may go on so.
             self.continued.add((node.name, node.core.record.lineage[1].id))

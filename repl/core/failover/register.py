@@ -20,6 +20,8 @@ from typing import Final
 from repl.core.failover import restart
 from repl.core.failover.arbiter import Claim, Claimant
 from repl.core.failover.arbiter_record import ArbiterRecord, decode, encode
+from repl.core.membership import succession
+from repl.core.model.contact import RecordedGeneration
 from repl.core.model.failover import Arming, Blocker, LogPosition, RegisterRequest, RegisterResult
 from repl.core.model.lineage import Origin, sole_and_answered
 from repl.core.model.verdict import Verdict, granted, refused
@@ -145,6 +147,7 @@ class RegisterArbiter:
         if inherited is not None and inherited.node_id == volume.record.node_id:
             self.is_armed, self._serial = inherited.is_armed, inherited.serial
             self._position, self._has_seen_restore = inherited.position, inherited.has_seen_restore
+            volume.contact.has_stayed_armed = inherited.is_armed
             self._peer_keeps_forcing_rule = inherited.alive_s is not None
             if inherited.alive_s is not None and not inherited.is_armed:
                 self._restart(inherited)
@@ -282,8 +285,12 @@ class RegisterArbiter:
             self.disarm(f"another cluster writes the volume's record in {self._name}")
         elif self._rearms_from_s is not None and position is not None:
             self._rearm(position)
+        self._volume.contact.recorded = None
         if record is not None:
             self.is_paused = record.paused
+            self._volume.contact.recorded = RecordedGeneration(
+                record.counter, record.generation_id, record.claimed_by
+            )
         self._serial = record.serial if record is not None else 0
         if position is not None:
             known_term = self._position.term if self._position is not None else 0
@@ -563,7 +570,7 @@ class RegisterArbiter:
         if self._is_shared:
             return False
         if self._pause is not None:
-            return True
+            return not succession.is_recorded(volume)  # the rewrite would erase that evidence
         is_old = volume.now - self._rewritten_s >= REWRITE_INTERVAL_S
         is_right = record is not None and self._is_current(record) and not record.claimed_by
         return volume.is_primary and (is_old or not is_right)

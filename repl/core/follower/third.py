@@ -16,13 +16,13 @@ from repl.core.handshake.decision import (
     Decision,
 )
 from repl.core.handshake.hello import Hello
-from repl.core.membership import dead_nodes, identity, peer_names, revalidation
+from repl.core.membership import dead_nodes, identity, peer_names, revalidation, succession
 from repl.core.membership.generations import Generations
 from repl.core.membership.roles import Roles
 from repl.core.model.lineage import FORCED_ORIGINS
 from repl.core.model.peer_facts import DECLINED, Sighting
 from repl.core.model.record import VolumeRecord
-from repl.core.model.states import Phase
+from repl.core.model.states import AGREED, Phase
 from repl.core.resync import resuming
 from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer, VolumeState
@@ -125,7 +125,9 @@ class Third(Feature):
         away_s = volume.now - self._peer.absence.since_s
         is_away = self._peer.phase in (Phase.DOWN, Phase.HANDSHAKE)
         is_stranded = is_away and away_s >= volume.timeouts.peer_timeout_s
-        return is_stranded or revalidation.awaits_follower(volume)
+        # Only a handshake can show that a promoted third replica was discarded since.
+        is_barred = succession.refusal(volume) is not None
+        return is_stranded or is_barred or revalidation.awaits_follower(volume)
 
     # The one-source rule.
 
@@ -135,7 +137,11 @@ class Third(Feature):
         is_forced = _was_forced_since(self._volume.record, peer.their_hello)
         if peer is self._volume.third and not is_forced:
             self._volume.contact.has_heard_third = True
+        peer.absence.is_successor = False
         if objection is not None:
+            peer.absence.is_successor = peer is self._volume.third and succession.is_shown_by(
+                self._volume, peer.their_hello, is_overruled=decision.action in _LEADING
+            )
             self._decline(peer, objection)
             return True
         peer.absence.sighting = None
@@ -219,6 +225,8 @@ class Third(Feature):
         third = self._volume.third
         if third is None or old.lineage[:1] == new.lineage[:1]:
             return
+        if _ends_succession(old, new):
+            third.absence.is_successor = False
         if third.name not in self._volume.placement.others:
             return
         is_new = not old.lineage or old.generation.id != new.generation.id
@@ -234,8 +242,31 @@ class Third(Feature):
         volume = self._volume
         if volume.third is not None:
             self.on_placed()
-        if volume.resume_pending and volume.third is not None and self._peer.is_established:
+        if volume.third is None:
+            return
+        peer = self._peer
+        if volume.is_primary or (peer.phase in AGREED and peer.status.role == "primary"):
+            volume.contact.has_seen_primary = True
+        if volume.resume_pending:
+            self._resume_or_give_up()
+
+    def _resume_or_give_up(self) -> None:
+        volume = self._volume
+        if volume.is_changing_role or revalidation.awaits_follower(volume):
+            return
+        if succession.refusal(volume) is not None:
+            # Clients and services would otherwise wait for a resume that does not come.
+            volume.give_up_stored_role()
+            volume.commits.request()
+        elif self._peer.phase in (Phase.ESTABLISHED, Phase.SOURCE):
             self._roles.try_resume(self._peer)
+
+
+def _ends_succession(old: VolumeRecord, new: VolumeRecord) -> bool:
+    """Return whether an operator has chosen this side since, or the third replica has joined it."""
+    known = {entry.id for entry in old.lineage}
+    added = tuple(entry for entry in new.lineage if entry.id not in known)
+    return bool(added) and (succession.has_forced(added) or bool(added[0].follower))
 
 
 def _was_forced_since(record: VolumeRecord, theirs: Hello) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from repl.core.handshake.decision import Decision
-from repl.core.membership import dead_nodes, identity, replacement, revalidation
+from repl.core.membership import dead_nodes, identity, replacement, revalidation, succession
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -79,7 +79,7 @@ def takeover_refusal(volume: VolumeState) -> Verdict | None:
         return refused("VOLUME_BUSY", volume.reason("full", reason=volume.full))
     if refusal is None and volume.record.released:
         return _released_refusal(volume)
-    return refusal
+    return refusal or succession.refusal(volume)
 
 
 def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
@@ -97,7 +97,10 @@ def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
         return Evidence(_judge_nodes_dead(volume, request))
     if request.peer_dead:
         return Evidence(_judge_peer_dead(volume, request))
-    return _evidence(volume)
+    evidence = _evidence(volume)
+    if evidence.verdict.ok and (refusal := succession.refusal(volume)) is not None:
+        return Evidence(refusal)
+    return evidence
 
 
 def after_objection(volume: VolumeState) -> Reason:

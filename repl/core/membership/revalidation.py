@@ -8,7 +8,7 @@ is in progress. This module only answers queries; its callers do the waiting.
 
 from __future__ import annotations
 
-from repl.core.membership import identity
+from repl.core.membership import identity, succession
 from repl.core.model.states import Phase
 from repl.core.state.volume_state import Peer, VolumeState
 
@@ -41,9 +41,12 @@ def awaits_follower(volume: VolumeState) -> bool:
     The two members would otherwise agree on a primary, and serve old data until they met it.
     """
     contact, generation = volume.contact, volume.record.generation
-    if volume.third is None or not generation.follower or contact.has_heard_third:
+    if volume.third is None or contact.has_heard_third or volume.third.is_established:
         return False
-    if generation.id != contact.generation_at_start or volume.third.is_established:
+    is_named = bool(generation.follower) and generation.id == contact.generation_at_start
+    # A follower that was dropped can be promoted too, but not while this node's daemon runs.
+    was_down = succession.is_returning(volume) and not contact.has_stayed_armed
+    if not (is_named or was_down):
         return False
     return volume.now - contact.running_since_s < volume.timeouts.meeting_s
 

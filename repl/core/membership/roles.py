@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from repl.core.membership import revalidation
+from repl.core.membership import revalidation, succession
 from repl.core.membership.generations import Generations
 from repl.core.membership.handover import Handover
 from repl.core.membership.process_pause import ProcessPause
@@ -78,7 +78,7 @@ class Roles:
         if self._step is not None:
             self._step()
         waits = self._volume.resume_pending and self._opened and not self._volume.is_changing_role
-        if waits and revalidation.may_resume_alone(self._volume):
+        if waits and revalidation.may_resume_alone(self._volume) and self._third_allows_resume():
             self._resumed()
         self.handover.poll()
         if self._leave_number and self._volume.role_task is None:
@@ -166,6 +166,9 @@ class Roles:
         stored_id = volume.commits.generation_id
         if peer.phase is Phase.ESTABLISHED and stored_id != generation_id:
             return volume.reason("objects-to-generation")
+        # On a side that was serving, an objection would leave a switch without any primary.
+        if succession.is_returning(volume) and (bar := succession.refusal(volume)) is not None:
+            return bar.cause
         return None
 
     def on_answer(self, peer: Peer, fields: Fields) -> None:
@@ -183,6 +186,10 @@ class Roles:
             return
         if not agree:
             self._refuse_own(quoted(reason))
+            return
+        if (bar := succession.refusal(self._volume)) is not None:
+            self._refuse_own(bar.cause)
+            peer.drop("it agreed to a question that was withdrawn")
             return
         assert self._granted is not None
         self._granted()
@@ -241,7 +248,7 @@ class Roles:
             or self._volume.is_primary
         ):
             return
-        if peer.is_guest or revalidation.awaits_follower(self._volume):
+        if peer.is_guest or not self._third_allows_resume():
             return
         if peer.phase is Phase.ESTABLISHED and not self._volume.record.is_primary:
             if judge(self._volume, _RESUMING).verdict.ok:
@@ -253,6 +260,10 @@ class Roles:
             self._resumed()
         elif recovery.is_long_resync(peer) and judge(self._volume, _RESUMING).verdict.ok:
             self.promote(0, _RESUMING)
+
+    def _third_allows_resume(self) -> bool:
+        volume = self._volume
+        return not revalidation.awaits_follower(volume) and succession.refusal(volume) is None
 
     def _resumed(self) -> None:
         self._volume.cancel_resume()

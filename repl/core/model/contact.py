@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 import math
-from typing import Final
+from typing import Final, NamedTuple
 
 from repl.core.model.timeouts import SHORT_PAUSE_S
 
 #: A caller repeats a forced promotion that is refused for now. After so long, its command is over.
 REPEAT_S_MAX: Final = 2.0
+
+
+class RecordedGeneration(NamedTuple):
+    """The generation that the arbiter's record names, and the node id that has the claim, or 0."""
+
+    counter: int
+    id: int
+    claimed_by: int
 
 
 class Contact:
@@ -25,6 +33,12 @@ class Contact:
         self.was_made = False
         #: Whether the third replica has shown since that time that no operator has promoted it.
         self.has_heard_third = False
+        #: With three replicas: whether this node or its peer has been primary since that time.
+        self.has_seen_primary = False
+        #: Whether only the worker has restarted at that time, and has inherited its arming.
+        self.has_stayed_armed = False
+        #: What the arbiter's record held when it was last read; None without a record.
+        self.recorded: RecordedGeneration | None = None
         #: A peer reported a newer generation, and no rewind or resync has resolved that yet.
         self.superseded = False
         #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after
@@ -51,3 +65,4 @@ class Contact:
         else:
             self.running_since_s, self.generation_at_start = now_s, generation_id
             self.was_made = self.has_heard_third = False
+            self.has_seen_primary = self.has_stayed_armed = False

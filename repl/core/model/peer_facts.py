@@ -94,3 +94,5 @@ class PeerAbsence:
     will_resume: bool = False
     #: None again once a handshake is accepted.
     sighting: Sighting | None = None
+    #: The third node's last HELLO showed that an operator has promoted it in this node's place.
+    is_successor: bool = False

@@ -2,6 +2,12 @@
 
 from repl.messages.wording import STATUS, Code
 
+_DISCARD = "replctl volume adopt {volume} --discard --lose-data --confirm {volume}"
+_KEEP_THIS_SIDE = (
+    "if {peer} is gone for good, give up its writes, on {node}: "
+    "replctl promote {volume} --lose-data {volume}"
+)
+
 TEMPLATES = {
     # Handshakes.
     "third-without-base": "The two nodes have no record of their differences in common, so every "
@@ -40,11 +46,17 @@ TEMPLATES = {
     "see-better-node": "→ {peer} is running, and has the better replica; on {peer}: " + STATUS,
     # A split-brain between nodes that are no pair.
     "third-diverged": "{node} and {peer} have each acknowledged writes that the other lacks, and "
-    "both keep them → copy what you need from the side that is to lose; on its primary: "
-    "replctl failover pause {volume} && replctl demote {volume}; "
-    "on each of its nodes (this gives up that side's writes): "
-    "replctl volume adopt {volume} --discard --lose-data --confirm {volume}; "
+    "both keep them → copy what you need from the losing side; on its primary: "
+    "replctl failover pause {volume} (unless it is alone); replctl demote {volume}; "
+    f"on each of its nodes (this gives up that side's writes): {_DISCARD}; "
     "at the end: replctl failover resume {volume}",
+    "third-promoted": "an operator has promoted {peer} in place of {node}, so {node} does not "
+    "become primary → copy what you need from the losing side; "
+    "if it has a primary, run there: replctl demote {volume}; "
+    f"on each losing node (this gives up its writes): {_DISCARD}; {_KEEP_THIS_SIDE}",
+    "promotion-recorded": "etcd shows that another replica was promoted in place of {node}, and "
+    "{peer} has not shown otherwise, so {node} does not become primary → start repld on {peer}, "
+    f"and check the network to it; {_KEEP_THIS_SIDE}",
     "grow-on-primary": "only the primary reaches all three replicas of {volume}, and {node} is not "
     "primary. → run the command on the primary",
     # Exchanging the secondary and the follower.

@@ -17,6 +17,11 @@ def _snapshot_bug(name: str, case: str, edit: Edit) -> Mutant:
     return Mutant(name, *edit, frozenset({Rule.SNAPSHOT_KEPT}), case=case, cases=cases)
 
 
+def _successor_bug(name: str, case: str, edit: Edit) -> Mutant:
+    cases = "tests.sim.three.promoted_cases"
+    return Mutant(name, *edit, frozenset({Rule.TWO_PRIMARIES}), case=case, cases=cases)
+
+
 _FOLLOWER_MAY_BE_PROMOTED = Edit("_follower_refusal", "not volume.record.is_follower", "True")
 _ANY_NODE_SERVES_ITS_GUEST = Edit(
     "VolumeState.may_serve_third", "return is_serving and", "return not is_serving or"
@@ -185,6 +190,37 @@ MUTANTS: tuple[Mutant, ...] = (
         "resume-without-hearing-the-follower",
         "members_that_return_follow_the_promoted_follower",
         Edit("awaits_follower", "volume.third is None", "True"),
+    ),
+    # The successor rule.
+    _successor_bug(
+        "resume-beside-the-successor",
+        "members_do_not_resume_beside_a_promoted_follower",
+        Edit("is_shown_by", "if ancestor is None or", "if True or"),
+    ),
+    _successor_bug(
+        "resume-without-hearing-a-dropped-follower",
+        "members_wait_for_a_slow_link_to_a_dropped_follower",
+        Edit("awaits_follower", "is_named or was_down", "is_named"),
+    ),
+    _successor_bug(
+        "consent-beside-the-successor",
+        "a_member_that_knows_of_the_promotion_does_not_consent",
+        Edit("Roles._objection", "if succession.is_returning(volume) and", "if False and"),
+    ),
+    _successor_bug(
+        "take-over-beside-the-successor",
+        "a_member_that_knows_of_the_promotion_does_not_take_over",
+        Edit("takeover_refusal", " or succession.refusal(volume)", ""),
+    ),
+    _successor_bug(
+        "ignore-the-successors-claim",
+        "etcd_shows_the_claim_of_a_follower_that_is_out_of_reach",
+        Edit("_has_forced_claim", "if not recorded.claimed_by or", "if True or"),
+    ),
+    _successor_bug(
+        "ignore-the-successors-generation",
+        "etcd_shows_the_generation_of_a_follower_that_has_died_again",
+        Edit("is_recorded", "return is_newer and", "return False and"),
     ),
     # One source, and forks.
     _bug(

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 from repl.core import actions, queries
 from repl.core.handshake.decision import Action, decide
 from repl.core.membership.promotion import PromoteRequest
-from repl.core.model.lineage import Origin
+from repl.core.model.lineage import FORCED_ORIGINS, Origin
+from repl.core.model.peer_facts import Sighting
 from repl.core.model.placement import Placement
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
@@ -48,6 +49,8 @@ class Trio:
         self._resets = 0
         #: Each node's peer and guest, when its status was last asked for.
         self._links: dict[str, tuple[str, ...]] = {}
+        #: By primary and observer: the observer's last declined handshake at that promotion.
+        self._sightings: dict[tuple[str, str], Sighting | None] = {}
         # A stream of its own: how often it asks changes nothing of what happens.
         self._choice = random.Random(4)
         for node in world.every.values():
@@ -192,6 +195,22 @@ class Trio:
             text = f"{node.name} serves {op}, although generation {counter} has replaced its own"
             raise Violation(Rule.TWO_PRIMARIES, text)
 
+    def on_primary(self, node: Node) -> None:
+        """No node becomes primary after it has met a primary that an operator put in its place.
+
+        `check_serves` cannot see that, because a forced promotion begins a ledger of its own.
+        """
+        for other in self._world.every.values():
+            self._sightings[node.name, other.name] = _sighting_of(other)
+        third, rest = node.core.state.third, self.rest_of(node)
+        if third is None or third.decision is None or not (rest.running and rest.core.is_primary):
+            return
+        has_met = _sighting_of(node) is not self._sightings.get((rest.name, node.name))
+        is_replaced = _is_forced_without(rest, node) and not _is_forced_without(node, rest)
+        if has_met and is_replaced and third.decision.action is Action.SPLIT_BRAIN:
+            text = f"{node.name} becomes primary, and knows that {rest.name} has replaced it"
+            raise Violation(Rule.TWO_PRIMARIES, text)
+
     def check_follower(self, node: Node, op: Op, made: list[Op]) -> None:
         """The follower has what was just acknowledged, and has stored the generation."""
         world, generation = self._world, node.laws.record.generation
@@ -292,6 +311,18 @@ class Trio:
         when = f"if {' and '.join(cut) or 'no machine'} lost power now"
         for source, target in permutations(sides, 2):
             _check_covered(cover, source, target, when)
+
+
+def _sighting_of(node: Node) -> Sighting | None:
+    third = node.core.state.third if node.running else None
+    return None if third is None else third.absence.sighting
+
+
+def _is_forced_without(node: Node, other: Node) -> bool:
+    """Whether this node's lineage has a forced promotion that the other's lacks."""
+    known = {entry.id for entry in other.core.record.lineage}
+    lineage = node.core.record.lineage
+    return any(entry.origin in FORCED_ORIGINS and entry.id not in known for entry in lineage)
 
 
 def _has_link(node: Node, other: Node, query: Callable[[Parts], list[str]]) -> bool:

@@ -401,7 +401,9 @@ class Switch:
     async def check(self) -> None:
         """Raise Refused if this node could not take the volume now."""
         self._check_idle()
-        _refuse_unfit(await self._worker.await_volume(), self._site.node)
+        status = await self._worker.await_volume()
+        _refuse_unfit(status, self._site.node)
+        _refuse_replaced(status, self._site.node)
         if obstacles := await self._runner.check():
             error = obstacles[0]
             advice = f"on {self._site.node}:  {error.next_step}"
@@ -509,6 +511,14 @@ def _refuse_unfit(status: VolumeStatus, node: str) -> None:
     if (ailment := _ailment(status, node, DISK_UNFIT)) is not None:
         what = f"Cannot switch {status['name']} to {node}."
         raise Refused(what, ailment["why"], ailment["next"], code="PEER_UNFIT")
+
+
+def _refuse_replaced(status: VolumeStatus, node: str) -> None:
+    """Refuse before the primary steps back, because neither node could be promoted after that."""
+    if status.get("replicas") and status["promotable"]["code"] == "SPLIT_BRAIN":
+        what = f"Cannot switch {status['name']} to {node}."
+        advice = f"replctl status {status['name']}"
+        raise Refused(what, status["promotable"]["reason"], advice, code="SPLIT_BRAIN")
 
 
 def _can_hand_over(status: VolumeStatus) -> bool:
