@@ -46,8 +46,9 @@ TEMPLATES = {
     "see-better-node": "→ {peer} is running, and has the better replica; on {peer}: " + STATUS,
     # A split-brain between nodes that are no pair.
     "third-diverged": "{node} and {peer} have each acknowledged writes that the other lacks, and "
-    "both keep them → copy what you need from the losing side; on its primary: "
-    "replctl failover pause {volume} (unless it is alone); replctl demote {volume}; "
+    "both keep them → copy what you need from the losing side; "
+    "on its primary (no pause if alone): "
+    "replctl failover pause {volume}; replctl demote {volume}; "
     f"on each of its nodes (this gives up that side's writes): {_DISCARD}; "
     "at the end: replctl failover resume {volume}",
     "third-promoted": "an operator has promoted {peer} in place of {node}, so {node} does not "
