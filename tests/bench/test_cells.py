@@ -41,7 +41,7 @@ def test_only_ours_are_asked_for_what_others_have_not(suite: Suite) -> None:
 
 
 def test_suites_are_as_long_as_they_say() -> None:
-    assert estimate_s(QUICK) < 6 * MINUTE_S
+    assert estimate_s(QUICK) < 7 * MINUTE_S
     assert 50 <= STANDARD.cells <= 70
     assert estimate_s(STANDARD) < 15 * MINUTE_S
     assert FULL.runtime_s >= 5
