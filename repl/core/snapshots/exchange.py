@@ -123,9 +123,17 @@ class Exchange:
         followers = self.of_follower
         held = (*followers.snapshots, *theirs, *self._keeper.index.snapshots)
         by_id = {each.id: each for each in held}
-        gone = {*self._deleted, *self.theirs.deleted, *followers.deleted} - {self._keeper.pinned_id}
+        gone = self.known_deleted()
         found = (each for each in by_id.values() if each.name and each.id not in gone)
         return sorted(found, key=lambda each: each.rank)
+
+    def known_deleted(self) -> set[int]:
+        """Return the ids that this node, its peer or its follower lists as deleted on purpose.
+
+        The target of a rollback is left out, because it stays until the rollback has ended.
+        """
+        listed = {*self._deleted, *self.theirs.deleted, *self.of_follower.deleted}
+        return listed - {self._keeper.pinned_id}
 
     def find(self, name: str) -> Snapshot | None:
         return next((each for each in reversed(self.known()) if each.name == name), None)

@@ -355,6 +355,11 @@ class Snapshots(Feature):
             for each in exchange.known()
         ]
 
+    def deleted_ids(self) -> list[int]:
+        """Return the ids of the snapshots that are known to have been deleted on purpose."""
+        # A replica that was made after a deletion knows of it only from its peer.
+        return sorted(self.exchange.known_deleted().union(self.index.deleted))
+
     def damaged(self) -> list[dict[str, Any]]:
         """Return an object for each damaged copy of a snapshot, oldest first."""
         exchange, volume = self.exchange, self._volume

@@ -146,6 +146,25 @@ def test_a_replica_that_has_moved_away_expires_beside_a_healthy_volume():
 
 
 @pytest.mark.slow
+def test_a_former_replica_expires_although_the_primary_never_held_its_deleted_snapshot():
+    with Nodes.make(4, lease_s=2) as nodes:
+        alpha, beta, gamma, delta = start(nodes)
+        create(alpha)
+        ctl(alpha, "snapshot", "create", "db", "then")
+        ctl(alpha, "move", "db", "--from=beta", "--to=gamma")
+        wait_for(lambda: states(gamma))
+        ctl(alpha, "snapshot", "delete", "db", "then")
+        ctl(alpha, "move", "db", "--from=gamma", "--to=delta")
+        ctl(alpha, "switch", "db")
+        delta.wait_primary("db")
+        beta.stop()  # each start takes a new proof
+        beta.cluster = ("keep_deleted = 0",)
+        beta.write_config()
+        beta.start()
+        wait_for(lambda: not all_files([beta]), what="it has expired")
+
+
+@pytest.mark.slow
 def test_a_former_replica_expires_after_its_generation_has_left_the_lineage():
     with Nodes.make(3, lease_s=2) as nodes:
         alpha, beta, gamma = start(nodes)

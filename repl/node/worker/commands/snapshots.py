@@ -65,7 +65,7 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
         ],
         "bookmarks": {each.name: f"{each.id:016x}" for each in named},
         "restored": [f"{each.id:016x}" for each in named if each.kind == RESTORED],
-        "deleted": [f"{each:016x}" for each in snapshots.index.deleted],
+        "deleted": [f"{each:016x}" for each in snapshots.deleted_ids()],
     }
 
 
