@@ -71,8 +71,10 @@ class Following(Feature):
             volume.send_status()
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
-        if self._volume.is_primary and _is_beside_follower(new):
-            # A handshake too can show that a replica has stored the generation.
+        # Replies may wait for a replica to confirm the generation. That wait ends when a handshake
+        # or a confirmation is recorded, or when the next generation leaves the replica out. The
+        # announcement rule may not apply to that generation, so the old record counts too.
+        if self._volume.is_primary and (_is_beside_follower(old) or _is_beside_follower(new)):
             self._writes.replies.reply_to_waiting()
 
     @property

@@ -147,6 +147,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("is_announced", "return confirmed.issuperset", "return True or confirmed.issuperset"),
     ),
     _bug(
+        "replies-wait-for-a-dropped-replica",
+        "replies_go_on_when_the_follower_dies_before_it_confirms_the_swap",
+        Edit("Following.on_record_stored", "_is_beside_follower(old) or ", ""),
+        rules=frozenset({Rule.CONVERGENCE}),
+    ),
+    _bug(
         "store-without-a-sync",
         "the_secondary_syncs_before_it_stores_the_drop",
         Edit(

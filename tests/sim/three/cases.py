@@ -261,6 +261,30 @@ def replies_wait_until_the_secondary_has_stored_the_drop(three: Three) -> None:
     three.run(3.0)
 
 
+def _lose_the_second_before_it_confirms(three: Three, first: Node, second: Node) -> None:
+    """Requests wait for `first`. `second` has them, and dies as the primary drops `first`."""
+    a = three.a
+    three.write(a)
+    generation_id = a.core.record.generation.id
+    three.power_off(first)
+    write = three.submit(a)
+    flush = three.submit(a, OpKind.FLUSH)
+    three.until(lambda: a.core.record.generation.id != generation_id)
+    three.power_off(second)
+    three.until(lambda: a.core.record.alone)
+    three.until(lambda: write.acked and flush.acked)
+
+
+@case
+def replies_go_on_when_the_follower_dies_before_it_confirms_the_swap(three: Three) -> None:
+    _lose_the_second_before_it_confirms(three, three.b, three.c)
+
+
+@case
+def replies_go_on_when_the_secondary_dies_before_it_confirms_the_drop(three: Three) -> None:
+    _lose_the_second_before_it_confirms(three, three.c, three.b)
+
+
 @case
 def the_secondary_syncs_before_it_stores_the_drop(three: Three) -> None:
     three.b.held.add("syncs")
