@@ -403,6 +403,12 @@ class ClientWrites:
         for write in self._applying.values():
             write.needs_local_sync = True
             write.after_seq = 0  # the next connection counts anew
+        # A write that both members have applied can still wait for the follower, whose ACK would
+        # release its reply. The follower is no source of a resync, so its copy does not count.
+        awaiting_peer = {*peer.awaiting.writes(), *peer.waiting_writes}
+        for write in self.in_flight.values():
+            if write.stage is _ISSUED and write not in awaiting_peer:
+                write.needs_local_sync = True
         self.replies.on_peer_lost(peer)
 
     def release_waiting(self, peer: Peer) -> None:

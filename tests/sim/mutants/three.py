@@ -41,6 +41,11 @@ MUTANTS: tuple[Mutant, ...] = (
         "a_flush_waits_for_the_follower",
         Edit("ClientWrites.barrier", "self._volume.named()", "self._volume.members()"),
     ),
+    _bug(
+        "no-sync-for-a-write-that-waits-for-the-follower",
+        "a_write_that_waits_for_the_follower_is_synced_if_the_secondary_is_lost",
+        Edit("ClientWrites.lost", "write not in awaiting_peer", "False"),
+    ),
     # No vote.
     _bug(
         "follower-takes-over",

@@ -199,6 +199,22 @@ def a_flush_waits_for_the_follower(three: Three) -> None:
 
 
 @case
+def a_write_that_waits_for_the_follower_is_synced_if_the_secondary_is_lost(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.write(a)
+    a.held.add("syncs")  # or a background sync would make the write durable by chance
+    three.delay(a, c, 1.0)
+    op = three.submit(a)
+    if op.acked or b.data.image[AT : AT + BLOCK_BYTES] != op.payload:
+        raise Violation(Rule.LIVENESS, "the write does not wait for the follower alone")
+    three.power_off(b, Loss.ALL)
+    three.part(a, b)
+    three.run(1.5)
+    a.release()
+    three.until(lambda: op.acked)
+
+
+@case
 def a_follower_that_is_cut_off_stays_passive(three: Three) -> None:
     three.power_off(three.b)
     three.power_off(three.a)
