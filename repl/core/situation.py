@@ -130,12 +130,14 @@ def _unblock_takeover(volume: VolumeState, failover: Failover) -> list[Reason]:
 def _of_the_third(parts: Parts) -> list[Reason]:
     """Return a split-brain or a refusal between two nodes that are no pair, if there is one."""
     volume = parts.state
-    if volume.third is None or parts.splits:
+    if not succession.applies(volume) or parts.splits:
         return []
     bar = succession.refusal(volume)
     has_primary = any(peer.status.role == "primary" for peer in volume.peers.values())
     if bar is not None and not has_primary and judge(volume, PromoteRequest()).verdict == bar:
         return [bar.cause]
+    if volume.third is None:
+        return []
     for each in volume.others():
         if is_in_split_brain(each):
             return [each.reason("third-diverged")]

@@ -38,6 +38,8 @@ class Mover:
         self._record: VolumeRecord | None = None
         #: The nodes that must never serve again.
         self._retired: set[str] = set()
+        #: One of them that an operator forces to serve all the same, or "".
+        self._overruled = ""
         #: The outcome that the staying node has reported.
         self._outcome = ""
         #: The end of the switch that the move has begun in, or None once the node is told of it.
@@ -155,6 +157,10 @@ class Mover:
             self._world.say("world", "cancels the move")
             self._place(Move(move.leaving, move.newcomer, move.is_replacement, is_cancelled=True))
 
+    def overrule(self, node: Node) -> None:
+        """An operator is about to force the retired node to serve."""
+        self._overruled = node.name
+
     def _place(self, move: Move | None, node: Node | None = None) -> None:
         node = node or self.staying
         assert node is not None
@@ -261,7 +267,7 @@ class Mover:
             checker.taken = {name: k for name, k in checker.taken.items() if k in held}
 
     def on_primary(self, node: Node) -> None:
-        if node.name in self._retired:
+        if node.name in self._retired and node.name != self._overruled:
             raise Violation(Rule.MOVE, f"{node.name} is retired, and becomes primary")
         self._last_primary = node, node.ledger.moment
 

@@ -22,7 +22,7 @@ from repl.core.membership.roles import Roles
 from repl.core.model.lineage import FORCED_ORIGINS
 from repl.core.model.peer_facts import DECLINED, Sighting
 from repl.core.model.record import VolumeRecord
-from repl.core.model.states import AGREED, Phase
+from repl.core.model.states import Phase
 from repl.core.resync import resuming
 from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer, VolumeState
@@ -244,22 +244,7 @@ class Third(Feature):
             self.on_placed()
         if volume.third is None:
             return
-        peer = self._peer
-        if volume.is_primary or (peer.phase in AGREED and peer.status.role == "primary"):
-            volume.contact.has_seen_primary = True
-        if volume.resume_pending:
-            self._resume_or_give_up()
-
-    def _resume_or_give_up(self) -> None:
-        volume = self._volume
-        if volume.is_changing_role or revalidation.awaits_follower(volume):
-            return
-        if succession.refusal(volume) is not None:
-            # Clients and services would otherwise wait for a resume that does not come.
-            volume.give_up_stored_role()
-            volume.commits.request()
-        elif self._peer.phase in (Phase.ESTABLISHED, Phase.SOURCE):
-            self._roles.try_resume(self._peer)
+        self._roles.review_return(self._peer)
 
 
 def _ends_succession(old: VolumeRecord, new: VolumeRecord) -> bool:

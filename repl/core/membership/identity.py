@@ -35,6 +35,8 @@ _PEER_IS_NEWER = frozenset({Relation.ANCESTOR, Relation.FORKED, Relation.UNRELAT
 
 def refusal(peer: Peer, fix: Reason | None = None) -> list[Reason]:
     """Return the peer's refusal to connect, and `fix` or else the one for the refusal's code."""
+    if fix is None and peer.volume.is_primary and peer.absence.refusal_code == "REPLICA_RETIRED":
+        fix = peer.reason("retired-but-primary")
     if fix is None and f"fix-{peer.absence.refusal_code}" in TEMPLATES:
         fix = peer.reason(f"fix-{peer.absence.refusal_code}", size_bytes=peer.volume.size_bytes)
     told = peer.reason("peer-refuses", refusal=peer.absence.refusal)

@@ -330,6 +330,8 @@ def _evidence(volume: VolumeState) -> Evidence:
         return Evidence(_removed_refusal(volume, removed))
     if volume.third is not None and revalidation.awaits_follower(volume):
         return Evidence(refused("PROMOTE_HANDSHAKE", volume.third.reason("just-started")))
+    if revalidation.awaits_record(volume):
+        return Evidence(refused("PROMOTE_HANDSHAKE", volume.reason("record-awaited")))
     for peer in volume.peers.values():
         if peer.phase in (Phase.ESTABLISHED, Phase.SOURCE, Phase.SOURCE_STARTING):
             # Provisional: `Roles.promote` still has to ask this peer.

@@ -51,6 +51,21 @@ def awaits_follower(volume: VolumeState) -> bool:
     return volume.now - contact.running_since_s < volume.timeouts.meeting_s
 
 
+def awaits_record(volume: VolumeState) -> bool:
+    """Whether the arbiter may still show that an operator has promoted a replaced node."""
+    contact = volume.contact
+    if not (succession.replaced_node(volume) and volume.arbiter_id):
+        return False
+    if contact.recorded is not None or not succession.is_returning(volume):
+        return False
+    return volume.now - contact.running_since_s < volume.timeouts.meeting_s
+
+
+def awaits_outsider(volume: VolumeState) -> bool:
+    """Whether this node may still learn of a promotion that its peer has missed too."""
+    return awaits_follower(volume) or awaits_record(volume)
+
+
 def expects_contact(volume: VolumeState) -> bool:
     """Whether a reachable peer may still connect for the first time since a start or pause."""
     in_time = volume.now - volume.contact.running_since_s < volume.timeouts.meeting_s

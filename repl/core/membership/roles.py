@@ -19,7 +19,7 @@ from repl.core.membership.process_pause import ProcessPause
 from repl.core.membership.promotion import PromoteRequest, after_objection, judge, takeover_refusal
 from repl.core.model.failover import PACEMAKER
 from repl.core.model.lineage import Origin
-from repl.core.model.states import Phase, Role, Task
+from repl.core.model.states import AGREED, Phase, Role, Task
 from repl.core.model.verdict import granted, refused
 from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.writes import ClientWrites
@@ -78,7 +78,7 @@ class Roles:
         if self._step is not None:
             self._step()
         waits = self._volume.resume_pending and self._opened and not self._volume.is_changing_role
-        if waits and revalidation.may_resume_alone(self._volume) and self._third_allows_resume():
+        if waits and revalidation.may_resume_alone(self._volume) and self._has_no_successor():
             self._resumed()
         self.handover.poll()
         if self._leave_number and self._volume.role_task is None:
@@ -166,6 +166,8 @@ class Roles:
         stored_id = volume.commits.generation_id
         if peer.phase is Phase.ESTABLISHED and stored_id != generation_id:
             return volume.reason("objects-to-generation")
+        if revalidation.awaits_record(volume):
+            return volume.reason("record-awaited")
         # On a side that was serving, an objection would leave a switch without any primary.
         if succession.is_returning(volume) and (bar := succession.refusal(volume)) is not None:
             return bar.cause
@@ -248,7 +250,7 @@ class Roles:
             or self._volume.is_primary
         ):
             return
-        if peer.is_guest or not self._third_allows_resume():
+        if peer.is_guest or not self._has_no_successor():
             return
         if peer.phase is Phase.ESTABLISHED and not self._volume.record.is_primary:
             if judge(self._volume, _RESUMING).verdict.ok:
@@ -261,9 +263,25 @@ class Roles:
         elif recovery.is_long_resync(peer) and judge(self._volume, _RESUMING).verdict.ok:
             self.promote(0, _RESUMING)
 
-    def _third_allows_resume(self) -> bool:
+    def review_return(self, peer: Peer) -> None:
+        """Under the successor rule: note a primary on this side, and retry or give up a resume."""
         volume = self._volume
-        return not revalidation.awaits_follower(volume) and succession.refusal(volume) is None
+        if volume.is_primary or (peer.phase in AGREED and peer.status.role == "primary"):
+            volume.contact.has_seen_primary = True
+        if not volume.resume_pending or volume.is_changing_role:
+            return
+        if revalidation.awaits_outsider(volume):
+            return
+        if succession.refusal(volume) is not None:
+            # Clients and services would otherwise wait for a resume that does not come.
+            volume.give_up_stored_role()
+            volume.commits.request()
+        elif peer.phase in (Phase.ESTABLISHED, Phase.SOURCE):
+            self.try_resume(peer)
+
+    def _has_no_successor(self) -> bool:
+        volume = self._volume
+        return not revalidation.awaits_outsider(volume) and succession.refusal(volume) is None
 
     def _resumed(self) -> None:
         self._volume.cancel_resume()

@@ -1,13 +1,18 @@
-"""The successor rule: a node does not become primary in place of a promoted third replica.
+"""The successor rule: a node does not become primary in place of a promoted outsider.
 
 An operator may promote the third replica while the other two are down. When those return, they
 agree with each other, and would serve the fork that the operator has given up. So each takes
 account of what the third node has shown in a handshake, and of the arbiter's record.
 
+The same can happen with the node that a move has replaced, until the catalogue has retired it.
+The new pair never connects to that node, so only the arbiter's record can show its promotion.
+
 This module only answers queries. `Third` and `RegisterArbiter` record what they have seen.
 """
 
 from __future__ import annotations
+
+from itertools import takewhile
 
 from repl.core.handshake.hello import Hello
 from repl.core.model import lineage
@@ -20,13 +25,30 @@ from repl.core.state.volume_state import VolumeState
 def refusal(volume: VolumeState) -> Verdict | None:
     """Return why only a forced promotion may make this node primary, or None."""
     third = volume.third
-    if third is None or volume.is_primary:
+    if volume.is_primary:
+        return None
+    if (left := replaced_node(volume)) and is_recorded(volume):
+        return refused("SPLIT_BRAIN", volume.reason("replaced-node-promoted", left=left))
+    if third is None:
         return None
     if third.absence.is_successor:
         return refused("SPLIT_BRAIN", third.reason("third-promoted"))
     if is_recorded(volume):
         return refused("SPLIT_BRAIN", third.reason("promotion-recorded"))
     return None
+
+
+def applies(volume: VolumeState) -> bool:
+    """Return whether a replica exists that is neither this node nor its peer."""
+    return volume.third is not None or bool(replaced_node(volume))
+
+
+def replaced_node(volume: VolumeState) -> str:
+    """Return the node that a move has swapped out while the settings still name it, or ""."""
+    move = volume.placement.move
+    if move is None or not move.is_swapped_in(volume.record):
+        return ""
+    return move.leaving
 
 
 def is_returning(volume: VolumeState) -> bool:
@@ -59,14 +81,18 @@ def is_recorded(volume: VolumeState) -> bool:
     this side, which is about to rewrite the record.
     """
     recorded = volume.contact.recorded
-    if recorded is None or volume.third is None or volume.record.fresh:
+    if recorded is None or not applies(volume) or volume.record.fresh:
         return False
     if volume.contact.has_heard_third or not is_returning(volume):
         return False
     if any(entry.id == recorded.id for entry in volume.record.lineage):
         return _has_forced_claim(volume, recorded)
-    is_newer = recorded.counter >= volume.record.generation.counter
     is_discarded = recorded.id in volume.record.discarded
+    if replaced_node(volume):
+        # The counter proves nothing: this pair may have had many generations without the arbiter.
+        is_chosen = has_forced(_since_swap(volume))
+        return not (is_discarded or is_chosen or _may_be_peers(volume, recorded))
+    is_newer = recorded.counter >= volume.record.generation.counter
     return is_newer and not (is_discarded or _is_chosen(volume.record.lineage))
 
 
@@ -76,14 +102,35 @@ def has_forced(entries: Lineage) -> bool:
 
 
 def _has_forced_claim(volume: VolumeState, recorded: RecordedGeneration) -> bool:
-    """Return whether the third node has the claim although it is no member, so by a command."""
+    """Return whether a node has the claim that only an operator's command can have given it."""
     mine = volume.record.lineage
     newer = lineage.since(mine, recorded.id)
     if not recorded.claimed_by or has_forced(newer):
         return False
-    pair = {volume.record.node_id, *(peer.node_id for peer in volume.peers.values())}
+    if replaced_node(volume):
+        # That node may be a member of the recorded generation, but it was disarmed before the swap.
+        return recorded.claimed_by not in _pair(volume)
     members = {member for entry in mine[: len(newer) + 1] for member in entry.members}
-    return recorded.claimed_by not in pair | members
+    return recorded.claimed_by not in _pair(volume) | members
+
+
+def _may_be_peers(volume: VolumeState, recorded: RecordedGeneration) -> bool:
+    """Return whether the peer may have made this generation, by taking over as usual."""
+    for peer in volume.peers.values():
+        if peer.their_hello is not None:
+            return any(entry.id == recorded.id for entry in peer.their_hello.lineage)
+    return not volume.record.alone
+
+
+def _pair(volume: VolumeState) -> set[int]:
+    """Return the ids of this node and its peer."""
+    return {volume.record.node_id, *(peer.node_id for peer in volume.peers.values())}
+
+
+def _since_swap(volume: VolumeState) -> Lineage:
+    """Return the generations since the replaced node was last a member."""
+    pair = _pair(volume)
+    return tuple(takewhile(lambda entry: pair.issuperset(entry.members), volume.record.lineage))
 
 
 def _is_chosen(mine: Lineage) -> bool:

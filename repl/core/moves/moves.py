@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 from repl.core.growth.state import GrowthState
 from repl.core.handshake.decision import Decision
 from repl.core.holder.state import HolderState
-from repl.core.membership import identity, peer_names
+from repl.core.membership import identity, peer_names, succession
 from repl.core.membership.generations import Generations
 from repl.core.membership.process_pause import ProcessPause
 from repl.core.membership.roles import Roles
@@ -200,6 +200,10 @@ class Moves(Feature):
     def on_goodbye(self, peer: Peer) -> None:
         if peer.absence.refusal_code == newcomers.RETIRED:
             newcomers.on_retired(self._volume)
+
+    def tick(self) -> None:
+        if succession.replaced_node(self._volume):
+            self._roles.review_return(self._peer)
 
     def status_fields(self) -> dict[str, Any]:
         return {"move": self.status()}

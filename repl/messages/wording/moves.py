@@ -22,7 +22,18 @@ TEMPLATES = {
     # The node that leaves, and a newcomer that is refused.
     "retired": "the replica of {volume} on {left} has moved to {peer}",
     "fix-REPLICA_RETIRED": "→ nothing to do; {node} removes this replica",
+    "retired-but-primary": "→ if {peer} does not serve the volume, end the move if there is one "
+    "(replctl move {volume} --cancel), and rebuild its replica: "
+    "replctl move {volume} --from {peer}",
     "fix-NEWCOMER_REFUSED": "→ see why the move waits, on {peer}: " + STATUS,
+    # The new pair, after a start.
+    "record-awaited": "{node} has just started during a move, and has yet to read from etcd "
+    "whether another replica was promoted meanwhile → try again in a few seconds",
+    "replaced-node-promoted": "etcd shows that an operator has promoted {left}, whose replica a "
+    "move had already replaced, so {node} does not become primary → to keep the volume on {left}, "
+    "which must be running, end the move and rebuild this replica: "
+    "replctl move {volume} --cancel && replctl move {volume} --from {node}; if {left} is gone "
+    "for good, give up its writes, on {node}: replctl promote {volume} --lose-data {volume}",
     # Events.
     "REPLICA_MOVED": "{peer} has joined in place of {former}",
     "MOVE_SET_BACK": "{newcomer} has not completed its join, so {peer} is the peer again",

@@ -1681,6 +1681,24 @@ MUTANTS: tuple[Mutant, ...] = (
         *FORK,
         features="moves,snapshots",
     ),
+    mutant(
+        "ignore-the-claim-of-the-node-that-left",
+        "_has_forced_claim",
+        "if not recorded.claimed_by or",
+        "if True or",
+        Rule.TWO_PRIMARIES,
+        case="etcd_shows_the_claim_of_the_node_that_left",
+        cases="tests.sim.move_cases",
+    ),
+    mutant(
+        "resume-after-a-swap-before-reading-the-record",
+        "awaits_record",
+        "if contact.recorded is not None or",
+        "if True or",
+        Rule.TWO_PRIMARIES,
+        case="etcd_shows_the_generation_of_the_node_that_left",
+        cases="tests.sim.move_cases",
+    ),
     # Features beside each other.
     mutant(
         "lose-the-proof-of-damage-in-a-crash",

@@ -16,55 +16,32 @@ from unittest import mock
 from repl.core import actions as commands
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.states import Phase
-from repl.core.model.timeouts import Timeouts
 from tests.sim.arbiter import Path
 from tests.sim.client import Client, Load
+from tests.sim.directed import AT, Directed, quiet_scenario
 from tests.sim.disk import BLOCK_BYTES, Loss
-from tests.sim.features import plan_of
-from tests.sim.geometry import MIB, Geometry, applied
+from tests.sim.geometry import MIB, Geometry
 from tests.sim.ledger import Op, OpKind
-from tests.sim.network import Link
 from tests.sim.node import Node
 from tests.sim.scenario import Scenario
 from tests.sim.violation import Rule, Violation
 
-AT = 40 * BLOCK_BYTES
 #: Long enough for a takeover, or for a primary to leave another node behind.
 FAILOVER_S = 15.0
 #: Long enough for the write intents of an idle volume to be cleared.
 IDLE_S = 12.0
 
 
-class Three:
+class Three(Directed):
     """Three replicas in sync without load: `a` is primary, `b` secondary, and `c` the follower."""
 
     def __init__(self, scenario: Scenario) -> None:
-        self.scenario, self.world = scenario, scenario.world
-        self.run = scenario.run
-        scenario._begin()
-        scenario.prepare_drill()
+        super().__init__(scenario)
         self.a = self.world.primary()
         self.b = self.world.other(self.a)
         self.c = self.world.trio.third
         #: The case ends in a split-brain, from which only an operator could recover.
         self.is_split = False
-
-    def submit(self, node: Node, kind: OpKind = OpKind.WRITE, offset: int = AT) -> Op:
-        """Send one request to a node that serves."""
-        client = Client(self.world, Load(vanish=0.0))
-        client.attach_to(node)
-        length = 0 if kind is OpKind.FLUSH else BLOCK_BYTES
-        op = Op(self.world.next_version(), kind, offset if length else 0, length, False)
-        client.submit(op)
-        self.run(0.1)
-        self.scenario.clients.append(client)
-        return op
-
-    def write(self, node: Node, offset: int = AT) -> None:
-        """Write a block as soon as the node serves, and wait for the reply."""
-        self.until(lambda: node.serving)
-        op = self.submit(node, OpKind.WRITE, offset)
-        self.until(lambda: op.acked)
 
     def crowd_intents(self, node: Node) -> None:
         """Send writes to more extents than have a slot, without letting time pass."""
@@ -74,19 +51,11 @@ class Three:
         for offset in range(0, node.core.size_bytes, 1 << Geometry().extent_shift):
             client.submit(Op(self.world.next_version(), OpKind.WRITE, offset, BLOCK_BYTES, False))
 
-    def flush(self, node: Node) -> None:
-        op = self.submit(node, OpKind.FLUSH)
-        self.until(lambda: op.acked)
-
     def try_to_write(self, node: Node) -> None:
         """Give a node the chance to acknowledge a write that it must not."""
         if node.serving:
             self.submit(node)
         self.run(FAILOVER_S)
-
-    def until(self, condition: Callable[[], object], seconds: float = 30.0) -> None:
-        if not self.world.clock.run_until(self.world.clock.now_s + seconds, condition):
-            raise Violation(Rule.CONVERGENCE, f"waited {seconds:g} s in vain")
 
     def part(self, node: Node, *others: Node) -> None:
         """Break the links between one node and others."""
@@ -103,13 +72,6 @@ class Three:
         for each in self.world.network.between(sender.name, receiver.name):
             if each.owner == receiver.name:
                 self.world.network.delay(each.incoming, seconds)
-
-    def hide_etcd(self, node: Node) -> None:
-        self.world.register.set_path(node.name, Path.DOWN)
-
-    def power_off(self, node: Node, loss: Loss = Loss.NONE) -> None:
-        self.world.fault(node.name, "loses power")
-        node.lose_power(loss, self.world.dice.disks)
 
     def stop(self, node: Node) -> None:
         node.stop()
@@ -135,22 +97,8 @@ class Three:
 
 @contextlib.contextmanager
 def in_sync(*, verbose: bool = False, snapshot_bytes: int = 0) -> Iterator[Three]:
-    geometry = Geometry(size_bytes=2 * MIB)
-    drawn = plan_of(2, ("three",))
-    policy = replace(drawn.policies[0], lease_s=4.0, prefer="")
-    plan = replace(
-        drawn,
-        geometry=geometry,
-        link=Link(),
-        timeouts=Timeouts(),
-        clients=0,
-        slow=(1.0, 1.0),
-        opening=(),
-        policies=(policy, policy),
-        snapshot_bytes=snapshot_bytes,
-    )
-    with applied(geometry):
-        yield Three(Scenario(plan, verbose=verbose))
+    with quiet_scenario(("three",), verbose=verbose, snapshot_bytes=snapshot_bytes) as scenario:
+        yield Three(scenario)
 
 
 CASES: dict[str, Callable[[Three], None]] = {}

@@ -1,0 +1,192 @@
+"""The new pair of a move returns after an operator has promoted the node that left.
+
+`python -m tests.sim.move_cases NAME` plays one case for the hunt of a mutant.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+
+from repl.core import queries
+from repl.core.membership.promotion import PromoteRequest
+from tests.sim.arbiter import Path
+from tests.sim.directed import Directed, quiet_scenario
+from tests.sim.scenario import Scenario
+from tests.sim.violation import Rule, Violation
+
+LOSE_DATA = PromoteRequest(lose_data=True)
+#: Long enough for a resume, an automatic promotion or a takeover.
+FAILOVER_S = 15.0
+
+
+class Moving(Directed):
+    """A pair in sync and a spare node. No outcome of a move ever reaches the settings."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        super().__init__(scenario)
+        self.staying = self.world.primary()
+        self.leaving = self.world.other(self.staying)
+        self.newcomer = self.world.mover.spare
+        self.world.mover.is_reconciling = False
+
+    def move(self, *, is_replacement: bool = False) -> None:
+        """Move the replica, and write to the new pair."""
+        self.world.mover.begin(self.staying, is_replacement=is_replacement, is_zeroes=True)
+        self.until(lambda: self.staying.core.query(queries.move, "")["state"] == "done", 60.0)
+        self.write(self.staying, 0)
+        self.flush(self.staying)
+
+    def kill_pair(self) -> None:
+        self.power_off(self.staying)
+        self.power_off(self.newcomer)
+
+    def start_pair(self) -> None:
+        self.staying.start()
+        self.newcomer.start()
+
+    def force_leaving_node(self) -> None:
+        """Kill the new pair, promote the node that has left, and write to it."""
+        self.kill_pair()
+        if not self.leaving.running:
+            self.leaving.start()
+        self.run(FAILOVER_S)
+        self.world.mover.overrule(self.leaving)
+        self.world.promote(self.leaving, LOSE_DATA)
+        self.write(self.leaving)
+        self.run(3.0)
+
+    def expect_no_primary(self) -> None:
+        """Neither time nor a plain `promote` makes a node of the new pair primary."""
+        pair = (self.staying, self.newcomer)
+
+        def primaries() -> list[str]:
+            return [node.name for node in pair if node.core.is_primary]
+
+        clock = self.world.clock
+        clock.run_until(clock.now_s + FAILOVER_S, primaries)
+        for node in pair:
+            self.world.promote(node)
+            clock.run_until(clock.now_s + 1.0, primaries)
+        if found := primaries():
+            raise Violation(Rule.TWO_PRIMARIES, f"{found[0]} serves beside {self.leaving.name}")
+
+
+CASES: dict[str, Callable[[Moving], None]] = {}
+
+
+def case(play: Callable[[Moving], None]) -> Callable[[Moving], None]:
+    CASES[play.__name__] = play
+    return play
+
+
+@case
+def etcd_shows_the_claim_of_the_node_that_left(moving: Moving) -> None:
+    moving.move()
+    moving.run(3.0)  # etcd learns of the swap
+    moving.force_leaving_node()
+    moving.start_pair()
+    moving.expect_no_primary()
+
+
+@case
+def etcd_shows_the_generation_of_the_node_that_left(moving: Moving) -> None:
+    register = moving.world.register
+    moving.hide_etcd(moving.staying)
+    moving.move()
+    moving.force_leaving_node()
+    moving.hide_etcd(moving.newcomer)
+    moving.start_pair()
+    moving.run(1.0)  # they meet before either can mark itself outdated
+    for node in (moving.staying, moving.newcomer):
+        register.set_path(node.name, Path.UP)
+    moving.expect_no_primary()
+
+
+@case
+def etcd_shows_the_claim_of_a_node_that_was_replaced(moving: Moving) -> None:
+    moving.power_off(moving.leaving)
+    moving.move(is_replacement=True)
+    moving.force_leaving_node()
+    moving.start_pair()
+    moving.expect_no_primary()
+
+
+@case
+def the_pair_can_be_chosen_while_the_promoted_node_is_dead(moving: Moving) -> None:
+    staying = moving.staying
+    moving.hide_etcd(staying)
+    moving.move()
+    moving.force_leaving_node()
+    moving.power_off(moving.leaving)
+    moving.world.register.set_path(staying.name, Path.UP)
+    moving.start_pair()
+    moving.expect_no_primary()
+    if "replctl promote" not in (advice := staying.core.status()["next"]):
+        raise Violation(Rule.CONVERGENCE, f"{staying.name} advises: {advice}")
+    moving.power_off(moving.newcomer)
+    moving.run(FAILOVER_S)
+    moving.world.promote(staying, LOSE_DATA)
+    moving.write(staying)
+    moving.power_off(staying)
+    staying.start()
+    moving.write(staying)
+
+
+@case
+def a_takeover_of_the_newcomer_is_not_blamed_on_the_node_that_left(moving: Moving) -> None:
+    staying = moving.staying
+    moving.move()
+    moving.until(lambda: moving.newcomer.is_armed)
+    moving.power_off(staying)
+    moving.write(moving.newcomer)
+    moving.run(3.0)
+    moving.power_off(moving.newcomer)
+    staying.start()
+    moving.run(FAILOVER_S)
+    if "--cancel" in (advice := staying.core.status()["next"]):
+        raise Violation(Rule.CONVERGENCE, f"{staying.name} advises: {advice}")
+
+
+@case
+def the_pair_resumes_at_once_if_nobody_was_promoted(moving: Moving) -> None:
+    moving.move()
+    moving.kill_pair()
+    moving.start_pair()
+    moving.until(lambda: moving.staying.serving or moving.newcomer.serving, 2.0)
+
+
+@case
+def the_pair_resumes_without_etcd(moving: Moving) -> None:
+    moving.move()
+    moving.kill_pair()
+    moving.hide_etcd(moving.staying)
+    moving.hide_etcd(moving.newcomer)
+    moving.start_pair()
+    moving.until(lambda: moving.staying.serving or moving.newcomer.serving, FAILOVER_S)
+
+
+def play(name: str, *, verbose: bool = False) -> None:
+    """Play a case. Raises `Violation`."""
+    with quiet_scenario(("etcd", "moves"), verbose=verbose) as scenario:
+        try:
+            CASES[name](Moving(scenario))
+        except Violation as error:
+            error.add_note("\n".join(scenario.world.log[-120:]))
+            raise
+
+
+def main(name: str) -> int:
+    """Print the outcome as the simulator's `--json` does."""
+    failures = []
+    try:
+        play(name)
+    except Violation as error:
+        failures.append({"rule": error.rule.value, "failure": str(error)})
+    print(json.dumps({"seeds": 1, "failures": failures}))
+    return len(failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))
