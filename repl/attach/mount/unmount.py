@@ -7,6 +7,7 @@ and the leftovers of a dead monitor are removed.
 from __future__ import annotations
 
 import contextlib
+import os
 from dataclasses import dataclass
 from functools import partial
 
@@ -169,13 +170,15 @@ class Unmounting:
     def _what_to_unmount(self, given: str, demote: bool) -> str:
         """Return the commands that the operator may have meant by `given`, which is no mount."""
         commands = []
+        # The command line has made a volume's name into a path below the working directory.
+        bare_name = "" if os.path.lexists(given) else os.path.basename(given)
         attached = list(self._attachments.all())
         for attachment in attached:
             volume = attachment.volume
             usage = usage_of(self._host, attachment.device)
             is_demoted = demote and not is_snapshot(volume)
             release = usage.demoting(volume) if is_demoted else usage.freeing()
-            if given in (volume, attachment.device):
+            if volume == bare_name or attachment.device == given:
                 return f"to release {volume}:  {release or f'replctl detach {volume}'}"
             # A volume that is in use elsewhere has nothing to do with this directory.
             if is_demoted and not usage.steps:
