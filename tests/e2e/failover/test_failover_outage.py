@@ -210,12 +210,9 @@ def test_node_serves_after_a_total_outage_only_if_the_operator_has_chosen_so(sta
     return_from_a_total_outage(lab, first=lab.beta)
 
 
-@pytest.mark.parametrize("peer_runs", ["this version", "0.3"])
-def test_node_outwaits_a_living_peer_that_has_a_longer_timeout(make_lab, peer_runs):
-    lab = make_lab(failing_disks=True)
+def return_beside_a_patient_primary(lab):
+    """Reboot beta, which may serve after an outage. alpha still has their old connection."""
     alpha, beta = lab.alpha, lab.beta
-    if peer_runs == "0.3":
-        alpha.root = released_tree(RELEASE_0_3)
     alpha.timeouts, beta.timeouts = {"peer_timeout_s": PEER_TIMEOUT_S_MAX}, {"peer_timeout_s": 3}
     configure(alpha)
     configure(beta, "serve_after_outage_s = 1")
@@ -227,6 +224,21 @@ def test_node_outwaits_a_living_peer_that_has_a_longer_timeout(make_lab, peer_ru
     lab.machine(alpha).drop_arriving([f"tcp sport {VOTER_CLIENT_PORT}", *resets])
     lab.power_off(beta)
     lab.boot(beta)
+
+
+def test_node_meets_a_living_peer_that_has_a_longer_timeout(make_lab):
+    lab = make_lab(failing_disks=True)
+    return_beside_a_patient_primary(lab)
+    wait_for(lambda: "PEER_IN_SYNC" in events(lab.beta), what="they have met")
+    assert "SERVES_AFTER_OUTAGE" not in events(lab.beta)
+
+
+def test_node_outwaits_a_living_peer_of_an_older_release_that_has_a_longer_timeout(make_lab):
+    """That release takes no new connection until the old one has timed out."""
+    lab = make_lab(failing_disks=True)
+    alpha, beta = lab.alpha, lab.beta
+    alpha.root = released_tree(RELEASE_0_3)
+    return_beside_a_patient_primary(lab)
     beta.wait_blocker("OUTAGE_UNPROVEN")
     assert_stays_secondary(beta, watch_s=15.0)
 
