@@ -110,8 +110,12 @@ def test_a_restored_node_keeps_the_replica_of_a_forgotten_volume(tmp_path, is_wa
         stray = wait_stray(alpha)
         beta.stop()
         beta.start()
-        problems = wait_for(lambda: beta.status()["cluster"]["problems"])
-        assert [each["code"] for each in problems] == ["STRAY_ENTRY"]
+
+        def problems():
+            return [each["code"] for each in beta.status()["cluster"]["problems"]]
+
+        # Until its first read of etcd, the node also reports CATALOGUE_UNAVAILABLE.
+        wait_for(lambda: problems() == ["STRAY_ENTRY"])
         assert not (alpha.status()["volumes"] or beta.status()["volumes"])
         (file,) = beta.backings.glob("db.*")
         assert file.read_bytes().startswith(DATA)

@@ -169,17 +169,15 @@ def test_backing_that_is_adopted_again_has_no_old_digests(small_pair: Pair) -> N
 @pytest.mark.parametrize("change", ["new disk", "older image"])
 def test_replaced_backing_is_not_accused(small_pair: Pair, change: str) -> None:
     alpha, beta = start_covered(small_pair)
-    beta.stop()
     if change == "new disk":
+        beta.stop()
         beta.backing().unlink()
-    else:
-        damage(beta, UNSAMPLED, bytes(MIB))
-    beta.start()
-    if change == "new disk":
+        beta.start()
         beta.wait_closed()
         beta.ctl_ok("volume", "adopt", "r0", "--discard", "--confirm", "r0")
     else:
-        small_pair.wait_in_sync()
+        # While it runs, because a start would find the change in a sample and refuse the backing.
+        damage(beta, UNSAMPLED, bytes(MIB))
         beta.ctl_ok("resync", "r0", "--full", "--from", "alpha")
     small_pair.wait_in_sync()
     assert not any(each["found_bytes"] for each in verify(alpha)["damage"].values())

@@ -21,7 +21,7 @@ from tests.support.pair import Pair
 from tests.support.released import released_tree
 
 REPAIR = ("--repair", "--confirm", "r0", "--from")
-#: No write begins here, so the next start does not notice damage.
+#: No write begins here, unless by a split. So the next start seldom notices damage.
 UNSAMPLED = 7 * MIB + (128 << 10)
 
 
