@@ -47,7 +47,7 @@ class ImageReplica(Replica):
         return status | {"serving": self.is_primary and not self.ticket, "snapshots": summary}
 
     def _snapshots(self):
-        listed = {"kind": "operator", "size_bytes": SIZE_BYTES, "freed_bytes": 0}
+        listed = {"kind": "operator", "size_bytes": SIZE_BYTES, "freed_bytes": 0, "damaged": False}
         listed["nodes"] = [self.node.name, self.peer_name]
         held = self.world.snapshots.get(self.settings.entry_id, {})
         return [listed | {"name": name, "id": found} for name, found in held.items()]

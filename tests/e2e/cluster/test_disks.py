@@ -187,7 +187,12 @@ def test_a_node_that_is_restored_to_its_former_disk_is_not_told_to_delete_the_vo
             shutil.rmtree(folder)
             shutil.copytree(tmp_path / str(number), folder)
         beta.start()
-        (problem,) = wait_for(lambda: beta.status()["cluster"]["problems"], deadline_s=60)
+
+        def lags():
+            problems = beta.status()["cluster"]["problems"]
+            return [each for each in problems if each["code"] == "NODE_LAGS"]
+
+        (problem,) = wait_for(lags, deadline_s=60)
         assert "replctl delete" not in problem["next"]
         follow(nodes, problem["next"])
         wait_rebuilt(alpha, "alpha", "gamma")
