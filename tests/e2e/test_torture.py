@@ -28,10 +28,11 @@ from tests.torture.plan import (
     Strike,
     Verb,
     may_last_at_primary,
+    plan_round,
 )
 from tests.torture.rollback import Rollback
 from tests.torture.rules import TortureFailed
-from tests.torture.run import WARM_UP_WRITES, Tally, main, play_round, torture
+from tests.torture.run import WARM_UP_WRITES, Tally, main, play_round, possible_kinds, torture
 from tests.torture.scene import Mend, Scene, can_sicken
 
 LOAD = Load(16, 4, flush_every=20, fua_every=7, zero_every=0, overlapping=False)
@@ -68,7 +69,16 @@ def test_torture_without_a_last_round_ends_when_its_time_is_over(tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_rounds_with_the_engine_need_no_operator(tmp_path: Path) -> None:
-    tally = torture(5, range(1, 4), float("inf"), tmp_path, "etcd")
+    rounds = range(1, 4)
+
+    def has_both_faults(seed: int) -> bool:
+        plans = (plan_round(seed, number, possible_kinds("etcd", False)) for number in rounds)
+        kinds = {strike.kind for plan in plans for strike in plan.strikes}
+        return {Kind.TAKE_OVER, Kind.WIPE_VOTERS} <= kinds
+
+    # Each new kind of fault changes what a seed draws.
+    seed = next(filter(has_both_faults, range(1000)))
+    tally = torture(seed, rounds, float("inf"), tmp_path, "etcd")
     assert tally.rounds == 3 and tally.struck[Kind.TAKE_OVER] and tally.struck[Kind.WIPE_VOTERS]
 
 

@@ -43,7 +43,6 @@ def _by_name(backups):
 FAULTS = {
     "a prune reads no manifest": (prune._Needed, "add_backups", lambda *_: None),
     "retention counts by name": (lines, "by_line", _by_name),
-    "a standby orders by id": (lines, "is_later", lambda backup, held, _: backup.id > held),
     "no mark is read": (activations, "since", lambda *_: {}),
     "nothing is read back": (check._Check, "_problem", lambda *_: ""),
     "a chunk is reused unread": (Store, "holds", lambda self, key, _: self.backend.has(key)),
@@ -57,6 +56,19 @@ def test_the_checkers_notice_a_rule_that_is_taken_out(fault, monkeypatch):
     monkeypatch.setattr(*FAULTS[fault])
     with pytest.raises(AssertionError):
         all(play(seed, monkeypatch) for seed in range(600))
+
+
+@pytest.mark.slow
+def test_a_standby_follows_its_line_through_wrong_clocks_and_deletions(monkeypatch):
+    seen = sum((play(seed, monkeypatch, World.play_standby) for seed in range(20)), Counter())
+    assert seen["_update"]
+
+
+@pytest.mark.slow
+def test_the_checkers_notice_a_standby_that_orders_by_id(monkeypatch):
+    monkeypatch.setattr(lines, "is_later", lambda backup, held, _: backup.id > held)
+    with pytest.raises(AssertionError, match="a standby has stopped"):
+        all(play(seed, monkeypatch, World.play_standby) for seed in range(20))
 
 
 def _one_day_for_all(history, keep, uptime, also):

@@ -130,6 +130,28 @@ class World:
         site.offset_s = 0
         self._judge_end_of_day(site)
 
+    def play_standby(self):
+        """Play only the steps that matter to the order in which a standby takes backups.
+
+        In `play`, a standby hardly ever holds a backup that was dated ahead and is deleted since.
+        """
+        dice = self.dice
+        home, far, _neighbour = self.sites
+        for _ in range(STEPS):
+            self.now_s += HOUR_S
+            what = dice.choice(("create", "create", "update", "update", "delete", "clock"))
+            if what == "create":
+                home.write(dice.randrange(CHUNKS), dice.choice("abcdefghijkl."))
+                home.back_up()
+            elif what == "update":
+                with contextlib.suppress(ReplError):
+                    self._update(far, is_calm=True)
+                    self.seen["_update"] += 1
+            elif what == "delete":
+                self._delete(home, True)
+            else:
+                home.offset_s = dice.choice(OFFSETS_S)
+
     def _happen(self, site):
         dice, backend = self.dice, self.backend
         what = dice.choice(("write",) * 4 + ("harm",) * 3 + ("clock", "lose", "force", "activate"))
