@@ -30,6 +30,9 @@ e2fsprogs       e2fsck
 mount           losetup
 mount           mount
 mount           umount
+gcc             gcc
+libc6-dev       /usr/include/stdlib.h
+python3-dev     /usr/include/python3*/Python.h
 "
 
 readonly TEST_PACKAGES="
@@ -57,15 +60,12 @@ debootstrap     debootstrap
 xz-utils        unxz
 procps          ps
 groff-base      groff
-gcc             gcc
 cppcheck        cppcheck
 libperl-critic-perl perlcritic
 libjson-perl    /usr/share/perl5/JSON.pm
 libjson-xs-perl /usr/lib/*/perl5/*/JSON/XS.pm
 gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc
 libc6-dev-arm64-cross /usr/aarch64-linux-gnu/include/stdlib.h
-libc6-dev       /usr/include/stdlib.h
-python3-dev     /usr/include/python3*/Python.h
 "
 
 # What only `make test-release` uses. The font is that of the README's picture.
