@@ -329,13 +329,17 @@ def test_more_replies_than_one_batch_holds_are_all_passed_on(script: Script) -> 
 
 
 def test_native_loop_keeps_no_object_of_an_answered_request(script: Script) -> None:
-    blocks = sys.getallocatedblocks()
-    for _ in range(300):
-        script.ask([READ])
-        script.rig.server.sendall(script.reply_to(*script.open))
-        script.take_all_answers()
-        script.seen.clear()
-    assert sys.getallocatedblocks() - blocks < 150
+    def blocks_gained() -> int:
+        blocks = sys.getallocatedblocks()
+        for _ in range(300):
+            script.ask([READ])
+            script.rig.server.sendall(script.reply_to(*script.open))
+            script.take_all_answers()
+            script.seen.clear()
+        return sys.getallocatedblocks() - blocks
+
+    # A leak shows in every round. The interpreter's caches and free lists fill only once.
+    assert any(blocks_gained() < 150 for _ in range(3))
 
 
 def test_failure_of_the_kernels_descriptor_ends_the_relay_with_its_error() -> None:
