@@ -47,6 +47,12 @@ def _of_heartbeat(view: ClusterView, node: str) -> Iterator[Lag]:
         yield Lag(node, "it has not sent its next report yet", is_unconfirmed=True)
 
 
+def _not_started(view: ClusterView, name: str, replica: PlacedReplica) -> Lag:
+    if (obstacle := view.obstacle_to(name, replica)) is not None:
+        return Lag(replica.node, obstacle.why, obstacle)
+    return Lag(replica.node, f"it has not started {name} yet")
+
+
 def _troubled(node: str, report: ReplicaReport, otherwise: str) -> Lag:
     trouble = report.trouble
     return Lag(node, trouble.why if trouble else otherwise, trouble, report.percent)
@@ -114,7 +120,7 @@ def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterato
         if not view.is_up(replica.node):
             yield _down(replica.node, "takes the change")
         elif report is None:
-            yield Lag(replica.node, f"it has not started {volume.name} yet")
+            yield _not_started(view, volume.name, replica)
         elif report.counter < counter:
             yield Lag(replica.node, f"it has not applied the settings of {volume.name} yet")
         elif report.trouble is not None and (
@@ -179,7 +185,7 @@ def _of_sync(view: ClusterView, volume: VolumeEntry, nodes: Iterable[str]) -> It
         if not view.is_up(node):
             yield _down(node, f"gets the data of {name}")
         elif own is None:
-            yield Lag(node, f"it has not started {name} yet")
+            yield _not_started(view, name, replica)
         elif node in report.in_sync and node in own.in_sync:
             yield from _of_heartbeat(view, node)
         else:
@@ -407,7 +413,7 @@ def _of_filling(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) 
     if not view.is_up(node):
         yield _down(node, f"gets the data of {name}")
     elif report is None:
-        yield Lag(node, f"it has not started {name} yet")
+        yield _not_started(view, name, replica)
     elif _has_data(view, node, report):
         yield from _of_heartbeat(view, node)
     elif report.is_disconnected:
@@ -541,7 +547,9 @@ def _of_handover(view: ClusterView, node: str, report: ReplicaReport) -> Iterato
     elif not report.is_in_sync and (theirs is None or theirs.is_unusable or theirs.is_held_back):
         # The peer may be about to return from a reboot, and a plain drain has a time limit.
         lag = _stuck(node, f"{stays} does not run it", f"replctl status {name}")
-        yield replace(lag, trouble=None) if view.state_of(node) is NodeState.DRAINED else lag
+        may_return = theirs is None or not theirs.is_blocked
+        is_patient = may_return and view.state_of(node) is NodeState.DRAINED
+        yield replace(lag, trouble=None) if is_patient else lag
     else:
         rest = "" if report.is_in_sync else ", once that is in sync"
         yield _held_up(node, report, f"it hands {name} to {peer}{rest}")

@@ -241,6 +241,8 @@ def why_given_up(view: ClusterView, volume: VolumeEntry, move: Move, primary: Pr
     report, node = view.report_of(volume.name, move.newcomer), move.newcomer.node
     if report is not None and report.trouble and report.trouble.is_final:
         return report.trouble.why
+    if (obstacle := view.obstacle_to(volume.name, move.newcomer)) is not None:
+        return obstacle.why
     if report is not None and report.has_failed:
         return "its disk has failed"
     if 0 < primary.replace_after_s <= view.silent_s.get(node, 0.0) and not view.is_up(node):

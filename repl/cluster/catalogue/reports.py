@@ -311,6 +311,20 @@ class ClusterView:
         """Return the current state of a replica; None if its node is down or does not have it."""
         return self.last_report_of(name, replica) if self.is_up(replica.node) else None
 
+    def obstacle_to(self, name: str, replica: PlacedReplica) -> Trouble | None:
+        """Return the trouble of a node that runs an unknown replica in place of this one."""
+        if not self.is_up(replica.node) or replica.node not in self.reports:
+            return None
+        other = self.reports[replica.node].replicas.get(name)
+        if other is None or other.replica_id in (0, replica.id) or other.trouble is None:
+            return None
+        # A retired replica gives way by itself.
+        volume = self.catalogue.named(name)
+        if volume is None or any(each.id == other.replica_id for each in volume.named_replicas):
+            return None
+        is_lasting = other.trouble.is_final and other.trouble.code == "NODE_LAGS"
+        return other.trouble if is_lasting else None
+
     def last_report_of(self, name: str, replica: PlacedReplica) -> ReplicaReport | None:
         """Return a replica as its node has last reported it, however long ago.
 
