@@ -28,6 +28,7 @@ from tests.sim.healing.work import FILE_NAME, KEEPS
 from tests.sim.ledger import Op, OpKind
 from tests.sim.network import Link
 from tests.sim.scenario import Scenario
+from tests.sim.snapshots import seeds as snapshots
 from tests.sim.verifying.seeds import run_order
 from tests.sim.violation import Rule, Violation
 
@@ -74,7 +75,7 @@ class Pair:
 
 
 @contextlib.contextmanager
-def paired() -> Iterator[Pair]:
+def paired(snapshot_bytes: int = 0) -> Iterator[Pair]:
     geometry = Geometry(size_bytes=2 * MIB, first_bytes=MIB // 2)
     plan = replace(
         plan_of(2, ()),
@@ -86,6 +87,7 @@ def paired() -> Iterator[Pair]:
         image_on=(),
         alone_asks=False,
         digests=(KEEPS, KEEPS),
+        snapshot_bytes=snapshot_bytes,
     )
     with applied(geometry), seeds.small_pauses(plan):
         yield Pair(Scenario(plan))
@@ -118,6 +120,13 @@ def leave_out_a_block(pair: Pair) -> None:
     pair.checker.plant(pair.primary, AT, 1)
     pair.secondary.start()
     pair.until(pair.world.established)
+
+
+def leave_out_a_block_of_a_snapshot(pair: Pair) -> None:
+    verdicts = snapshots.take(pair.primary, "before")
+    pair.until(lambda: verdicts)
+    leave_out_a_block(pair)
+    pair.world.snapshots.check()
 
 
 def lose_a_sector_of_the_only_replica(pair: Pair) -> None:
@@ -178,6 +187,7 @@ CASES = {
     case.__name__: case
     for case in (
         leave_out_a_block,
+        leave_out_a_block_of_a_snapshot,
         lose_a_sector_of_the_only_replica,
         put_the_file_back,
         crash_after_the_intent_is_cleared,
@@ -188,12 +198,18 @@ CASES = {
 }
 
 
+def play(name: str) -> None:
+    """Play a case. Raises `Violation`."""
+    needs_snapshots = CASES[name] is leave_out_a_block_of_a_snapshot
+    with paired(snapshot_bytes=8 * MIB if needs_snapshots else 0) as pair:
+        CASES[name](pair)
+
+
 def main(name: str) -> int:
     """Print the outcome as the simulator's `--json` does."""
     failures = []
     try:
-        with paired() as pair:
-            CASES[name](pair)
+        play(name)
     except Violation as error:
         failures.append({"rule": error.rule.value, "failure": str(error)})
     print(json.dumps({"seeds": 1, "failures": failures}))

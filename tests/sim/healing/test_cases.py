@@ -18,7 +18,7 @@ from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.geometry import MIB
 from tests.sim.healing import seeds
-from tests.sim.healing.cases import AT, CASES, Pair, paired
+from tests.sim.healing.cases import AT, CASES, Pair, paired, play
 from tests.sim.healing.checker import blocks_in, disk_of, work_of
 from tests.sim.healing.work import FILE_NAME
 from tests.sim.ledger import Op, OpKind
@@ -32,8 +32,8 @@ def pair() -> Iterator[Pair]:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_no_case_breaks_a_promise(pair: Pair, name: str) -> None:
-    CASES[name](pair)
+def test_no_case_breaks_a_promise(name: str) -> None:
+    play(name)
 
 
 @pytest.mark.parametrize("failing", [set(), {"write"}], ids=["stores", "cannot store"])

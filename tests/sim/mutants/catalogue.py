@@ -1723,7 +1723,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "False",
         Rule.SNAPSHOT,
         Rule.CHANGES,
-        features="digests,snapshots",
+        case="leave_out_a_block_of_a_snapshot",
     ),
     mutant(
         "overrule-a-good-block-without-saving-it",

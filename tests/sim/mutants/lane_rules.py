@@ -779,7 +779,8 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.DIRTY,
         Rule.EQUAL,
         Rule.LEDGER,
-        features="lane,three",
+        case="a_flush_in_the_lane_waits_for_the_follower",
+        cases="tests.sim.three.cases",
     ),
     mutant(
         "lane-flushes-without-the-local-sync",

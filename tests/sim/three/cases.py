@@ -21,6 +21,7 @@ from tests.sim.client import Client, Load
 from tests.sim.directed import AT, Directed, quiet_scenario
 from tests.sim.disk import BLOCK_BYTES, Loss
 from tests.sim.geometry import MIB, Geometry
+from tests.sim.lane.habits import Habits
 from tests.sim.ledger import Op, OpKind
 from tests.sim.node import Node
 from tests.sim.scenario import Scenario
@@ -144,6 +145,21 @@ def a_flush_waits_for_the_follower(three: Three) -> None:
     three.write(three.a)
     three.delay(three.a, three.c, 1.0)
     three.flush(three.a)
+
+
+@case
+def a_flush_in_the_lane_waits_for_the_follower(three: Three) -> None:
+    a = three.a
+    a.lane_habits = Habits()
+    a.crash()
+    a.start()
+    three.until(lambda: a.serving and three.world.trio.is_in_sync)
+    three.write(a)
+    three.c.held.add("syncs")
+    three.write(a)
+    flush = three.submit(a, OpKind.FLUSH)
+    three.c.release()
+    three.until(lambda: flush.acked)
 
 
 @case
