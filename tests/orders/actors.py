@@ -83,6 +83,7 @@ class Operator:
             world.note(f"{kind.verb} {arguments.get('name')}: {error.code}: {error.why}")
             world.seen[f"{kind.verb}: {error.code}"] += 1
             order.is_refused = error.code not in NO_REFUSALS and "meanwhile" not in error.what
+            order.is_uncertain = error.code == "ORDER_UNCERTAIN"
             world.checks.check_refusal(order)
             raise
         finally:

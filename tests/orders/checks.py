@@ -52,6 +52,8 @@ class Order:
     #: The entries that it has written.
     written: list = field(default_factory=list)
     is_refused: bool = False
+    #: It has ended without knowing whether etcd has taken its write, which may still land.
+    is_uncertain: bool = False
 
 
 class Checks:

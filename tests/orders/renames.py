@@ -125,6 +125,8 @@ class RenameChecks(Checks):
 
     def _check_unused(self, entry: VolumeEntry, order):
         self._world.seen["renamed"] += 1
+        if order.is_uncertain:
+            return  # clients are admitted again, and a replica in use follows only afterwards
         for replica in self._world.replicas():
             is_seen = replica.is_primary and replica.primary_s < order.began_s
             if replica.settings.entry_id == entry.id and is_seen and not replica.is_closing:
