@@ -39,6 +39,8 @@ class BadSectors:
         self._errors: Counter[Op] = Counter()
         #: How often the core has refused a mend, so that the engine would fail the replica.
         self.given_up = 0
+        #: The same for the chunks of a resync.
+        self._chunks_given_up = 0
         #: The target of a resync has every flushed write, so its source must not be given up.
         self.must_mend = False
         scenario.world.on_start.append(self._on_start)
@@ -77,6 +79,7 @@ class BadSectors:
                 return False
             if self.must_mend and not node.core.verification.state.sectors.is_exhausted:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} loses its replica for byte {bad[0]}")
+            self._chunks_given_up += 1
             self._heal(node, bad)
             node.core.drop_peer(peer, "the sector has recovered, and the resync begins anew")
             return False
@@ -134,6 +137,7 @@ class BadSectors:
             place = choice.choice(sorted(node.ledger._open) or [0]) * SECTOR_BYTES
             place = min(place, node.data.size_bytes - SECTOR_BYTES)
             on_all, given_up, earlier = number == 2, self.given_up, self._errors.copy()
+            chunks_given_up = self._chunks_given_up
             for each in world.replicas.values() if on_all else [node]:
                 self._damage.plant(each, place, Mark.BAD)
             # The core abandons a mend that is too slow, and a simulated disk can be.
@@ -150,7 +154,9 @@ class BadSectors:
             )
             if self.given_up > given_up and not has_reason:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} loses its replica for byte {place}")
-            if on_all and self.given_up == given_up:
+            # A resync may meet the sector while the read still waits for its mend.
+            is_given_up = self.given_up > given_up or self._chunks_given_up > chunks_given_up
+            if on_all and not is_given_up:
                 raise Violation(Rule.BAD_SECTOR, f"byte {place} was read, but no node has it")
         if rounds > ERRORS_MAX and self.given_up == given_up:
             raise Violation(Rule.BAD_SECTOR, f"{node.name} survives {rounds} bad sectors")
