@@ -31,7 +31,7 @@ TEMPLATES = {
     "whether another replica was promoted meanwhile → try again in a few seconds",
     "replaced-node-promoted": "etcd shows that an operator has promoted {left}, whose replica a "
     "move had already replaced, so {node} does not become primary → to keep the volume on {left}, "
-    "which must be running, end the move and rebuild this replica: "
+    "start repld there if it is down, then end the move and rebuild this replica: "
     "replctl move {volume} --cancel && replctl move {volume} --from {node}; if {left} is gone "
     "for good, give up its writes, on {node}: replctl promote {volume} --lose-data {volume}",
     # Events.
