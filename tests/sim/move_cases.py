@@ -135,6 +135,24 @@ def the_pair_can_be_chosen_while_the_promoted_node_is_dead(moving: Moving) -> No
 
 
 @case
+def the_chosen_pair_replicates_and_fails_over_again(moving: Moving) -> None:
+    staying = moving.staying
+    newcomer = moving.newcomer
+    moving.move()
+    moving.run(3.0)  # etcd learns of the swap
+    moving.force_leaving_node()
+    moving.power_off(moving.leaving)
+    moving.start_pair()
+    moving.expect_no_primary()
+    moving.world.promote(staying, LOSE_DATA)
+    moving.write(staying)
+    moving.until(lambda: moving.world.established() and newcomer.is_armed)
+    moving.run(3.0)
+    moving.power_off(staying)
+    moving.write(newcomer)
+
+
+@case
 def a_takeover_of_the_newcomer_is_not_blamed_on_the_node_that_left(moving: Moving) -> None:
     staying = moving.staying
     moving.move()

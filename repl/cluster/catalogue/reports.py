@@ -318,7 +318,7 @@ class ClusterView:
         other = self.reports[replica.node].replicas.get(name)
         if other is None or other.replica_id in (0, replica.id) or other.trouble is None:
             return None
-        # A retired replica gives way by itself.
+        # If the entry names that replica as retired, its node is about to remove it.
         volume = self.catalogue.named(name)
         if volume is None or any(each.id == other.replica_id for each in volume.named_replicas):
             return None

@@ -1,4 +1,4 @@
-"""The successor rule: a node does not become primary in place of a promoted outsider.
+"""The successor rule: a node does not become primary if an operator has promoted another.
 
 An operator may promote the third replica while the other two are down. When those return, they
 agree with each other, and would serve the fork that the operator has given up. So each takes
