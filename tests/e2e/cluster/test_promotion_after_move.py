@@ -1,17 +1,19 @@
 """An operator promotes the node that a move has replaced, before etcd has learnt the outcome."""
 
 import re
+from pathlib import Path
 
 import pytest
 
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.cluster.test_wastebasket import create
 from tests.support.daemon import wait_for
-from tests.support.listing import DEADLINE_S, code_of, ctl, kept_by, wait_healthy
+from tests.support.listing import DEADLINE_S, code_of, ctl, kept_by, wait_healthy, wait_listed
 from tests.support.nodes import Nodes
 
 pytestmark = pytest.mark.slow
 
+SWAPPED = DATA.upper()
 LATER = DATA[::-1]
 
 
@@ -27,33 +29,77 @@ def move_without_etcd(nodes):
     alpha.wait_volume(lambda it: it["move"]["state"] == "done", "has swapped", "db")
 
 
+def promote_old_replica(nodes):
+    """Leave only beta running, as a forced primary. Each side has a write that the other lacks."""
+    alpha, beta, gamma = nodes
+    create(alpha)
+    transfer(alpha, "db", DATA)
+    move_without_etcd(nodes)
+    transfer(alpha, "db", SWAPPED)
+    alpha.kill()
+    gamma.kill()
+    nodes.voters.start()
+    ctl(beta, "promote", "db", "--lose-data=db")
+    transfer(beta, "db", LATER)
+
+
+def wait_advice(alpha):
+    """Return the words of each command that alpha advises once it has found the promotion."""
+    wait_for(lambda: alpha.status()["volumes"])
+    barred = alpha.wait_volume(lambda it: "--cancel" in it["next"], "advises", "db")
+    return [each.split() for each in re.findall(r"replctl ([^;&]+)", barred["next"])]
+
+
+def give_up_old_replica(nodes):
+    """Kill the promoted beta, start the new pair, and follow the advice that keeps the pair."""
+    alpha, beta, gamma = nodes
+    wait_listed(beta, "db", lambda it: it["primary"] == "beta")
+    beta.kill()
+    nodes.start(alpha, gamma)
+    *_, promote = wait_advice(alpha)
+    ctl(alpha, *promote)
+    return wait_healthy(alpha, "db", DEADLINE_S)
+
+
 def test_the_new_pair_does_not_serve_beside_it_and_its_advice_keeps_the_promoted_data():
     with Nodes.make(3, lease_s=2) as nodes:
-        start(nodes)
-        alpha, beta, gamma = nodes
-        create(alpha)
-        transfer(alpha, "db", DATA)
-        move_without_etcd(nodes)
-        transfer(alpha, "db", DATA)
-        alpha.kill()
-        gamma.kill()
-        nodes.voters.start()
-        ctl(beta, "promote", "db", "--lose-data=db")
-        transfer(beta, "db", LATER)
+        alpha, beta, gamma = start(nodes)
+        promote_old_replica(nodes)
 
         nodes.start()
-        wait_for(lambda: alpha.status()["volumes"])
-        barred = alpha.wait_volume(lambda it: "--cancel" in it["next"], "advises", "db")
+        cancel, rebuild, _promote = wait_advice(alpha)
         assert code_of(alpha, "promote", "db") == "SPLIT_BRAIN"
         assert code_of(gamma, "promote", "db")
 
         assert "--from alpha" in beta.volume("db")["next"]
 
-        cancel, rebuild = re.findall(r"replctl ([^;&]+)", barred["next"])[:2]
-        ctl(alpha, *cancel.split())
-        ctl(alpha, *rebuild.split())
+        ctl(alpha, *cancel)
+        ctl(alpha, *rebuild)
         assert wait_healthy(beta, "db", DEADLINE_S)["primary"] == "beta"
         assert transfer(beta, "db") == LATER
         # Only the former pair has the write that it acknowledged after the swap.
         wait_for(lambda: {each["node"] for each in kept_by(beta, "db")} == {"alpha", "gamma"})
         assert all(each["why"] for each in kept_by(beta, "db"))
+
+
+def test_the_advice_for_a_lost_promoted_node_ends_the_move_with_the_data_of_the_new_pair():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, _beta, _gamma = start(nodes)
+        promote_old_replica(nodes)
+
+        volume = give_up_old_replica(nodes)
+        assert (volume["primary"], volume["nodes"]) == ("alpha", ["alpha", "gamma"])
+        assert transfer(alpha, "db") == SWAPPED
+
+
+def test_a_promoted_node_that_was_given_up_returns_with_its_writes_in_the_wastebasket():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, beta, _gamma = start(nodes)
+        promote_old_replica(nodes)
+        give_up_old_replica(nodes)
+
+        nodes.start(beta)
+        (kept,) = wait_for(lambda: [it for it in kept_by(alpha) if "acknowledged" in it["why"]])
+        assert kept["node"] == "beta" and not beta.status()["volumes"]
+        assert Path(kept["backing"]).read_bytes().startswith(LATER)
+        assert transfer(alpha, "db") == SWAPPED
