@@ -162,6 +162,8 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         found |= _two_primaries(entry.name, primaries)
         if entry.has_three:  # a plain demotion would only make that side's secondary serve
             found["next"] = f"decide which data to keep, then follow:  replctl status {entry.name}"
+        elif choice := _choice_after_swap(view, entry, primaries):
+            found["next"] = choice
     elif advice is not None:
         found |= {"level": "critical", "why": advice.why, "next": advice.next}
     if entry.awaited_image and len(primaries) <= 1:
@@ -203,6 +205,26 @@ def _two_primaries(name: str, nodes: list[str]) -> dict[str, Any]:
         "next": f"decide which data to keep. Then stop the other, on its node:  replctl demote "
         f"{name}   Copy what you need from it, then follow:  replctl status {name}",
     }
+
+
+def _choice_after_swap(view: ClusterView, entry: VolumeEntry, primaries: list[str]) -> str:
+    """Return the advice if a move's old replica serves beside the new pair, or else ""."""
+    if entry.move is None or entry.move.leaving not in primaries:
+        return ""
+    name = entry.name
+    left = entry.move.leaving
+    rival = next(each for each in entry.placed if each.node in primaries and each.node != left)
+    report = view.report_of(name, rival)
+    if report is None or report.peer == left:
+        return ""
+    # Without the pause, the rival's secondary would take over from it.
+    return (
+        f"decide which data to keep. To keep the data of {rival.node}, on {left}:  "
+        f"replctl demote {name}   To keep the data of {left}, on {rival.node}:  "
+        f"replctl failover pause {name} && replctl demote {name} && "
+        f"replctl move {name} --cancel && replctl move {name} --from {entry.staying} && "
+        f"replctl failover resume {name}   The other side's writes stay in the wastebasket"
+    )
 
 
 def _of_files(view: ClusterView) -> list[dict[str, Any]]:

@@ -29,8 +29,8 @@ def move_without_etcd(nodes):
     alpha.wait_volume(lambda it: it["move"]["state"] == "done", "has swapped", "db")
 
 
-def promote_old_replica(nodes):
-    """Leave only beta running, as a forced primary. Each side has a write that the other lacks."""
+def promote_old_replica(nodes, *, writes=True):
+    """Leave only beta running, as a forced primary that lacks a write of the new pair."""
     alpha, beta, gamma = nodes
     create(alpha)
     transfer(alpha, "db", DATA)
@@ -40,7 +40,8 @@ def promote_old_replica(nodes):
     gamma.kill()
     nodes.voters.start()
     ctl(beta, "promote", "db", "--lose-data=db")
-    transfer(beta, "db", LATER)
+    if writes:
+        transfer(beta, "db", LATER)
 
 
 def wait_advice(alpha):
@@ -102,4 +103,60 @@ def test_a_promoted_node_that_was_given_up_returns_with_its_writes_in_the_wasteb
         (kept,) = wait_for(lambda: [it for it in kept_by(alpha) if "acknowledged" in it["why"]])
         assert kept["node"] == "beta" and not beta.status()["volumes"]
         assert Path(kept["backing"]).read_bytes().startswith(LATER)
+        assert transfer(alpha, "db") == SWAPPED
+
+
+def test_the_advice_for_two_primaries_keeps_the_promoted_data():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        promote_old_replica(nodes)
+        nodes.voters.kill()
+        nodes.start(alpha, gamma)
+        wait_for(lambda: alpha.status()["volumes"])
+        alpha.wait_volume(lambda it: it["serving"], "serves without etcd", "db")
+        nodes.voters.start()
+
+        volume = wait_listed(alpha, "db", lambda it: "each serve it" in it["why"])
+        commands = volume["next"].partition("of beta, on alpha:  ")[2].partition("   ")[0]
+        for command in commands.split(" && "):
+            ctl(alpha, *command.split()[1:])
+
+        assert wait_healthy(beta, "db", DEADLINE_S)["primary"] == "beta"
+        assert transfer(beta, "db") == LATER
+
+
+def reconnect_without_newcomer(nodes):
+    """Start only alpha, end the move, and restart the volume there, as the manual says."""
+    alpha, _beta, _gamma = nodes
+    nodes.start(alpha)
+    ctl(alpha, "move", "db", "--cancel")
+    wait_listed(alpha, "db", lambda it: not it["move"])
+    ctl(alpha, "volume", "stop", "db")
+    ctl(alpha, "volume", "start", "db")
+
+
+def test_without_the_newcomer_the_old_pair_resolves_a_split_brain():
+    with Nodes.make(3, lease_s=2) as nodes:
+        _alpha, beta, _gamma = start(nodes)
+        promote_old_replica(nodes)
+        reconnect_without_newcomer(nodes)
+        beta.wait_volume(lambda it: it["peers"][0]["split_brain"], "has diverged", "db")
+
+        ctl(beta, "splitbrain", "resolve", "db", "--keep=beta", "--confirm=db")
+
+        assert wait_healthy(beta, "db", DEADLINE_S)["primary"] == "beta"
+        assert transfer(beta, "db") == LATER
+
+
+def test_a_promoted_node_without_writes_gives_way_to_the_staying_node():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, _beta, _gamma = start(nodes)
+        promote_old_replica(nodes, writes=False)
+        reconnect_without_newcomer(nodes)
+        alpha.wait_volume(lambda it: "--peer-dead gamma" in it["next"], "asks for gamma", "db")
+        alpha.wait_volume(lambda it: it["peers"][0]["resync"], "resyncs beta", "db")
+
+        ctl(alpha, "promote", "db", "--peer-dead=gamma")
+
+        assert wait_healthy(alpha, "db", DEADLINE_S)["primary"] == "alpha"
         assert transfer(alpha, "db") == SWAPPED
