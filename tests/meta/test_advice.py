@@ -84,7 +84,7 @@ EXCUSED = {
         "It completes the operator's own command, and `confirm_by_name` names the loss.",
     ),
     **dict.fromkeys(
-        ("agreement-forgotten", "choice-unstored", "kept-already"),
+        ("agreement-forgotten", "kept-already"),
         "It repeats a choice that an operator has confirmed.",
     ),
     **dict.fromkeys(

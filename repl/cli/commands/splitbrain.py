@@ -169,7 +169,7 @@ def _side(side: dict[str, Any]) -> list[str]:
         text
         for key, text in (
             ("kept", "it was chosen to be kept, and the choice is stored"),
-            ("agreed", "it agreed to discard its writes"),
+            ("agreed", "it agreed to discard its writes, or etcd showed it to be outdated"),
         )
         if side.get(key) is True
     ]

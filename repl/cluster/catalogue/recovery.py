@@ -182,8 +182,10 @@ def _promote(
         why = f"no node serves it: {report.sentence}".rstrip(": ")
         return Advice(State.REPLICA, why, (_own_step(best), *other_copies), best.node)
     rivals = [each for each in others if not each.condition.is_gone]
-    force = Step(_giving_up(rivals, others), f"replctl promote {name} {option}", best.node)
-    steps = [*(_bring_back(each) for each in rivals), force]
+    # Nothing that an operator could do to an inconsistent replica would bring its data back.
+    awaited = [each for each in rivals if each.condition is not Condition.HALF_COPIED]
+    force = Step(_giving_up(awaited, others), f"replctl promote {name} {option}", best.node)
+    steps = [*map(_bring_back, awaited), force]
     steps += [_adopt_step(view, volume, e, found) for e in _having(rivals, Condition.NO_METADATA)]
     return Advice(State.REPLICA, why, (*steps, *other_copies))
 

@@ -29,7 +29,8 @@ TEMPLATES = {
     "awaits-read": "waiting for this node's disk: a read has not ended",
     "awaits-writes": "waiting for writes to the same blocks to end",
     "awaits-sync": "waiting for this node's disk: a sync has not ended",
-    "awaits-promotion": "{peer}, which is no peer any more, may be primary: promote this node",
+    "awaits-promotion": "{peer} is no longer a peer, but may still be primary, so the resync has "
+    "waited for an operator to promote this node",
     "awaits-acceptance": "the replica on {node} is known to lack writes, which an operator has to "
     "accept",
     "awaits-room": "waiting for free space on this node's disk: a write has not ended",

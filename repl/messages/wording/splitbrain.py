@@ -14,8 +14,9 @@ TEMPLATES = {
     "peer-discarding": "{node} is kept, and {peer} is discarding its changes",
     "peer-not-discarding": "{node} is kept, but {peer} does not discard its changes: {refusal} "
     "→ {refusal:next}",
-    "choice-unstored": "{node} agreed to discard its changes in favor of {peer}, which has not "
-    f"stored its choice → {_KEEP_PEER}",
+    "choice-unstored": "{node} and {peer} have diverged, and {node} is outdated: either it agreed "
+    "to discard its changes in a resolve that was interrupted, or etcd showed that {peer} went on "
+    "without it → compare the two replicas first. To give up the changes on {node}: " + _KEEP_PEER,
     # Refusals.
     "cannot-resolve": "{peer} runs a version that cannot resolve a split-brain "
     "→ upgrade repld on {peer}",

@@ -200,6 +200,11 @@ def test_a_replica_that_may_return_is_named_before_any_command(absent, other):
     assert not first.command and " b," in first.words
 
 
+def test_nobody_is_told_to_repair_an_inconsistent_replica():
+    first = Scene("unsure", "half copied").advice.steps[0]
+    assert (first.node, first.command) == ("a", LOSE_DATA)
+
+
 def test_a_replica_whose_peer_is_down_keeps_its_own_advice_about_the_takeover():
     advice = Scene("down", "unsure", settings={}).advice
     assert (advice.quoted_node, advice.next) == ("b", "on b:  own step")
