@@ -60,7 +60,10 @@ def judge_backing(node: Node, loaded: Loaded, read: Read) -> Trust:
     pins, is_marked = _pinned_blocks(read, loaded.metadata), loaded.maps.intents.count > 0
     trust, why = pins.check(is_marked=is_marked, has_other_proof=False)
     if trust is Trust.REFUTED and not node.evened_out.isdisjoint(pins.table):
-        return Trust.DATED
+        # The simulator itself has changed those blocks, so only the other pins are evidence.
+        rest, _why = pins.check(is_marked=is_marked, has_other_proof=False, damaged=node.evened_out)
+        if not (node.is_tampered and rest is Trust.REFUTED):
+            return Trust.DATED
     if trust is Trust.REFUTED and not node.is_tampered:
         raise Violation(Rule.IDENTITY, f"the right backing of {node.name} is refuted: {why}")
     # The real engine seals its samples at a clean close.
