@@ -274,18 +274,26 @@ class Exchange:
             self._guest_room_bytes = room_bytes
             if "snapshots" in body and peer.phase in AGREED:
                 self._guests, self._guest_heard_on = listing_from(body), peer.connection_number
-                self._take_deletions_of_third()
+                self._relay_deletions()
             return
         self.their_room_bytes = room_bytes
         if "snapshots" in body and peer.phase in AGREED:
             self.theirs, self._heard_on = listing_from(body), peer.connection_number
             self._heard_from = peer.node_id
             self._volume.outbox.changed = True
+            self._relay_deletions()
 
-    def _take_deletions_of_third(self) -> None:
-        """Pass on the deletions that were ordered on the third replica."""
-        held = {each.id for each in (*self._keeper.index.snapshots, *self.theirs.snapshots)}
-        self._remember_deleted(tuple(each for each in self.of_third.deleted if each in held))
+    def _relay_deletions(self) -> None:
+        """Pass deletions on between the peer and the third replica, which are not connected.
+
+        This node need not hold the snapshot, so dropping its own copy would not always do that.
+        """
+        third = self.of_third
+        held_by_pair = {each.id for each in (*self._keeper.index.snapshots, *self.theirs.snapshots)}
+        held_by_third = {each.id for each in third.snapshots}
+        for_pair = [each for each in third.deleted if each in held_by_pair]
+        for_third = [each for each in self.theirs.deleted if each in held_by_third]
+        self._remember_deleted((*for_pair, *for_third))
 
     def on_ask(self, peer: Peer, number: int, cursor: int, fields: Fields) -> None:
         """Handle SNAPSHOT_ASK: send the next blocks of a snapshot, their sum, or one range."""

@@ -107,6 +107,27 @@ def a_snapshot_that_only_the_follower_holds_can_be_deleted_on_the_primary(three:
 
 
 @case
+def a_primary_that_never_held_a_snapshot_passes_its_deletion_to_the_follower(three: Three) -> None:
+    a = three.a
+    b = three.b
+    c = three.c
+    leave(three, a)
+    take(three, "monday")
+    three.stop(c)
+    verdicts = seeds.delete(b, "monday")
+    three.until(lambda: verdicts)
+    assert verdicts[0].ok, verdicts[0]
+    a.start()
+    three.await_pair(b, a)
+    three.stop(b)
+    three.until(lambda: a.serving)
+    b.start()
+    three.await_pair(a, b)
+    come_back(three, c)
+    three.run(FETCH_S)
+
+
+@case
 def the_older_snapshot_is_renamed_if_only_the_follower_holds_the_newer(three: Three) -> None:
     a, b, c = three.a, three.b, three.c
     # Only b keeps the older one.
