@@ -223,7 +223,8 @@ def test_drbd_resource_becomes_a_volume_and_a_resource_again(hosts, layout):
 
     follow("The way back", hosts, layout)
     assert int(alpha.run_in_guest(verify)) == FILES + 1
-    assert alpha.run_in_guest("drbdadm dstate r0").strip() == "UpToDate/UpToDate"
+    # `new-current-uuid` returns before the peer has reported its new disk state.
+    wait_for(lambda: alpha.run_in_guest("drbdadm dstate r0").strip() == "UpToDate/UpToDate")
     alpha.run_in_guest("umount /srv/data")
     assert alpha.data(size_bytes) == beta.data(size_bytes)
     if layout == "internal":
