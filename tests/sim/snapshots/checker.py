@@ -266,8 +266,13 @@ class Checker:
             sound = [{k: name for k, name in each.items() if k not in damaged} for each in held]
             if any(each != sound[0] for each in sound) or "" in sound[0].values():
                 return f"the nodes hold {' and '.join(map(str, held))}"
+            # A comparison fails on a damaged block that a snapshot shares, until an operator heals.
+            awaits_heal = any(
+                each.ranges for node in nodes for each in node.core.verification.findings.damage
+            )
             for node in nodes:
-                if doubted := set(node.core.snapshots.keeper.index.doubted) - damaged:
+                doubted = set(node.core.snapshots.keeper.index.doubted) - damaged
+                if doubted and not awaits_heal:
                     return f"{node.name} doubts {sorted(doubted)} for ever"
         for name, snapshot_id in self.taken.items():
             if all(snapshot_id not in each for each in held):
