@@ -548,8 +548,8 @@ def _of_handover(view: ClusterView, node: str, report: ReplicaReport) -> Iterato
         # The peer may be about to return from a reboot, and a plain drain has a time limit.
         lag = _stuck(node, f"{stays} does not run it", f"replctl status {name}")
         may_return = theirs is None or not theirs.is_blocked
-        keeps_waiting = may_return and view.state_of(node) is NodeState.DRAINED
-        yield replace(lag, trouble=None) if keeps_waiting else lag
+        drain_waits_for_peer = may_return and view.state_of(node) is NodeState.DRAINED
+        yield replace(lag, trouble=None) if drain_waits_for_peer else lag
     else:
         rest = "" if report.is_in_sync else ", once that is in sync"
         yield _held_up(node, report, f"it hands {name} to {peer}{rest}")

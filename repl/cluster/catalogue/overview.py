@@ -213,7 +213,10 @@ def _choice_after_swap(view: ClusterView, entry: VolumeEntry, primaries: list[st
         return ""
     name = entry.name
     left = entry.move.leaving
-    rival = next(each for each in entry.placed if each.node in primaries and each.node != left)
+    rivals = [each for each in entry.placed if each.node in primaries and each.node != left]
+    if not rivals:
+        return ""  # the other primary is a replica that an earlier move has retired
+    rival = rivals[0]
     report = view.report_of(name, rival)
     if report is None or report.peer == left:
         return ""

@@ -15,7 +15,7 @@ TEMPLATES = {
     "peer-not-discarding": "{node} is kept, but {peer} does not discard its changes: {refusal} "
     "→ {refusal:next}",
     "choice-unstored": "{node} and {peer} have diverged, and {node} is outdated: either it agreed "
-    "to discard its changes in a resolve that was interrupted, or etcd showed that {peer} went on "
+    "to discard its changes for an interrupted `splitbrain resolve`, or {peer} became primary "
     "without it → compare the two replicas first. To give up the changes on {node}: " + _KEEP_PEER,
     # Refusals.
     "cannot-resolve": "{peer} runs a version that cannot resolve a split-brain "
