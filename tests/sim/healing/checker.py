@@ -390,8 +390,13 @@ class Checker:
             if flaw.is_exposed and flaw.shown == zeroes and is_blank:
                 theirs.overwrite_durably(place, bytes(mine.image[span]))
                 theirs.plant(place, Flaw(zeroes, self._world.clock.wall_clock_s, True))
-                newcomer.evened_out.add(block_of(place))
-                self._spoiled[newcomer.name].add(block_of(place))
+                block = block_of(place)
+                newcomer.evened_out.add(block)
+                self._spoiled[newcomer.name].add(block)
+                if not self.stored(source, block):
+                    # The source cannot tell this hole from data, so the blank block stays covered.
+                    blank = stored_digests_of(bytes(self._length(source, block)))
+                    self._tolerated.setdefault(block, set()).add(blank)
 
     def _check_not_current(self, target: Node, block: int) -> None:
         """No stored digest calls the old content of a block that was left out right."""
