@@ -240,11 +240,18 @@ class Coverage:
             length = min(EXTENT_BYTES, self.tabled.size_bytes - offset)
             self._untabled_bytes -= self._uncovered_bytes(offset, length)
 
-    def watch(self, now_s: float, in_flight: Iterable[Span]) -> ChangeWatch:
-        """Begin to watch, before a read. `in_flight` yields the changes that have not ended."""
+    def watch(
+        self, now_s: float, in_flight: Iterable[Span], exact: Iterable[Span] = ()
+    ) -> ChangeWatch:
+        """Begin to watch, before a read. `in_flight` yields the changes that have not ended.
+
+        A shared watch also reports changes that ended before this call. It reports none of those
+        within the ranges of `exact`.
+        """
         watches = self._watches
         is_old = not watches or now_s - watches[-1].began_s >= WATCH_SHARED_S
-        if is_old and len(watches) < WATCHES_MAX:
+        is_inexact = bool(watches) and any(watches[-1].touched.any_in(*span) for span in exact)
+        if is_inexact or (is_old and len(watches) < WATCHES_MAX):
             watches.append(ChangeWatch(self.uncovered, now_s))
             for offset, length in in_flight:
                 watches[-1].touched.mark(offset, length)

@@ -168,9 +168,9 @@ class Digests:
 
     # Reading.
 
-    def watch(self) -> ChangeWatch:
-        """Begin to watch for changes. The caller must pass the result to `Coverage.release`."""
-        return self._coverage.watch(self._volume.now, self._in_flight())
+    def watch(self, exact: Iterable[Span] = ()) -> ChangeWatch:
+        """Begin a `Coverage.watch`. The caller must pass the result to `Coverage.release`."""
+        return self._coverage.watch(self._volume.now, self._in_flight(), exact)
 
     def _in_flight(self) -> Iterator[Span]:
         yield from self.in_flight()  # a generator, because most watches are shared and ask nothing
@@ -178,7 +178,10 @@ class Digests:
     def _scan(self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then) -> None:
         offset, length, cover = request.offset, request.length, None
         if self._coverage.is_on:
-            cover, watch = self._coverage.cover(offset, length), self.watch()
+            cover = self._coverage.cover(offset, length)
+            # A proof needs every stored digest, also one that is newer than a shared watch.
+            is_proof = request.step is VerifyStep.EXAMINE
+            watch = self.watch(spans_of(offset, length, cover.covered) if is_proof else ())
             then = partial(self._on_scanned, request, cover, watch, is_valid, then)
         offers = request.step is VerifyStep.SCAN
         job = jobs.Digest(self._number(then), offset, length, request.detail, cover, offers)
@@ -298,7 +301,10 @@ class Digests:
             entry = DigestEntry(
                 DigestOffer(request.offset, request.length, b"", request.data), request.spans
             )
-            self._enqueue(_Accepted(self.watch(), [entry], [], replaces=True))
+            # Other adoptions can be left to a later scan, and are too many for a watch each.
+            proves_loss = request.proves_loss or self.is_target
+            watch = self.watch(request.spans if proves_loss else ())
+            self._enqueue(_Accepted(watch, [entry], [], replaces=True))
 
     def _enqueue(self, accepted: _Accepted) -> None:
         if not self._queue:

@@ -9,7 +9,7 @@ rule for writes that wait for a resync.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from repl.core.model.coverage import spans_of
@@ -179,6 +179,8 @@ class _Check(Check):
         self._tried: set[tuple[VerifyStep, bool]] = set()
         #: The blocks that a heal has written: here, and there.
         self._healed = [0, 0]
+        #: The blocks that `_prove_loss` has tried to give a digest.
+        self._marked = 0
 
     def _compare(self) -> None:
         if not self.is_over:
@@ -258,11 +260,11 @@ class _Check(Check):
 
         Without a digest, the other replica's older block or its zeroes would later pass for them.
         """
-        if (VerifyStep.ADOPT, False) in self._tried:
-            why = f"read at {self._spans(lost)[0][0]}: no replica has it, and it can get no digest"
+        if unmarkable := self._spans(lost & self._marked):
+            why = f"read at {unmarkable[0][0]}: no replica has it, and it can get no digest"
             self._fail_replica(why)
             return
-        self._tried.add((VerifyStep.ADOPT, False))
+        self._marked |= lost
         self._have_adopted(lost, proof.expected, self._compare, is_remote=False)
 
     def _overruled(self, proof: UnitProof) -> int:
@@ -288,7 +290,7 @@ class _Check(Check):
     def _have_adopted(
         self, blocks: int, digests: bytes, then: Callable[[], None], *, is_remote: bool
     ) -> None:
-        """Have one replica store digests, and call `then` when it has tried that."""
+        """Have one replica store the digests of lost blocks, and call `then` when it has tried."""
 
         def on_adopted(result: VerifyResult) -> None:
             if self._goes_on(result):
@@ -298,7 +300,7 @@ class _Check(Check):
             if self._goes_on(result):
                 then()
 
-        request = self._request(VerifyStep.ADOPT, blocks, digests)
+        request = replace(self._request(VerifyStep.ADOPT, blocks, digests), proves_loss=True)
         self._replicas.ask(request, on_adopted, is_remote=is_remote)
 
     def _copies(self, proof: UnitProof) -> dict[tuple[VerifyStep, bool], int]:

@@ -82,6 +82,9 @@ class VerifyRequest:
     #: The size of a unit, if the step has digests of units. Else bit n selects block n.
     detail: int = 0
     data: bytes = b""
+    #: For `VerifyStep.ADOPT`: the blocks are lost, and only these digests will tell so. The field
+    #: is not sent to a peer. A resync's target takes it for granted.
+    proves_loss: bool = False
 
     @property
     def spans(self) -> list[Span]:
