@@ -220,10 +220,11 @@ def places() -> tuple[Place, ...]:
     for pattern in SOURCES:
         for file in sorted(ROOT.glob(pattern)):
             path = str(file.relative_to(ROOT))
-            if path == MEASURES:
+            text = file.read_text()
+            if path == MEASURES or not any(name in text for name in NAMES):
                 continue
             counts: dict[str, int] = {}
-            for scope, first_line, node in _mentions(ast.parse(file.read_text()), "", 0):
+            for scope, first_line, node in _mentions(ast.parse(text), "", 0):
                 number = counts[scope] = counts.get(scope, 0) + 1
                 name = f"{path}::{scope}" + (f" {number}" if number > 1 else "")
                 assert node.end_lineno is not None and node.end_col_offset is not None

@@ -14,7 +14,6 @@ UNRECORDED_S = {QUICK: 0.05, CI: 0.5, ALL: 10.0, RELEASE: 60.0}
 
 #: In `make test` however long they take, unless they are marked `slow`.
 SMOKE = (
-    "core/test_scripts.py",
     "e2e/replication/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing",
     "e2e/replication/test_first_sync.py::test_fresh_pair_needs_no_resync",
     "e2e/manual/test_cluster_guide.py::test_readme_leads_to_a_mounted_volume_that_fails_over",

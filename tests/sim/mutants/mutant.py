@@ -11,6 +11,7 @@ A function of the lane's C code is named with its file, as in `rules.c:rules_tic
 from __future__ import annotations
 
 import ast
+import functools
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -27,6 +28,13 @@ FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
 LANE = "repl/lane"
 
 
+@functools.cache
+def _python_sources(root: Path) -> dict[Path, str]:
+    """Return the text of the product's modules. Reading them takes longer than applying a bug."""
+    paths = [path for package in PACKAGES for path in sorted((root / package).rglob("*.py"))]
+    return {path: path.read_text() for path in paths}
+
+
 class Edit(NamedTuple):
     """One replacement in one function."""
 
@@ -35,12 +43,13 @@ class Edit(NamedTuple):
     old: str
     new: str
 
-    def files(self, root: Path) -> list[Path]:
-        """Return the files that may have the function."""
+    def sources(self, root: Path) -> dict[Path, str]:
+        """Return the text of each file that may have the function."""
         c_file, is_c, _name = self.function.partition(":")
         if is_c:
-            return [root / LANE / c_file]
-        return [path for package in PACKAGES for path in sorted((root / package).rglob("*.py"))]
+            path = root / LANE / c_file
+            return {path: path.read_text()}
+        return _python_sources(root)
 
     def definitions(self, text: str) -> Iterator[tuple[str, str, str]]:
         """Yield the text before, of and after each definition of the function."""
@@ -100,7 +109,7 @@ class Mutant:
         """
         changed: dict[Path, str] = {}
         for edit in (Edit(self.function, self.old, self.new), *self.also):
-            sources = {path: changed.get(path) or path.read_text() for path in edit.files(root)}
+            sources = {path: changed.get(path, text) for path, text in edit.sources(root).items()}
             places = [
                 (path, head, body, tail)
                 for path, text in sources.items()
