@@ -388,3 +388,15 @@ def test_an_unconfirmed_node_is_not_down():
     scene.unconfirmed = "abcd"
     assert placement.candidates(scene.view, scene.volume, "a") == ["c", "d"]
     assert all(each["up"] for each in overview.of_cluster(scene.view)["nodes"])
+
+
+def test_a_retired_replica_that_serves_during_a_move_is_listed_as_a_second_primary():
+    scene = TwoDisks()
+    retired = Retired(scene.volume.replicas[1])
+    scene.leave_b()
+    scene.volume = orders.move(scene.view, scene.volume, "a", "d", "", scene.random_id)
+    scene.volume = replace(scene.volume, retired=(retired,))
+    scene.in_files = {"b": {"v": ReplicaReport("v", retired.replica.id, **PRIMARY)}}
+    listed = overview.of_volume(scene.view, scene.volume)
+    assert listed["why"].startswith("a and b each serve it")
+    assert "replctl demote v" in listed["next"]

@@ -1,7 +1,6 @@
 """An operator promotes the node that a move has replaced, before etcd has learnt the outcome."""
 
 import re
-from pathlib import Path
 
 import pytest
 
@@ -62,6 +61,12 @@ def give_up_old_replica(nodes):
     return wait_healthy(alpha, "db", DEADLINE_S)
 
 
+def wait_for_unique_writes(node):
+    """Return the one row of `list --deleted` that is kept for its acknowledged writes."""
+    (kept,) = wait_for(lambda: [it for it in kept_by(node) if "acknowledged" in it["why"]])
+    return kept
+
+
 def test_the_new_pair_does_not_serve_beside_it_and_its_advice_keeps_the_promoted_data():
     with Nodes.make(3, lease_s=2) as nodes:
         alpha, beta, gamma = start(nodes)
@@ -100,29 +105,64 @@ def test_a_promoted_node_that_was_given_up_returns_with_its_writes_in_the_wasteb
         give_up_old_replica(nodes)
 
         nodes.start(beta)
-        (kept,) = wait_for(lambda: [it for it in kept_by(alpha) if "acknowledged" in it["why"]])
+        kept = wait_for_unique_writes(alpha)
         assert kept["node"] == "beta" and not beta.status()["volumes"]
-        assert Path(kept["backing"]).read_bytes().startswith(LATER)
+        ctl(alpha, "undelete", "db", "--id", kept["id"], "--as=saved", "--lose-data")
+        wait_healthy(alpha, "saved", DEADLINE_S)
+        assert transfer(beta, "saved") == LATER
         assert transfer(alpha, "db") == SWAPPED
 
 
-def test_the_advice_for_two_primaries_keeps_the_promoted_data():
+def serve_on_both_sides(nodes, rival):
+    """Start the new pair without etcd, with `rival` as primary. Return the advice of `list`."""
+    alpha, _beta, gamma = nodes
+    nodes.voters.kill()
+    nodes.start(alpha, gamma)
+    wait_for(lambda: alpha.status()["volumes"])
+    alpha.wait_volume(lambda it: it["serving"], "serves without etcd", "db")
+    if rival is not alpha:
+        alpha.wait_volume(lambda it: it["peers"][0]["in_sync"], "is in sync", "db")
+        ctl(alpha, "demote", "db")
+        ctl(rival, "promote", "db")
+    nodes.voters.start()
+    return wait_listed(alpha, "db", lambda it: "each serve it" in it["why"])["next"]
+
+
+def follow(advice, kept, node):
+    """Run the commands that the advice gives for keeping the data of `kept`."""
+    commands = advice.partition(f"of {kept.name}, on {node.name}:  ")[2].partition("   ")[0]
+    assert commands, advice
+    for command in commands.split(" && "):
+        ctl(node, *command.split()[1:])
+
+
+@pytest.mark.parametrize("rival_name", ["alpha", "gamma"])
+def test_the_advice_for_two_primaries_keeps_the_promoted_data(rival_name):
     with Nodes.make(3, lease_s=2) as nodes:
         alpha, beta, gamma = start(nodes)
+        rival = {"alpha": alpha, "gamma": gamma}[rival_name]
         promote_old_replica(nodes)
-        nodes.voters.kill()
-        nodes.start(alpha, gamma)
-        wait_for(lambda: alpha.status()["volumes"])
-        alpha.wait_volume(lambda it: it["serving"], "serves without etcd", "db")
-        nodes.voters.start()
 
-        volume = wait_listed(alpha, "db", lambda it: "each serve it" in it["why"])
-        commands = volume["next"].partition("of beta, on alpha:  ")[2].partition("   ")[0]
-        for command in commands.split(" && "):
-            ctl(alpha, *command.split()[1:])
+        follow(serve_on_both_sides(nodes, rival), kept=beta, node=rival)
 
         assert wait_healthy(beta, "db", DEADLINE_S)["primary"] == "beta"
         assert transfer(beta, "db") == LATER
+        wait_for(lambda: {each["node"] for each in kept_by(beta, "db")} == {"alpha", "gamma"})
+        assert all(each["why"] for each in kept_by(beta, "db"))
+
+
+@pytest.mark.parametrize("rival_name", ["alpha", "gamma"])
+def test_the_advice_for_two_primaries_keeps_the_data_of_the_new_pair(rival_name):
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        rival = {"alpha": alpha, "gamma": gamma}[rival_name]
+        promote_old_replica(nodes)
+
+        follow(serve_on_both_sides(nodes, rival), kept=rival, node=beta)
+
+        assert wait_healthy(alpha, "db", DEADLINE_S)["nodes"] == ["alpha", "gamma"]
+        assert transfer(rival, "db") == SWAPPED
+        assert wait_for_unique_writes(alpha)["node"] == "beta"
 
 
 def reconnect_without_newcomer(nodes):
