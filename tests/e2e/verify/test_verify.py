@@ -124,7 +124,6 @@ def test_difference_survives_restarts_and_a_repair_of_sampled_blocks_opens(
 def test_verify_is_limited_stopped_and_resumed_and_outlives_faults(small_pair: Pair) -> None:
     pair, alpha, beta = small_pair, *small_pair.nodes
     start_filled(pair)
-    damage(beta, UNSAMPLED)
 
     def done_bytes(volume: Json) -> int:
         return ((volume.get("verify") or {}).get("run") or {}).get("done_bytes", 0)
@@ -141,6 +140,8 @@ def test_verify_is_limited_stopped_and_resumed_and_outlives_faults(small_pair: P
         if beta.process is None:
             beta.start()
         beta.wait_volume(lambda v, at=before: done_bytes(v) > at + 65536, "goes on")
+    # Not before the restarts: one may find the damage by a pin, and end the run with a full resync.
+    damage(beta, UNSAMPLED)
     beta.ctl_ok("disconnect", "r0")
     assert verify(beta, "--stop")["run"]["state"] == "stopped"
     beta.ctl_ok("connect", "r0")
