@@ -7,6 +7,7 @@ import pytest
 
 from repl.core.actions import Acquire
 from repl.core.model.holder import Hold, Ticket
+from repl.core.replication import checkpoint
 from tests.core.failover.conftest import ready, script  # noqa: F401
 
 
@@ -83,3 +84,15 @@ def test_a_resting_primary_admits_its_holder_and_gives_no_other_a_final_answer(r
         assert alpha.core.holding.judge_client(other).code == "VOLUME_BUSY"
     ready.play("etcd silent alpha", "power beta", "hint alpha 60s", "run 1.5s")
     assert alpha.core.holding.judge_client(ticket).code == "VOLUME_BUSY"
+
+
+def test_wide_intents_are_cleared_within_a_few_rounds_at_rest(ready):  # noqa: F811
+    core = ready.world.alpha.core
+    ready.play("rest alpha beta", "alpha write 0 4k v1", "run 0.1s")
+    core.state.intents._widen()
+    # The simulator skips fewer checkpoints than the product.
+    with mock.patch.object(checkpoint, "WIDE_CHECKPOINT_ONE_IN", 15):
+        ready.play("expect alpha rests yes")
+        assert core.maps.intents.count
+        ready.play("run 90s")
+    assert not core.maps.intents.count

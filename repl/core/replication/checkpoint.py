@@ -50,7 +50,9 @@ class Checkpoints:
         self._checkpoint_at_s = volume.now + CHECKPOINT_INTERVAL_S
         volume.intents.age()
         is_wide = volume.intents.doublings and volume.intents.may_widen
-        self._skipped = (self._skipped + 1) % WIDE_CHECKPOINT_ONE_IN if is_wide else 0
+        # At rest, the ticks are already as far apart as the checkpoints of wide regions.
+        may_skip = is_wide and not volume.lease.is_resting
+        self._skipped = (self._skipped + 1) % WIDE_CHECKPOINT_ONE_IN if may_skip else 0
         if not self._skipped:
             volume.intents.narrow()
             self._checkpoint()
