@@ -439,7 +439,9 @@ def _secondary_is_restored(scenario: Scenario, primary: Node, secondary: Node) -
     (secondary.data, secondary.meta), secondary.last_known = image, None
     world.fencing.on_restored(secondary)
     if secondary.digests is not None:
-        scenario.digests.on_file_fault(secondary)  # the file stays, and is ahead of that image
+        # The digest file is beside the metadata, so an image never has one of a later time.
+        scenario.digests.on_file_fault(secondary)
+        secondary.digests.remove_file()
     _start(secondary)
     scenario.run(0.3)
     _end(scenario, secondary, "kill")

@@ -75,6 +75,8 @@ class Checker:
         self._looked: dict[str, tuple[int, ...]] = {}
         #: By node: the flaws that it listed when it last had no commit to make.
         self._proven: dict[str, dict[int, Flaw]] = {}
+        #: By node: the size of its map's blocks, and the flaws near a block without a digest.
+        self._near_uncovered: dict[str, tuple[int, set[int]]] = {}
         self._phases: dict[tuple[str, str], Phase] = {}
         #: By place: the last request for a part of its block, since its flaw was listed.
         self._partial: dict[int, Op] = {}
@@ -483,6 +485,7 @@ class Checker:
         is_new = before is None or before[:3] != whole
         if is_new or uncovered.count < before[3]:
             self.check_digests(node)
+        self._expose_joined(node)
         for place, flaw in disk_of(node).flaws.items():
             is_kept = is_new and before is not None and before[1] and self._keeps_all(node)
             if is_kept and not flaw.is_exposed and before[1] != coverage.digests_id:
@@ -515,6 +518,16 @@ class Checker:
             self._findings[node.name] = findings
             self._check_findings(node, findings)
 
+    def _expose_joined(self, node: Node) -> None:
+        """A grow can enlarge the map's blocks, and so join a flaw's bit with one that is set."""
+        uncovered, flaws = node.core.coverage.uncovered, disk_of(node).flaws
+        shift, near = self._near_uncovered.get(node.name, (uncovered.block_shift, set()))
+        if uncovered.block_shift > shift:
+            for place in near & flaws.keys():
+                flaws[place].is_exposed |= uncovered.any_in(place, 1)
+        near = {at for at in flaws if uncovered.any_in(at - at % _WIDEST_BYTES, _WIDEST_BYTES)}
+        self._near_uncovered[node.name] = uncovered.block_shift, near
+
     def _check_proof(self, node: Node, place: int, flaw: Flaw, *, has_restarted: bool) -> None:
         """Listed damage that no write has touched keeps its digest through a crash or a grow."""
         was_listed = self._proven.get(node.name, {}).get(place) is flaw and not flaw.is_exposed
@@ -522,7 +535,6 @@ class Checker:
             return
         if has_restarted:
             raise Violation(Rule.COVERED, f"{node.name} has lost the proof for byte {place}")
-        # A grow can enlarge the map's blocks, so that the damage shares a bit with a written block.
         self._check_uncovered(node, place)
 
     def _keeps_all(self, node: Node) -> bool:

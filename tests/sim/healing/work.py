@@ -83,6 +83,10 @@ class DigestWork:
             heal = healer.heal
             healer.heal = lambda span, then: heal(span, lambda _verdict: then(Verdict.PROCEED))
 
+    def remove_file(self) -> None:
+        """Remove the digest file of a node that is down."""
+        self.folder.files.pop(FILE_NAME, None)
+
     @property
     def has_gateway(self) -> bool:
         return self._node.world.dialer is not None
