@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 #: How long a state that only a person can end is watched before he acts.
 TIMEOUT_S = 4.0
+#: A forced promotion that etcd does not record takes effect within this time.
+_PROMOTION_S = 15.0
 
 #: Rules of the handshake after which one copy has to be discarded.
 _DISCARD = frozenset(
@@ -97,6 +99,7 @@ class Operators:
             self._discard_the_third()
         if self._world.trio is not None and self._world.primary() is None:
             self._promote_a_demoted_survivor()
+            self._promote_a_dropped_primary()
 
     def _promote_a_demoted_survivor(self) -> None:
         """Undo the demotion of the last good replica, if its peer has another node as its own.
@@ -109,6 +112,34 @@ class Operators:
                 continue
             if world.every[node.peer].peer != node.name:
                 world.promote(node)
+
+    def _promote_a_dropped_primary(self) -> None:
+        """Vouch for the last primary, if the settings have turned its new secondary away from it.
+
+        That secondary has not learnt that it is a member, and takes data only from a primary.
+        """
+        world = self._world
+        if not all(node.running and not node.stopping for node in world.every.values()):
+            return
+        for node in world.every.values():
+            record, peer = node.core.record, world.other(node)
+            is_dropped = (peer.name, node.name) in world.trio.dropped_peers
+            is_back = node.name in peer.placement.others and peer.peer != node.name
+            if not (is_dropped and is_back and peer.core.record.is_follower):
+                continue
+            if record.lineage and record.generation.members == (node.node_id, peer.node_id):
+                world.excuse("the settings dropped the last primary while it was down")
+                self._stop_and_vouch(node, peer)
+                return
+
+    def _stop_and_vouch(self, node: Node, peer: Node) -> None:
+        """Stop the peer, and then promote the node with `--peer-dead`."""
+        clock = self._world.clock
+        peer.stop()
+        clock.run_until(clock.now_s + TIMEOUT_S, lambda: not peer.running)
+        clock.run_until(clock.now_s + TIMEOUT_S, lambda: False)  # the peer's lease ends
+        self._world.promote(node, PromoteRequest(peer_dead=peer.name))
+        clock.run_until(clock.now_s + _PROMOTION_S, lambda: self._world.primary() is not None)
 
     def _discard_the_third(self) -> None:
         """Overwrite a third replica that a primary with a secondary in sync does not take."""

@@ -47,6 +47,8 @@ class Trio:
         #: For each line of copies: the newest generation that has acknowledged a write, and when.
         self._newest: dict[Ledger, tuple[int, int, int]] = {}
         self._resets = 0
+        #: (node, its peer) wherever the settings have dropped a node's peer.
+        self.dropped_peers: set[tuple[str, str]] = set()
         #: Each node's peer and guest, when its status was last asked for.
         self._links: dict[str, tuple[str, ...]] = {}
         #: By primary and observer: the observer's last declined handshake at that promotion.
@@ -70,6 +72,8 @@ class Trio:
             return
         self._world.say(node.name, f"is to replicate with {' and '.join(others)}")
         node.placement = replace(node.placement, others=others)
+        if node.peer not in others:
+            self.dropped_peers.add((node.name, node.peer))
         if node.running:
             node.command(actions.TakePlacement(node.placement, others[0]))
 
