@@ -38,6 +38,8 @@ class _Order:
     given_up: Ledger
     #: What the copy to be given up had acknowledged alone when it was ordered.
     acked_alone: int
+    #: The generation in which that copy was still primary then, or 0.
+    serving_id: int
     verdict: Verdict | None = None
 
 
@@ -76,6 +78,7 @@ class Lines:
             self._world.copy_lost(node)
         if after.outdated and not before.outdated:
             self._left_behind(node)
+            self._extend_orders(node, after.generation.id)
         # One whose mark is stored is not new, nor one that the copy goes back to.
         if after.generation.id not in {entry.id for entry in before.lineage}:
             if len(after.generation.members) > 1:
@@ -272,7 +275,9 @@ class Lines:
         if not node.running or node.stopping:
             return verdicts
         other = self._world.other(keep)
-        order = _Order(keep.name, keep.ledger, other.ledger, other.ledger.acked_alone)
+        is_serving = other.running and other.core.is_primary
+        serving_id = other.core.record.generation.id if is_serving else 0
+        order = _Order(keep.name, keep.ledger, other.ledger, other.ledger.acked_alone, serving_id)
         self._orders.append(order)
         node.say(f"splitbrain resolve --keep {keep.name}")
         node.note(Event.RESOLVE)
@@ -286,6 +291,13 @@ class Lines:
 
         node.command(actions.Resolve(keep.name), answered)
         return verdicts
+
+    def _extend_orders(self, node: Node, generation_id: int) -> None:
+        """An order that a demotion has overtaken also gives up the writes until that demotion."""
+        for order in self._orders:
+            is_open = order.verdict is None and order.given_up is node.ledger
+            if is_open and order.serving_id == generation_id and not node.core.is_primary:
+                order.acked_alone = node.ledger.acked_alone
 
     def _confirmed(self, order: _Order) -> None:
         for earlier in self._orders:

@@ -85,6 +85,9 @@ class Checker:
         if note.code in ("SNAPSHOT_GIVEN_UP", "SNAPSHOTS_LOST", "SNAPSHOT_DAMAGED"):
             is_sick = node.core.record.everything_suspect or node.data.failing
             is_sick = is_sick or (note.code == "SNAPSHOT_DAMAGED" and self._may_be_damaged(node))
+            if "differs from the copy on" in note.text:
+                # Neither of two unverified copies can tell that the damage is the other's.
+                is_sick = is_sick or self._may_be_damaged(self._world.other(node))
             if not (is_sick or node.name in self.excused or node.name in self.tampered):
                 raise Violation(Rule.SNAPSHOT_KEPT, f"without a cause: {note.text}")
             if note.code != "SNAPSHOT_DAMAGED":
