@@ -17,6 +17,7 @@ from repl.core.model.findings import RunState
 from repl.core.resync import source
 from tests.sim import actions
 from tests.sim.actions import ACTIONS, Values, action
+from tests.sim.disk import BLOCK_BYTES
 from tests.sim.mover import HALF_COPIED, STAGES
 from tests.sim.plan import NODE_NAMES, Plan, Step
 from tests.sim.snapshots import seeds as snapshots
@@ -202,13 +203,27 @@ def _delete_if_advised(node: Node) -> None:
 
 
 def _may_stick(scenario: Scenario) -> bool:
-    """Whether the newcomer may lack room for the snapshots, or hold generations of its own."""
+    """Whether the newcomer may lack room for the snapshots, or hold generations of its own.
+
+    A move also waits while a block is unreadable on both replicas, until a client overwrites it.
+    """
     world = scenario.world
     has_no_room = bool(scenario.plan.snapshot_bytes and world.snapshots.excused)
     known = {entry.id for entry in world.mover.staying.stored_facts().lineage}
     has_own = any(entry.id not in known for entry in world.mover.spare.stored_facts().lineage)
     has_older = "older" in scenario.plan.digests  # it gives no order to repair
-    return has_no_room or has_older or has_own or len(world.lines.all) > 1
+    has_forked = len(world.lines.all) > 1
+    return has_no_room or has_older or has_own or has_forked or _has_unreadable_block(scenario)
+
+
+def _has_unreadable_block(scenario: Scenario) -> bool:
+    """Whether the staying and the leaving replica have a bad sector in the same block."""
+    if not scenario.plan.digests:
+        return False
+    staying = scenario.world.mover.staying
+    leaving = scenario.world.other(staying)
+    first, second = ({at // BLOCK_BYTES for at in each.data.bad} for each in (staying, leaving))
+    return not first.isdisjoint(second)
 
 
 # Drills.

@@ -149,10 +149,15 @@ class Damage:
         dirty = source.core.maps.dirty[target.name]
         size_bytes = dirty.size_bytes
         spared = source.core.state.listed
+        # The start of a guest's resync is noticed late, so mirrored writes may be on their way.
+        (peer,) = (each for each in source.core.state.others() if each.name == target.name)
+        mirrored = [(offset, offset + length) for _, offset, length in peer.recent]
         for start, end, _ in spared:
             start, end = start >> dirty.block_shift, -(-min(end, size_bytes) >> dirty.block_shift)
             for at in (n << dirty.block_shift for n in range(start, end) if not dirty.is_set(n)):
                 block = slice(at, min(at + (1 << dirty.block_shift), size_bytes))
+                if any(first < block.stop and at < last for first, last in mirrored):
+                    continue
                 if source.data.image[block] != target.data.image[block]:
                     what = f"{target.name} is spared"
                     if not target.is_tampered:  # the block stays listed, whatever it holds
