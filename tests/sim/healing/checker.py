@@ -370,6 +370,8 @@ class Checker:
                         source.ledger.check(theirs.image[place:][:SECTOR_BYTES], "spared", place)
                     self._ambiguous.add(block)
                     target.ambiguous.add(block)
+                elif shown == right:
+                    self._on_flaw_made_right(target, place, right)
                 self._check_not_current(target, block)
                 theirs.overwrite_durably(place, right)
                 if shown != right:
@@ -378,6 +380,19 @@ class Checker:
                 target.evened_out.add(block)
                 self._spoiled[target.name].add(block)
         left_out.clear()
+
+    def _on_flaw_made_right(self, target: Node, place: int, right: bytes) -> None:
+        """A rollback has written the very damage that the target has, so no resync copies it.
+
+        The target's digest and its newcomer rightly keep the content from before the damage.
+        """
+        block, mover = block_of(place), self._world.mover
+        self._ambiguous.add(block)
+        target.ambiguous.add(block)
+        if mover is not None and mover.staying is target and place < mover.spare.data.size_bytes:
+            disk_of(mover.spare).overwrite_durably(place, right)
+            mover.spare.evened_out.add(block)
+            mover.spare.ambiguous.add(block)
 
     def _even_out_zeroes(self, newcomer: Node) -> None:
         """Give a blank newcomer the source's flaws that show zeroes. Its copy skips those."""
