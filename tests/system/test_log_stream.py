@@ -47,4 +47,7 @@ def test_child_ends_while_the_log_stalls_and_its_lines_follow(log):
     program = "import sys; print('last words', file=sys.stderr); raise Exception('x\\n' * 10**5)"
     subprocess.run([sys.executable, "-c", program], stderr=stream.fileno(), timeout=60, check=False)
     wait_for(lambda: "last words" in log.read())
-    wait_for(lambda: log.read() and stream.drain(0))
+    # The stream's threads outlive the test. They must have nothing left for a reused descriptor.
+    os.set_blocking(stream.fileno(), True)
+    os.write(stream.fileno(), b"\nthe end\n")
+    wait_for(lambda: "the end" in log.read() and stream.drain(0))
