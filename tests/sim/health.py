@@ -73,6 +73,8 @@ class Health:
     def check_claim(self) -> None:
         """The node writes a claim: its disks must not have hung for longer than it may take."""
         node, timeout_s = self._node, self._node.core.timeouts.disk_timeout_s
+        if node.core.parts.failover._forcing.is_under_way:
+            return  # the claim records an operator's promotion
         is_noticed = self._held_s > 2 * timeout_s + NOTICE_S + 2 * self.delay_s
         if timeout_s and is_noticed and node.is_waiting_for_disk:
             raise Violation(Rule.FITNESS, f"{node.name} claims, and its disk is stuck")

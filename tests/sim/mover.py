@@ -5,6 +5,7 @@ The world's pair is the staying node and its peer. The node that is left over is
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -214,7 +215,9 @@ class Mover:
     def _check_removal(self, retired: Node, primary: Node) -> None:
         generations = [entry.id for entry in primary.laws.record.lineage]
         record, world = retired.stored_facts(), self._world
-        own = {entry.id for entry in record.lineage}.difference(generations)
+        # Older generations than a common one may have been pruned from the primary's lineage.
+        ids = [entry.id for entry in record.lineage]
+        own = set(itertools.takewhile(lambda each: each not in generations, ids))
         if is_dispensable(record, generations):
             led = {entry.id for entry in record.lineage if entry.primary == record.node_id}
             if own & led & world.lines.answered_under:
