@@ -67,6 +67,8 @@ class Checker:
         self._file_faults: set[str] = set()
         #: An operator has chosen a replica, which may be the damaged one.
         self.has_chosen = False
+        #: The snapshots that existed at the last such choice.
+        self._cut_before_choice: frozenset[int] = frozenset()
         self._findings: dict[str, Findings] = {}
         self._accused: set[tuple[int, int]] = set()
         self._healing_runs: set[int] = set()
@@ -144,6 +146,12 @@ class Checker:
         node.data.allocated[place // BLOCK_BYTES] = 1
         disk_of(node).bad.add(place)
         self._spoiled[node.name].add(block_of(place))
+
+    def on_choice(self) -> None:
+        """An operator orders a repair. A snapshot that is cut during it may get either content."""
+        self.has_chosen = True
+        if self._world.alpha.snapshots is not None:
+            self._cut_before_choice = frozenset(self._world.snapshots.truth)
 
     def on_file_fault(self, node: Node) -> None:
         self._file_faults.add(node.name)
@@ -296,7 +304,7 @@ class Checker:
         is_sound &= all(work_of(each).mode == KEEPS for each in self._world.replicas.values())
         if is_sound and node.snapshots is not None and not flaw.is_exposed:
             self.reached["overruled"] += 1
-            flaw.good_in = frozenset(self._world.snapshots.truth)
+            flaw.good_in = self._cut_before_choice
 
     def on_chunk_damaged(self, source: Node, target: Node, spans: list[Span]) -> None:
         for block in _blocks_of(spans):

@@ -228,7 +228,7 @@ def self_check(scenario: Scenario, node: Node, _values) -> None:
 @action("keep-replica", lambda choice: (choice.choice(NODE_NAMES),), own_seeds=True)
 def keep_replica(scenario: Scenario, node: Node, values) -> None:
     """`replctl verify --repair --from`, from the damaged node as often as from the other."""
-    scenario.digests.has_chosen = True
+    scenario.digests.on_choice()
     source = any_replica(scenario, scenario.world.at(values[0]), int(scenario.world.clock.now_s))
     _order(scenario, node, VerifyOrder(source=source.name))
 
