@@ -288,6 +288,9 @@ class Generations:
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
         if peer.is_guest and volume.record.alone:
+            # The new-partner rule, ahead of the join. If that is cut short, the former peer would
+            # still count as possibly newer, and as the third node it could not consent any more.
+            volume.change_record(volume.record.set_answered(True))
             volume.hooks.change_peer()  # the first replica to finish becomes the secondary
         self._begin(ChangeKind.JOIN)
         peer.move(Phase.JOINING)

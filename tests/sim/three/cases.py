@@ -290,6 +290,27 @@ def a_demotion_does_not_swap_the_follower_in(three: Three) -> None:
 
 
 @case
+def an_idle_volume_is_served_again_after_a_cut_join_and_a_demotion(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.write(a)
+    three.stop(c)
+    three.stop(a)
+    three.until(lambda: b.serving)
+    c.start()
+    three.until(lambda: b.peer == c.name)
+    b.held.add("syncs")  # the join stops short of its generation
+    three.part(b, c)
+    three.run(0.5)
+    b.release()
+    three.run(0.5)
+    b.demote(lambda _verdict: None)
+    three.until(lambda: not b.core.is_primary)
+    a.start()
+    three.rejoin(b, c)
+    three.until(lambda: b.serving or c.serving)
+
+
+@case
 def a_blank_secondary_may_have_passed_the_volume_on(three: Three) -> None:
     three.hide_etcd(three.a)
     three.part(three.a, three.b, three.c)
