@@ -275,9 +275,15 @@ def test_requests_behind_unread_replies_are_put_down_to_that(
         client.ask(read(0, MIB), cuts=False)
         await pair.until(lambda: not client.connection.sends_directly, "the socket is full")
         before = pair.alpha.share.declined.copy()
+
+        def declined():
+            since = pair.alpha.share.declined - before
+            del since[Decline.CONTROL_FRAME]  # the peer may send one at any time
+            return since
+
         client.ask(read(0), cuts=False)
-        await pair.until(lambda: pair.alpha.share.declined != before, "Python takes the read")
-        assert pair.alpha.share.declined - before == {Decline.BACKLOG: 1}
+        await pair.until(declined, "Python takes the read")
+        assert declined() == {Decline.BACKLOG: 1}
 
     run_pair(dataclasses.replace(setup, has_small_buffers=True), scenario)
 
