@@ -121,6 +121,9 @@ class LocalReplica:
         node_id = self._volume.record.node_id
         for span in request.spans:
             self.on_seen(Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]}))
+        if self._volume.third is not None:
+            # That node may lack the blocks too. A resync from here must then tell it of the loss.
+            _mark_dirty(self._volume.third, request.spans)
         self.digests.carry_out(request, is_valid, then)
 
     def _save(self, spans: list[Span], then: Callable[[], None]) -> None:
