@@ -545,11 +545,12 @@ def _of_handover(view: ClusterView, node: str, report: ReplicaReport) -> Iterato
     elif view.state_of(peer) is not NodeState.ACTIVE:
         yield _stuck(node, f"{stays} is drained too", f"replctl node resume {peer}")
     elif not report.is_in_sync and (theirs is None or theirs.is_unusable or theirs.is_held_back):
-        # The peer may be about to return from a reboot, and a plain drain has a time limit.
         lag = _stuck(node, f"{stays} does not run it", f"replctl status {name}")
         may_return = theirs is None or not theirs.is_blocked
-        drain_waits_for_peer = may_return and view.state_of(node) is NodeState.DRAINED
-        yield replace(lag, trouble=None) if drain_waits_for_peer else lag
+        if may_return and view.state_of(node) is NodeState.DRAINED:
+            # The peer may be rebooting. So `node drain` waits until its timeout, and does not fail.
+            lag = replace(lag, trouble=None)
+        yield lag
     else:
         rest = "" if report.is_in_sync else ", once that is in sync"
         yield _held_up(node, report, f"it hands {name} to {peer}{rest}")

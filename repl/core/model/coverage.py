@@ -243,10 +243,11 @@ class Coverage:
     def watch(
         self, now_s: float, in_flight: Iterable[Span], exact: Iterable[Span] = ()
     ) -> ChangeWatch:
-        """Begin to watch, before a read. `in_flight` yields the changes that have not ended.
+        """Return a tracker of the blocks that are written from now on. Call it before a read.
 
-        A shared watch also reports changes that ended before this call. It reports none of those
-        within the ranges of `exact`.
+        `in_flight` yields the ranges of the writes that have begun and not completed, which count
+        as written too. Callers share a tracker, so it may also report a write that had completed
+        before this call. It reports no such write within the ranges of `exact`.
         """
         watches = self._watches
         is_old = not watches or now_s - watches[-1].began_s >= WATCH_SHARED_S
