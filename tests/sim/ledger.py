@@ -142,6 +142,8 @@ class Ledger:
         self._power_lost: dict[str, int] = {}
         #: Nodes that lack an acknowledged write: it was answered without them.
         self.behind: set[str] = set()
+        #: When each of them missed its first write. One that is absent has never had this line.
+        self._missed_at: dict[str, int] = {}
         self.acked_writes = 0
         self.acked_flushes = 0
         #: By node: acknowledged writes that it does not hold.
@@ -197,6 +199,8 @@ class Ledger:
             self.acked_writes += 1
             self.acked_alone += len(holders) < 2
             for node in self._nodes - holders - {follower}:
+                if node not in self.behind:
+                    self._missed_at[node] = op.ended
                 self.behind.add(node)
                 self._without[node] += 1
             # What a node applied before it lost power is in no cache any more.
@@ -450,6 +454,25 @@ class Ledger:
             if line.acked_writes and not line.ended:
                 return False
         return True
+
+    def begin_copy(self, node: str) -> None:
+        """The node has left another line, and has none of this one until its resync ends."""
+        self.behind.add(node)
+        self._missed_at.pop(node, None)
+
+    def has_no_more(self, node: str, kept: Ledger) -> bool:
+        """Whether this node's copy has no acknowledged write that the line `kept` began without.
+
+        That can be so for the third of three replicas. Overwriting it does not end this line.
+        """
+        if node not in self.behind:
+            return False
+        if node not in self._missed_at:
+            return True
+        branch = next((line for line in kept._origins() if line._parent is self), None)
+        if branch is None or branch._node not in self.behind:
+            return False
+        return self._missed_at[node] <= self._missed_at.get(branch._node, 0)
 
     def lose_history(self, image: bytes | bytearray) -> None:
         """An operator accepted the loss of data: what this copy holds is the truth from now on."""

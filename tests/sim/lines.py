@@ -202,11 +202,13 @@ class Lines:
         if node.ledger is not source.ledger:
             self._check_end(node, source)
             node.ledger = source.ledger
-            node.ledger.behind.add(node.name)
+            node.ledger.begin_copy(node.name)
             self._behind_since_s.pop(node.name, None)
 
     def _check_end(self, node: Node, source: Node) -> None:
         if node.ledger.ended:
+            return
+        if self._world.trio is not None and node.ledger.has_no_more(node.name, source.ledger):
             return
         allowed = node.name in self.discarded or node.ledger.gives_up(source.ledger)
         if not self._ordered(node, source) and not allowed:

@@ -155,3 +155,26 @@ def test_what_a_wrong_word_left_behind_must_be_kept() -> None:
     ledger.answered(_write(ledger, 1), ALPHA)
     assert not ledger.gives_up(ledger.fork("beta", _image(0), lacks=True))
     assert ledger.gives_up(ledger.fork("beta", _image(0), lacks=False))
+
+
+def _three_that_wrote(*holders: set[str]) -> tuple[Ledger, Ledger]:
+    """Return a line with one write on each of these sets, and a line that beta begins then."""
+    ledger = Ledger(SIZE_BYTES, frozenset({"alpha", "beta", "gamma"}))
+    for number, nodes in enumerate(holders, 1):
+        ledger.answered(_write(ledger, number), nodes)
+    return ledger, ledger.fork("beta", _image(0), lacks=True)
+
+
+def test_a_third_replica_that_missed_the_same_writes_has_no_more_than_the_forced_one() -> None:
+    ledger, line = _three_that_wrote(ALPHA)
+    assert ledger.has_no_more("gamma", line)
+
+
+def test_a_third_replica_that_fell_behind_later_has_more_than_the_forced_one() -> None:
+    ledger, line = _three_that_wrote({"alpha", "gamma"}, ALPHA)
+    assert not ledger.has_no_more("gamma", line)
+
+
+def test_the_replica_with_every_write_has_more_than_the_forced_one() -> None:
+    ledger, line = _three_that_wrote(ALPHA)
+    assert not ledger.has_no_more("alpha", line)
