@@ -19,7 +19,8 @@ from repl.core.handshake.hello import Hello
 from repl.core.membership import dead_nodes, identity, peer_names, revalidation, succession
 from repl.core.membership.generations import Generations
 from repl.core.membership.roles import Roles
-from repl.core.model.lineage import FORCED_ORIGINS
+from repl.core.model import lineage
+from repl.core.model.lineage import FORCED_ORIGINS, Relation
 from repl.core.model.peer_facts import DECLINED, Sighting
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
@@ -174,6 +175,8 @@ class Third(Feature):
         if not theirs.follows or theirs.arbiter != volume.arbiter_id:
             return peer.reason("cannot-be-third")
         if decision.action in _FOLLOWING:
+            if self._is_filled_by_rival_of(theirs):
+                return peer.reason("follows-other-side")
             is_free = not (volume.is_changing_role or volume.is_changing_generation)
             is_serving = theirs.is_primary and not theirs.only_asks
             is_forced = _was_forced_since(volume.record, theirs)
@@ -183,12 +186,33 @@ class Third(Feature):
             return None if volume.may_serve_third else volume.reason("serves-no-third")
         return decision.cause
 
+    @property
+    def _source(self) -> Hello | None:
+        """The hello of the peer, if that is resyncing this replica."""
+        is_target = self._peer.phase in (Phase.TARGET_STARTING, Phase.TARGET)
+        return self._peer.their_hello if is_target else None
+
     def _is_filled_with(self, theirs: Hello) -> bool:
         """Return whether the peer is resyncing this replica, and has the other's generation."""
-        source = self._peer.their_hello
-        if source is None or self._peer.phase not in (Phase.TARGET_STARTING, Phase.TARGET):
+        source = self._source
+        if source is None:
             return False
         return any(entry.id == theirs.lineage[0].id for entry in source.lineage)
+
+    def _is_filled_by_rival_of(self, theirs: Hello) -> bool:
+        """Return whether a primary on the other side of a forced fork is resyncing this replica.
+
+        Both sides go on dialing. If each could interrupt the other, neither resync would end.
+        """
+        source = self._source
+        if source is None or not source.is_primary:
+            return False
+        if lineage.relate(source.lineage, theirs.lineage) is not Relation.FORKED:
+            return False
+        ancestor = lineage.common_ancestor(source.lineage, theirs.lineage)
+        assert ancestor is not None
+        sides = (lineage.since(side.lineage, ancestor.id) for side in (source, theirs))
+        return any(succession.has_forced(side) for side in sides)
 
     def on_handshake_recorded(self, peer: Peer, theirs: Hello) -> None:
         """Void the base that a full resync makes meaningless."""

@@ -15,6 +15,8 @@ TEMPLATES = {
     "follower-is-no-source": "{node} is the follower of {volume}, which is no source of a resync",
     "third-is-no-source": "{node} takes data only from its peer or from a primary, and {peer} is "
     "neither",
+    "follows-other-side": "{node} is being resynced by another primary, from which {peer} has "
+    "diverged after a forced promotion",
     "serves-no-third": "{node} is not serving {volume} now, and only the primary resyncs the third "
     "replica",
     "peer-serves-no-third": "{peer} is not serving {volume} now, and only the primary resyncs the "

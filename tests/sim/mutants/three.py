@@ -245,6 +245,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "the_follower_leaves_a_replaced_primary",
         Edit("Third.change_peer", 'former.drop(f"{volume.third.name} is the peer now")', "pass"),
     ),
+    Mutant(
+        "follow-two-primaries-in-turn",
+        *Edit("Third._objection", "if self._is_filled_by_rival_of(theirs):", "if False:"),
+        frozenset({Rule.LIVENESS}),
+        case="a_forced_primary_does_not_take_the_target_of_the_other_primary",
+        cases="tests.sim.three.promoted_cases",
+    ),
     _bug(
         "own-generation-counts-as-answered",
         "a_rewound_generation_on_the_follower_is_no_split_brain",

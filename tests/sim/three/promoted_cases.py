@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable
 
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.states import Phase
 from tests.sim.arbiter import Path
 from tests.sim.node import Node
 from tests.sim.three.cases import FAILOVER_S, Three, in_sync
@@ -235,6 +236,65 @@ def a_restarted_worker_does_not_wait_for_a_dropped_follower(three: Three) -> Non
     three.a.crash()
     three.a.start()
     three.until(lambda: three.a.serving, 2.0)
+
+
+def _force_the_secondary_beside_a_lone_primary(three: Three) -> None:
+    """`a` writes without the two others. `b` is promoted, and all three links stay cut."""
+    a, b, c = three.a, three.b, three.c
+    three.part(a, b, c)
+    three.part(b, c)
+    three.write(a, 0)
+    three.flush(a)
+    three.run(FAILOVER_S)
+    three.world.promote(b, LOSE_DATA)
+    three.until(lambda: b.serving)
+
+
+def _begin_a_long_resync(three: Three, source: Node) -> None:
+    """Let `c` reach only this node, whose reads do not return for now."""
+    source.held.add("reads")
+    three.rejoin(source, three.c)
+    three.until(lambda: three.c.phase_towards(source) is Phase.TARGET)
+
+
+def _expect_the_same_source(three: Three, source: Node) -> None:
+    """`c` finishes its resync on one connection, although it meets the other side meanwhile."""
+    c = three.c
+    connection = c.core.state.peers[source.name].connection_number
+    three.world.trio.parted.clear()
+    three.run(1.0)
+    source.release()
+    three.until(lambda: not c.core.record.inconsistent)
+    peer = c.core.state.peers.get(source.name)
+    if peer is None or peer.connection_number != connection:
+        raise Violation(Rule.LIVENESS, "the other side of the fork has interrupted the resync")
+
+
+@case
+def a_target_of_a_forced_node_returns_to_the_primary_that_has_written(three: Three) -> None:
+    _force_the_secondary_beside_a_lone_primary(three)
+    _begin_a_long_resync(three, three.b)
+    three.world.trio.parted.clear()
+    three.until(lambda: not three.b.core.is_primary)
+    three.b.release()
+    _await_three(three)
+    three.a.ledger.check(three.c.data.image, three.c.name)
+
+
+@case
+def a_forced_primary_does_not_take_the_target_of_the_other_primary(three: Three) -> None:
+    _force_the_secondary_beside_a_lone_primary(three)
+    three.write(three.b)
+    _begin_a_long_resync(three, three.a)
+    _expect_the_same_source(three, three.a)
+
+
+@case
+def the_other_primary_does_not_take_the_target_of_a_forced_primary(three: Three) -> None:
+    _force_the_secondary_beside_a_lone_primary(three)
+    three.write(three.b)
+    _begin_a_long_resync(three, three.b)
+    _expect_the_same_source(three, three.b)
 
 
 def play(name: str, *, verbose: bool = False) -> None:
