@@ -63,11 +63,6 @@ def test_no_seed_with_its_own_features_breaks_a_promise(seeds: range) -> None:
     assert sum(bool(outcome.overlaps) for outcome in _run(seeds)) >= 0.8 * len(seeds)
 
 
-@slow
-def test_a_block_that_a_resync_leaves_out_is_marked_for_the_third_replica() -> None:
-    _run(range(910011, 910012), "digests,etcd,fitness,holders,migrations,rest,three")
-
-
 def test_histories_are_forced_and_chosen() -> None:
     outcomes = _run(range(1, 3), "splits")
     assert sum(each.forced for each in outcomes) and sum(each.chosen for each in outcomes)

@@ -102,6 +102,15 @@ MUTANTS: tuple[Mutant, ...] = (
         case="a_target_is_not_accused_of_a_block_that_the_other_target_supplies",
         cases="tests.sim.three.damage_cases",
     ),
+    Mutant(
+        "leave-a-block-out-without-a-mark-for-the-third",
+        "LocalReplica._leave_out",
+        "if self._volume.third is not None:",
+        "if False:",
+        frozenset({Rule.DIRTY}),
+        case="a_lost_block_stays_listed_when_the_two_that_missed_it_meet",
+        cases="tests.sim.three.damage_cases",
+    ),
     _bug(
         "send-the-follower-zeroes-for-a-lost-block",
         "a_resync_leaves_the_follower_its_older_copy_of_a_lost_block",

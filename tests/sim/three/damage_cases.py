@@ -309,6 +309,25 @@ def a_resync_leaves_the_follower_its_older_copy_of_a_lost_block(three: Damaged) 
 
 
 @case
+def a_lost_block_stays_listed_when_the_two_that_missed_it_meet(three: Damaged) -> None:
+    a, b, c = three.nodes
+    three.lose_follower()
+    three.stop(b)
+    three.write_cold()
+    three.rot(a)
+    b.start()
+    three.await_pair(a, b)
+    three.run(IDLE_S)
+    three.stop(a)
+    three.until(lambda: b.serving)
+    c.start()
+    three.await_pair(b, c)
+    three.verify(on=b)
+    is_lost = b.core.verification.status()["lost_bytes"]
+    expect(is_lost, Rule.MISSED_DIFFERENCE, "the older content passes for the data")
+
+
+@case
 def a_target_is_not_accused_of_a_block_that_the_other_target_supplies(three: Damaged) -> None:
     three.rot(three.a)
     three.lose_follower()
