@@ -208,7 +208,7 @@ class Lines:
     def _check_end(self, node: Node, source: Node) -> None:
         if node.ledger.ended:
             return
-        if self._world.trio is not None and node.ledger.has_no_more(node.name, source.ledger):
+        if self._is_spared(node, source):
             return
         allowed = node.name in self.discarded or node.ledger.gives_up(source.ledger)
         if not self._ordered(node, source) and not allowed:
@@ -217,6 +217,10 @@ class Lines:
                 f"{node.name} is overwritten from {source.name}, but acknowledged "
                 f"{node.ledger.acked_writes} writes, and some of its own that nobody gave up",
             )
+
+    def _is_spared(self, node: Node, source: Node) -> bool:
+        """Whether a third replica loses nothing by following the source. Its line goes on."""
+        return self._world.trio is not None and node.ledger.has_no_more(node.name, source.ledger)
 
     def _ordered(self, node: Node, source: Node) -> bool:
         for order in self._orders:
@@ -247,7 +251,7 @@ class Lines:
             # One whose disk failed meanwhile was a whole one when the choice was made.
             text = f"{node.name} gives up its own, and the other copy is no whole one"
             raise Violation(Rule.KEPT, text)
-        if went_back and node.ledger is not other.ledger:
+        if went_back and node.ledger is not other.ledger and not self._is_spared(node, other):
             self._check_end(node, other)
             node.ledger.ended = True
 

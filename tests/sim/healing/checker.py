@@ -418,7 +418,9 @@ class Checker:
                 block = block_of(place)
                 newcomer.evened_out.add(block)
                 self._spoiled[newcomer.name].add(block)
-                if not self.stored(source, block):
+                is_listed = block in blocks_in(source.core.verification.findings.lost)
+                must_have_digest = is_listed and source.core.coverage.is_on
+                if not (must_have_digest or self.stored(source, block)):
                     # The source cannot tell this hole from data, so the blank block stays covered.
                     blank = stored_digests_of(bytes(self._length(source, block)))
                     self._tolerated.setdefault(block, set()).add(blank)
