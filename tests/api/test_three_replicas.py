@@ -219,6 +219,13 @@ def test_paused_resync_of_the_third_node_is_not_waited_for():
     assert found.next_step.endswith("replctl resync db resume")
 
 
+def test_pair_without_a_primary_is_told_to_promote_one_for_the_missing_replica():
+    promotable = {"ok": True, "reason": "", "next": "", "code": ""}
+    idle = [connected("alpha", role="secondary")]
+    volume = three.secondary(["alpha", "beta"], peers=idle, promotable=promotable)
+    assert verdict(volume).next_step == "replctl promote db"
+
+
 def test_follower_without_a_primary_is_critical():
     stranded = three.cut_off() | {"failover": three.BARRED | {"stranded": True}}
     found = verdict(stranded)

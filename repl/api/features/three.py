@@ -98,6 +98,9 @@ def _next_step(volume: VolumeStatus) -> str:
     name = volume["name"]
     if volume["role"] != "primary":
         primary = next((peer["name"] for peer in volume["peers"] if peer["role"] == "primary"), "")
+        if not primary and volume["promotable"]["ok"] and is_in_sync(volume):
+            # Only a primary resyncs the third replica.
+            return f"replctl promote {name}"
         if not primary:
             return f"replctl list {name}"
         return f"see the cause on {primary}:  replctl status {name}"

@@ -79,7 +79,8 @@ TEMPLATES = {
     "pause-pending": f"another pause or resume is in progress → {AGAIN}",
     "pause-failed": "{engine}: {error} → replctl failover status",
     "pause-unrecorded": "{engine} has no record of this node's generation, and this node cannot "
-    "write one → run it on the primary, or see:  replctl failover status",
+    "write one → run it on the primary, once a second replica is in sync; or see:  "
+    "replctl failover status",
     # Events.
     "may-continue": "{node} continues without {peer}, which does not answer",
     "may-take-over": "{node} takes over from {peer}, which does not answer",
@@ -202,7 +203,7 @@ CODES = {
     ),
     "FAILOVER_NO_RECORD": Code(
         error="The arbiter has no current record of the volume that could be paused.",
-        remedy="Run the command on the primary.",
+        remedy="Run the command on the primary, once a second replica is in sync.",
     ),
     "ARBITER_UNREACHABLE": Code(
         error="The arbiter (etcd or Pacemaker) does not answer, or its answer cannot be used.",
