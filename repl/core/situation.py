@@ -26,6 +26,8 @@ from repl.messages.wording.reasons import Reason, reason
 _AWAY = (Phase.DOWN, Phase.HANDSHAKE)
 #: The steps that are only a wait.
 _IDLE = ("nothing-to-do", "wait-for-resync")
+#: The refusals whose own advice gives up data for want of a complete replica.
+_OF_INCONSISTENCY = ("both-inconsistent", "newer-is-inconsistent", "fresh-meets-inconsistent")
 
 
 def situation(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
@@ -142,8 +144,20 @@ def _of_the_third(parts: Parts) -> list[Reason]:
         if is_in_split_brain(each):
             return [each.reason("third-diverged")]
         if each.decision is not None and _has_unfit_replica(each):
-            return [each.decision.cause]
+            return _of_a_refusal(each, each.decision.cause)
     return []
+
+
+def _of_a_refusal(other: Peer, cause: Reason) -> list[Reason]:
+    """Return the refusal between two of three nodes, unless the remaining one is to end it."""
+    volume = other.volume
+    remaining = next(each for each in volume.others() if each is not other)
+    if remaining.phase in (Phase.TARGET_STARTING, Phase.TARGET):
+        return []
+    is_unheard = remaining.phase in _AWAY and not _has_unfit_replica(remaining)
+    if is_unheard and cause.name in _OF_INCONSISTENCY:
+        return [remaining.reason("may-have-better-replica"), reason("otherwise"), cause]
+    return [cause]
 
 
 def _has_unfit_replica(other: Peer) -> bool:

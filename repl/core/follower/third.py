@@ -136,7 +136,9 @@ class Third(Feature):
         objection = self._objection(peer, decision)
         assert peer.their_hello is not None
         is_forced = _was_forced_since(self._volume.record, peer.their_hello)
-        if peer is self._volume.third and not is_forced:
+        # A forced node that has acknowledged nothing does not resume, and would be rewound.
+        is_void = decision.action in _LEADING and not peer.their_hello.is_primary
+        if peer is self._volume.third and (is_void or not is_forced):
             self._volume.contact.has_heard_third = True
         peer.absence.is_successor = False
         if objection is not None:
@@ -247,6 +249,8 @@ class Third(Feature):
         """Tell the receivers of a new generation. Later frames carry it."""
         self._generations.announce_if_stored()
         third = self._volume.third
+        if third is not None and _ends_disagreement(third, old, new):
+            third.decision = None
         if third is None or old.lineage[:1] == new.lineage[:1]:
             return
         if _ends_succession(old, new):
@@ -276,6 +280,20 @@ def _ends_succession(old: VolumeRecord, new: VolumeRecord) -> bool:
     known = {entry.id for entry in old.lineage}
     added = tuple(entry for entry in new.lineage if entry.id not in known)
     return bool(added) and (succession.has_forced(added) or bool(added[0].follower))
+
+
+def _ends_disagreement(third: Peer, old: VolumeRecord, new: VolumeRecord) -> bool:
+    """Return whether a refusal or a split-brain with the third node is out of date.
+
+    The secondary and the follower do not meet while they have a primary, so no handshake tells.
+    """
+    if third.connected or third.decision is None or not new.lineage:
+        return False
+    is_new = not old.lineage or old.generation.id != new.generation.id
+    names_all = is_new and bool(new.generation.follower)
+    if third.decision.action is Action.REFUSE:
+        return names_all or (old.inconsistent and not new.inconsistent)
+    return names_all and third.decision.action is Action.SPLIT_BRAIN
 
 
 def _was_forced_since(record: VolumeRecord, theirs: Hello) -> bool:

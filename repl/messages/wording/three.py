@@ -46,13 +46,16 @@ TEMPLATES = {
     "has-better-claim": "{peer} is running, and is primary or has a newer replica than {node} "
     "→ on {peer}: " + STATUS,
     "see-better-node": "→ {peer} is running, and has the better replica; on {peer}: " + STATUS,
+    "may-have-better-replica": "→ start repld on {peer}, and check the network to it, because its "
+    "replica may be complete",
     # A split-brain between nodes that are no pair.
-    "third-diverged": "{node} and {peer} have each acknowledged writes that the other lacks, and "
-    "both keep them → copy what you need from the losing side; "
+    "third-diverged": "{node} and {peer} have diverged: each may have acknowledged writes that the "
+    "other lacks, and both are kept → copy what you need from the losing side; "
     "on its primary (no pause if alone): "
     "replctl failover pause {volume}; replctl demote {volume}; "
     f"on each of its nodes (this gives up that side's writes): {_DISCARD}; "
-    "at the end: replctl failover resume {volume}",
+    "if the kept side has no primary, run there: replctl promote {volume}; "
+    "once two replicas are in sync: replctl failover resume {volume}",
     "third-promoted": "an operator has promoted {peer} in place of {node}, so {node} does not "
     "become primary → copy what you need from the losing side; "
     "if it has a primary, run there: replctl demote {volume}; "

@@ -220,6 +220,24 @@ def the_promoted_follower_resumes_although_etcd_names_the_other_fork(three: Thre
 
 
 @case
+def members_resume_beside_a_forced_follower_that_has_acknowledged_nothing(three: Three) -> None:
+    """The claim in etcd says less than that node's own lineage."""
+    a, b, c = three.a, three.b, three.c
+    three.part(c, a, b)
+    three.write(a)
+    three.run(3.0)
+    _kill_members(three)
+    three.run(FAILOVER_S)
+    three.world.promote(c, LOSE_DATA)
+    three.until(lambda: c.serving)
+    three.power_off(c)
+    c.start()
+    _meet_again(three)
+    three.until(lambda: a.serving or b.serving)
+    _await_three(three)
+
+
+@case
 def members_resume_without_a_follower_that_was_never_promoted(three: Three) -> None:
     three.power_off(three.c)
     three.write(three.a)
