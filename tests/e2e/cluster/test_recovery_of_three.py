@@ -167,7 +167,9 @@ def test_a_split_brain_ends_when_both_losing_replicas_are_discarded():
         nodes.start()
         for loser in (primary, secondary):
             loser.wait_open("db")
-        wait_listed(follower, "db", lambda it: "--discard" in it["next"])
+        advice = wait_listed(follower, "db", lambda it: "split-brain" in it["why"])["next"]
+        assert advice == f"on {follower.name}:  replctl status db"
+        assert "--discard" in follower.volume("db")["next"]
         for loser in (primary, secondary):
             ctl(loser, "volume", "adopt", "db", "--discard", "--lose-data", "--confirm", "db")
         assert wait_three(nodes, "db").primary is follower

@@ -31,11 +31,14 @@ def test_the_advice_ends_a_split_brain_whose_losing_pair_is_serving():
 
         shown = primary.ctl_ok("splitbrain", "show", "db")
         assert "db is in a split-brain" in shown
-        pause, demote, discard, resume = re.findall(r"replctl ([^;&\n]+)", shown)
+        pause, demote, discard, _promote, resume = re.findall(r"replctl ([^;&\n]+)", shown)
         ctl(primary, *pause.split())
         ctl(primary, *demote.split())
         for loser in (secondary, primary):
             ctl(loser, *discard.split())
+        follower.wait_volume(
+            lambda it: len(it["replicas"]["in_sync"]) > 1, "has a secondary", "db", DEADLINE_S
+        )
         ctl(follower, *resume.split())
 
         assert judge_three(lab.nodes, "db").primary is follower
