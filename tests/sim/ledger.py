@@ -470,8 +470,10 @@ class Ledger:
         if node not in self._missed_at:
             return True
         branch = next((line for line in kept._origins() if line._parent is self), None)
-        if branch is None or branch._node not in self.behind:
+        if branch is None:
             return False
+        if branch._node not in self.behind:
+            return True
         return self._missed_at[node] <= self._missed_at.get(branch._node, 0)
 
     def lose_history(self, image: bytes | bytearray) -> None:

@@ -142,11 +142,13 @@ class Operators:
         clock.run_until(clock.now_s + _PROMOTION_S, lambda: self._world.primary() is not None)
 
     def _discard_the_third(self) -> None:
-        """Overwrite a third replica that a primary with a secondary in sync does not take."""
-        primary, third = self._world.primary(), self._world.trio.third
-        if primary is None or not third.running or third.stopping:
+        """Overwrite a third replica that a pair in sync does not take."""
+        world = self._world
+        third = world.trio.third
+        kept = world.primary() or next(filter(_is_succeeded, world.nodes.values()), None)
+        if kept is None or not third.running or third.stopping:
             return
-        state = primary.core.state
+        state = kept.core.state
         if state.third is None or state.third.name != third.name or not state.established_members():
             return
         decision = state.third.decision
@@ -241,6 +243,12 @@ class Operators:
         else:
             node.say("its copy is discarded by an operator")
             node.discard()
+
+
+def _is_succeeded(node: Node) -> bool:
+    """Whether this node stays secondary because an operator has promoted the third replica."""
+    third = node.core.state.third if node.running else None
+    return third is not None and third.absence.is_successor
 
 
 def _awaits_confirmation(node: Node) -> bool:

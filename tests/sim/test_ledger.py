@@ -178,3 +178,8 @@ def test_a_third_replica_that_fell_behind_later_has_more_than_the_forced_one() -
 def test_the_replica_with_every_write_has_more_than_the_forced_one() -> None:
     ledger, line = _three_that_wrote(ALPHA)
     assert not ledger.has_no_more("alpha", line)
+
+
+def test_a_third_replica_that_alone_is_behind_has_no_more_than_the_forced_one() -> None:
+    ledger, line = _three_that_wrote(BOTH)
+    assert ledger.has_no_more("gamma", line)
