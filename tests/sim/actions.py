@@ -319,7 +319,8 @@ def hang(scenario: Scenario, node: Node, values: Values) -> None:
     incarnation = node.incarnation
 
     def go_on() -> None:
-        if node.incarnation == incarnation:
+        # The calm before a drill has ended this hang, and the drill may have begun its own.
+        if node.incarnation == incarnation and not scenario.is_drilling:
             node.release()
 
     world.clock.after(cast(float, values[1]), go_on)

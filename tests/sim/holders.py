@@ -64,9 +64,9 @@ class Device(Client):
         self.closures += 1
         super().detached()
 
-    def vanish(self) -> None:
+    def leave(self, noticed_s: float | None = None) -> None:
         closures = self.closures
-        super().vanish()
+        super().leave(noticed_s)
         self.closures = closures
 
     def _is_taken_by(self, node: Node) -> bool:

@@ -228,6 +228,12 @@ def _stuck_secondary_is_cut_off(scenario: Scenario, primary: Node, secondary: No
     _expect_write(scenario, primary, MARGIN_S + 2.0, "the arbiter came back")
 
 
+def _needs_its_peer(primary: Node) -> bool:
+    """Return whether this primary must not continue alone."""
+    has_errors = primary.core.verification.state.sectors.has_recent_errors
+    return bool(primary.world.alone_asks or primary.core.state.listed or has_errors)
+
+
 def _secondary_crawls(scenario: Scenario, primary: Node, secondary: Node) -> None:
     world, state = scenario.world, primary.core.state
     # The primary's disk may have been slow in the last faults.
@@ -237,16 +243,15 @@ def _secondary_crawls(scenario: Scenario, primary: Node, secondary: Node) -> Non
     secondary.health.delay_s = SLOW_DISK_S
     if world.timeouts.peer_timeout_s < 3 * SLOW_DISK_S:
         return  # the connection times out first
-    if (
-        world.alone_asks
-        or state.listed
-        or primary.core.verification.state.sectors.has_recent_errors
-    ):
-        _expect_no_change(scenario, primary, LEFT_BEHIND_S, "it must not continue alone")
-        if not state.peers[secondary.name].is_established:
+    peer = state.peers[secondary.name]
+    if _needs_its_peer(primary):
+        # A listed block that is equal again may leave the list meanwhile.
+        scenario.run_until(
+            LEFT_BEHIND_S, lambda: not (peer.is_established and _needs_its_peer(primary))
+        )
+        if _needs_its_peer(primary) and not (peer.is_established and primary.serving):
             raise Violation(Rule.FITNESS, f"{primary.name} refuses its only other replica")
         return
-    peer = state.peers[secondary.name]
     scenario.run_until(LEFT_BEHIND_S - 2 * MARGIN_S, lambda: not peer.is_established)
     _expect_write(scenario, primary, 2 * MARGIN_S, "the slow secondary was due to be left")
     if peer.is_member:
