@@ -17,6 +17,7 @@ from repl.core.handshake.decision import (
 )
 from repl.core.handshake.hello import Hello
 from repl.core.membership import dead_nodes, identity, peer_names, revalidation, succession
+from repl.core.membership.connect import forget_decision
 from repl.core.membership.generations import Generations
 from repl.core.membership.roles import Roles
 from repl.core.model import lineage
@@ -250,7 +251,7 @@ class Third(Feature):
         self._generations.announce_if_stored()
         third = self._volume.third
         if third is not None and _ends_disagreement(third, old, new):
-            third.decision = None
+            forget_decision(third)
         if third is None or old.lineage[:1] == new.lineage[:1]:
             return
         if _ends_succession(old, new):

@@ -492,6 +492,11 @@ class Session:
         volume.hooks.on_handshake_agreed(peer)
 
 
+def forget_decision(peer: Peer) -> None:
+    """Forget the outcome of the last handshake with a node that is not connected."""
+    peer.decision = None
+
+
 def _resized(hello: Hello, size_bytes: int) -> Hello:
     """Return the hello that its sender would send after `VolumeRecord.resize`."""
     is_open = hello.size_is_open and size_bytes < hello.size_bytes
