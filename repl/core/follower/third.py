@@ -138,8 +138,8 @@ class Third(Feature):
         assert peer.their_hello is not None
         is_forced = _was_forced_since(self._volume.record, peer.their_hello)
         # A forced node that has acknowledged nothing does not resume, and would be rewound.
-        is_void = decision.action in _LEADING and not peer.their_hello.is_primary
-        if peer is self._volume.third and (is_void or not is_forced):
+        would_be_rewound = decision.action in _LEADING and not peer.their_hello.is_primary
+        if peer is self._volume.third and (would_be_rewound or not is_forced):
             self._volume.contact.has_heard_third = True
         peer.absence.is_successor = False
         if objection is not None:

@@ -245,9 +245,9 @@ class Coverage:
     ) -> ChangeWatch:
         """Return a tracker of the blocks that are written from now on. Call it before a read.
 
-        `in_flight` yields the ranges of the writes that have begun and not completed, which count
-        as written too. Callers share a tracker, so it may also report a write that had completed
-        before this call. It reports no such write within the ranges of `exact`.
+        The caller passes the byte ranges of the in-flight writes as `in_flight`, and the tracker
+        counts them as written too. Callers share a tracker, so it may also report a write that had
+        completed before this call. It reports no such write within the ranges of `exact`.
         """
         watches = self._watches
         is_old = not watches or now_s - watches[-1].began_s >= WATCH_SHARED_S
