@@ -89,6 +89,9 @@ def _wait(
         try:
             fields = session.client.volume(name, request_timeout_s)
         except ReplError as failure:
+            # The clock is read once for each request. With two readings, the deadline could pass
+            # between them, and a daemon that is unreachable would be reported as a timeout.
+            now_s = time.monotonic()
             # Such a daemon answers, and opens the volume when its address has come.
             awaits_address = failure.code == "ADDRESS_WAITING"
             is_away = isinstance(failure, DaemonUnreachable) or failure.code in NODES_AWAY
@@ -97,20 +100,19 @@ def _wait(
             grace_s = STARTING_GRACE_S if outcome is None else UNREACHABLE_GRACE_S
             give_up_s = last_contact_s + grace_s if deadline_s is None else deadline_s
             if awaits_address:
-                last_contact_s = time.monotonic()
-            elif time.monotonic() >= give_up_s or witness_at(session.client.socket_path):
+                last_contact_s = now_s
+            elif now_s >= give_up_s or witness_at(session.client.socket_path):
                 raise
             line.show(name, f"waiting: {failure.what}", None)
             if outcome is not None or awaits_address:
                 outcome = Outcome(False, failure.what, failure.next_step)
         else:
-            last_contact_s = time.monotonic()
+            now_s = last_contact_s = time.monotonic()
             volume = read_volume(fields if state in OF_BOTH_NODES else require_here(fields))
             outcome = judge(volume, state)
             if outcome.reached:
                 return volume
             _show_progress(line, volume, state, outcome)
-        now_s = time.monotonic()
         if deadline_s is not None and now_s >= deadline_s:
             waited = units.format_duration(timeout_s or 0.0)
             raise TimedOut(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -121,11 +123,15 @@ def test_timeout_also_covers_the_wait_for_the_daemon(
     assert replctl("wait", "r0", "--for", "primary", "--timeout", "60").exit_status == 0
 
 
+@pytest.mark.parametrize("timeout_s", range(6))
 def test_daemon_that_never_starts_is_reported_as_unreachable_at_the_timeout(
-    replctl: Operator,
+    replctl: Operator, monkeypatch: pytest.MonkeyPatch, timeout_s: int
 ) -> None:
+    # Each reading of this clock takes a second, so the deadline falls on each of them in turn.
+    clock = SimpleNamespace(monotonic=itertools.count().__next__, sleep=lambda _seconds: None)
+    monkeypatch.setattr(wait_module, "time", clock)
     replctl.socket_path += ".absent"
-    assert replctl("wait", "r0", "--for", "primary", "--timeout", "0.05").exit_status == 3
+    assert replctl("wait", "r0", "--for", "primary", "--timeout", str(timeout_s)).exit_status == 3
 
 
 @pytest.mark.parametrize("state", ["connected", "in-sync"])
