@@ -680,6 +680,8 @@ class RegisterArbiter:
     def advice(self) -> Reason:
         if self._remedy:
             return self._reason("repair-arbiter", remedy=self._remedy)
+        if self.shows_peer_ahead and not self._error:
+            return self._reason("bring-peer")  # the register answers, and its answer is no
         return self._reason("bring-arbiter")
 
     def blockers(self) -> list[Blocker]:

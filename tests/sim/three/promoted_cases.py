@@ -315,6 +315,22 @@ def the_other_primary_does_not_take_the_target_of_a_forced_primary(three: Three)
     _expect_the_same_source(three, three.b)
 
 
+@case
+def a_forced_primary_that_loses_its_new_secondary_does_not_blame_etcd(three: Three) -> None:
+    """etcd answers, but still names the other primary's generation. Only `c` can end the wait."""
+    b, c = three.b, three.c
+    _force_the_secondary_beside_a_lone_primary(three)
+    three.write(b)
+    three.rejoin(b, c)
+    three.until(lambda: c.core.record.generation.id == b.core.record.generation.id)
+    three.until(lambda: len(c.core.record.generation.members) == 2)
+    three.part(b, c)
+    three.run(3.0)
+    _expect_advice(b, f"bring {c.name} back")
+    three.rejoin(b, c)
+    three.write(b)
+
+
 def play(name: str, *, verbose: bool = False) -> None:
     """Play a case. Raises `Violation`."""
     with in_sync(verbose=verbose) as three:
