@@ -378,7 +378,7 @@ class Checker:
                         source.ledger.check(theirs.image[place:][:SECTOR_BYTES], "spared", place)
                     self._ambiguous.add(block)
                     target.ambiguous.add(block)
-                elif shown == right:
+                elif shown == right and self._has_seen_rollback(source):
                     self._on_flaw_made_right(target, place, right)
                 self._check_not_current(target, block)
                 theirs.overwrite_durably(place, right)
@@ -388,6 +388,9 @@ class Checker:
                 target.evened_out.add(block)
                 self._spoiled[target.name].add(block)
         left_out.clear()
+
+    def _has_seen_rollback(self, node: Node) -> bool:
+        return node.snapshots is not None and self._world.snapshots.has_marked
 
     def _on_flaw_made_right(self, target: Node, place: int, right: bytes) -> None:
         """A rollback has written the very damage that the target has, so no resync copies it.

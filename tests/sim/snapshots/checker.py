@@ -269,10 +269,8 @@ class Checker:
             sound = [{k: name for k, name in each.items() if k not in damaged} for each in held]
             if any(each != sound[0] for each in sound) or "" in sound[0].values():
                 return f"the nodes hold {' and '.join(map(str, held))}"
-            # A comparison fails on a damaged block that a snapshot shares, until an operator heals.
-            awaits_heal = any(
-                each.ranges for node in nodes for each in node.core.verification.findings.damage
-            )
+            # A comparison fails on a bad sector that a snapshot shares, until an operator heals it.
+            awaits_heal = any(map(_shares_reported_bad_sector, nodes))
             for node in nodes:
                 doubted = set(node.core.snapshots.keeper.index.doubted) - damaged
                 if doubted and not awaits_heal:
@@ -284,6 +282,22 @@ class Checker:
             if any(snapshot_id in each for each in held):
                 return f"{name} was deleted, and is back"
         return ""
+
+
+def _shares_reported_bad_sector(node: Node) -> bool:
+    """Return whether a snapshot cannot be read in a range that the node reports as damaged."""
+    area = node.snapshots.jobs.area
+    if area is None or area.is_void:
+        return False
+    damage = node.core.verification.findings.damage_of(node.node_id)
+    for snapshot, (start, end, _) in itertools.product(area.view.index.snapshots, damage.ranges):
+        try:
+            reading.read(area, snapshot.id, start, end - start)
+        except checking.Contradicted:
+            return True
+        except Damaged:
+            continue  # its own files are damaged, which is judged separately
+    return False
 
 
 def _stored_ids(node: Node) -> set[int]:
