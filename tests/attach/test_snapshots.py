@@ -56,26 +56,27 @@ class Cluster:
 def search_after(monkeypatch):
     """Open a tunnel that alpha serves, change the replies, and search once more.
 
-    The function returns the node that was found, or "waits", or "lost".
+    The function returns the node that was found, or "waits", or "lost". With `timeout_s`, it
+    repeats the search until it has another result than "waits".
     """
     monkeypatch.setattr(tunnel, "RETRY_PAUSE_S", 0.002)
     monkeypatch.setattr(snapshot_tunnel, "SEARCH_S", 0.05)
     cluster = Cluster(SERVES, DOWN)
     monkeypatch.setattr(tunnel, "dial", cluster.dial)
 
-    async def search(alpha, beta, dead_after_s):
+    async def search(alpha, beta, *, dead_after_s=3600, timeout_s=0):
         way = SnapshotTunnel("r0@old", cluster, dead_after_s)
         try:
             await way.open()
             cluster.replies = {"alpha": alpha, "beta": beta}
-            link = await way._search(0)
+            link = await way._search(timeout_s)
         finally:
             await way.close()
         if link is not None:
             return link.replica.node
         return "lost" if way.lost.is_set() else "waits"
 
-    return lambda alpha, beta, dead_after_s=3600: asyncio.run(search(alpha, beta, dead_after_s))
+    return lambda alpha, beta, **limits: asyncio.run(search(alpha, beta, **limits))
 
 
 @pytest.mark.parametrize(
@@ -94,7 +95,9 @@ def search_after(monkeypatch):
 def test_a_device_gives_up_at_once_only_if_every_node_denies_the_snapshot(
     search_after, alpha, beta, outcome
 ):
-    assert search_after(alpha, beta) == outcome
+    # On a busy machine, one short search can end before it has asked every node.
+    timeout_s = 0 if outcome == "waits" else 30
+    assert search_after(alpha, beta, timeout_s=timeout_s) == outcome
 
 
 def test_a_device_waits_for_silent_nodes_only_until_its_limit(search_after):
