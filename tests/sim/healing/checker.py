@@ -590,11 +590,12 @@ class Checker:
     def _is_behind(self, accused: Node, block: int, lister: Node) -> bool:
         """Whether a replica that a list names lacks the content of its source.
 
-        One of two targets can learn of a lost block through the resync of the other.
+        A target can learn of a lost block before its own resync meets it: through an urgent heal
+        on the source, or through the resync of another target.
         """
         span = slice(block, block + BLOCK_BYTES)
         source = lister
-        if accused is lister and self._world.trio is not None:
+        if accused is lister and lister.peer in self._world.every:
             source = self._world.every[lister.peer]
             if block not in self._spoiled[source.name] or not lister.core.record.inconsistent:
                 return False
