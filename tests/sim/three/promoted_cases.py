@@ -315,9 +315,8 @@ def the_other_primary_does_not_take_the_target_of_a_forced_primary(three: Three)
     _expect_the_same_source(three, three.b)
 
 
-@case
-def a_forced_primary_that_loses_its_new_secondary_does_not_blame_etcd(three: Three) -> None:
-    """etcd answers, but still names the other primary's generation. Only `c` can end the wait."""
+def _lose_the_new_secondary_of_a_forced_primary(three: Three) -> None:
+    """`c` joins `b` and is cut off at once. etcd answers, but still names the generation of `a`."""
     b, c = three.b, three.c
     _force_the_secondary_beside_a_lone_primary(three)
     three.write(b)
@@ -326,8 +325,26 @@ def a_forced_primary_that_loses_its_new_secondary_does_not_blame_etcd(three: Thr
     three.until(lambda: len(c.core.record.generation.members) == 2)
     three.part(b, c)
     three.run(3.0)
+
+
+@case
+def a_forced_primary_that_loses_its_new_secondary_does_not_blame_etcd(three: Three) -> None:
+    b, c = three.b, three.c
+    _lose_the_new_secondary_of_a_forced_primary(three)
     _expect_advice(b, f"bring {c.name} back")
     three.rejoin(b, c)
+    three.write(b)
+
+
+@case
+def a_forced_primary_that_loses_its_new_secondary_serves_after_peer_dead(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    _lose_the_new_secondary_of_a_forced_primary(three)
+    three.power_off(a)
+    three.power_off(c)
+    names = f"{a.name},{c.name}"
+    _expect_advice(b, f"--peer-dead {names}")
+    three.world.promote(b, PromoteRequest(peer_dead=names))
     three.write(b)
 
 
