@@ -24,7 +24,7 @@ listen = "127.0.0.1:{port}", insecure = true }}
 nbd = {{ socket = "{folder}/nbd.sock" }}
 failover = {{ engine = "etcd", endpoints = {voters} }}
 cluster = {{ backings = {disks}, replace_after = {replace_s}, keep_deleted = {keep_s} }}
-stores = {{ far = {{ url = "{folder}/never opened" }} }}
+stores = {{ far = {{ url = "{store}" }} }}
 """
 
 
@@ -39,6 +39,7 @@ class Node:
         self.site = types.SimpleNamespace(run=self.folder, attachment=lambda: None)
         self.process = self.member = None
         self.workers = {}
+        self.etcd = world.etcd
         #: The faults strike the first.
         self.disks = [self.disk, self.folder / "other"][: 1 + world.has_two_disks]
         for disk in self.disks:
@@ -46,8 +47,9 @@ class Node:
         self.mark_disks()
         voters = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]  # never dialled
         times = {"voters": voters, "replace_s": world.replace_after_s, "keep_s": world.keep_s}
+        places = {"folder": self.folder, "store": world.folder / "never opened"}
         text = CONFIGURATION.format(
-            name=name, folder=self.folder, port=port, disks=list(map(str, self.disks)), **times
+            name=name, port=port, disks=list(map(str, self.disks)), **places, **times
         )
         (path := self.folder / "repld.toml").write_text(text)
         self._config = load_config(path)
@@ -71,7 +73,7 @@ class Node:
         member = Member(self.reloader, self, self._completed, self._run_duty, inquiry)
         await member.load()
         self.member = member
-        member.open(self.world.etcd)
+        member.open(self.etcd)
 
     def _blow(self):
         self.world.note(f"{self.name} dies after a step")

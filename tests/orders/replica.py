@@ -215,6 +215,10 @@ class Replica:
         line = self.record.generation.line
         return line.forked(generation_id) if origin in lineage.FORCED_ORIGINS else line
 
+    def _with_marks(self, generation):
+        """Return a new generation with the marks of the features that a subclass adds."""
+        return generation
+
     def _new_generation(self, *others, origin=Origin.PROMOTED, follower=None):
         me, record = self.record.node_id, self.record
         members = tuple(sorted([me, *(each.record.node_id for each in others)]))
@@ -223,7 +227,7 @@ class Replica:
         follower_id = follower.record.node_id if follower else 0
         new = replace(new, line=self._line_of(new.id, origin), follower=follower_id)
         volume_id = record.volume_id or self.settings.volume_id or random_id()
-        entries = lineage.extend(record.lineage, new, ())
+        entries = lineage.extend(record.lineage, self._with_marks(new), ())
         for each in filter(None, (self, *others, follower)):
             each._commit(each.record.join(volume_id, entries, released=False))
             each.file.is_whole = True
