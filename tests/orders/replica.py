@@ -107,6 +107,9 @@ class Replica:
     has_old_settings = False
     why_stopped = None
     promoted_by = ""
+    #: How long a stop and a copy take. Its disk may be slow.
+    stop_times_s = (0.1, 0.1, 0.1, 10)
+    copy_range_s = (0.5, 8)
 
     def __init__(self, node, settings):
         self.node, self.world, self.settings = node, node.world, settings
@@ -152,7 +155,7 @@ class Replica:
         self.replica_files = self.record = self.primary_s = self.resync = None
 
     async def stop(self, _by, *, drop_clients):
-        await asyncio.sleep(self.world.dice.choice([0.1, 0.1, 0.1, 10]))  # its disk may be slow
+        await asyncio.sleep(self.world.dice.choice(self.stop_times_s))
         if self.replica_files is not None:
             self._commit(self.record.close(resume=False))
         self.close()
@@ -297,7 +300,7 @@ class Replica:
             return False
         if target.resync is None or target.resync[0] is not self:
             target._unlink()
-            target.resync = self, time.monotonic() + self.world.dice.uniform(0.5, 8)
+            target.resync = self, time.monotonic() + self.world.dice.uniform(*self.copy_range_s)
             source = self.record.generation.id
             record = replace(target.record, known_zeroes=False)
             target._commit(replace(record, inconsistent=True, source_generation=source))
