@@ -15,8 +15,10 @@ import stat
 import struct
 import threading
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
+from nbdserver.linux.shortage import retrying
 from nbdserver.linux.statx import STATX_DIOALIGN, statx
 from nbdserver.linux.transfers import Buffer
 
@@ -48,7 +50,8 @@ class DirectIo:
             raise DirectRefused(f"its size is not a multiple of {self.sector_bytes} bytes")
         flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
         try:
-            fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_DIRECT)
+            switch_on = partial(fcntl.fcntl, descriptor, fcntl.F_SETFL, flags | os.O_DIRECT)
+            retrying(switch_on, is_brief=True)
         except OSError as error:
             raise DirectRefused(f"its file system refuses O_DIRECT: {error.strerror}") from error
         try:

@@ -28,6 +28,7 @@ from nbdserver.disk.ring import DEPTH, READ, SYNC, WRITE, WRITE_VECTOR, Ring, ad
 from nbdserver.disk.staging import SLOT_BYTES_MAX, Slot, Staging
 from nbdserver.disk.threads import IoThreads
 from nbdserver.linux import calls
+from nbdserver.linux.shortage import is_shortage
 from nbdserver.linux.transfers import Buffer
 
 #: The limits for adjacent writes that are queued as one.
@@ -46,14 +47,19 @@ _IOVEC_BYTES: Final = 16
 _VECTOR_BYTES: Final = RUN_BYTES_MAX // IN_PLACE_BYTES_MIN * _IOVEC_BYTES
 _pack_iovec: Final = struct.Struct("=QQ").pack_into
 #: The ring did not carry the operation out, but a blocking call may.
-_TRY_BLOCKING: Final = frozenset(
-    (errno.EAGAIN, errno.EINTR, errno.ECANCELED, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOMEM)
+_NOT_BEGUN: Final = frozenset(
+    (errno.EAGAIN, errno.EINTR, errno.ECANCELED, errno.EOPNOTSUPP, errno.EINVAL)
 )
 
 
 def may_repeat_blocking(error: int | None) -> bool:
-    """Return whether a ring's errno means only that a blocking call must do the operation."""
-    return error in _TRY_BLOCKING
+    """Return whether a blocking call must repeat a read or a write that a ring has failed."""
+    return error in _NOT_BEGUN or is_shortage(OSError(error, ""))
+
+
+def may_repeat_sync(error: int | None) -> bool:
+    """Like `may_repeat_blocking`, for a sync. After a shortage, its pages may be gone."""
+    return error in _NOT_BEGUN
 
 
 class Withdrawn(Exception):
@@ -542,7 +548,7 @@ class DiskQueue:
             if io.moved_bytes < io.length:
                 self._ready.appendleft(io)
                 return False
-        elif result >= 0 or -result in _TRY_BLOCKING:
+        elif result >= 0 or (may_repeat_sync if io.kind == SYNC else may_repeat_blocking)(-result):
             self._begin_blocking(io)
             return False
         else:

@@ -24,6 +24,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from nbdserver.linux.calls import CQE_BYTES, SQE_BYTES, Layout, Queues
+from nbdserver.linux.shortage import lacks_resources, retrying
 
 READ: Final = 0
 WRITE: Final = 1
@@ -85,7 +86,8 @@ def open_ring(descriptor: int, direct: bool) -> tuple[Ring | None, str]:
     if os.uname().machine not in _AIO_CALLS or sys.maxsize < 1 << 32:
         return None, "io_uring is used only by 64-bit processes on x86-64 and arm64"
     try:
-        return IoUring(descriptor), ""
+        # The wait is brief, because a low RLIMIT_MEMLOCK gives a lasting ENOMEM before Linux 5.12.
+        return retrying(lambda: IoUring(descriptor), is_brief=True, on=lacks_resources), ""
     except OSError as error:
         refusal = f"io_uring is not available: {error.strerror}"
     if direct:
@@ -141,16 +143,16 @@ class IoUring(Ring):
         layout = Layout(params[11], params[20], params[21], params[25], params[1])
         array_offset = params[16]
         size_bytes = max(array_offset + 4 * DEPTH, layout.cqes + CQE_BYTES * layout.cq_entries)
-        try:
+        with contextlib.ExitStack() as undo:
+            undo.callback(os.close, self._fd)
             if params[5] & _FEATURES_NEEDED != _FEATURES_NEEDED:
                 raise OSError(errno.ENOSYS, "it needs Linux 5.6")
             if _syscall(_URING_ENTER, _long(self._fd), _ZERO, _ZERO, _ZERO, _ZERO, _ZERO) < 0:
                 raise _last_error()
             self._rings = mmap.mmap(self._fd, size_bytes)
+            undo.callback(self._rings.close)
             self._sqes = mmap.mmap(self._fd, DEPTH * SQE_BYTES, offset=_OFF_SQES)
-        except OSError:
-            os.close(self._fd)
-            raise
+            undo.pop_all()
         struct.pack_into(f"={DEPTH}I", self._rings, array_offset, *range(DEPTH))
         self._queues = Queues(self._fd, descriptor, self._rings, self._sqes, layout)
         self._unsubmitted = 0

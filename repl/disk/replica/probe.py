@@ -7,25 +7,18 @@ import os
 from typing import Final
 
 from nbdserver.disk.direct import SECTOR_BYTES_MAX
+from nbdserver.linux.shortage import is_shortage
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.uncached import UncachedReader
 
-#: These errors come from the process or its rights, and say nothing about the disk.
-_NOT_THE_DISK: Final = frozenset(
-    {
-        errno.EMFILE,
-        errno.ENFILE,
-        errno.ENOMEM,
-        errno.ENOENT,
-        errno.EACCES,
-        errno.EPERM,
-        errno.EINVAL,
-    }
-)
+#: Like a shortage, these errors come from the process, and say nothing about the disk.
+_NOT_THE_DISK: Final = frozenset({errno.ENOENT, errno.EINVAL})
 
 
 def is_disk_error(error: Exception) -> bool:
     """Return whether a probe's error counts against the disk."""
+    if is_shortage(error):
+        return False
     return not isinstance(error, OSError) or error.errno not in _NOT_THE_DISK
 
 

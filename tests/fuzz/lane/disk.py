@@ -35,7 +35,7 @@ grammar = comparison.grammar
 
 SHORT_COUNT: Final = 0
 #: After these, a blocking call must do the operation.
-REFUSALS: Final = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOMEM)
+REFUSALS: Final = (errno.EINVAL, errno.EOPNOTSUPP)
 #: The fault lies in the middle of so many adjacent requests, which the rings may merge.
 NEIGHBOURS: Final = 5
 FIRST_OFFSET: Final = 10 * MIB
@@ -109,7 +109,8 @@ class Script(requests.Script):
         if (kind := await self._choose_kind(chance)) is None:
             return
         meeting, where = self._meeting(kind, chance)
-        error = chance.choice((*REFUSALS, *[SHORT_COUNT] * 3) if kind == "read" else REFUSALS)
+        errors = REFUSALS if kind == "sync" else (*REFUSALS, errno.ENOMEM)
+        error = chance.choice((*errors, *[SHORT_COUNT] * 3) if kind == "read" else errors)
         self._disk.fail_once(kind, error, where)
         await self.send(0, meeting)
         if chance.random() < 0.5:

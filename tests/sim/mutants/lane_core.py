@@ -719,7 +719,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "lane-ignores-a-failed-sync",
         "LaneDriver._end_failed_sync",
-        "may_repeat_blocking(error.errno)",
+        "may_repeat_sync(error.errno)",
         "True",
         unit_tests=_CATCHING_UP,
     ),

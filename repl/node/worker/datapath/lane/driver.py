@@ -17,9 +17,10 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final, cast
 
 from nbdserver.connection import Connection
-from nbdserver.disk.queue import DiskQueue, may_repeat_blocking
+from nbdserver.disk.queue import DiskQueue, may_repeat_sync
 from nbdserver.disk.ring import IoUring
 from nbdserver.latency import BOUNDS_S, RequestLatency
+from nbdserver.linux.shortage import is_shortage
 from nbdserver.requests import Request
 from repl.core import wire
 from repl.core.lane.access import Permit
@@ -269,8 +270,12 @@ class LaneDriver:
                 self._judge_reads,
                 self._judge_sync,
             )
-        except OSError as error:
-            self._volume.note("warning", f"the lane is not used: {error.strerror}")
+        except (OSError, MemoryError) as error:
+            self._knocking.clear()
+            if is_shortage(error):  # the disk's queue has a ring, so this host offers io_uring
+                self.share.on_shortage(host.now_s())
+                return None
+            self._volume.note("warning", f"the lane is not used: {error}")
             self.unavailable = Decline.NO_IO_URING
             return None
         self._handover = Handover(
@@ -515,7 +520,7 @@ class LaneDriver:
         error, self._sync_error = self._sync_error, None
         if error is None:
             return
-        if may_repeat_blocking(error.errno):
+        if may_repeat_sync(error.errno):
             self._host.queue_sync(self._volume.lane.running_sync)
             return
         # A failed sync is never repeated: the kernel may have dropped what it could not write.

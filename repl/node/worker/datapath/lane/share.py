@@ -21,6 +21,8 @@ REFUSED_REST_S: Final = 0.005
 #: slow again this soon after the last ones, or after the rest for those, the lane rests long.
 SLOW_AGAIN_S = 0.5
 SLOW_REST_S = 2.0
+#: If the process lacks descriptors or memory for the lane, it tries again after this time.
+SHORTAGE_REST_S = 1.0
 
 
 class LaneShare:
@@ -65,6 +67,11 @@ class LaneShare:
         self.reason = reason
         self.rests_until_s = max(self.rests_until_s, now_s + self._refused_rest_s)
         self._refused_rest_s = min(2 * self._refused_rest_s, REST_S)
+
+    def on_shortage(self, now_s: float) -> None:
+        """Record that the lane could not be made, for lack of descriptors or memory."""
+        self.reason = Decline.RESTING
+        self.rests_until_s = now_s + SHORTAGE_REST_S
 
     def on_slow_reads(self, now_s: float) -> None:
         """Record that Python repeats reads which have been in the lane for too long."""
