@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from repl.cluster.catalogue import chronology
 from repl.cluster.catalogue.entries import Catalogue, VolumeEntry
 from repl.messages.fates import Fate
 
@@ -22,19 +23,6 @@ def fate_of(catalogue: Catalogue, volume: VolumeEntry) -> Fate | None:
     volume_id = f"{volume.volume_id:016x}"
     fate = Fate(volume.name, volume_id, volume.is_deleted, former_names=volume.former_names)
     origin = catalogue.volumes.get(volume.origin)
-    if origin is not None and _replaces(volume, origin):
+    if origin is not None and chronology.replaces(volume, origin):
         return replace(fate, origin_id=f"{origin.volume_id:016x}", origin_name=origin.name)
     return fate if volume.is_deleted or volume.former_names else None
-
-
-def _replaces(volume: VolumeEntry, origin: VolumeEntry) -> bool:
-    """Return whether an undelete has cancelled the deletion of `origin`.
-
-    It has not if it copied a former replica of a volume that was still running.
-    """
-    if not origin.is_deleted:
-        return False
-    deleted_at_s = origin.deletion.at_s if origin.deletion else 0
-    # Two volumes never have one name at a time, so that case needs no clock.
-    first_name = volume.former_names[0].name if volume.former_names else volume.name
-    return first_name == origin.name or deleted_at_s <= volume.born_s

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
+from repl.cluster.catalogue import chronology
 from repl.cluster.catalogue.entries import (
     COUNTER_LEAP,
     Catalogue,
@@ -67,12 +68,14 @@ def next_horizon(view: ClusterView, now_s: int) -> Horizon | None:
 
 def admitted(catalogue: Catalogue, volume: VolumeEntry, now_s: int) -> VolumeEntry:
     """Return an entry as it is to be written. One that is new or a stray is born now."""
+    volume = chronology.with_deletion_in_sequence(catalogue, volume)
     if volume.id in catalogue.volumes:
         return volume
     if volume.id in catalogue.strays:
         # Its forgotten tombstone may still return, and must not undo this order.
         volume = replace(volume, counter=catalogue.horizon.counter * COUNTER_LEAP)
-    return replace(volume, born_s=max(now_s, catalogue.horizon.next_s))
+    earliest_s = max(catalogue.horizon.next_s, chronology.earliest_birth_s(catalogue, volume))
+    return replace(volume, born_s=max(now_s, earliest_s))
 
 
 def _is_stored_everywhere(view: ClusterView) -> bool:

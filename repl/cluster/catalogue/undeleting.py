@@ -9,7 +9,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from repl.cluster.catalogue import kept_copies, keys, orders, owners, placement, replica_count
+from repl.cluster.catalogue import (
+    chronology,
+    kept_copies,
+    keys,
+    orders,
+    owners,
+    placement,
+    replica_count,
+)
 from repl.cluster.catalogue.entries import (
     NodeState,
     PlacedReplica,
@@ -21,6 +29,7 @@ from repl.cluster.catalogue.kept_copies import Inventories, KeptCopy, Obstacle
 from repl.cluster.catalogue.placement import RandomId
 from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, file_suffix, spared_for
+from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 
 
@@ -47,8 +56,8 @@ class Choice:
     is_current: bool
 
 
-def _source_id(view: ClusterView, order: Undelete, kept: Sequence[Kept]) -> int:
-    """Return the id of the volume to bring back; 0 if none is known.
+def _source_ids(view: ClusterView, order: Undelete, kept: Sequence[Kept]) -> list[int]:
+    """Return the id of the volume to bring back, or of each that it may be.
 
     kept: the replicas in all wastebaskets.
     """
@@ -57,16 +66,39 @@ def _source_id(view: ClusterView, order: Undelete, kept: Sequence[Kept]) -> int:
     if order.entry_id:
         volume_ids = {replica.id: each.id for each in volumes for replica in each.named_replicas}
         volume_ids |= {each.id: each.entry_id for each in kept}
-        return volume_ids.get(order.entry_id, order.entry_id)
-    times = {each.entry_id: each.since_s for each in kept}
-    times |= {each.id: each.deletion.at_s for each in volumes if each.deletion}
-    # A volume is later than the one that it was undeleted from, whatever the clocks have said.
-    superseded = {each.origin for each in volumes if each.is_deleted}
-    return max(times, key=lambda each: (each not in superseded, times[each], each), default=0)
+        return [volume_ids.get(order.entry_id, order.entry_id)]
+    undone = {each.id for each in volumes if each.deletion and each.deletion.is_undo}
+    tombstones = [each for each in volumes if each.is_deleted and each.id not in undone]
+    deleted = {each.id for each in tombstones}
+    times_s = {each.entry_id: each.since_s for each in kept if each.entry_id not in undone}
+    if not deleted.isdisjoint(times_s):
+        # The former replicas of a running namesake do not hide a deleted volume.
+        running = {each.id for each in volumes if not each.is_deleted}
+        times_s = {key: at_s for key, at_s in times_s.items() if key not in running}
+    times_s |= {each.id: each.deletion.at_s for each in tombstones if each.deletion}
+    superseded = deleted - {each.id for each in chronology.without_superseded(tombstones)}
+    times_s = {key: at_s for key, at_s in times_s.items() if key not in superseded}
+    last_s = max(times_s.values(), default=0)
+    return sorted(key for key, at_s in times_s.items() if at_s == last_s)
+
+
+def _source_id(view: ClusterView, order: Undelete, named: Sequence[KeptCopy]) -> int:
+    """Return the id of the volume to bring back; 0 if none is known. Refuse to guess."""
+    ids = _source_ids(view, order, [each.kept for each in named])
+    # `_comparable` ranks a file without metadata among a volume's copies.
+    known = [each for each in ids if each in view.catalogue.volumes]
+    if len(known) < 2:
+        return max(known or ids, default=0)
+    lines = [f"it is not known which of {len(known)} volumes with that name was deleted last"]
+    for volume in (view.catalogue.volumes[each] for each in known):
+        size = units.format_size(volume.size_bytes)
+        lines.append(f"{volume.id:016x} had {size} on {' and '.join(volume.nodes)}")
+    advice = "   Or ".join(f"choose {each:016x}:  {_with_id(order, each)}" for each in known)
+    raise Refused(f"Cannot undelete {order.name}.", "\n".join(lines), advice, code="KEPT_AMBIGUOUS")
 
 
 def _is_made_by(view: ClusterView, order: Undelete, volume: VolumeEntry) -> bool:
-    """Return whether the same request has made this volume before."""
+    """Return whether the same request has made this volume before, of the same copy."""
     if not volume.origin:
         return False
     if (used := volume.provenance) is not None:
@@ -74,10 +106,34 @@ def _is_made_by(view: ClusterView, order: Undelete, volume: VolumeEntry) -> bool
             return False
         if order.entry_id == used.kept_id:
             return True
+    return _names_origin(view, order, volume) and not _may_find_newer(view, order, volume)
+
+
+def _names_origin(view: ClusterView, order: Undelete, volume: VolumeEntry) -> bool:
+    """Return whether a request means the volume from which this one was undeleted."""
     if order.entry_id:
         return order.entry_id == volume.origin
-    kept = [each for _node, each in view.kept()]
-    return _source_id(view, order, kept) in (0, volume.origin)
+    if ids := _source_ids(view, order, [each for _node, each in view.kept()]):
+        return ids == [volume.origin]
+    # The undelete has taken the last copy of a volume that still runs, or that has no entry.
+    return view.catalogue.volumes.get(volume.origin, volume).name == order.name
+
+
+def _may_find_newer(view: ClusterView, order: Undelete, volume: VolumeEntry) -> bool:
+    """Return whether the request may choose a newer copy than the one that became `volume`."""
+    origin = view.catalogue.volumes.get(volume.origin)
+    others = {
+        each.id
+        for node, each in view.kept()
+        if each.entry_id == volume.origin and order.node in ("", node)
+    }
+    if (used := volume.provenance) is not None:
+        others.discard(used.kept_id)
+        if not others.isdisjoint(used.spared):
+            return True
+    if origin is None:
+        return False
+    return not chronology.replaces(volume, origin) if origin.is_deleted else bool(others)
 
 
 def already_back(view: ClusterView, order: Undelete) -> VolumeEntry | None:
@@ -141,7 +197,7 @@ def choose(view: ClusterView, order: Undelete, inventories: Inventories) -> Choi
     if order.node:
         placement.require_node(view, order.node)
     named = kept_copies.with_name(view, inventories, order.name)
-    source_id = _source_id(view, order, [each.kept for each in named])
+    source_id = _source_id(view, order, named)
     volume = view.catalogue.volumes.get(source_id)
     copies = [each for each in _comparable(order, source_id, named) if not each.is_lost]
     if volume is not None and volume.name == order.name:
