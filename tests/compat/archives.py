@@ -39,9 +39,10 @@ def _decoded(text):
 
 
 def pack(nodes, archive, facts, more_paths):
-    """Stop the nodes, and archive their files and `more_paths` of the cluster's folder."""
+    """Stop the running nodes, and archive all files and `more_paths` of the cluster's folder."""
     for node in reversed(nodes.all):
-        assert node.stop() == 0
+        if node.process is not None:
+            assert node.stop() == 0
     facts = {"places": _places(nodes), **facts, "etcd": _etcd_keys(nodes)}
     (nodes.folder / "facts.json").write_text(json.dumps(facts, indent=1))
     folders = [f"{node.name}/{folder}" for node in nodes for folder in ("state", "backings")]

@@ -1,8 +1,8 @@
 """Make the fixtures in `stored/`: `python -m tests.compat.make_stored`, as root.
 
 Runs a pair of each release into each state, and keeps the files that `stored_files.py` lists. It
-also keeps the directories that `replctl cluster init` writes, and three whole clusters
-(`stored_cluster.py`, `stored_recovery.py`, `stored_features.py`).
+also keeps the directories that `replctl cluster init` writes, and four whole clusters
+(`stored_cluster.py`, `stored_recovery.py`, `stored_features.py`, `stored_rebuilds.py`).
 
 Run it only to add a state: existing fixtures are left alone, because they
 stand for data on users' disks.
@@ -17,7 +17,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from tests.compat import stored_cluster, stored_features, stored_recovery
+from tests.compat import stored_cluster, stored_features, stored_rebuilds, stored_recovery
 from tests.compat.stored_files import STORED, Stored, metadata_of, undo_file_of
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.libnbd import load
@@ -219,8 +219,9 @@ def main():
             stored_cluster.make(release)
     if not stored_recovery.archive_of(RELEASE_0_4).exists():
         stored_recovery.make(RELEASE_0_4)
-    if not stored_features.archive_of(RELEASE_0_5).exists():
-        stored_features.make(RELEASE_0_5)
+    for cluster in (stored_features, stored_rebuilds):
+        if not cluster.archive_of(RELEASE_0_5).exists():
+            cluster.make(RELEASE_0_5)
 
 
 if __name__ == "__main__":

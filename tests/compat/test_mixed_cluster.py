@@ -7,7 +7,7 @@ import pytest
 from tests.support.daemon import ROOT
 from tests.support.listing import cluster_of
 from tests.support.nodes import Nodes
-from tests.support.released import RELEASE_0_3, RELEASE_0_4, released_tree
+from tests.support.released import RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, released_tree
 from tests.support.tour import take_tour
 
 
@@ -19,7 +19,7 @@ def assert_listed_as_it_runs(nodes, asked):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", ["beta", "gamma"])
-@pytest.mark.parametrize("release", [RELEASE_0_3, RELEASE_0_4])
+@pytest.mark.parametrize("release", [RELEASE_0_3, RELEASE_0_4, RELEASE_0_5])
 def test_old_node_takes_part_in_everything(release, old):
     """Beta leaves, joins and takes over. Gamma joins, stays, dies, and returns upgraded."""
     with Nodes.make(3, tls=True, lease_s=2) as nodes:

@@ -1,4 +1,4 @@
-"""A node with the lane works beside one of release 0.4, which has none."""
+"""A node with the lane works beside one of release 0.4, which has none, and beside 0.5's lane."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.support.ledger_client import LedgerClient, judge_over_nbd
 from tests.support.listing import ctl, listed, wait_all_up, wait_healthy
 from tests.support.nodes import Nodes
 from tests.support.pair import Pair
-from tests.support.released import RELEASE_0_4, is_running, released_tree
+from tests.support.released import RELEASE_0_4, RELEASE_0_5, is_running, released_tree
 
 pytestmark = pytest.mark.slow
 
@@ -22,16 +22,19 @@ def ledger():
     return Ledger(SIZE_BYTES // 4096, seed=9, block_bytes=4096)
 
 
-def test_the_lane_carries_requests_in_both_roles_and_a_crash_loses_none(ledger):
+@pytest.mark.parametrize("release", [RELEASE_0_4, RELEASE_0_5])
+def test_the_lane_carries_requests_in_both_roles_and_a_crash_loses_none(ledger, release):
     with Pair.make((VolumeSpec("r0", SIZE_BYTES, (DIRECT,)),)) as pair:
         new, old = pair.nodes
-        old.root = released_tree(RELEASE_0_4)
+        old.root = released_tree(release)
         pair.start_in_sync(primary=new)
-        assert is_running(old, RELEASE_0_4)
+        assert is_running(old, release)
         for seed, (primary, secondary) in enumerate(((new, old), (old, new))):
             uri = primary.uri()
             with LedgerClient(ledger, uri, seed=seed, flush_every=20, fua_every=7) as client:
                 wait_carrying(new, requests=2000)
+                if release == RELEASE_0_5:
+                    wait_carrying(old)
                 primary.kill()
                 client.join()
             assert_no_error_reached(client)

@@ -12,6 +12,7 @@ from tests.support.released import (
     RELEASE_0_2,
     RELEASE_0_3,
     RELEASE_0_4,
+    RELEASE_0_5,
     is_running,
     released_tree,
 )
@@ -48,6 +49,7 @@ def write(node, ledger, seed, meanwhile=lambda: None):
         pytest.param(RELEASE_0_2, "alpha", 2, marks=slow),
         pytest.param(RELEASE_0_3, "beta", 2, marks=slow),
         pytest.param(RELEASE_0_4, "alpha", 2, marks=slow),
+        pytest.param(RELEASE_0_5, "beta", 2, marks=slow),
     ],
 )
 def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, release, old, failovers):
@@ -78,6 +80,7 @@ def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, release, 
         pytest.param(RELEASE_0_2, "alpha", marks=slow),
         pytest.param(RELEASE_0_3, "alpha", marks=slow),
         pytest.param(RELEASE_0_4, "beta", marks=slow),
+        pytest.param(RELEASE_0_5, "alpha", marks=slow),
     ],
 )
 def test_pair_upgrades_one_node_at_a_time(pair, ledger, release, first):

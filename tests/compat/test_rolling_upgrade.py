@@ -13,11 +13,11 @@ from tests.support.daemon import ROOT, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
 from tests.support.listing import cluster_of, ctl, judge_cluster, listed, wait_all_up, wait_healthy
-from tests.support.released import RELEASE_0_3, RELEASE_0_4, released_tree
+from tests.support.released import RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, released_tree
 
 #: Gamma is the holder of r0, without a replica. An NBD client follows the primary of db.
 VOLUMES = {"r0": "alpha,beta", "db": "beta,gamma"}
-VERSIONS = {RELEASE_0_3: "0.3.0", RELEASE_0_4: "0.4.0"}
+VERSIONS = {RELEASE_0_3: "0.3.0", RELEASE_0_4: "0.4.0", RELEASE_0_5: "0.5.0"}
 
 
 def install(node, tree):

@@ -42,7 +42,7 @@ GUARDS = (
     "e2e/disks/test_wrong_disk.py",
     "e2e/lane/test_lane_pair.py::test_a_reload_turns_the_lane_off_and_on",
     "compat/test_mixed_pair.py",
-    "compat/test_mixed_cluster.py::test_old_node_takes_part_in_everything[f8d58bd9-beta]",
+    "compat/test_mixed_cluster.py::test_old_node_takes_part_in_everything[e55bccae-beta]",
     "orders/test_orders.py::test_a_fix_that_is_taken_out_is_noticed",
     "e2e/cluster/test_safe_orders.py::test_a_repeated_create",
     "e2e/cluster/test_safe_orders.py::test_a_new_volume_gets_its_filesystem",
@@ -60,8 +60,8 @@ GUARDS = (
 )
 #: Left out of `GUARDS`, because the mixed cluster there runs the same release.
 NO_GUARDS = (
-    "compat/test_mixed_pair.py::test_mixed_pair_fails_over_and_resyncs_in_both_roles[f8d58bd9",
-    "compat/test_mixed_pair.py::test_pair_upgrades_one_node_at_a_time[f8d58bd9",
+    "compat/test_mixed_pair.py::test_mixed_pair_fails_over_and_resyncs_in_both_roles[e55bccae",
+    "compat/test_mixed_pair.py::test_pair_upgrades_one_node_at_a_time[e55bccae",
 )
 #: Their slow tests keep both cores busy, and beside other tests their commands time out.
 ALONE = (
