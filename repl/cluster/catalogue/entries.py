@@ -222,6 +222,8 @@ class VolumeEntry:
     #: The `--mkfs` and the `--from` with which it was created, or "".
     filesystem: str = ""
     source: str = ""
+    #: The id of the snapshot that `source` named then. "" if release 0.5 has made the copy.
+    source_id: str = ""
     move: Move | None = None
     retired: tuple[Retired, ...] = ()
     is_deleted: bool = False
@@ -390,12 +392,15 @@ def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
 
     Without `born_s`, a live volume would lie behind the horizon. Without `provenance`, a spared
     replica would expire. Without `owner`, Proxmox would no longer find a guest's disk.
+    Without `source_id`, a repeated copy would be refused.
     The later rename counts too, because a restored etcd must not take a name back.
     """
     best, born_s = newer(one, other), max(one.born_s, other.born_s)
     pvc_counter, pvc = max((one.pvc_counter, one.pvc), (other.pvc_counter, other.pvc))
     if best.provenance is None and (provenance := one.provenance or other.provenance):
         best = replace(best, provenance=provenance)
+    if not best.source_id and (source_id := one.source_id or other.source_id):
+        best = replace(best, source_id=source_id)
     renamed = max(one, other, key=lambda each: (each.renamed_s, each.name))
     if (best.renamed_s, best.name) != (renamed.renamed_s, renamed.name) and renamed.former_names:
         best = replace(best, name=renamed.name, former_names=renamed.former_names)

@@ -135,6 +135,7 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
     _require_filesystem(name, settings, creation)
     volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=creation)
     volume = replace(volume, filesystem=creation.filesystem, source=creation.source)
+    volume = replace(volume, source_id=creation.source_id)
     volume = with_pvc(volume, order.pvc)
     volume = owners.labelled(view.catalogue, volume, order.owner)
     if order.replicas == 3:
@@ -238,9 +239,16 @@ def _with_source(view: ClusterView, order: NewVolume, volume: VolumeEntry) -> li
 
 
 def _created_again(old: VolumeEntry, order: NewVolume, wanted: list[str]) -> VolumeEntry:
+    has_same_source = _has_same_source(old, order.creation)
+    if not has_same_source and old.source == order.creation.source:
+        why = f"it exists, and is not known to be a copy of the snapshot that is {old.source} now"
+        raise Refused(
+            f"Cannot create {old.name}.", why, "choose another name", code="VOLUME_EXISTS"
+        )
     is_same = (
         keys.edited(old.name, old.settings, order.changes) == old.settings
-        and (old.size_bytes, old.source) == (order.size_bytes, order.creation.source)
+        and has_same_source
+        and old.size_bytes == order.size_bytes
         and order.creation.filesystem in ("", old.filesystem)
         and order.owner in ("", old.owner)
         and keys.replicas_in(old.name, order.changes, order.default_replicas)
@@ -254,6 +262,13 @@ def _created_again(old: VolumeEntry, order: NewVolume, wanted: list[str]) -> Vol
         raise Refused(f"Cannot create {old.name}.", why, "replctl list", code="VOLUME_EXISTS")
     began_s = order.creation.began_s
     return replace(old, creation=old.creation and replace(old.creation, began_s=began_s))
+
+
+def _has_same_source(old: VolumeEntry, creation: Creation) -> bool:
+    """Return whether a volume was made of this very snapshot, or like this without any."""
+    if not creation.source_id:
+        return old.source == creation.source
+    return creation.source_id in (old.source_id, old.creation and old.creation.source_id)
 
 
 def _replica(

@@ -5,11 +5,12 @@ from dataclasses import replace
 import pytest
 
 from repl.cluster.catalogue import fates, forgetting, orders, undeleting
-from repl.cluster.catalogue.entries import Catalogue, Deletion, Provenance, VolumeEntry
+from repl.cluster.catalogue.entries import Catalogue, Creation, Deletion, Provenance, VolumeEntry
 from repl.cluster.catalogue.undeleting import Undelete
 from repl.cluster.catalogue.wastebasket import DiscardCause, Worth
 from repl.messages.errors import ReplError
 from repl.messages.fates import FormerName
+from tests.cluster.catalogue import three
 from tests.cluster.catalogue.test_kept_copies import REPLICAS, cluster, copy
 
 PLAIN = Undelete("db", "db")
@@ -126,3 +127,41 @@ def test_a_copy_that_had_the_name_for_a_while_does_not_inherit_the_backups():
 def test_an_undelete_by_a_slow_clock_inherits_the_backups():
     catalogue = written((10, REAL), (100, deleted(REAL, 100)), (50, U))
     assert fates.fate_of(catalogue, catalogue.volumes[U.id]).origin_id == f"{REAL.volume_id:016x}"
+
+
+def clone(nodes, source, snapshot_id):
+    creation = Creation(source=source, source_id=snapshot_id)
+    order = orders.NewVolume("test", three.GIB, creation, source_nodes=["a"])
+    return orders.create(nodes.view, order, "a", nodes.random_id)
+
+
+def with_clone(**fields):
+    """Return a cluster with a copy of the snapshot 1 that was named db@nightly, and that copy."""
+    nodes = three.Cluster()
+    volume = replace(clone(nodes, "db@nightly", "1"), **fields)
+    nodes.catalogue = nodes.catalogue.merged([volume])
+    return nodes, volume
+
+
+@pytest.mark.parametrize("state", [{}, {"creation": None}], ids=["copying", "finished"])
+def test_a_clone_of_a_later_snapshot_with_the_same_name_repeats_no_other(state):
+    nodes, _volume = with_clone(**state)
+    assert refusal_of(clone, nodes, "db@nightly", "2").code == "VOLUME_EXISTS"
+
+
+@pytest.mark.parametrize("source", ["db@nightly", "renamed@nightly"])
+def test_a_repeated_clone_finds_its_volume(source):
+    nodes, volume = with_clone(creation=None)
+    assert clone(nodes, source, "1") == volume
+
+
+def test_a_clone_knows_its_snapshot_after_a_write_by_an_older_release():
+    nodes, volume = with_clone()
+    rewritten = replace(volume, creation=None, source_id="", counter=volume.counter + 1)
+    nodes.catalogue = nodes.catalogue.merged([rewritten])
+    assert clone(nodes, "db@nightly", "1").id == volume.id
+
+
+def test_a_finished_clone_of_an_older_release_passes_for_no_snapshot():
+    nodes, _volume = with_clone(creation=None, source_id="")
+    assert refusal_of(clone, nodes, "db@nightly", "1").code == "VOLUME_EXISTS"
