@@ -151,6 +151,8 @@ PROOFS = {
         "disk/replica/test_digests.py::test_stored_digests_outlive_a_power_loss",
     ),
     "repl/disk/delta/delta.py::Delta.create": _CUTS,
+    "repl/disk/replica/snapshots/patience.py::PatientFolder.sync": _CUTS,
+    "repl/disk/replica/snapshots/patience.py::_PatientFile.sync": _CUTS,
     "repl/disk/delta/delta.py::Delta.open": (
         f"{_DELTA}test_what_a_killed_process_appended_is_durable_before_it_is_believed"
     ),

@@ -7,11 +7,12 @@ dropped the pages that it could not write, so a later success would prove nothin
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import resource
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
 #: How long a call that a client may be waiting for is repeated.
@@ -31,6 +32,15 @@ _Result = TypeVar("_Result")
 
 class SyncFailed(OSError):
     """What the file or folder holds is unknown. It must not be used any more."""
+
+
+@contextlib.contextmanager
+def final_failure() -> Iterator[None]:
+    """Enclose a sync. Its error becomes SyncFailed, which is neither a shortage nor repeated."""
+    try:
+        yield
+    except OSError as error:
+        raise SyncFailed(error.errno, error.strerror) from error
 
 
 def lacks_resources(error: BaseException | None) -> bool:

@@ -114,7 +114,7 @@ class Cuts:
         if not keeper.bytes_max:
             return refused("SNAPSHOT_FAILED", volume.reason("snapshots-off"))
         if keeper.is_stuck:
-            return refused("SNAPSHOT_FAILED", volume.reason("area-stuck"))
+            return refused("SNAPSHOT_FAILED", keeper.why_stuck)
         if volume.full:
             return refused("SNAPSHOT_FAILED", volume.reason("full", reason=volume.full))
         if self._state.is_rolling_back and kind not in (ROLLBACK, RESTORED, ANCHOR):

@@ -398,7 +398,7 @@ class Exchange:
         self._copies.prune(held, index.doubted)
         if held <= set(index.doubted) and not self._fetch.is_running:
             self._doubts_all = False
-        if not keeper.has_area or keeper.is_running(jobs.Edit):
+        if not (keeper.has_area and keeper.may_edit):
             return
         deleted, unnamed = {*self._deleted, *self.theirs.deleted}, {self._state.image_id}
         is_fetched = self.is_current and (keeper.is_fetching or self.theirs.is_fetching)
@@ -574,6 +574,8 @@ class Exchange:
             none, trusted = frozenset[int](), frozenset({snapshot.id})
             keeper.submit(jobs.Edit(none, none, keeper.index.deleted, (), trusted), edited.set)
             yield edited
+            if edited.value.error:
+                self._wait()
         elif difference() and snapshot.id in theirs.doubted:
             self.on_damage(snapshot.id, peer.reason("copies-differ").why, replaces=False)
             self._copies[snapshot.id] = self._copies[snapshot.id].after_dispute()

@@ -55,6 +55,11 @@ class Keeper:
         self.last_loss: Reason | None = None
         #: The number of such losses.
         self.losses = 0
+        #: The error of a shortage in the process or the machine, while a job waits for its end.
+        self.shortage = ""
+        #: Why the last `Edit` was declined, or "", and when to try the next.
+        self._edit_error = ""
+        self._edit_due_s = volume.now
         self._area_id = volume.record.snapshots_id
         self._number = 0
         #: The jobs that have not ended, by number.
@@ -118,6 +123,18 @@ class Keeper:
         return self._silent_s >= STUCK_S
 
     @property
+    def why_stuck(self) -> Reason:
+        """The reason why the area takes no change."""
+        if error := self.shortage or self._edit_error:
+            return self._volume.reason("area-short", error=error)
+        return self._volume.reason("area-stuck")
+
+    @property
+    def may_edit(self) -> bool:
+        """Whether no `Edit` runs, and none was declined a moment ago."""
+        return self._volume.now >= self._edit_due_s and not self.is_running(jobs.Edit)
+
+    @property
     def limit_bytes(self) -> int:
         """The space that the area can have: the limit, or less on a filesystem that is fuller."""
         if not self._area_id:
@@ -158,6 +175,9 @@ class Keeper:
             result = SnapshotResult(error=result.error or "the snapshots had to be deleted")
         elif result.holdings is not None:
             self._take(result.holdings, result.given_up)
+            if isinstance(job.work, jobs.Edit):
+                self._edit_error = result.error
+                self._edit_due_s = self._volume.now + (TIDY_INTERVAL_S if result.error else 0.0)
             if isinstance(job.work, jobs.Save):
                 assert not result.error, "save-first rule: a failed save lets writes pass"
                 self._gate.on_saved()
@@ -165,6 +185,12 @@ class Keeper:
             self.give_up(quoted(result.error))
         if then is not None:
             then(result)
+
+    def set_shortage(self, error: str) -> None:
+        """Take the error for whose end a job waits, or ""."""
+        if error and not self.shortage:
+            self._volume.emit("SNAPSHOTS_WAITING", error=error)
+        self.shortage = error
 
     def on_job_moved(self, number: int, result: SnapshotResult) -> None:
         self._silent_s = self._waited_s = 0.0
@@ -218,7 +244,7 @@ class Keeper:
             then(reason("backing-untrusted").why)
             return
         if not self.bytes_max or self.is_stuck:
-            then(self._volume.reason("area-stuck" if self.is_stuck else "snapshots-off").why)
+            then((self.why_stuck if self.is_stuck else self._volume.reason("snapshots-off")).why)
             return
         self._gate.close()
         self._volume.coverage.track_outgoing(True)
@@ -287,6 +313,7 @@ class Keeper:
             volume.emit("RESYNC_IMAGE_LOST", why=cause.why)
         self._gate.close()
         self._area_id, self.holdings, self.is_loading = 0, Holdings(), False
+        self.shortage = self._edit_error = ""
         self._state.image_id, volume.outbox.changed = 0, True
         self._update_record()
         self._procedure.abort()
@@ -351,11 +378,15 @@ class Keeper:
         passed_s, self._ticked_s = min(volume.now - self._ticked_s, PAUSE_S), volume.now
         if any(not isinstance(job.work, jobs.Read) for job, _then in self._jobs.values()):
             self._silent_s += passed_s
-            is_awaited = self._gate.is_closed or self._gate.is_saving
+            # A cut holds requests back before they reach the gate. A load does not.
+            is_held = self._gate.is_wanted if self.is_loading else self._gate.is_closed
+            is_awaited = is_held or self._gate.is_saving
             # A disk that the volume shares is a matter of its fitness, and may recover.
             self._waited_s += passed_s if is_awaited else 0.0
             self._waited_s = 0.0 if volume.health.is_disk_lagging else self._waited_s
-        if self._waited_s >= HANG_S:
+        if self.shortage and (self._waited_s >= HANG_S or not self.bytes_max):
+            self.give_up(reason("area-short-too-long", error=self.shortage))
+        elif self._waited_s >= HANG_S:
             self.give_up(reason("area-hangs", waited_s=HANG_S))
         if self._area_id and not self.is_busy and volume.now - self._tidied_s >= TIDY_INTERVAL_S:
             self._tidied_s = volume.now

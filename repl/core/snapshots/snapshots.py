@@ -109,6 +109,10 @@ class Snapshots(Feature):
             self.on_damage(*damage)
         self.is_due = True
 
+    def set_shortage(self, error: str) -> None:
+        """Report the error of a shortage for whose end a job waits, or ""."""
+        self.keeper.set_shortage(error)
+
     def set_in_use(self, ids: Iterable[int]) -> None:
         """Report the snapshots that NBD clients have open. They cannot be deleted."""
         self.exchange.in_use, self.is_due = tuple(sorted(set(ids))), True
@@ -310,7 +314,7 @@ class Snapshots(Feature):
         if (holders or (keeper.has_area and not is_stored)) and volume.now < until_s:
             return False
         if volume.node in holders:
-            verdict = refused("SNAPSHOT_FAILED", volume.reason("area-stuck"))
+            verdict = refused("SNAPSHOT_FAILED", keeper.why_stuck)
         elif holders or (exchange.peer is not None and not exchange.is_current):
             # Without an area, a restart forgets the deletion before the peer has heard of it.
             verdict = (

@@ -17,9 +17,10 @@ from typing import Final
 
 from crc32c import crc32c
 
+from nbdserver.linux.shortage import SyncFailed
 from nbdserver.linux.transfers import Buffer
 from repl.disk.delta import format as formats
-from repl.disk.delta.files import File, SyncFailed, sync_or_fail
+from repl.disk.delta.files import File, sync_or_fail
 from repl.disk.delta.format import (
     ABSENT,
     BATCH_BLOCKS_MAX,
@@ -108,7 +109,7 @@ class Delta:
         read_backing: for a delta whose base is the backing, returns one of the backing's blocks.
         """
         # A killed process may have left writes in the page cache, also ones that have failed.
-        file.sync()
+        sync_or_fail(file)
         file.forget_cached(0)
         delta = cls.observe(file, salt, size_bytes)
         delta._recover(length_min, read_backing)
@@ -458,7 +459,7 @@ class Delta:
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
-        self._file.sync()
+        sync_or_fail(self._file)
 
     def _header_at(self, start: int) -> bytes:
         """Return the sectors of the header at `start`, or one sector if none begins there."""

@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Sequence
 from typing import Protocol
 
+from nbdserver.linux.shortage import SyncFailed, final_failure
 from nbdserver.linux.transfers import Buffer
 from repl.system.files import opened_folder
 
@@ -52,11 +53,8 @@ class Folder(Protocol):
     def remove(self, name: str) -> None:
         """Remove a name, if it exists."""
 
-    def sync(self) -> None: ...
-
-
-class SyncFailed(OSError):
-    """What the file or folder holds is unknown. It must not be used any more."""
+    def sync(self) -> None:
+        """Raise a shortage only if the sync has not begun."""
 
 
 def sync_or_fail(target: File | Folder) -> None:
@@ -135,8 +133,10 @@ def _close(fd: int) -> None:
         with contextlib.suppress(OSError):
             os.close(fd)
 
-    with contextlib.suppress(RuntimeError):  # the interpreter is ending
+    try:
         threading.Thread(target=close, name="close", daemon=True).start()
+    except RuntimeError:  # no thread can be started, which must not cost a descriptor too
+        close()
 
 
 class DiskFolder:
@@ -163,5 +163,5 @@ class DiskFolder:
             os.unlink(os.path.join(self.path, name))
 
     def sync(self) -> None:
-        with opened_folder(self.path) as fd:
+        with opened_folder(self.path) as fd, final_failure():
             os.fsync(fd)

@@ -10,6 +10,7 @@ import errno
 import os
 from shlex import quote
 
+from nbdserver.linux.shortage import lacks_resources
 from repl.config.backing_checks import PathProblem
 from repl.config.backing_content import Objection
 from repl.disk.replica.stamp import BackingKind
@@ -44,6 +45,8 @@ def open_failure(path: str, name: str, error: OSError) -> ReplError:
     """Build the error for an OSError from opening or creating one of the volume's files."""
     if error.errno == errno.EBUSY:
         return in_use(path, name)
+    if lacks_resources(error):
+        return shortage(name, error)
     what = f"Volume {name} cannot be opened: {path}: {error.strerror or error}."
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
         return PermissionRefused(
@@ -58,6 +61,37 @@ def open_failure(path: str, name: str, error: OSError) -> ReplError:
         "The system refused to open or make it.",
         f"Look at:  ls -ld {_with_folder(path)}",
         code="BACKING_UNREADABLE",
+    )
+
+
+def shortage(name: str, error: OSError, *, is_for_snapshots: bool = False) -> Refused:
+    """Build the error for a volume that waits for descriptors, memory or a permission."""
+    path = str(error.filename or "")
+    if error.errno == errno.EMFILE:
+        lack = "open files"
+        advice = "Raise LimitNOFILE:  systemctl edit repld && systemctl restart repld"
+    elif error.errno == errno.ENFILE:
+        lack = "open files"
+        advice = "The machine has too many open files. Look at:  sysctl fs.file-nr"
+    elif lacks_resources(error):
+        lack = "memory or threads"
+        advice = "Free some, and the volume opens by itself. Look at:  systemctl status repld"
+    else:
+        lack = "a permission"
+        advice = f"Allow it, and the volume opens by itself. Look at:  ls -ld {_with_folder(path)}"
+    if is_for_snapshots:
+        without = change_setting(name, "snapshot_size", "0", on="this node")
+        advice += (
+            "   To serve without the snapshots, which deletes them for good on each node that "
+            f"gets this setting:  {without}"
+        )
+    cause = f"{path}: {error.strerror}" if path else str(error.strerror)
+    return Refused(
+        f"Volume {name} waits, because repld lacks {lack}"
+        + (" for its snapshots." if is_for_snapshots else "."),
+        _sentence(cause),
+        advice,
+        code="RESOURCE_SHORTAGE",
     )
 
 

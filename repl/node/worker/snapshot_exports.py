@@ -16,6 +16,7 @@ from typing import Any, Final
 from nbdserver.connection import Connection
 from nbdserver.disk.queue import DiskQueue
 from nbdserver.files.allocation import EXTENTS_MAX, HOLE
+from nbdserver.linux.shortage import is_shortage
 from nbdserver.protocol import NBD_CMD_FLAG_REQ_ONE, NBD_CMD_READ, NBD_EIO
 from nbdserver.requests import Extents, Request, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
@@ -162,7 +163,7 @@ class SnapshotExport:
         if isinstance(error, OSError):
             text = str(error.strerror or error)
             connection.reply(request, NBD_EIO, text=text)
-            if not isinstance(error, reading.Gone | Contradicted):
+            if not (isinstance(error, reading.Gone | Contradicted) or is_shortage(error)):
                 engine = self._exports.engine
                 engine.run_turn(partial(engine.volume.snapshots.on_damage, self.snapshot.id, text))
         elif error is not None:

@@ -21,6 +21,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, Any, cast
 
 from nbdserver.connection import Connection
+from nbdserver.linux.shortage import is_shortage
 from repl.api import standby
 from repl.api.placeholders import closed_volume
 from repl.api.schema import IoLimitsStatus, SpaceStatus, UndoStatus, VolumeStatus
@@ -34,10 +35,12 @@ from repl.core.model.timeouts import Timeouts
 from repl.core.model.undo import Room
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
+from repl.disk.replica import access
 from repl.disk.replica.backing import is_in_use
-from repl.disk.replica.errors import open_failure
+from repl.disk.replica.errors import open_failure, shortage
 from repl.disk.replica.open import ReplicaFiles, adopt_replica, open_replica
 from repl.disk.replica.rot_listing import list_damage
+from repl.disk.replica.snapshots.place import snapshot_dir_of
 from repl.disk.replica.space import space_of
 from repl.disk.replica.spare_room import SpareRoom
 from repl.disk.replica.stamp import BackingKind
@@ -65,6 +68,8 @@ if TYPE_CHECKING:
 
 #: How long a clean stop waits for the handover before it proceeds without one.
 HANDOVER_TIMEOUT_S = 6.0
+#: The time between two attempts to open a volume during a shortage.
+SHORTAGE_RETRY_S = 2.0
 #: The peer hears of the room in the undo area in steps of this size.
 ROOM_STEP_BYTES = 1 << 20
 #: The free space that the wastebasket leaves for making the files of a replica.
@@ -102,6 +107,9 @@ class ServedVolume:
         #: Set once a volume with `export = "any"` has been opened. It then has all clients.
         self.forwarding: Forwarding | None = None
         self._problem: ReplError | None = None
+        #: When the volume last failed to open, and the last shortage that the core was told of.
+        self._tried_s = 0.0
+        self._shortage = ""
         #: A description of the operator who disconnected the volume from its peer. Empty while the
         #: volume may connect.
         self.cut_by = settings.volume.cut_by or ""
@@ -123,6 +131,7 @@ class ServedVolume:
         try:
             files = self._files_by(open_replica)
         except ReplError as problem:
+            self._tried_s = time.monotonic()
             before, self._problem = self._problem, problem
             if before is None or before.code != problem.code:
                 text = f"{problem.what.rstrip('.')}: {problem.why}"
@@ -142,12 +151,30 @@ class ServedVolume:
         opener = partial(opener, placement=placement)
         files = opener(state_dir, self.name, volume.size_bytes, volume.backing, peers, random_id)
         files.backing.spare = spare
-        try:
-            list_damage(files, self.name, int(time.time()))
-        except OSError as error:
-            files.close()
-            raise open_failure(str(error.filename or state_dir), self.name, error) from error
+        with contextlib.ExitStack() as undo:
+            undo.callback(files.close)
+            self._require_access(files)
+            try:
+                list_damage(files, self.name, int(time.time()))
+            except OSError as error:
+                raise open_failure(str(error.filename or state_dir), self.name, error) from error
+            undo.pop_all()
         return files
+
+    def _require_access(self, files: ReplicaFiles) -> None:
+        """Raise Refused (RESOURCE_SHORTAGE) unless the files beside the replica can be used."""
+        volume, record, state_dir = self.settings.volume, files.record, self.settings.state_dir
+        try:
+            access.require_state(state_dir, self.name, record.node_id, keeps_digests=volume.digests)
+        except OSError as error:
+            raise shortage(self.name, error) from error
+        if not record.snapshots_id or volume.snapshot_bytes_max == 0:
+            return
+        try:
+            folder = snapshot_dir_of(volume.snapshot_dir, state_dir)
+            access.require_area(folder, record.snapshots_id)
+        except OSError as error:
+            raise shortage(self.name, error, is_for_snapshots=True) from error
 
     def _serve(self, files: ReplicaFiles, *, discarded_id: int = 0) -> None:
         self._problem = None
@@ -516,23 +543,38 @@ class ServedVolume:
     # Events and status.
 
     def poll(self) -> None:
-        """Do the periodic work: retry a busy backing, update the error watch, report clients.
+        """Do the periodic work: retry a failed open, update the error watch, report clients.
 
         Client changes are emitted as summary events.
         """
-        was_in_use = self._problem is not None and self._problem.code == "BACKING_IN_USE"
-        retry = was_in_use and not self._stopping
-        # The likely user is a killed worker, which holds the backing until its last write ends.
-        # Check with `is_in_use` first: if the backing stays busy, each `open` would read all the
-        # metadata again.
-        if retry and not is_in_use(self.settings.volume.backing, self.name):
+        if self._may_open_now():
             self.open()
         if self._engine is not None:
             self._writeback_guard.check(self._engine.volume)
             self._poll_undo(self._engine)
             self._limit_snapshots(self._engine.volume)
+            self._poll_shortage(self._engine)
         self._links.poll()
         self._tally.report(self.client_names(), time.monotonic())
+
+    def _may_open_now(self) -> bool:
+        """Return whether the volume is closed for a reason that may have passed."""
+        problem = self._problem
+        if problem is None or self._stopping:
+            return False
+        if problem.code == "BACKING_IN_USE":
+            # The likely user is a killed worker, which holds the backing until its last write
+            # ends. If the backing stays busy, each `open` would read all the metadata again.
+            return not is_in_use(self.settings.volume.backing, self.name)
+        is_due = time.monotonic() - self._tried_s >= SHORTAGE_RETRY_S
+        return is_due and is_shortage(problem.__cause__)
+
+    def _poll_shortage(self, engine: DataPath) -> None:
+        """Tell the core what the snapshots' jobs wait for."""
+        error = engine.snapshot_jobs.shortage
+        if error != self._shortage:
+            self._shortage = error
+            engine.run_turn(partial(engine.volume.snapshots.set_shortage, error))
 
     def _poll_undo(self, engine: DataPath) -> None:
         """Emit the undo area's events, and tell the core how much room it has."""

@@ -8,9 +8,10 @@ from functools import partial
 
 import pytest
 
+from nbdserver.linux.shortage import SyncFailed
 from repl.disk.delta import delta as deltas
 from repl.disk.delta.delta import Delta
-from repl.disk.delta.files import DiskFolder, SyncFailed
+from repl.disk.delta.files import DiskFolder
 from repl.disk.delta.format import (
     ABSENT,
     BATCH_BLOCKS_MAX,

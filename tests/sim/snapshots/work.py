@@ -72,7 +72,7 @@ class SnapshotWork:
         self.port, self.finishing = ClientPort(node), None
         threads = (_Thread(node, self), _Thread(node, self))
         parts = self.place, Backing(node), node.work.disk, threads, self.request, _at_once
-        self.jobs = SnapshotJobs(self, *parts, self.expected)
+        self.jobs = SnapshotJobs(self, *parts, self.expected, pause=lambda _pause_s: None)
         node.core.snapshots.configure(self.bytes_max)
 
     def expected(self, cover):

@@ -15,6 +15,7 @@ import os
 from collections.abc import Callable
 
 from nbdserver.linux import fallocate
+from nbdserver.linux.shortage import SyncFailed, final_failure
 from repl.disk.replica.errors import in_use, open_failure
 from repl.system.files import opened_folder
 
@@ -76,9 +77,9 @@ class DiskMetadataFile:
             raise OSError(errno.EIO, f"an earlier sync of {self.path} failed")
         try:
             os.fdatasync(self._fd)
-        except OSError:
+        except OSError as error:
             self._sync_failed = True
-            raise
+            raise SyncFailed(error.errno, error.strerror) from error
 
     def close(self) -> None:
         """Close the descriptor and release the lock."""
@@ -146,7 +147,8 @@ def open_locked(path: str, name: str) -> DiskMetadataFile | None:
             _lock(fd, path, name)
             if not _is_named(fd, path):
                 continue  # It was renamed between open and lock.
-            os.fdatasync(fd)
+            with final_failure():
+                os.fdatasync(fd)
             # Sync the name too: the process that created it may have been killed before doing so.
             sync_dir(os.path.dirname(path))
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -213,8 +215,8 @@ def make_volumes_dir(state_dir: str) -> None:
 
 
 def sync_dir(folder: str) -> None:
-    """Make a directory's entries durable. Raises OSError."""
-    with opened_folder(folder or ".") as fd:
+    """Make a directory's entries durable. Raises SyncFailed, or OSError if it cannot be opened."""
+    with opened_folder(folder or ".") as fd, final_failure():
         os.fsync(fd)
 
 

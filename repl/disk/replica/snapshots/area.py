@@ -5,6 +5,10 @@ So each job takes effect at the one moment at which the snapshot index is rename
 
 One thread calls the methods, which block. Any thread may use `view`. After an OSError other than
 `Declined`, what the files hold is unknown, and the caller must give the area up.
+
+A shortage of descriptors, memory or a permission is no such error. A save waits for its end. The
+other jobs are declined or postponed, so that no save waits behind them. After a shortage, the
+caller repeats `load`.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
+from nbdserver.linux.shortage import SyncFailed, is_shortage
 from nbdserver.linux.transfers import Buffer
 from repl.core.model import record
 from repl.core.model import snapshot_jobs as jobs
@@ -25,11 +30,12 @@ from repl.core.model.snapshot_index import IMAGE, Bookmark, Snapshot, SnapshotIn
 from repl.core.model.snapshot_jobs import Holdings
 from repl.disk.delta import chain
 from repl.disk.delta.delta import Delta, Piece, Saved, bytes_for, spoiled
-from repl.disk.delta.files import Folder, SyncFailed
+from repl.disk.delta.files import Folder
 from repl.disk.delta.format import BLOCK_BYTES, Damaged
 from repl.disk.replica.backing import BAD_SECTOR, is_no_space
 from repl.disk.replica.snapshots import records, transfer
 from repl.disk.replica.snapshots.checking import Checker, blocks_of
+from repl.disk.replica.snapshots.patience import Patience, PatientFolder, describe
 from repl.disk.replica.snapshots.place import AreaDirectory
 
 #: A step of saving a range that is to be zeroed moves about this much.
@@ -87,12 +93,13 @@ class _Fetch:
 class Area:
     """The open area with this id. Use `load`, or `cut` on a new one."""
 
-    def __init__(self, place: AreaDirectory, area_id: int, backing: Image) -> None:
+    def __init__(
+        self, place: AreaDirectory, area_id: int, backing: Image, patience: Patience | None = None
+    ) -> None:
         self.id = area_id
         self.backing = backing
         self.view = AreaView(SnapshotIndex(), {})
-        #: Set once the core has given the area up. The backing then changes unsaved.
-        self.is_void = False
+        self.patience = patience or Patience()
         #: The limit, and the snapshot that is exempt from it, as of the present job.
         self.bytes_max = self.pinned_id = 0
         self._place = place
@@ -116,6 +123,15 @@ class Area:
         self._free_bytes = 0
 
     @property
+    def is_void(self) -> bool:
+        """Whether the area was given up. The backing then changes unsaved."""
+        return self.patience.is_over
+
+    @is_void.setter
+    def is_void(self, is_void: bool) -> None:
+        self.patience.is_over = is_void
+
+    @property
     def folder(self) -> Folder:
         assert self._folder is not None
         return self._folder
@@ -128,10 +144,20 @@ class Area:
         Without `looks`, the free space is that which the last save has reckoned with.
         """
         if looks:
-            self._free_bytes = self._place.free_bytes()
+            self._look(0)
         length = 0 if self._live is None else self._live.length
         free_bytes = max(0, self._free_bytes)
         return Holdings(self.view.index, self._used_bytes, free_bytes, length, self._has_work)
+
+    def _look(self, needed_bytes: int) -> None:
+        """Measure the free space. In a shortage, the last measure stands if it shows enough."""
+        try:
+            self._free_bytes = self._place.free_bytes()
+        except OSError as error:
+            if not is_shortage(error):
+                raise
+            if needed_bytes > max(0, self._free_bytes):
+                self._free_bytes = self.patience.insist(self._place.free_bytes)
 
     def take_given_up(self) -> tuple[tuple[Snapshot, str], ...]:
         """Return each snapshot that was given up since the last call, with its damage or ""."""
@@ -152,7 +178,7 @@ class Area:
 
     def load(self, job: jobs.Load) -> None:
         """Open the files. A damaged delta costs the snapshots that depend on it."""
-        folder = self._folder = self._place.find(self.id)
+        folder = self._folder = PatientFolder(self._place.find(self.id), self.patience)
         folder.sync()  # a killed process may have left a new snapshot index only in the cache
         index = records.read_index(folder, self.id)
         if index.serial < job.serial:
@@ -178,6 +204,7 @@ class Area:
                 deltas[link.number] = Delta.open(file, salt, link.size_bytes, length, read_backing)
             except (Damaged, FileNotFoundError) as error:
                 lost |= dict.fromkeys(index.readers_of(link.number), str(error.strerror))
+        self._free_bytes = self._place.free_bytes()
         self._last_number = max((link.number for link in stored.links), default=0)
         self._given_up += [(each, lost[each.id]) for each in index.snapshots if each.id in lost]
         kept = index.without(lost)
@@ -200,7 +227,7 @@ class Area:
     def _store(self, index: SnapshotIndex, added: Mapping[int, Delta] | None = None) -> None:
         """Make a snapshot index durable and current, and remove the files that it does not name.
 
-        After an error that `_is_full`, the old snapshot index is still both.
+        After an error that `_is_passing`, the old snapshot index is still both.
         """
         deltas = {**self.view.deltas, **(added or {})}
         links = tuple(replace(link, length=deltas[link.number].length) for link in index.links)
@@ -216,11 +243,11 @@ class Area:
     def _store_in_any_case(
         self, index: SnapshotIndex, added: Mapping[int, Delta] | None = None
     ) -> None:
-        """Like `_store`. If not even the snapshot index finds space, make room for it."""
+        """Like `_store`, but wait in a shortage, and make room if the snapshot index has none."""
         deltas = {**self.view.deltas, **(added or {})}
         while True:
             try:
-                self._store(index, deltas)
+                self.patience.insist(self._store, index, deltas)
             except OSError as error:
                 dropped = sorted(deltas.keys() - {link.number for link in index.links})
                 if not (_is_full(error) and (self._fetch or dropped or index.snapshots)):
@@ -232,7 +259,7 @@ class Area:
             elif dropped:
                 # After a crash, a missing file costs its snapshots. One that is cut short may not.
                 for number in dropped:
-                    self.folder.remove(records.delta_name(number))
+                    self.patience.insist(self.folder.remove, records.delta_name(number))
                 self.folder.sync()
                 for number in dropped:
                     deltas.pop(number).discard()
@@ -242,15 +269,15 @@ class Area:
                 self._given_up.append((oldest, ""))
 
     @contextlib.contextmanager
-    def _declining_without_room(self) -> Iterator[None]:
-        """Turn a lack of space into Declined, and remove the files that were made in vain."""
+    def _declining(self) -> Iterator[None]:
+        """Turn a lack of space or a shortage into Declined, and remove the files made in vain."""
         try:
             yield
         except OSError as error:
-            if not _is_full(error):
+            if not _is_passing(error):
                 raise
             self._sweep()
-            raise Declined(error.errno, _NO_ROOM) from error
+            raise Declined(error.errno, _NO_ROOM if _is_full(error) else describe(error)) from error
 
     def _show(self, index: SnapshotIndex, deltas: Mapping[int, Delta]) -> None:
         self.view = AreaView(index, {link.number: deltas[link.number] for link in index.links})
@@ -276,12 +303,10 @@ class Area:
         numbers = [*self.view.deltas, *([self._fetch.number] if self._fetch else [])]
         kept = {records.INDEX_NAME, *map(records.delta_name, numbers)}
         kept |= {records.changes_name(each.snapshot.id) for each in index.bookmarks}
-        for name in sorted(set(self.folder.names()) - kept):
-            try:
-                self.folder.remove(name)
-            except OSError as error:
-                if not _is_full(error):  # on btrfs or ZFS, a removal needs space too
-                    raise
+        with _postponed():
+            for name in sorted(set(self.folder.names()) - kept):
+                with _postponed():  # on btrfs or ZFS, a removal needs space too
+                    self.folder.remove(name)
 
     def _new_delta(self, size_bytes: int) -> tuple[int, Delta]:
         # Numbers only grow, so a file from before cannot pass for the new one.
@@ -292,17 +317,23 @@ class Area:
     # Jobs.
 
     def cut(self, job: jobs.Cut) -> None:
-        """Add a snapshot that equals the backing. Raises Declined without room."""
+        """Add a snapshot of the backing. Raises Declined without space or in a shortage."""
         if self._folder is None:
-            self._folder = self._place.create(self.id)
-            self._store(self.view.index)
+            folder = self.patience.briefly(self._place.create, self.id)
+            self._folder = PatientFolder(folder, self.patience)
+            self.patience.briefly(self._store, self.view.index)
+        self.patience.briefly(self._add, job)
+
+    def _add(self, job: jobs.Cut) -> None:
         index, snapshot = self.view.index, job.snapshot
-        if self._place.free_bytes() <= 0:
+        with self._declining():
+            self._free_bytes = self._place.free_bytes()
+        if self._free_bytes <= 0:
             raise Declined(errno.ENOSPC, _NO_ROOM)
         if index.find(snapshot.id) is not None:
             # After a success, the core would empty the change map, which no file has taken over.
             raise Declined(errno.EEXIST, "the snapshot was already copied from the peer")
-        with self._declining_without_room():
+        with self._declining():
             number, delta = self._new_delta(snapshot.size_bytes)
             if snapshot.kind != IMAGE and (newest := index.newest_bookmark) is not None:
                 records.write_changes(self.folder, self.id, newest.snapshot.id, job.changes)
@@ -334,7 +365,7 @@ class Area:
             syncs = not self._is_fleeting or self._unsynced_bytes + size_bytes > STEP_BYTES
             # A save into allocated space takes no room. A look takes seven system calls.
             if not (live.has_allocated(len(blocks)) and self._has_room(size_bytes + ROOMY_BYTES)):
-                self._free_bytes = self._place.free_bytes()
+                self._look(size_bytes)
             is_roomy = self._has_room(size_bytes + ROOMY_BYTES)
             if (is_roomy or self._has_room(size_bytes)) and _appends(live, blocks, syncs, is_roomy):
                 self._free_bytes -= size_bytes
@@ -408,10 +439,19 @@ class Area:
         self._store_in_any_case(index.without(ids))
 
     def edit(self, job: jobs.Edit) -> None:
+        """Change the snapshot index. Raises Declined in a shortage."""
         index = self.view.index.without(job.dropped).with_doubted(job.doubted, job.trusted)
         for snapshot_id, name in job.renamed:
             index = index.renamed(snapshot_id, name)
-        self._store_in_any_case(replace(index, deleted=job.deleted))
+        index = replace(index, deleted=job.deleted)
+        try:
+            self._store(index)
+        except OSError as error:
+            if is_shortage(error):
+                raise Declined(error.errno, describe(error)) from error
+            if not _is_full(error):
+                raise
+            self._store_in_any_case(index)
 
     def tidy(self, job: jobs.Tidy) -> None:
         """Keep the limit, and do one step of the first background work that there is."""
@@ -419,12 +459,15 @@ class Area:
         if self._fetch is not None and not job.is_fetching:
             self._end_fetch()
         is_over = self._used_bytes > self.bytes_max and not self.pinned_id
-        is_in_the_way = job.is_backing_full and self._place.shares_backing()
-        if index.snapshots and (is_over or (is_in_the_way and self._place.free_bytes() < 0)):
+        is_in_the_way = False
+        if job.is_backing_full:
+            with _postponed():
+                is_in_the_way = self._place.shares_backing() and self._place.free_bytes() < 0
+        if index.snapshots and (is_over or is_in_the_way):
             self._make_room()
             self._has_work = True
             return
-        has_room = True
+        may_go_on = True
         try:
             if self._merges:
                 self._merge_step(*next(iter(self._merges)))
@@ -435,12 +478,12 @@ class Area:
             elif live is not None and live.length == self._live_length:
                 live.checkpoint()  # while no write waits for it
         except OSError as error:
-            if not _is_full(error):
+            if not _is_passing(error):
                 raise
-            has_room = False  # the work can wait, so it costs no snapshot
+            may_go_on = False  # the work can wait, so it costs no snapshot
         self._live_length = 0 if self._live is None else self._live.length
         self._show(self.view.index, self.view.deltas)
-        self._has_work &= has_room
+        self._has_work &= may_go_on
 
     def _merge_step(self, base_number: int, child_number: int) -> None:
         """Copy blocks that a child lacks from its base, and drop the base once it has all."""
@@ -500,7 +543,7 @@ class Area:
         if job.is_last:
             index, self._fetch = self.view.index, None
             fetched = index.with_fetched(job.snapshot, fetch.number, job.base_id)
-            with self._declining_without_room():
+            with self._declining():
                 if all(each.snapshot.id != job.snapshot.id for each in index.bookmarks):
                     records.write_changes(self.folder, self.id, job.snapshot.id, fetch.changes)
                 self._store(fetched, {fetch.number: fetch.delta})
@@ -533,13 +576,29 @@ class Area:
     def _end_fetch(self) -> None:
         if self._fetch is not None:
             fetch, self._fetch = self._fetch, None
-            self.folder.remove(records.delta_name(fetch.number))
+            with _postponed():
+                self.folder.remove(records.delta_name(fetch.number))
             fetch.delta.discard()
 
 
 def _is_full(error: OSError) -> bool:
     """Return whether an operation found no space, and has left what is stored as it was."""
     return is_no_space(error) and not isinstance(error, SyncFailed)
+
+
+def _is_passing(error: OSError) -> bool:
+    """Return whether an operation may work later, and has left what is stored as it was."""
+    return _is_full(error) or is_shortage(error)
+
+
+@contextlib.contextmanager
+def _postponed() -> Iterator[None]:
+    """Ignore an error that `_is_passing`, in work that a later job repeats."""
+    try:
+        yield
+    except OSError as error:
+        if not _is_passing(error):
+            raise
 
 
 def _appends(delta: Delta, blocks: list[Saved], syncs: bool, allocates: bool) -> bool:

@@ -27,6 +27,11 @@ def reserve_bytes_of(total_bytes: int, *, has_state: bool) -> int:
     return max(min(total_bytes // 10, most), least) if has_state else RESERVE_BYTES
 
 
+def snapshot_dir_of(setting: str, state_dir: str) -> str:
+    """Return the directory for the areas, given the setting `snapshot_dir` or ""."""
+    return setting or os.path.join(state_dir, "snapshots")
+
+
 class AreaDirectory(Protocol):
     """The directory for the areas of one volume. Every call blocks, and raises OSError."""
 
@@ -49,7 +54,7 @@ class DiskPlace:
     """The directories `VOLUME@NODE@ID` in `snapshot_dir`."""
 
     def __init__(self, path: str, volume: str, node: str, state_dir: str, backing: Backing) -> None:
-        self.path = path or os.path.join(state_dir, "snapshots")
+        self.path = snapshot_dir_of(path, state_dir)
         # A missing directory that an operator has named may be a disk that is not mounted.
         self._may_create = not path
         self._prefix = f"{volume}@{node}@"
@@ -63,7 +68,8 @@ class DiskPlace:
         if self._may_create:
             os.makedirs(self.path, mode=0o700, exist_ok=True)
             sync_dir(self._state_dir)
-        os.mkdir(self._path_of(area_id), 0o700)
+        with contextlib.suppress(FileExistsError):  # a shortage has interrupted an earlier call
+            os.mkdir(self._path_of(area_id), 0o700)
         sync_dir(self.path)
         return DiskFolder(self._path_of(area_id))
 

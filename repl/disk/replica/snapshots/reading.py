@@ -315,7 +315,7 @@ def changes(area: Area, older_id: int, newer_id: int) -> Bitmap | None:
         ids = index.bookmarks_between(older_id, newer_id)
         union: Bitmap | None = None if ids is None else Bitmap(1, 0, 1)
         for each in sorted(ids or ()):
-            found = records.read_changes(area.folder, area.id, each)
+            found = area.patience.insist(records.read_changes, area.folder, area.id, each)
             union = None if union is None or found is None else records.joined(union, found)
         # A bookmark that is forgotten meanwhile takes its file along.
         if area.view.index.bookmarks == index.bookmarks:

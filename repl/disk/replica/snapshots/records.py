@@ -9,6 +9,7 @@ from typing import Final
 
 from crc32c import crc32c
 
+from nbdserver.linux.shortage import is_shortage
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.snapshot_index import SnapshotIndex
 from repl.disk.delta.files import Folder, sync_or_fail
@@ -65,10 +66,15 @@ def write_changes(folder: Folder, area_id: int, bookmark_id: int, changes: Bitma
 
 
 def read_changes(folder: Folder, area_id: int, bookmark_id: int) -> Bitmap | None:
-    """Return a bookmark's change map, or None if it is lost. Anything may then have changed."""
+    """Return a bookmark's change map, or None if it is lost. Anything may then have changed.
+
+    Raises a shortage.
+    """
     try:
         body = zlib.decompress(_read(folder, changes_name(bookmark_id), area_id, bookmark_id))
-    except OSError:
+    except OSError as error:
+        if is_shortage(error):
+            raise
         return None
     changes = Bitmap(*_MAP.unpack_from(body))
     step = _PAGE_NO.size + changes.page_bytes

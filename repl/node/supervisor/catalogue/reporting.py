@@ -361,7 +361,10 @@ def _user_of(status: VolumeStatus) -> str:
 
 def _trouble_of(status: VolumeStatus, node: str) -> Trouble | None:
     services = status.get("services")
-    error = None if is_opening(status) else status["problem"]
+    error = status["problem"]
+    # A shortage leaves the replica whole, but it may well need an operator.
+    if error is not None and is_opening(status) and error["code"] != "RESOURCE_SHORTAGE":
+        error = None
     if error is None and services and status["serving"]:
         error = services["error"] if services["state"] in ("failed", "unformatted") else None
     if error is None:

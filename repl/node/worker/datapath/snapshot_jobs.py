@@ -6,6 +6,7 @@ through the disk queue. All saves whose blocks have been read then share one wri
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import replace
@@ -14,6 +15,7 @@ from typing import Final, Protocol, cast
 
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import IoThreads
+from nbdserver.linux.shortage import is_shortage
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.coverage import Cover
 from repl.core.model.snapshot_jobs import SnapshotJob, SnapshotResult, Span
@@ -23,6 +25,7 @@ from repl.disk.replica.digests import Expected
 from repl.disk.replica.snapshots import reading
 from repl.disk.replica.snapshots.area import Area, Declined, Image
 from repl.disk.replica.snapshots.checking import Checker, Contradicted
+from repl.disk.replica.snapshots.patience import Patience, describe
 from repl.disk.replica.snapshots.place import AreaDirectory
 
 #: A longer span is read in several operations.
@@ -56,6 +59,7 @@ class SnapshotJobs:
     """An executor of `Outbox.snapshots`. `run_turn` runs a turn that starts with its argument.
 
     `expected` reads the stored digests. Without it, no block of the backing is checked.
+    `pause` lets a thread sleep during a shortage.
     """
 
     def __init__(
@@ -68,7 +72,9 @@ class SnapshotJobs:
         make_request: MakeRequest,
         run_turn: Callable[[Callable[[], None]], None],
         expected: Callable[[Cover], Expected] | None = None,
+        pause: Callable[[float], None] = time.sleep,
     ) -> None:
+        self._pause = pause
         self._expected = expected
         self._core = core
         self._place = place
@@ -89,7 +95,7 @@ class SnapshotJobs:
             if isinstance(work, jobs.Purge):
                 self._give_up()
             elif job.area_id and self.area is None:
-                self.area = Area(self._place, job.area_id, self._backing)
+                self.area = Area(self._place, job.area_id, self._backing, Patience(self._pause))
             if isinstance(work, jobs.Read):
                 done = partial(self._on_read, job.number)
                 self.read_threads.run(partial(self._read, self.area, work), done=done)
@@ -99,6 +105,11 @@ class SnapshotJobs:
             if isinstance(work, jobs.Save):
                 self._read_old_data(waiting, work)
         self._start()
+
+    @property
+    def shortage(self) -> str:
+        """The error of a shortage for whose end a job is waiting, or ""."""
+        return "" if self.area is None else self.area.patience.shortage
 
     def close(self) -> None:
         """Begin no further job. One that runs may hang, so this does not wait for it."""
@@ -166,7 +177,7 @@ class SnapshotJobs:
         except OSError as failure:
             if area is not None:
                 area.is_void = True
-            return SnapshotResult(error=_describe(failure))
+            return SnapshotResult(error=describe(failure))
 
     def _checker(self, covers: Iterable[Cover]) -> Checker | None:
         return None if self._expected is None else Checker(self._expected, covers)
@@ -229,11 +240,10 @@ class SnapshotJobs:
             )
             return SnapshotResult(writes=writes, cursor=cursor)
         except Contradicted as error:
-            return SnapshotResult(error=_describe(error), unsaved=tuple(error.spans))
+            return SnapshotResult(error=describe(error), unsaved=tuple(error.spans))
         except OSError as error:
-            return SnapshotResult(
-                error=_describe(error), is_damaged=not isinstance(error, reading.Gone)
-            )
+            is_damaged = not (isinstance(error, reading.Gone) or is_shortage(error))
+            return SnapshotResult(error=describe(error), is_damaged=is_damaged)
 
     def _on_read(self, number: int, result: SnapshotResult | None, bug: Exception | None) -> None:
         if bug is not None:
@@ -266,7 +276,7 @@ def _change(area: Area, batch: list[_Waiting], checker: Checker | None) -> None:
         unread = failed + area.next_step(last.zeroings, checker)
         area.save([piece for each in batch for piece in each.pieces], checker, unread)
     elif isinstance(work, jobs.Load):
-        area.load(work)
+        area.patience.insist(area.load, work)
     elif isinstance(work, jobs.Cut):
         area.cut(work)
     elif isinstance(work, jobs.Edit):
@@ -276,8 +286,3 @@ def _change(area: Area, batch: list[_Waiting], checker: Checker | None) -> None:
     else:
         assert isinstance(work, jobs.Receive)
         area.receive(work)
-
-
-def _describe(error: OSError) -> str:
-    what = str(error.strerror or error)
-    return f"{error.filename}: {what}" if error.filename else what
