@@ -548,10 +548,11 @@ class BackupForecast(
     is_local=True,
     timeout_s=20,
 ):
-    """Return the backups that a schedule with this store and `keep` would delete after a day."""
+    """Return the backups that a schedule with this store and rule would delete sooner."""
 
     store: Annotated[str, "the store's name"] = ""
     keep: Annotated[str, "the counts of `keep`, as JSON text"] = "{}"
+    every_s: Annotated[int, "the period, or 0 for the present one"] = 0
 
 
 class BackupList(

@@ -86,6 +86,8 @@ class Manifest:
     owner: str = ""
     #: How many replicas the volume was to have. Up to release 0.4, that is not recorded.
     replicas: int = 2
+    #: The period of the schedule that made it. 0 if an operator did, and up to release 0.5.
+    every_s: int = 0
 
     def page(self, number: int) -> bytes:
         """Return the name of a page. Behind the image's end there are zeroes."""

@@ -1,4 +1,4 @@
-"""What a schedule deletes now, and what waits because an earlier `keep` still keeps it.
+"""What a schedule deletes now, and what waits because an earlier rule still keeps it.
 
 `repl.config.retention` has the rule for the history of `keep`. This module keeps that history in
 the store, and applies it to the backups of one line.
@@ -14,7 +14,15 @@ from typing import Final
 from repl.backup import lines
 from repl.backup.manifest import Manifest
 from repl.backup.store import Store
-from repl.config.retention import Keep, KeepHistory, Uptime, keep_text, parse_history
+from repl.config.retention import (
+    EarlierKeep,
+    Keep,
+    KeepHistory,
+    Uptime,
+    adds_backups,
+    keep_text,
+    parse_history,
+)
 from repl.messages.expiry import ExpiryStatus
 
 RETENTION: Final = "retention"
@@ -34,24 +42,64 @@ def judge(
     backups: Sequence[Manifest], history: KeepHistory, damaged: Container[str], uptime: Uptime
 ) -> Verdict:
     """Apply a history that has been advanced on the boot of `uptime`."""
-    unwanted = _unwanted(backups, history.keep, damaged)
+    expired = unwanted(backups, history.keep, history.every_s, damaged)
     waiting: list[ExpiryStatus] = []
     for rule in reversed(history.earlier):
-        kept = sorted(unwanted - _unwanted(backups, rule.keep, damaged))
-        unwanted.difference_update(kept)
+        kept = sorted(expired - unwanted(backups, rule.keep, rule.every_s, damaged))
+        expired.difference_update(kept)
         if kept:
-            group: ExpiryStatus = {
-                "in_s": max(rule.ends_at_s[uptime.boot] - uptime.now_s, 0),
-                "count": len(kept),
-                "ids": kept,
-                "kept_by": keep_text(rule.keep),
-            }
-            waiting.insert(0, group)
-    return Verdict(sorted(unwanted), waiting)
+            waiting.insert(0, group_of(kept, rest_of_day_s(rule, uptime), rule, history))
+    return Verdict(sorted(expired), waiting)
 
 
-def _unwanted(backups: Sequence[Manifest], keep: Keep, damaged: Container[str]) -> set[str]:
-    return set(lines.expired(backups, keep, damaged)) if keep else set()
+def rest_of_day_s(rule: EarlierKeep, uptime: Uptime) -> int:
+    return max(rule.ends_at_s[uptime.boot] - uptime.now_s, 0)
+
+
+def group_of(ids: list[str], in_s: int, rule: EarlierKeep, history: KeepHistory) -> ExpiryStatus:
+    """Return the status of backups that `rule` keeps, and the history's present rule does not."""
+    group: ExpiryStatus = {
+        "in_s": in_s,
+        "count": len(ids),
+        "ids": ids,
+        "kept_by": keep_text(rule.keep),
+    }
+    if adds_backups(history.every_s, rule.every_s):
+        group["every_s"] = rule.every_s
+    return group
+
+
+def unwanted(
+    backups: Sequence[Manifest], keep: Keep, every_s: int, damaged: Container[str]
+) -> set[str]:
+    """Return the ids of a line's backups that a schedule with this rule does not keep.
+
+    Like a damaged backup, one that only another period has added takes the place of no other. So
+    the rule keeps what it would have kept if the period had never changed.
+    """
+    if not keep:
+        return set()
+    found = set(lines.expired(backups, keep, damaged))
+    whole = [each for each in backups if each.id not in damaged]
+    if extra := extra_ids(whole, every_s):
+        regular = {each.id for each in whole} - extra
+        uncounted = {each.id for each in backups} - regular
+        found.intersection_update(lines.expired(backups, keep, uncounted))
+    return found
+
+
+def extra_ids(backups: Sequence[Manifest], every_s: int) -> set[str]:
+    """Return the scheduled backups that a schedule with this period would not have made."""
+    if not every_s:
+        return set()
+    extra = set()
+    periods = set()
+    for each in sorted(backups, key=lambda each: each.id):
+        period = each.made_at_s // every_s
+        if period in periods and adds_backups(each.every_s, every_s):
+            extra.add(each.id)
+        periods.add(period)
+    return extra
 
 
 def was_applied(backups: Sequence[Manifest], keep: Keep, damaged: Container[str]) -> bool:
@@ -63,7 +111,7 @@ def was_applied(backups: Sequence[Manifest], keep: Keep, damaged: Container[str]
     has_keep = [_carried_keep(each) == keep for each in backups]
     if not has_keep or not has_keep[0]:
         return False
-    return all(has_keep) or not _unwanted(backups, keep, damaged)
+    return all(has_keep) or not unwanted(backups, keep, 0, damaged)
 
 
 def _carried_keep(backup: Manifest) -> dict[str, int]:

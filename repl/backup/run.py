@@ -27,7 +27,17 @@ from repl.api.replicas import is_follower
 from repl.api.schema import BackupRunStatus, conform
 from repl.api.status import is_in_sync, read_volume
 from repl.attach.daemon_volumes import DaemonVolumes
-from repl.backup import activations, carried, deletions, lines, proof, renames, retention, schedule
+from repl.backup import (
+    activations,
+    carried,
+    deletions,
+    forecast,
+    lines,
+    proof,
+    renames,
+    retention,
+    schedule,
+)
 from repl.backup.access import StoreAccess, known_fates, resolve
 from repl.backup.create import Created, create
 from repl.backup.manifest import Manifest
@@ -133,7 +143,7 @@ def _mark_renames(store: Store, fates: list[Fate], volume: str) -> None:
 
 
 def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:
-    """Return the backups that would wait for their deletion. Only reads. Raises ReplError."""
+    """Return the backups that a change would have deleted sooner. Only reads. Raises ReplError."""
     uptime = _uptime_clock(job.boot)
     access = resolve(client, job.url, job.key_file, job.credentials_file)
     store = access.open(job.volume)
@@ -149,8 +159,9 @@ def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:
     stored = retention.load(store, retention.key_of(store, first_name, line["root"]))
     own = parse_history(job.history)
     now = uptime()
-    history = advanced(stored, own.keep, now, own.earlier)
-    return retention.judge(backups, history, damaged, now).waiting
+    history = advanced(stored, own.keep, now, own.earlier, own.every_s)
+    backups.sort(key=lambda each: each.id, reverse=True)
+    return forecast.sooner(backups, history, damaged, now, int(time.time()))
 
 
 def _uptime_clock(boot: str) -> Callable[[], Uptime]:
@@ -210,15 +221,18 @@ class Run:
         compared_percent: float = 0,
         before_publishing: Callable[[], None] = lambda: None,
         *,
-        is_scheduled: bool = False,
+        every_s: int = 0,
     ) -> Created:
+        """`every_s` is the period of the schedule, or 0 for an operator's backup."""
         client, volume, began_s = self.client, self.volume, time.monotonic()
         address, fields = DaemonVolumes(client).address(volume), carried.of_volume(client, volume)
         with (
             self._telling() as progress,
-            snapshot_of(client, address, volume, fields, self.warn) as source,
+            snapshot_of(
+                client, address, volume, fields | {"every_s": every_s}, self.warn
+            ) as source,
         ):
-            if is_scheduled:
+            if every_s:
                 schedule.require_no_blank_rival(self.store, source)
             done = create(
                 self.store,
@@ -256,7 +270,7 @@ class Run:
                 return found["id"], found["root"]
 
             def back_up(self, compared_percent: float, before: Callable[[], None], /) -> Manifest:
-                return run._create(compared_percent, before, is_scheduled=True).manifest
+                return run._create(compared_percent, before, every_s=rules.every_s).manifest
 
             def tell(self, standing: schedule.Standing) -> None:
                 newest = standing.newest

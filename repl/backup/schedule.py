@@ -75,7 +75,7 @@ class ScheduledVolume(Protocol):
     def back_up(
         self, compared_percent: float, before_publishing: Callable[[], None], /
     ) -> Manifest:
-        """Publish a backup, as `create` does."""
+        """Publish a backup, as `create` does, with the rules' period as its `every_s`."""
         ...
 
     def tell(self, standing: Standing) -> None: ...
@@ -339,7 +339,7 @@ class _Turn:
     # Retention.
 
     def _update_history(self) -> None:
-        """Record this node's `keep` before any backup is made or deleted under it."""
+        """Record this node's rule before any backup is made or deleted under it."""
         store = self._store
         rules = self._rules
         key = retention.key_of(store, rules.first_name or self._volume.name, self._root_line)
@@ -350,7 +350,7 @@ class _Turn:
             self._backups(), rules.keep, self._proof.damaged
         ):
             before = KeepHistory(dict(rules.keep), [])
-        self._history = advanced(before, rules.keep, self._uptime(), rules.earlier)
+        self._history = advanced(before, rules.keep, self._uptime(), rules.earlier, rules.every_s)
         self._expiring = self._judge().waiting if self._history.earlier else []
         self._tell()
         if self._history != stored:

@@ -105,7 +105,8 @@ class BackupSettings:
         Kind('text like `"15m"`, `"6h"` or `"1d"`', _every, placeholder=1),
         "The period. Periods count from 1970 in UTC, so a daily backup begins at midnight UTC. "
         "If the store already has a backup from the current period, the schedule makes no "
-        "further one.",
+        "further one. If you shorten it, the deletions that follow from `keep` [wait for a "
+        "day](../operations/backup.md#change-the-retention).",
         name="every",
         example='every = "1h"',
     )

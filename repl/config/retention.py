@@ -1,6 +1,8 @@
-"""The rule by which a weakened `keep` waits for a day. Nothing here does I/O or reads a clock.
+"""The rule by which a weakened schedule waits for a day. Nothing here does I/O or reads a clock.
 
-A `KeepHistory` has a schedule's present `keep`, and the earlier ones whose day has not ended. The
+A rule is a `keep` and a period. `keep` counts backups, so a shorter period weakens it too.
+
+A `KeepHistory` has a schedule's present rule, and the earlier ones whose day has not ended. The
 schedule deletes a backup only if none of them keeps it. The store has one history, which each
 turn of either node updates. Each node has another, for the changes that no turn has seen.
 
@@ -10,13 +12,15 @@ The day is measured only on clocks that count from a machine's boot, because tho
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from repl.config.backups import KEEP_RULES, BackupSettings
 from repl.system.typed_json import JsonReader
 
 GRACE_S: Final = 86400
+#: A preview names the deletions of this much time.
+HORIZON_S: Final = 366 * 86400
 #: An earlier rule remembers its deadline on the clocks of this many boots.
 BOOTS_MAX: Final = 4
 
@@ -39,13 +43,15 @@ class Uptime:
 
 @dataclass(frozen=True, slots=True)
 class EarlierKeep:
-    """A `keep` that was replaced by a weaker one. The field names are the stored format."""
+    """A rule that was replaced by a weaker one. The field names are the stored format."""
 
     keep: dict[str, int]
     #: What was left of its day when a node last looked. The true rest is never longer.
     left_s: int
     #: By `Uptime.boot`: the reading of that clock at which the day has surely ended.
     ends_at_s: dict[str, int]
+    #: Its period. 0 if that is not known, or if it keeps every backup.
+    every_s: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +61,8 @@ class KeepHistory:
     keep: dict[str, int]
     #: The one whose day ends first comes first.
     earlier: list[EarlierKeep]
+    #: The present period. 0 if that is not known, as up to release 0.5.
+    every_s: int = 0
 
 
 #: Stands in for a history that is missing or damaged: every backup was kept until now.
@@ -79,33 +87,70 @@ def is_weaker(new: Keep, old: Keep) -> bool:
     return any(count > max(new.get(rule, 0), 1) for rule, count in old.items())
 
 
+def adds_backups(new_every_s: int, old_every_s: int) -> bool:
+    """Return whether the new period can begin at a time at which the old one does not.
+
+    Periods count from 1970, so only a multiple of the old one never does. 0 is an unknown period.
+    """
+    return bool(old_every_s) and new_every_s % old_every_s != 0
+
+
+def _is_weaker_rule(keep: Keep, every_s: int, old_keep: Keep, old_every_s: int) -> bool:
+    return is_weaker(keep, old_keep) or (bool(keep) and adds_backups(every_s, old_every_s))
+
+
+def weakens_by_period(old: BackupSettings | None, new: BackupSettings) -> bool:
+    """Return whether the new period is a weakening. Releases up to 0.5 do not wait for that."""
+    if old is None or old.store != new.store or not (old.keep and new.keep):
+        return False
+    return adds_backups(new.every_s, old.every_s)
+
+
 def weakens(old: BackupSettings | None, new: BackupSettings | None) -> bool:
     """Return whether the new schedule can delete a backup that the old one leaves alone."""
     if new is None:
         return False
     if old is None or old.store != new.store:
         return bool(new.keep)
-    return is_weaker(dict(new.keep), dict(old.keep))
+    return _is_weaker_rule(dict(new.keep), new.every_s, dict(old.keep), old.every_s)
 
 
 def advanced(
-    history: KeepHistory, keep: Keep, uptime: Uptime, also: Iterable[EarlierKeep] = ()
+    history: KeepHistory,
+    keep: Keep,
+    uptime: Uptime,
+    also: Iterable[EarlierKeep] = (),
+    every_s: int = 0,
 ) -> KeepHistory:
-    """Return the history as of now, when `keep` is the present rule.
+    """Return the history as of now, when `keep` and `every_s` are the present rule.
 
     `also` has the earlier rules of another history. A rule that both have gets the longer rest.
     """
     replaced = EarlierKeep(history.keep, GRACE_S, {})
-    rules = [_counted_down(each, uptime) for each in (*history.earlier, *also, replaced)]
+    rules = [
+        _counted_down(_with_period(each, history.every_s or every_s), uptime)
+        for each in (*history.earlier, *also, replaced)
+    ]
     rules.sort(key=lambda each: each.ends_at_s[uptime.boot])
     # A rule that `keep` covers can go: when `keep` is weakened in turn, it gets a later deadline.
-    waiting = [each for each in rules if each.left_s and is_weaker(keep, each.keep)]
+    waiting = [
+        each
+        for each in rules
+        if each.left_s and _is_weaker_rule(keep, every_s, each.keep, each.every_s)
+    ]
     longest = [
         each
         for at, each in enumerate(waiting)
-        if all(later.keep != each.keep for later in waiting[at + 1 :])
+        if all(
+            (later.keep, later.every_s) != (each.keep, each.every_s) for later in waiting[at + 1 :]
+        )
     ]
-    return KeepHistory(dict(keep), longest)
+    return KeepHistory(dict(keep), longest, every_s)
+
+
+def _with_period(rule: EarlierKeep, every_s: int) -> EarlierKeep:
+    """Give a rule whose period is not known the first one that was seen after it."""
+    return replace(rule, every_s=(rule.every_s or every_s) if rule.keep else 0)
 
 
 def _counted_down(rule: EarlierKeep, uptime: Uptime) -> EarlierKeep:
@@ -115,7 +160,7 @@ def _counted_down(rule: EarlierKeep, uptime: Uptime) -> EarlierKeep:
     left_s = min(rule.left_s, max(ends_s - uptime.settings_read_s, 0))
     others = [each for each in rule.ends_at_s.items() if each[0] != uptime.boot]
     ends_at_s = dict([*others, (uptime.boot, ends_s)][-BOOTS_MAX:])
-    return EarlierKeep(rule.keep, left_s, ends_at_s)
+    return replace(rule, left_s=left_s, ends_at_s=ends_at_s)
 
 
 def keep_text(keep: Keep) -> str:

@@ -35,11 +35,12 @@ class Image:
         self.letters, self.bytes, self.hides = letters, content(letters), hides
         self.made_at_s, self.volume = next(_times_s), "r0"
         self.settings = {}
+        self.every_s = 0
 
     def describe(self):
         made_at_s = self.made_at_s
         fields = new_id(made_at_s), self.volume, made_at_s, len(self.bytes), self.letters, "0"
-        return Manifest(*fields, settings=self.settings)
+        return Manifest(*fields, settings=self.settings, every_s=self.every_s)
 
     def read(self, offset, length):
         return self.bytes[offset : offset + length]
@@ -57,19 +58,24 @@ class Scheduled:
     """A schedule's `Volume`, with a clock of its own."""
 
     def __init__(self, store, letters, name="r0"):
-        self._store, self.letters, self.name, self.hides = store, letters, name, ()
+        self.store, self.letters, self.name, self.hides = store, letters, name, ()
         self.now_s, self._standing = 1_800_000_000, None
         self.boot = "first"
         self.uptime_s = 0
         #: What its backups carry.
         self.settings = {}
+        self._every_s = 0
 
     def turn(self, after_s=0, every_s=3600, keep=(), percent=4, **rules):
         """Take a turn, and return what it has told last."""
         self.now_s += after_s
         self.uptime_s += after_s
         given = Rules(every_s, dict(keep), percent, **rules)
-        take_turn(self._store, self, given, lambda: self.now_s, self.uptime)
+        self._every_s = every_s
+        try:
+            take_turn(self.store, self, given, lambda: self.now_s, self.uptime)
+        finally:
+            self._every_s = 0
         return self._standing
 
     def uptime(self):
@@ -82,8 +88,9 @@ class Scheduled:
         image = Image(self.letters, hides=self.hides)
         image.made_at_s, image.volume = self.now_s, self.name
         image.settings = self.settings
+        image.every_s = self._every_s
         options = {"compared_percent": percent, "before_publishing": before}
-        return create(self._store, image, **options).manifest
+        return create(self.store, image, **options).manifest
 
     def tell(self, standing):
         self._standing = standing

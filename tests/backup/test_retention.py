@@ -8,7 +8,7 @@ import pytest
 from repl.api.commands import BackupChecked, BackupFound
 from repl.backup import retention, upkeep
 from repl.backup.backend import full
-from repl.config.backups import KEEP_RULES, BackupSettings
+from repl.config.backups import EVERY_S_MAX, KEEP_RULES, BackupSettings
 from repl.config.retention import GRACE_S, KeepHistory, Uptime, advanced, is_weaker, keep_text
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
 from repl.messages.errors import ReplError
@@ -104,6 +104,33 @@ def test_the_old_rule_still_deletes_what_it_would_have(store, volume):
     back_up_by_hand(volume, 10)
     turn(volume, WEAK, HOUR_S)
     assert len(ids(store)) == 14
+
+
+@pytest.fixture
+def daily(store):
+    """A volume that has been backed up daily for some days, and keeps the last two."""
+    made = Scheduled(store, "ab")
+    for _ in range(3):
+        made.turn(GRACE_S, GRACE_S, {"last": 2})
+    return made
+
+
+def back_up_each_minute(volume):
+    return [volume.turn(60, 60, {"last": 2}) for _ in range(4)][-1]
+
+
+def test_a_shorter_period_pushes_no_backup_out_for_a_day(store, daily):
+    before = ids(store)
+    (group,) = back_up_each_minute(daily).expiring
+    assert ids(store)[:2] == group["ids"] == before
+    assert (group["every_s"], len(ids(store))) == (GRACE_S, 4)
+
+
+def test_the_backups_of_a_shorter_period_push_none_out_once_the_longer_one_is_back(store, daily):
+    before = ids(store)
+    back_up_each_minute(daily)
+    assert daily.turn(60, GRACE_S, {"last": 2}).expiring == []
+    assert ids(store)[:2] == before
 
 
 def test_a_first_rule_over_existing_backups_waits(store):
@@ -277,6 +304,12 @@ def test_an_edit_while_the_daemon_is_down_is_a_change(tmp_path, wait):
     assert earlier(started(tmp_path, "store", WEAK)[0]) == [(OLD, GRACE_S)]
 
 
+def test_a_period_that_was_shortened_while_the_daemon_was_down_is_a_change(wait):
+    log = KeepLog("alpha", "store", OLD, 60)
+    log.recall(KeepLog("alpha", "store", OLD, HOUR_S).to_json())
+    assert [each.every_s for each in log.history().earlier] == [HOUR_S] and log.changes
+
+
 def test_a_restart_goes_on_with_the_day(tmp_path, wait):
     log, file = started(tmp_path, "store", OLD)
     log.on_settings("store", WEAK)
@@ -355,7 +388,8 @@ def test_the_longest_report_fits_into_a_notice_and_counts_every_backup(changes):
         alpha.on_found(BackupFound(id=backup_id, store_id="0" * 32, line="0" * 16), "0" * 16)
     alpha.on_checked(BackupChecked(damaged=",".join([backup_id] * 9), notice="x" * 9000))
     alpha.set_failure({"code": "BACKUP_INTERRUPTED", "why": "x" * 600, "next": "x" * 600})
-    alpha.on_expiring([group(GRACE_S, 999, keep_text(dict.fromkeys(KEEP_RULES, 10**18)))] * changes)
+    longest = group(GRACE_S, 999, keep_text(dict.fromkeys(KEEP_RULES, 10**18)))
+    alpha.on_expiring([longest | {"every_s": EVERY_S_MAX}] * changes)
     assert sum(each["count"] for each in alpha.status()["expiring"]) == 999 * changes
     for_envelope_and_progress = 350
     length = len(json.dumps(alpha.report(keep_token="0" * 8)))

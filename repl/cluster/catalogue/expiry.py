@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from repl.cluster.catalogue import keys
@@ -12,7 +12,7 @@ from repl.cluster.catalogue.reports import ClusterView
 from repl.config import retention
 from repl.config.backups import BackupSettings
 from repl.messages.errors import Refused
-from repl.messages.expiry import NAMED_MAX, ExpiryStatus, describe_expiry, describe_unknown_expiry
+from repl.messages.expiry import NAMED_MAX, ExpiryStatus, describe_expiries, describe_unknown_expiry
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,30 +61,44 @@ def notes(volume: str, forecast: Forecast | None) -> list[str]:
         return []
     if forecast.groups is None:
         return [describe_unknown_expiry(volume, forecast.why)]
-    return [describe_expiry(each, forecast.asked_at_s) for each in forecast.groups]
+    return describe_expiries(forecast.groups, forecast.asked_at_s)
+
+
+def without_grace(
+    view: ClusterView, old: VolumeEntry, new: VolumeEntry, nodes: Iterable[str]
+) -> list[str]:
+    """Return those of these nodes whose release does not know that this change must wait."""
+    schedule = keys.parsed(new).backup
+    if schedule is not None and retention.weakens_by_period(keys.parsed(old).backup, schedule):
+        return view.lacking_periods(nodes)
+    return view.older_than_0_5(nodes)
 
 
 def require_grace(
     view: ClusterView, old: VolumeEntry, new: VolumeEntry, given: Forecast | None
 ) -> None:
-    """Raise Refused if a node of release 0.4 would delete backups at once, or might."""
+    """Raise Refused if a node of an older release would delete backups within a day, or might."""
     forecast = _forecast_for(old, new, given)
-    outdated = view.older_than_0_5(each.node for each in old.placed)
+    outdated = without_grace(view, old, new, (each.node for each in old.placed))
     if forecast is None or not outdated:
         return
     if forecast.groups is None:
-        loss = f"it is not known which backups the new keep would delete: {forecast.why}"
-    elif ids := [each for group in forecast.groups for each in group["ids"]]:
+        loss = f"it is not known which backups the new schedule would delete: {forecast.why}"
+    elif ids := _deleted_within_day(forecast.groups):
         more = f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else ""
-        loss = f"the new keep would delete {', '.join(ids[:NAMED_MAX])}{more}"
+        loss = f"the new schedule would delete {', '.join(ids[:NAMED_MAX])}{more}"
     else:
         return
     nodes = " and ".join(outdated)
     options = " ".join(f"--keep-{rule} {count}" for rule, count in forecast.schedule.keep)
     raise Refused(
         f"Not done: this change of {old.name} can delete backups at once.",
-        f"{loss}\nrelease 0.4 or older runs on {nodes}, and would not wait for a day",
+        f"{loss}\nan older release runs on {nodes}, and would not wait for a day",
         f"upgrade {nodes}, and repeat the command. To delete backups without that, see:  "
         f"replctl backup prune {forecast.schedule.store} --volume {old.name} {options} --dry-run",
         code="BACKUPS_AT_STAKE",
     )
+
+
+def _deleted_within_day(groups: Sequence[ExpiryStatus]) -> list[str]:
+    return [each for group in groups if group["in_s"] <= retention.GRACE_S for each in group["ids"]]

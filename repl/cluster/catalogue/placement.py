@@ -65,8 +65,10 @@ def misfit(
         return "its release knows no volumes with three replicas"
     if volume.former_names and view.lacking_renames([node]):
         return "its release knows no renamed volumes"
-    if view.older_than_0_5([node]) and _has_expiring_backups(view, volume):
-        return "it runs release 0.4, which would at once delete the backups that are expiring"
+    if view.lacking_periods([node]) and _has_expiring_backups(view, volume):
+        return (
+            "it runs release 0.5 or older, which may at once delete the backups that are expiring"
+        )
     return next(iter(keys.refused_by(report, volume.name, volume.settings).values()), "")
 
 

@@ -71,14 +71,14 @@ def test_the_checkers_notice_a_standby_that_orders_by_id(monkeypatch):
         all(play(seed, monkeypatch, World.play_standby) for seed in range(20))
 
 
-def _one_day_for_all(history, keep, uptime, also):
+def _one_day_for_all(history, keep, uptime, also, every_s):
     """Let a second change end with the first one's day."""
-    found = advanced(history, keep, uptime, also)
-    return KeepHistory(found.keep, found.earlier[:1])
+    found = advanced(history, keep, uptime, also, every_s)
+    return KeepHistory(found.keep, found.earlier[:1], every_s)
 
 
-def _without_the_node(history, keep, uptime, _also):
-    return advanced(history, keep, uptime)
+def _without_the_node(history, keep, uptime, _also, every_s):
+    return advanced(history, keep, uptime, (), every_s)
 
 
 def _time_of_day(site):

@@ -7,7 +7,7 @@ import pytest
 from repl.cluster.catalogue import consequences, expiry, keys, orders, placement
 from repl.cluster.catalogue.consequences import ChangeSettings, Seen
 from repl.cluster.catalogue.preview import LostBackup
-from repl.cluster.catalogue.reports import FEATURE_LEVEL, ReplicaReport
+from repl.cluster.catalogue.reports import FEATURE_LEVEL, RENAME_LEVEL, ReplicaReport
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.test_unusable import Scene
 
@@ -17,11 +17,13 @@ WEAK = "backup.keep={ weekly = 4 }"
 GROUP = {"in_s": 86400, "count": 2, "ids": ["one", "two"], "kept_by": "{ last = 14 }"}
 
 
-def view_of(*outdated):
+def view_of(*outdated, level=0):
     view = Scene().view
     reports = {
         node: replace(
-            report, stores=("far", "near"), feature_level=0 if node in outdated else FEATURE_LEVEL
+            report,
+            stores=("far", "near"),
+            feature_level=level if node in outdated else FEATURE_LEVEL,
         )
         for node, report in view.reports.items()
     }
@@ -34,9 +36,11 @@ def change_of(*changes, before=OLD, groups=(GROUP,)):
     return ChangeSettings(old, new, expiry.Forecast(keys.parsed(new).backup, 1000, groups, "why"))
 
 
-def is_refused(change, *outdated):
+def is_refused(change, *outdated, level=0):
     try:
-        expiry.require_grace(view_of(*outdated), change.old, change.new, change.backups)
+        expiry.require_grace(
+            view_of(*outdated, level=level), change.old, change.new, change.backups
+        )
     except Refused as refusal:
         assert refusal.code == "BACKUPS_AT_STAKE"
         return True
@@ -52,6 +56,8 @@ def is_refused(change, *outdated):
         (OLD, ["backup.store=near"], True),
         (OLD, ["backup.keep={ last = 14, weekly = 4 }"], False),
         (OLD, ["backup.every=1d"], False),
+        (OLD, ["backup.every=1m"], True),
+        (SCHEDULE, ["backup.every=1m"], False),
         (OLD, ["backup.keep="], False),
         (OLD, ["backup="], False),
         ((), SCHEDULE, False),
@@ -59,6 +65,15 @@ def is_refused(change, *outdated):
 )
 def test_beside_0_4_only_a_weakening_is_refused(before, changes, expected):
     assert is_refused(change_of(*changes, before=before), "b") == expected
+
+
+@pytest.mark.parametrize(("change", "expected"), [("backup.every=1m", True), (WEAK, False)])
+def test_beside_0_5_only_a_shorter_period_is_refused(change, expected):
+    assert is_refused(change_of(change), "b", level=RENAME_LEVEL) == expected
+
+
+def test_beside_0_4_a_change_that_deletes_only_after_the_day_is_taken():
+    assert not is_refused(change_of(WEAK, groups=[GROUP | {"in_s": 86401}]), "b")
 
 
 def test_upgraded_nodes_take_a_weakening_even_if_the_store_cannot_be_asked():

@@ -74,6 +74,23 @@ def test_the_backups_are_named_and_outlast_moves_until_the_old_rule_is_back(tmp_
         assert ctl(gamma, "backup", "prune", "far", "--keep-weekly=4")["deleted"] == named
 
 
+def test_a_shorter_period_names_the_backups_and_they_outlast_it(tmp_path):
+    with three_backups(tmp_path, 2) as (nodes, store):
+        alpha = nodes["alpha"]
+        before = set(ids(store))
+        ctl(alpha, "set", "db", "backup.keep={ last = 3 }")
+        lost = ctl(alpha, "set", "db", "backup.every=1s", "--dry-run")["preview"]["backups"]
+        assert {each["id"] for each in lost} == before
+
+        ctl(alpha, "set", "db", "backup.every=1s")
+        shown(alpha, lambda found: any("every_s" in each for each in found.get("expiring", ())))
+        wait_for(lambda: len(set(ids(store)) - before) >= 3)
+        ctl(alpha, "set", "db", "backup.every=366d", "backup.keep={ last = 3 }")
+        shown(alpha, lambda found: not expiring(found))
+        wait_idle(nodes)
+        assert before <= set(ids(store))
+
+
 def test_beside_a_node_of_0_4_a_change_that_would_delete_backups_is_refused(tmp_path):
     with three_backups(tmp_path, 2, outdated=["beta"]) as (nodes, store):
         alpha = nodes["alpha"]

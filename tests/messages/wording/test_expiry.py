@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.messages.expiry import describe_expiry
+from repl.messages.expiry import describe_expiries, describe_expiry
 
 SENTENCES = [
     (
@@ -20,9 +20,23 @@ SENTENCES = [
         "1 backup will be deleted at the schedule's next run: a. "
         "To prevent that, remove or widen keep.",
     ),
+    (
+        {"in_s": 0, "count": 1, "ids": ["a"], "kept_by": "{ last = 2 }", "every_s": 86400},
+        "1 backup will be deleted at the schedule's next run: a. "
+        'To prevent that, go back to every = "1d" with keep = { last = 2 }.',
+    ),
 ]
 
 
 @pytest.mark.parametrize(("group", "sentence"), SENTENCES)
 def test_the_sentence_says_which_backups_go_and_when(group, sentence):
     assert describe_expiry(group, 0) == sentence
+
+
+def test_the_later_of_many_deletions_share_one_sentence():
+    groups = [
+        {"in_s": days * 86400, "count": 1, "ids": [name], "kept_by": ""}
+        for days, name in enumerate("abcd", 1)
+    ]
+    later = "2 more will be deleted sooner than before, within 4 d: c, d."
+    assert describe_expiries(groups, 0)[2:] == [later]

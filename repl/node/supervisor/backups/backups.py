@@ -29,7 +29,7 @@ from repl.api.replicas import is_follower
 from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
 from repl.api.status import is_connected, is_in_sync, is_resuming
 from repl.config.backups import S3_URL, BackupSettings, StoreSettings
-from repl.config.retention import Keep
+from repl.config.retention import Keep, adds_backups
 from repl.config.settings import Config
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from repl.messages.expiry import ExpiryStatus, describe_expiry
@@ -114,7 +114,7 @@ class Backups:
         self._config = config
         self._turns = turns
         self.tracker = Tracker(volume, self._node, self._schedule)
-        self._keep_log = KeepLog(self._node, *self._place_and_keep())
+        self._keep_log = KeepLog(self._node, *self._place_and_rule())
         self.memory = Memory(
             config().node.state_dir, volume, entry_id, self.tracker, self._keep_log
         )
@@ -173,16 +173,17 @@ class Backups:
             return None
         return settings.backup
 
-    def _place_and_keep(self) -> tuple[str, Keep]:
+    def _place_and_rule(self) -> tuple[str, Keep, int]:
         config = self._config()
         settings = config.volumes.get(self._volume)
         if settings is None or settings.backup is None:
-            return "", {}
-        return _place(config.stores[settings.backup.store].url), dict(settings.backup.keep)
+            return "", {}, 0
+        schedule = settings.backup
+        return _place(config.stores[schedule.store].url), dict(schedule.keep), schedule.every_s
 
     def on_settings(self) -> None:
-        """Take note of the present `keep`, however briefly it is in effect."""
-        self._keep_log.on_settings(*self._place_and_keep())
+        """Take note of the present rule, however briefly it is in effect."""
+        self._keep_log.on_settings(*self._place_and_rule())
 
     def _emit(self, code: str, text: str, **fields: object) -> None:
         self._subject().services.site.emit(code, text, **fields)
@@ -223,25 +224,26 @@ class Backups:
             groups = [conform(ExpiryStatus, each) for each in json.loads(told.groups)]
         except (ValueError, TypeError, RecursionError):
             raise UsageError(f"{told.verb} was not run.", "`groups` is no JSON list") from None
-        known = {each["kept_by"] for each in self.tracker.findings()["expiring"] or ()}
+        known = set(map(_rule_of, self.tracker.findings()["expiring"] or ()))
         self.tracker.on_expiring(groups)
         for each in self.tracker.findings()["expiring"] or ():
-            if each["kept_by"] not in known:
+            if _rule_of(each) not in known:
                 text = describe_expiry(each, time.time())
                 self._emit("BACKUPS_EXPIRING", text, count=each["count"], in_s=each["in_s"])
 
-    async def forecast(self, store: StoreSettings, keep: Keep) -> list[ExpiryStatus]:
-        """Return the backups that would wait for their deletion with this store and rule.
+    async def forecast(self, store: StoreSettings, keep: Keep, every_s: int) -> list[ExpiryStatus]:
+        """Return the backups that would be deleted sooner with this store and rule.
 
-        It changes nothing. Raises ReplError.
+        With `every_s` 0, the period stays. It changes nothing. Raises ReplError.
         """
+        every_s = every_s or self._keep_log.history().every_s
         job = ForecastExpiry(
             self._volume,
             store.url,
             store.key_file,
             store.credentials_file,
             self._known_store_id(store),
-            asdict(self._keep_log.history_after(_place(store.url), keep)),
+            asdict(self._keep_log.history_after(_place(store.url), keep, every_s)),
             self._keep_log.uptime().boot,
         )
         try:
@@ -391,6 +393,8 @@ class Backups:
         is_keep_waiting = self._keep_log.history().earlier or self.tracker.findings()["expiring"]
         if is_keep_waiting and not self.tracker.theirs["keep_token"]:
             return False
+        if self._is_period_waiting(schedule) and not self.tracker.theirs["knows_periods"]:
+            return False
         # Only the replica that has begun a line has the bookmarks that prove its descent.
         line = volume.get("line")
         if line and line["parent"] and self.tracker.findings()["line"] != line["id"]:
@@ -403,6 +407,13 @@ class Backups:
             self._emit("BACKUP_TAKEN_OVER", text, error=error.code, store=store)
             return False
         return True
+
+    def _is_period_waiting(self, schedule: BackupSettings) -> bool:
+        """Return whether a former period keeps backups, or the peer has another period."""
+        periods = [each.every_s for each in self._keep_log.history().earlier]
+        periods += [each.get("every_s", 0) for each in self.tracker.findings()["expiring"] or ()]
+        periods.append(self.tracker.theirs["every_s"])
+        return any(adds_backups(schedule.every_s, each) for each in periods)
 
     async def _on_scheduled(self, command: TakeTurn) -> Message:
         """Take the turn that the leading peer asks for, and return this node's report.
@@ -432,10 +443,10 @@ class Backups:
                 async with self._turns:
                     # The rule may have changed during the wait. If the store has, this turn
                     # deletes nothing, because the present rule is not meant for the former store.
-                    place, keep = self._place_and_keep()
+                    place, keep, every_s = self._place_and_rule()
                     is_same_store = place == _place(store.url)
                     history = self._keep_log.history_after(
-                        _place(store.url), keep if is_same_store else {}
+                        _place(store.url), keep if is_same_store else {}, every_s
                     )
                     job = replace(
                         self._job(secrets.token_hex(8), store),
@@ -570,10 +581,14 @@ def is_expiry_due(findings: Findings, since_turn_s: float) -> bool:
     return since_turn_s >= (EXPIRY_PAUSE_S_MIN if has_ended else EXPIRY_PAUSE_S_MAX)
 
 
+def _rule_of(group: ExpiryStatus) -> tuple[str, int]:
+    return group["kept_by"], group.get("every_s", 0)
+
+
 def _gist(report: BackupReport) -> object:
     """Return a report without the ages, which always change."""
     token = report["findings"] and report["findings"]["token"]
-    return {**report, "findings": token, "knows_lines": None}
+    return {**report, "findings": token, "knows_lines": None, "knows_periods": None}
 
 
 def _place(location: str) -> str:

@@ -1,4 +1,4 @@
-"""This node's own history of a schedule's `keep`.
+"""This node's own history of a schedule's `keep` and period.
 
 The store learns of a rule only from a turn. It would miss a rule that came and went while the
 store was unreachable or full, and a time in which the volume had no schedule or another store.
@@ -21,11 +21,11 @@ from repl.system.boot import boot_id
 class KeepLog:
     """`place` stands for the address of the schedule's store, and is "" without a schedule."""
 
-    def __init__(self, node: str, place: str, keep: Keep) -> None:
+    def __init__(self, node: str, place: str, keep: Keep, every_s: int = 0) -> None:
         # Without a boot id, a reading of the clock counts only until the daemon ends.
         self._boot = f"{node}/{boot_id() or secrets.token_hex(16)}"
         self._place = place
-        self._history = KeepHistory(dict(keep), [])
+        self._history = KeepHistory(dict(keep), [], every_s)
         #: How often the store or the rule has changed since this daemon started.
         self.changes = 0
         #: Whether release 0.4 ran this schedule here, and no change or turn has been seen since.
@@ -37,23 +37,23 @@ class KeepLog:
 
     def history(self) -> KeepHistory:
         """Return the present rule, and the earlier ones whose day has not ended."""
-        return self.history_after(self._place, self._history.keep)
+        return self.history_after(self._place, self._history.keep, self._history.every_s)
 
-    def history_after(self, place: str, keep: Keep) -> KeepHistory:
+    def history_after(self, place: str, keep: Keep, every_s: int) -> KeepHistory:
         """Return the history that a change to this store and rule would give."""
         before = self._history if place == self._place else retention.KEPT_EVERYTHING
-        return retention.advanced(before, keep, self.uptime())
+        return retention.advanced(before, keep, self.uptime(), every_s=every_s)
 
-    def on_settings(self, place: str, keep: Keep) -> None:
-        if (place, keep) != (self._place, self._history.keep):
-            self._history = self.history_after(place, keep)
+    def on_settings(self, place: str, keep: Keep, every_s: int = 0) -> None:
+        if (place, keep, every_s) != (self._place, self._history.keep, self._history.every_s):
+            self._history = self.history_after(place, keep, every_s)
             self._place = place
             self.changes += 1
             self.is_from_0_4 = False
 
     def token(self) -> str:
         """Return a short text that changes with the store or the rule."""
-        state = self._place, self._history.keep, self.changes
+        state = self._place, self._history.keep, self._history.every_s, self.changes
         return hashlib.sha256(repr(state).encode()).hexdigest()[:8]
 
     def to_json(self) -> dict[str, Any]:
@@ -66,7 +66,9 @@ class KeepLog:
         if fields.get("place") != self._place:
             before = retention.KEPT_EVERYTHING
         present = self._history
-        self._history = retention.advanced(before, present.keep, self.uptime(), present.earlier)
-        if before.keep != present.keep:
+        self._history = retention.advanced(
+            before, present.keep, self.uptime(), present.earlier, present.every_s
+        )
+        if before.keep != present.keep or before.every_s not in (0, present.every_s):
             self.changes += 1
         self.is_from_0_4 = fields.get("is_from_0_4") is True and not self.changes

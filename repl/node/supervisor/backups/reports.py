@@ -16,7 +16,7 @@ OVERDUE_S_MIN: Final = 60
 #: A report must fit into one notice of the link. These limit what it says of expiring backups.
 EXPIRY_GROUPS_MAX: Final = 3
 EXPIRY_IDS_MAX: Final = 8
-KEEP_CHARACTERS_MAX: Final = 90
+KEEP_CHARACTERS_MAX: Final = 80
 
 
 class ProofReport(TypedDict):
@@ -71,6 +71,8 @@ class BackupReport(TypedDict):
     #: It changes with the schedule's `keep`. It is "" without a schedule, and from a release up to
     #: 0.4, which applies a weaker rule at once.
     keep_token: str
+    #: False up to release 0.5, which lets a shorter period push backups out at once.
+    knows_periods: bool
 
 
 SILENCE: Final[BackupReport] = {
@@ -81,6 +83,7 @@ SILENCE: Final[BackupReport] = {
     "findings": None,
     "knows_lines": False,
     "keep_token": "",
+    "knows_periods": False,
 }
 
 

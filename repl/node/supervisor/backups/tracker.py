@@ -114,6 +114,7 @@ class Tracker:
             "findings": findings if findings["token"] else None,
             "knows_lines": True,
             "keep_token": keep_token if schedule else "",
+            "knows_periods": True,
         }
 
     def on_report(self, fields: Message) -> None:

@@ -11,7 +11,7 @@ from repl.api.commands import BackupForecast
 from repl.api.schema import conform
 from repl.cluster.catalogue.consequences import Listing, Seen, uses_in
 from repl.cluster.catalogue.entries import VolumeEntry
-from repl.cluster.catalogue.expiry import Forecast, weaker_schedule
+from repl.cluster.catalogue.expiry import Forecast, weaker_schedule, without_grace
 from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import ReplError
 from repl.messages.expiry import ExpiryStatus
@@ -46,18 +46,20 @@ async def forecast(
     if (schedule := weaker_schedule(old, new)) is None:
         return None
     command = BackupForecast(store=schedule.store, keep=json.dumps(dict(schedule.keep)))
+    with_period = BackupForecast(**vars(command), every_s=schedule.every_s)
     asked_at_s = int(time.time())
     answers: list[list[ExpiryStatus]] = []
     failures: list[str] = []
 
     async def ask(node: str) -> None:
-        if view.older_than_0_5([node]):
+        if without_grace(view, old, new, [node]):
             failures.append(f"{node} cannot tell before it is upgraded")
         elif not view.is_up(node):
             failures.append(f"{node} is down")
         else:
+            question = command if view.lacking_periods([node]) else with_period
             try:
-                found = await inquiry.run(node, command, old.name)
+                found = await inquiry.run(node, question, old.name)
             except ReplError as error:
                 failures.append(f"on {node}: {error.what.rstrip('.')}: {error.why}")
             else:

@@ -90,7 +90,8 @@ async def forecast_expiry(call: Call, command: BackupForecast) -> JsonObject:
     if (store := call.config.stores.get(command.store)) is None:
         why = f"{call.config.node.name} has no store {command.store}"
         raise NoSuchThing(what, why, "add its [stores.NAME] table there", code="NO_SUCH_STORE")
-    return {"expiring": await call.volumes[call.name].backups.forecast(store, keep)}
+    backups = call.volumes[call.name].backups
+    return {"expiring": await backups.forecast(store, keep, max(command.every_s, 0))}
 
 
 @handles(BackupList)

@@ -1,4 +1,4 @@
-"""What a reload says about the backups that a weaker `keep` will delete."""
+"""What a reload says about the backups that a weaker schedule will delete."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from repl.config import retention
 from repl.config.backups import BackupSettings
 from repl.config.settings import Config
 from repl.messages.errors import ReplError
-from repl.messages.expiry import describe_expiry, describe_unknown_expiry
+from repl.messages.expiry import describe_expiries, describe_unknown_expiry
 from repl.node.supervisor.volumes import SupervisedVolumes
 
 #: Each question to a store is a process. So many run at a time, and all of them for so long.
@@ -49,17 +49,27 @@ async def notes(
         backups = volumes[name].backups
         try:
             async with slots:
-                groups = await backups.forecast(after.stores[schedule.store], dict(schedule.keep))
+                store = after.stores[schedule.store]
+                groups = await backups.forecast(store, dict(schedule.keep), schedule.every_s)
         except ReplError as error:
             found[name] = [describe_unknown_expiry(name, f"{error.what.rstrip('.')}: {error.why}")]
             return
         verb = "would" if dry_run else "will"
-        found[name] = [f"{name}: {describe_expiry(each, time.time(), verb)}" for each in groups]
+        found[name] = [f"{name}: {each}" for each in describe_expiries(groups, time.time(), verb)]
         peer = backups.tracker.theirs
         if groups and peer["store"] and not peer["keep_token"]:
             found[name].append(
                 f"The peer of {name} runs release 0.4 or older, which would delete them at once. "
                 "Upgrade it before you change keep there."
+            )
+        elif (
+            any("every_s" in each for each in groups)
+            and peer["store"]
+            and not peer["knows_periods"]
+        ):
+            found[name].append(
+                f"The peer of {name} runs release 0.5, which would not wait for a day. "
+                "Upgrade it before you change every there."
             )
 
     with contextlib.suppress(TimeoutError):
