@@ -1043,6 +1043,15 @@ class ListedReplicas(TypedDict):
     change: Annotated[ReplicaChange | None, "Null unless a replica is added, removed or replaced."]
 
 
+class ListedStandby(TypedDict):
+    """What a standby follows, as its primary has last recorded it in the catalogue."""
+
+    store: Annotated[str, "The store, as the arguments of `replctl backup` name it."]
+    source: Annotated[str, "The volume whose backups it applies."]
+    line: Annotated[str, "The fork that it follows."]
+    every_s: Annotated[int, "How often the primary looks for a new backup."]
+
+
 class ListedPvc(TypedDict):
     """The PersistentVolumeClaim for which a volume was made."""
 
@@ -1102,6 +1111,7 @@ class ListedVolume(TypedDict):
     move: Annotated[ListedMove | None, "Null unless a replica moves."]
     pvc: NotRequired[Annotated[ListedPvc | None, "Its claim in Kubernetes, if it has one."]]
     owner: NotRequired[Annotated[str, "The label by which Proxmox knows it; may be empty."]]
+    standby: NotRequired[Annotated[ListedStandby | None, "Null unless it is a standby."]]
 
 
 class ListedKept(TypedDict):

@@ -6,12 +6,15 @@ Each function runs on the volume's primary, and raises ReplError.
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from repl.api import orders
 from repl.api.client import Client
+from repl.api.cluster_commands import ClusterList
 from repl.api.commands import Activate, ActivationMarked, SnapshotDelete, SnapshotList
-from repl.api.schema import StandbyStatus, conform
+from repl.api.schema import ListedStandby, StandbyStatus, conform
 from repl.api.standby import snapshot_name
 from repl.backup import choosing
 from repl.backup.access import resolve
@@ -19,6 +22,7 @@ from repl.backup.apply import Applied, Target
 from repl.backup.manifest import Manifest
 from repl.backup.observer import Observer
 from repl.backup.onto_volume import apply_onto, is_blank, patiently, reply_of, require_primary
+from repl.backup.snapshot import POLL_PAUSE_S
 from repl.backup.standby import (
     check_again,
     holding,
@@ -32,6 +36,8 @@ from repl.backup.standby import (
 from repl.backup.store import Store
 from repl.messages.errors import Refused, ReplError
 
+#: How long a command waits for the primary to record a change in the catalogue.
+RECORD_TIMEOUT_S: Final = 10.0
 _DOUBT: Final = (
     "it has lost that backup's snapshot or has damage, so its data may differ. Check it:  replctl "
     "verify {volume}"
@@ -59,17 +65,7 @@ def follow(
     manifest, target = choosing.latest(store, source, line), Target.of(client, volume)
     if before is not None or not is_blank(target):
         confirm(f"the backups of {source} replace the data of {volume}")
-    # A named store is looked up at each update, so that a change of the configuration applies.
-    key_file = access.key_file if where["key_file"] or not access.name else None
-    credentials = access.credentials_file if where["credentials_file"] or not access.name else None
-    followed = {
-        "store": access.name or store.location,
-        "key_file": str(key_file or ""),
-        "credentials_file": str(credentials or ""),
-        "source": source,
-        "every_s": every_s,
-    }
-    after = holding(conform(StandbyStatus, followed), manifest)
+    after = standby_of(client, where, manifest, every_s)
     make_room(target, manifest)
     # The standby may hold data that no backup of the store has.
     keeps_undo = before is None or not is_successor(manifest, before)
@@ -86,12 +82,56 @@ def follow(
         with contextlib.suppress(ReplError):
             client.run(SnapshotDelete(name=done.undo), volume)
             reply["undo"] = None
-    warnings = []
+    warnings = _await_record(client, volume, after["line"])
     if store.location.startswith("s3://") and access.credentials_file is None:
         warnings.append("the daemon lacks this shell's S3 credentials. Give --credentials-file")
     if manifest.volume_id == client.run(SnapshotList(), volume)["volume_id"]:
         warnings.append(f"that backup is this volume's own. Another {source} must make the next")
     return manifest, reply | {"warnings": warnings}
+
+
+def standby_of(
+    client: Client, where: dict[str, Any], backup: Manifest, every_s: int
+) -> StandbyStatus:
+    """Return the standby that holds a backup, and follows its fork in the store at `where`."""
+    access = resolve(client, **where)
+    # A named store is looked up at each update, so that a change of the configuration applies.
+    key_file = access.key_file if where["key_file"] or not access.name else None
+    credentials = access.credentials_file if where["credentials_file"] or not access.name else None
+    followed = {
+        "store": access.name or access.backend().location,
+        "key_file": str(key_file or ""),
+        "credentials_file": str(credentials or ""),
+        "source": backup.volume,
+        "every_s": every_s,
+    }
+    return holding(conform(StandbyStatus, followed), backup)
+
+
+def listed_standby(client: Client, volume: str) -> ListedStandby | None:
+    """Return what the catalogue has recorded of a standby; None for any other volume."""
+    listed = orders.request(client, ClusterList())["volumes"]
+    return next((each.get("standby") for each in listed if each["name"] == volume), None)
+
+
+def _await_record(client: Client, volume: str, line: str | None) -> list[str]:
+    """Wait until the catalogue says that a volume follows `line`, or with None that it does not.
+
+    Return a warning if that is not confirmed. The primary then records it as soon as it can.
+    """
+    until_s = time.monotonic() + RECORD_TIMEOUT_S
+    with contextlib.suppress(ReplError):
+        if not client.volume_here(volume).get("entry_id"):
+            return []
+        while True:
+            standby = listed_standby(client, volume)
+            if (standby["line"] if standby else None) == line:
+                return []
+            if time.monotonic() > until_s:
+                break
+            time.sleep(POLL_PAUSE_S)
+    effect = f"a restore after the loss of all replicas makes {volume} what it was before"
+    return [f"the catalogue has not recorded this yet. Until it has, {effect}"]
 
 
 def update(client: Client, volume: str, observer: Observer) -> dict[str, Any]:
@@ -145,6 +185,7 @@ def activate(
     held, is_sure = patiently(observer, volume, attempt)
     tidy(target, None, [snapshot_name(held["backup"])])
     warnings = [] if is_sure else [_DOUBT.format(volume=volume)]
+    warnings += _await_record(client, volume, None)
     try:
         if not as_is:  # otherwise the store may hang, and the daemon waits for it
             mark(client, volume)

@@ -15,7 +15,9 @@ from repl.api import cluster_commands as commands
 from repl.api import orders
 from repl.api.client import Client
 from repl.api.commands import SnapshotDelete, SnapshotList
-from repl.backup import carried, choosing, lines, onto_volume
+from repl.api.schema import ListedStandby, StandbyStatus
+from repl.api.status import read_volume
+from repl.backup import carried, choosing, following, lines, onto_volume
 from repl.backup.apply import Applied, Target
 from repl.backup.inventory import Inventory
 from repl.backup.manifest import Manifest
@@ -36,13 +38,20 @@ def require_not_lost(listed: dict[str, Any] | None) -> None:
         raise Refused(what, advice["why"], advice["next"], code="VOLUME_NOT_SERVED")
 
 
-def choose(store: Store, text: str, name: str, fates: Sequence[Fate]) -> Manifest:
+def choose(
+    store: Store, text: str, name: str, fates: Sequence[Fate], standby: ListedStandby | None = None
+) -> Manifest:
     """Return the backup that `text` names. Raises ReplError, which says if the store has none.
 
     The volume's latest backup is the one that `restore --all` would give it. Its name alone does
     not tell that: a deleted volume may have had the name, and an undelete may have changed it.
     fates: what the catalogue knows of that. The store may not have been told yet.
+    standby: what the volume follows. Its latest backup is then the newest of that fork.
     """
+    if standby is not None and choosing.is_latest(text):
+        source = store.renamed_to(standby["source"], standby["line"]) or standby["source"]
+        if text.rpartition("@")[0] in ("", name, source, standby["source"]):
+            return choosing.latest(store, source, standby["line"])
     if text not in (choosing.LATEST, f"{name}@{choosing.LATEST}"):
         return choosing.named(store, text, name)
     inventory = Inventory(store, fates)
@@ -69,10 +78,17 @@ def _no_copy(store: Store, name: str, namesakes: list[Manifest]) -> ReplError:
 
 
 def restore(
-    client: Client, store: Store, backup: Manifest, name: str, observer: Observer
+    client: Client,
+    store: Store,
+    where: dict[str, Any],
+    backup: Manifest,
+    name: str,
+    observer: Observer,
 ) -> tuple[Applied, list[str]]:
     """Give a lost volume new replicas with the backup's data. Raises ReplError.
 
+    A standby becomes one again, of that backup's fork, before its services could start.
+    where: the arguments of `access.resolve` that have named the store.
     Returns what was written, and the settings that stay off because the backup is damaged.
     """
 
@@ -82,13 +98,16 @@ def restore(
                 client, kind, name, orders.TIMEOUT_S, False, show, name=name, **more
             )
 
-    where = store.backend.words
+    words = store.backend.words
     begun = request(
-        commands.ClusterRestoreBegin, store=where, backup=backup.id, size_bytes=backup.size_bytes
+        commands.ClusterRestoreBegin, store=words, backup=backup.id, size_bytes=backup.size_bytes
     )
     entry = begun["entry"]
+    after = None
+    if standby := entry.get("standby"):
+        after = following.standby_of(client, where, backup, standby["every_s"])
     try:
-        done = _write(store, backup, Target.of(client, name), observer)
+        done = _write(store, backup, Target.of(client, name), observer, after)
     except ReplError as error:
         error.why += f"\n{name} admits no client until a restore has finished"
         raise
@@ -117,9 +136,15 @@ def beside_a_join(attempt: Callable[[], Applied]) -> Applied:
     return attempt()
 
 
-def _write(store: Store, backup: Manifest, target: Target, observer: Observer) -> Applied:
+def _write(
+    store: Store, backup: Manifest, target: Target, observer: Observer, after: StandbyStatus | None
+) -> Applied:
+    def attempt() -> Applied:
+        # An interrupted run may have made the standby already.
+        before = read_volume(target.client.volume(target.volume)).get("standby")
+        return onto_volume.apply_onto(store, backup, target, observer, before, after)
+
     make_room(target, backup)
-    attempt = partial(onto_volume.apply_onto, store, backup, target, observer)
     done = beside_a_join(partial(onto_volume.patiently, observer, target.volume, attempt))
     # Each attempt has taken a snapshot to roll back to. None of them has data of the volume.
     for each in target.client.run(SnapshotList(), target.volume)["snapshots"]:

@@ -72,3 +72,12 @@ def test_a_restore_is_repeated_if_the_second_replica_joins_amid_it(monkeypatch):
     monkeypatch.setattr(onto_volume, "BUSY_PAUSE_S", 0)
     attempt = mock.Mock(side_effect=[Refused("It lacks it.", code="SNAPSHOT_NOT_HELD"), "done"])
     assert lost_volume.beside_a_join(attempt) == "done"
+
+
+@pytest.mark.parametrize("text", ["latest", "db@latest", "copy@latest"])
+def test_a_lost_standby_gets_the_fork_that_it_followed(store, text):
+    followed = back_up(store, "db", "old")
+    back_up(store, "db", "new")
+    back_up(store, "copy", "other")
+    standby = {"source": "db", "line": followed.line}
+    assert lost_volume.choose(store, text, "copy", (), standby) == followed

@@ -74,8 +74,8 @@ def restore(
 
     With --volume and --if-lost, run it on the node that `replctl list` names. It first asks all
     nodes, and changes nothing if another copy of the data may be left. It then gives VOL new
-    replicas. No client or service can use them until the backup is written. Repeat it after an
-    interruption.
+    replicas. No client or service can use them until the backup is written. A standby becomes a
+    standby again. Repeat the command after an interruption.
 
     With --all, run it on a node of a cluster. It creates each volume from its latest backup, with
     its settings, and asks before it enables any service or program. To restore a volume from
@@ -85,7 +85,7 @@ def restore(
 
     With --salvage, the exit status is 10 if any data could not be restored.
     """
-    from repl.backup import choosing, lost_volume
+    from repl.backup import choosing, following, lost_volume
     from repl.backup.access import known_fates
     from repl.backup.restore import Salvaging, lost_ranges
     from repl.backup.store import Damaged
@@ -108,7 +108,9 @@ def restore(
     if is_all:
         return restore_all(session, store, words, enable)
     if if_lost:
-        manifest = lost_volume.choose(store, words[0], str(volume), known_fates(session.client))
+        followed = following.listed_standby(session.client, str(volume))
+        fates = known_fates(session.client)
+        manifest = lost_volume.choose(store, words[0], str(volume), fates, followed)
     else:
         manifest = choosing.named(store, words[0], volume)
     if dry_run:
@@ -122,7 +124,7 @@ def restore(
         return 0
     try:
         if if_lost:
-            reply, sentences = _onto_lost(session, store, manifest, str(volume))
+            reply, sentences = _onto_lost(session, store, where, manifest, str(volume))
         elif file is None:
             reply, sentences = _onto(session, store, manifest, str(volume), confirm)
         else:
@@ -196,15 +198,19 @@ def _into(
 
 
 def _onto_lost(
-    session: Session, store: Store, manifest: Manifest, volume: str
+    session: Session, store: Store, where: dict[str, Any], manifest: Manifest, volume: str
 ) -> tuple[dict[str, Any], list[str]]:
-    from repl.backup import lost_volume
+    from repl.backup import following, lost_volume
     from repl.backup.onto_volume import reply_of
 
-    done, off = lost_volume.restore(session.client, store, manifest, volume, Terminal(session))
+    client = session.client
+    is_standby = following.listed_standby(client, volume) is not None
+    done, off = lost_volume.restore(client, store, where, manifest, volume, Terminal(session))
+    state = f"a standby of {manifest.volume}" if is_standby else "served"
     sentences = [
         f"{volume} holds {standby.amounts(manifest, done.written_bytes)}.",
-        f"It is served again. To see whether its second replica is in sync:  replctl list {volume}",
+        f"It is {state} again. To see whether its second replica is in sync:  "
+        f"replctl list {volume}",
     ]
     if off:
         command = shlex.join(["replctl", "set", volume, *off])

@@ -127,6 +127,8 @@ def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterato
             report.trouble.is_final or report.trouble.code == "NAME_IN_BOTH"
         ):
             yield _troubled(replica.node, report, "")
+        elif volume.standby is not None:  # its services wait for its activation
+            yield from _of_heartbeat(view, replica.node)
         elif report.is_serving and report.services in ("starting", "stopping", "stopped"):
             yield Lag(replica.node, _work_on_services(report))
         elif report.is_serving and volume.trial and report.services in ("running", ""):

@@ -186,6 +186,18 @@ class Provenance:
 
 
 @dataclass(frozen=True, slots=True)
+class Standby:
+    """The backups that a standby follows."""
+
+    #: The store, as the arguments of `replctl backup` name it. Only for advice.
+    store: str
+    source: str
+    #: The fork, which identifies the source whatever becomes of its name.
+    line: str
+    every_s: int
+
+
+@dataclass(frozen=True, slots=True)
 class Trial:
     """Services were added, and have not been seen running yet."""
 
@@ -255,6 +267,10 @@ class VolumeEntry:
     owner: str = ""
     #: The entry's counter at the last change of `owner`.
     owner_counter: int = 0
+    #: As its primary has last recorded it. See `standbys`.
+    standby: Standby | None = None
+    #: The entry's counter at the last change of `standby`.
+    standby_counter: int = 0
     #: Its last replica was added to a pair, and has not been in sync yet. Only for display.
     is_growing: bool = False
     #: One of its three replicas is to go. The primary chooses which.
@@ -392,7 +408,8 @@ def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
 
     Without `born_s`, a live volume would lie behind the horizon. Without `provenance`, a spared
     replica would expire. Without `owner`, Proxmox would no longer find a guest's disk.
-    Without `source_id`, a repeated copy would be refused.
+    Without `source_id`, a repeated copy would be refused. Without `standby`, a lost standby would
+    be restored as an ordinary volume.
     The later rename counts too, because a restored etcd must not take a name back.
     """
     best, born_s = newer(one, other), max(one.born_s, other.born_s)
@@ -407,6 +424,9 @@ def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
     labelled = max(one, other, key=lambda each: (each.owner_counter, each.owner))
     if (best.owner_counter, best.owner) != (labelled.owner_counter, labelled.owner):
         best = replace(best, owner=labelled.owner, owner_counter=labelled.owner_counter)
+    followed = max(one, other, key=lambda each: (each.standby_counter, repr(each.standby)))
+    if (best.standby_counter, best.standby) != (followed.standby_counter, followed.standby):
+        best = replace(best, standby=followed.standby, standby_counter=followed.standby_counter)
     if (best.born_s, best.pvc_counter, best.pvc) == (born_s, pvc_counter, pvc):
         return best
     return replace(best, born_s=born_s, pvc_counter=pvc_counter, pvc=pvc)

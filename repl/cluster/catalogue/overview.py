@@ -11,6 +11,7 @@ from repl.cluster.catalogue import (
     owners,
     recovery,
     redundancy,
+    standbys,
     survivors,
     usage,
 )
@@ -193,6 +194,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         "source": entry.source,
         "pvc": pvc.to_json(entry.pvc),
         "owner": entry.owner,
+        "standby": standbys.to_json(entry.standby),
         "settings": dict(entry.settings),
     }
 
@@ -319,5 +321,6 @@ def _summary(
         "source": "",
         "pvc": None,
         "owner": "",
+        "standby": None,
         "settings": {},
     }

@@ -12,13 +12,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from repl.cluster.catalogue import keys, placement
+from repl.cluster.catalogue import keys, placement, standbys
 from repl.cluster.catalogue.entries import (
     Move,
     NodeState,
     PlacedReplica,
     Retired,
     Setback,
+    Standby,
     Trouble,
     VolumeEntry,
 )
@@ -62,6 +63,8 @@ class Primary:
     is_resync_paused: bool = False
     #: With three replicas: what `peer` is for a pair, by node.
     absences: Mapping[str, Stall] = field(default_factory=dict)
+    #: What the volume follows; None if it is an ordinary one.
+    standby: Standby | None = None
 
 
 def decide(
@@ -103,6 +106,8 @@ def with_facts(volume: VolumeEntry, primary: Primary) -> VolumeEntry | None:
     """Return the entry with one more fact that the primary has learnt, or None without any."""
     if volume.revival is not None:
         return replace(volume, revival=None)
+    if volume.standby != primary.standby:
+        return standbys.recorded(volume, primary.standby)
     if volume.lacks_second and not primary.is_solitary:
         return replace(volume, lacks_second=False)
     if volume.trial is not None and isinstance(primary.trial, Trouble):

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.cluster.catalogue import last_of_three, rebuilding, restoring, survivors
-from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
+from repl.cluster.catalogue.entries import NodeState, Standby, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.survivors import NEEDS_LOSE_DATA, NEEDS_PEER_DEAD, Condition, Survivor
 from repl.cluster.catalogue.wastebasket import Kept, Worth
@@ -262,7 +262,7 @@ def _option_to_force(best: Survivor, others: list[Survivor]) -> str:
 def _other_copies(view: ClusterView, volume: VolumeEntry) -> list[Step]:
     """Return the steps to the copies that a forced replica passes over. They stay as they are."""
     steps = _salvage(view, volume)
-    if store := _store_of(volume):
+    if (store := _store_of(volume)) and volume.standby is None:
         words = "a backup may have writes that a forced replica lacks, and can still be restored"
         steps.insert(0, Step(words, f"replctl backup list {shlex.quote(store)}"))
     return steps
@@ -289,6 +289,9 @@ def _adopt(
         if each.condition not in (Condition.NO_METADATA, Condition.HALF_COPIED)
     ]
     adoptions = [_adopt_step(view, volume, each, found) for each in nameless]
+    if volume.standby is not None:
+        words = "to restore the standby from its store, first give up that backing"
+        return (*awaited, *(Step(words, _discard(volume), e.node) for e in nameless), *adoptions)
     words = "or, to use an older copy or a backup, first give up that backing"
     discards = [Step(words, _discard(volume), each.node) for each in nameless]
     return (*awaited, *adoptions, *_other_copies(view, volume), *discards)
@@ -306,6 +309,8 @@ def _adopt_step(
     rivals += [node for node, each in _kept(view, volume) if each.worth.is_usable]
     if rivals:
         words += f", and give up any writes that only {' or '.join(dict.fromkeys(rivals))} has"
+    if volume.standby is not None:
+        words += ", as an ordinary volume whose services and backups start beside its source's"
     # `adopt` takes only a blank replica or a removed node as evidence that no data is there.
     needs_force = rivals or _having(others, Condition.ERASED) or volume.retired
     options = f" --lose-data --confirm {name}" if needs_force else ""
@@ -429,9 +434,15 @@ def _stem_of_saved(volume: VolumeEntry) -> str:
 
 def _saved(view: ClusterView, volume: VolumeEntry) -> list[str]:
     """Return the volumes that were made of this one's former replicas."""
-    undeleted = [each for each in view.catalogue.live if each.origin]
-    stem = _stem_of_saved(volume)
-    return [e.name for e in undeleted if e.origin == volume.id or e.name.startswith(stem)]
+
+    def is_saved(other: VolumeEntry) -> bool:
+        # Only the advised name ties a file without metadata, which has no entry, to this volume.
+        is_unknown = other.origin not in view.catalogue.volumes
+        has_advised_name = other.name.startswith(_stem_of_saved(volume))
+        is_related = is_unknown or other.origin == volume.origin
+        return other.origin == volume.id or (has_advised_name and is_related)
+
+    return [each.name for each in view.catalogue.live if each.origin and is_saved(each)]
 
 
 def _store_of(volume: VolumeEntry) -> str:
@@ -455,6 +466,8 @@ def _without_replicas(
     if old := view.older_than_0_5(each.node for each in found if view.is_up(each.node)):
         words = f"upgrade {' and '.join(old)}: only release 0.5 can confirm that a replica is lost"
         return Advice(State.WAITING, why, (Step(words),))
+    if volume.standby is not None:
+        return _restore_standby(view, volume, volume.standby, why)
     saved = " and ".join(_saved(view, volume))
     if store := _store_of(volume):
         words = "restore its latest backup, which lacks the writes since then"
@@ -469,6 +482,16 @@ def _without_replicas(
         end = f"otherwise remove {name}, and use that in its place"
     steps = _restore(view, volume, "if a store has a backup of it", "STORE", f"{name}@latest")
     return Advice(State.NO_COPY, why, (Step(lack), *steps, Step(end, _delete(volume))))
+
+
+def _restore_standby(view: ClusterView, volume: VolumeEntry, standby: Standby, why: str) -> Advice:
+    old = view.lacking_standbys(filter(view.is_up, sorted(view.reports)))
+    if old and not restoring.able_nodes(view, volume):
+        words = f"upgrade {' and '.join(old)}: release 0.5 would restore it as an ordinary volume"
+        return Advice(State.WAITING, why, (Step(words),))
+    words = "restore the standby from the latest backup that it follows"
+    steps = _restore(view, volume, words, standby.store, f"{standby.source}@latest")
+    return Advice(State.BACKUP, why, tuple(steps))
 
 
 def _await_former_replicas(

@@ -31,6 +31,8 @@ THREE_REPLICAS_LEVEL: Final = 2
 RENAME_LEVEL: Final = 3
 #: The one from which a shorter period of backups waits for a day. Release 0.5 has the one before.
 PERIODS_LEVEL: Final = 4
+#: The one from which it restores a lost standby as a standby.
+STANDBYS_LEVEL: Final = 4
 #: What a node of this release reports as its `feature_level`.
 FEATURE_LEVEL: Final = PERIODS_LEVEL
 
@@ -376,6 +378,11 @@ class ClusterView:
         """Return those of these nodes on which a shorter period of backups would not wait."""
         levels = {node: report.feature_level for node, report in self.reports.items()}
         return [node for node in nodes if levels.get(node, 0) < PERIODS_LEVEL]
+
+    def lacking_standbys(self, nodes: Iterable[str]) -> list[str]:
+        """Return those of these nodes that would restore a lost standby as an ordinary volume."""
+        levels = {node: report.feature_level for node, report in self.reports.items()}
+        return [node for node in nodes if levels.get(node, 0) < STANDBYS_LEVEL]
 
     def lacking_renames(self, nodes: Iterable[str]) -> list[str]:
         """Return those of these nodes that have not reported a release that follows a rename."""

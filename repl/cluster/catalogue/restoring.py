@@ -111,7 +111,8 @@ def able_nodes(view: ClusterView, volume: VolumeEntry) -> list[str]:
     if can_continue(view, volume):
         return [volume.nodes[0]]
     nodes = _by_preference(view, volume, "")
-    return [node for node in nodes if not view.older_than_0_5([node])]
+    too_old = view.older_than_0_5 if volume.standby is None else view.lacking_standbys
+    return [node for node in nodes if not too_old([node])]
 
 
 def no_place(view: ClusterView, volume: VolumeEntry) -> Refused:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import answers, keys, orders, overview, recovery, restoring
+from repl.cluster.catalogue import answers, keys, orders, overview, recovery, restoring, standbys
 from repl.cluster.catalogue.answers import Answer
 from repl.cluster.catalogue.entries import (
     Catalogue,
@@ -17,11 +17,14 @@ from repl.cluster.catalogue.entries import (
     PlacedReplica,
     Retired,
     Revival,
+    Standby,
     Trouble,
     VolumeEntry,
 )
 from repl.cluster.catalogue.recovery import State
 from repl.cluster.catalogue.reports import (
+    FEATURE_LEVEL,
+    RENAME_LEVEL,
     ClusterView,
     DiskReport,
     KeptReport,
@@ -81,6 +84,7 @@ class Scene:
         #: The wastebasket of c.
         self.kept = []
         self.older = ""
+        self.feature_level = FEATURE_LEVEL
         self.random_id = itertools.count(10).__next__
 
     def keep(self, worth=Worth.OLDER, **fields):
@@ -102,7 +106,7 @@ class Scene:
             wastebasket=tuple(self.kept) if node == "c" else (),
             disks=(DiskReport("/srv", state, 1, 1 << 20),),
             state_id=ord(node),
-            feature_level=int(node not in self.older),
+            feature_level=0 if node in self.older else self.feature_level,
         )
 
     @property
@@ -382,3 +386,44 @@ def test_a_restore_ends_an_undelete_whose_node_is_lost():
     volume = replace(scene.volume, origin=8, revival=Revival("a", 4))
     request = restoring.Restore("b", "far", "backup-1", 1 << 20, 100)
     assert restoring.begin(scene.view, volume, request, scene.random_id).revival is None
+
+
+def lost_standby(a="erased", b="erased"):
+    scene = Scene(a, b)
+    scene.volume = standbys.recorded(scene.volume, Standby("home --key-file=/k", "db", "1", 30))
+    return scene
+
+
+def test_a_lost_standby_is_restored_from_the_backups_that_it_follows():
+    command = "replctl backup restore home --key-file=/k db@latest --volume v --if-lost"
+    assert lost_standby().commands == [("a", command)]
+
+
+def test_a_lost_standby_is_not_restored_by_a_release_that_would_make_an_ordinary_volume():
+    scene = lost_standby()
+    scene.feature_level = RENAME_LEVEL
+    assert scene.commands == []
+
+
+def test_a_standby_without_metadata_is_restored_rather_than_adopted_as_an_ordinary_volume():
+    assert "--discard" in lost_standby("no metadata", "blank").commands[0][1]
+
+
+def test_a_standby_stays_recorded_after_a_write_by_an_older_release():
+    scene = lost_standby()
+    rewritten = replace(scene.volume, standby=None, standby_counter=0, counter=5)
+    assert scene.view.catalogue.merged([rewritten]).named("v").standby == scene.volume.standby
+
+
+def test_an_activation_outranks_an_earlier_record_of_the_standby():
+    scene = lost_standby()
+    activated = standbys.recorded(replace(scene.volume, counter=5), None)
+    assert scene.view.catalogue.merged([activated]).named("v").standby is None
+
+
+def test_the_saved_replica_of_a_deleted_namesake_is_not_named_as_a_copy():
+    scene = Scene("erased", "erased", settings={})
+    earlier = replace(scene.volume, id=3, replicas=(), is_deleted=True)
+    saved = VolumeEntry(4, "v-former-1", 1 << 20, (), origin=earlier.id)
+    view = replace(scene.view, catalogue=scene.view.catalogue.merged([earlier, saved]))
+    assert saved.name not in recovery.advise(view, scene.volume).next

@@ -111,7 +111,8 @@ class Standbys:
         try:
             await child.run(self._control, UpdateStandby(name))
         except ReplError as error:
-            if error.code != "NOT_STANDBY":
+            # It was activated meanwhile, or it was lost and its restore has yet to finish.
+            if error.code not in ("NOT_STANDBY", "VOLUME_NOT_SERVED"):
                 self._note_failure(name, follower, held, error)
             if error.code == "STANDBY_OTHER_LINE":  # it may have applied a backup of its own line
                 follower.failures, follower.failed_at = 0, standby["line"]

@@ -29,6 +29,7 @@ from repl.cluster.catalogue import (
     rebuilding,
     recovery,
     redundancy,
+    standbys,
     third_replica,
     usage,
 )
@@ -558,6 +559,7 @@ class Member:
             move=self._watches[name].move,
             is_resync_paused=bool(throttle and throttle["paused"]),
             absences=self._watches[name].absences,
+            standby=standbys.of_status(status.get("standby")),
         )
 
     # etcd.
@@ -681,6 +683,7 @@ class Member:
             not report.is_in_sync
             or bool(entry.move or entry.relocation or entry.trial or entry.revival)
             or entry.lacks_second
+            or entry.standby != self._primaries[name].standby
             or third_replica.has_work(entry, report)
             or any(each.is_replacement for each in entry.setbacks)
             or report.size_bytes > entry.size_bytes

@@ -1,0 +1,71 @@
+"""What the cluster knows of a volume stays with that volume, whatever happens to its name."""
+
+import pytest
+
+from tests.e2e.cluster.test_backups_of_three import cluster
+from tests.e2e.cluster.test_lost_disks import (
+    SCHEDULE,
+    backup_ids,
+    erase_backings_and_metadata,
+    follow,
+    lose_both,
+    wait_ok,
+)
+from tests.e2e.snapshots import steps
+from tests.support.daemon import MIB, wait_for
+from tests.support.listing import code_of, ctl
+
+pytestmark = pytest.mark.slow
+
+
+def create(nodes, name):
+    ctl(nodes["alpha"], "create", name, "4MiB", "--nodes", "alpha,beta")
+
+
+def primary_of(nodes, name):
+    return nodes[wait_ok(nodes["alpha"], name)["primary"]]
+
+
+def write(nodes, name):
+    return steps.write(primary_of(nodes, name), (4096, MIB), volume=name)
+
+
+def read(nodes, name):
+    return steps.read(primary_of(nodes, name), name)
+
+
+def back_up(nodes, name):
+    """Change the volume and back it up. Return its content."""
+    content = write(nodes, name)
+    ctl(primary_of(nodes, name), "backup", "create", name, "far")
+    return content
+
+
+def test_a_standby_that_has_lost_both_disks_comes_back_as_a_standby(tmp_path):
+    store = tmp_path / "store"
+    started = tmp_path / "started"
+    program = tmp_path / "service"
+    program.write_text(f'#!/bin/sh\n[ "$1" != start ] || touch {started}\n')
+    program.chmod(0o755)
+    with cluster(store, 2) as home, cluster(store, 3, f'commands = "{tmp_path}"') as far:
+        for site in (home, far):
+            create(site, "db")
+        back_up(home, "db")
+        ctl(primary_of(far, "db"), "backup", "follow", "far", "db", "db")
+        ctl(far["alpha"], "set", "db", *SCHEDULE, f"start+=command:{program}")
+        lose_both(far, erase_backings_and_metadata)
+        follow(far, "backup restore")
+        content = back_up(home, "db")
+        ctl(primary_of(far, "db"), "backup", "update", "db")
+        assert read(far, "db") == content
+        assert len(backup_ids(home["alpha"])) == 2
+        assert not started.exists()
+
+        # Once it is activated, it comes back as an ordinary volume.
+        ctl(primary_of(far, "db"), "backup", "activate", "db")
+        wait_for(started.exists, what="the service starts")
+        content = back_up(far, "db")
+        lose_both(far)
+        follow(far, "backup restore")
+        assert read(far, "db") == content
+        assert code_of(primary_of(far, "db"), "backup", "update", "db") == "NOT_STANDBY"
