@@ -15,11 +15,12 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.daemon import ROOT, wait_for
+from tests.support.loop_devices import freeing_loop_devices
 from tests.support.patience import PATIENCE
 
 ADDRESSES = {"alpha": "10.0.0.1", "beta": "10.0.0.2"}
@@ -125,10 +126,14 @@ def two_machines() -> Iterator[dict[str, Machine]]:
         for holder in holders:
             assert holder.stdin is not None
             assert holder.stdout is not None
-            holder.kill()  # with --kill-child the first process follows, and all others with it
-            holder.stdin.close()
-            holder.stdout.close()
-            holder.wait()
+            # The first process ends with its input, and the kernel first ends all others.
+            with freeing_loop_devices():
+                holder.stdin.close()
+                with suppress(subprocess.TimeoutExpired):
+                    holder.wait(BOOT_DEADLINE_S)
+                holder.kill()  # with --kill-child the first process follows
+                holder.stdout.close()
+                holder.wait()
         shutil.rmtree(folder)
 
 

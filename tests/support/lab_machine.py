@@ -21,6 +21,7 @@ from tests.support import preloaded
 from tests.support.daemon import CAPTURED, ROOT, STOP_DEADLINE_S, finish
 from tests.support.immutable import make_removable
 from tests.support.lab_packages import INSTALL, PACKAGES
+from tests.support.loop_devices import freeing_loop_devices
 
 CLONE_NEWPID = 0x20000000
 #: The first three bytes of the addresses on eth0 and eth1.
@@ -100,13 +101,14 @@ class LabMachine(Machine):
                 self._kill_all()
 
     def _kill_all(self):
-        for pid in [*self.processes(), self.pid]:
-            _signal(pid, signal.SIGKILL)
-        # The kernel ends a process tree only after the children of outside processes are reaped.
-        while self._children:
-            self._children.pop().wait(STOP_DEADLINE_S)
-        holder, self._holder = self._holder, None
-        holder.communicate(timeout=STOP_DEADLINE_S)
+        with freeing_loop_devices():
+            for pid in [*self.processes(), self.pid]:
+                _signal(pid, signal.SIGKILL)
+            # A process tree ends only after the children of outside processes are reaped.
+            while self._children:
+                self._children.pop().wait(STOP_DEADLINE_S)
+            holder, self._holder = self._holder, None
+            holder.communicate(timeout=STOP_DEADLINE_S)
         make_removable(self.folder / "srv")
 
     def freeze(self):

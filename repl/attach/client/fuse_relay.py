@@ -3,7 +3,7 @@
 It keeps the invariants of `ReplayBuffer`, and never connects by itself. The monitor validates each
 connection and passes it through `RelayLink`.
 
-The relay must not share a process with the monitor. The monitor holds the loop device, and closing
+The relay must not share a process with the monitor. The monitor opens the loop device, and closing
 that may wait for /dev/fuse. A killed process that held both could never end.
 
     python -m repl.attach.client.fuse_relay FUSE_FD LINK_FD SIZE_BYTES

@@ -3,6 +3,9 @@
 The file's filesystem is attached to no directory, so no mount table shows it and nothing has
 to unmount it. It goes when the loop device releases the file, and the relay then exits. The kernel
 kills the relay when the monitor exits. Once the relay is dead, every request to the file fails.
+
+The kernel writes a block device's page cache back, and drops it, only at the last close. So the
+monitor does not keep the device open, and the device has no `autoclear` until it is detached.
 """
 
 from __future__ import annotations
@@ -25,10 +28,13 @@ from repl.attach.drivers.fuse_mount import (
     remove_mount_point,
     why_no_fuse,
 )
+from repl.attach.drivers.loop_cleaner import LoopCleaner
 from repl.attach.drivers.loop_device import (
     binding_of,
+    clear,
     open_loop,
-    reopen_loop,
+    reopened_loop,
+    set_autoclear,
     take_file_size,
 )
 from repl.attach.host.processes import ProcessId
@@ -58,7 +64,7 @@ class FuseDriver(Driver):
     def __init__(self, folder: Path, mark: str = "", program: ProcessId | None = None) -> None:
         super().__init__(mark, program)
         self._process: subprocess.Popen[bytes] | None = None
-        self._loop: int | None = None
+        self._cleaner: LoopCleaner | None = None
         self._mount_point = folder / "fuse"
 
     def why_unavailable(self) -> str:
@@ -66,8 +72,13 @@ class FuseDriver(Driver):
 
     def attach(self, address: str, export: str) -> Path:
         try:
-            self._loop, device = self._open_loop(export)
-            self.mark = binding_of(device)
+            loop, device = self._open_loop(export)
+            try:
+                self.mark = binding_of(device)
+                self._cleaner = LoopCleaner(device)
+                set_autoclear(loop, False)
+            finally:
+                os.close(loop)
         except BaseException as error:
             self.force_detach(None)
             if isinstance(error, OSError):
@@ -111,10 +122,11 @@ class FuseDriver(Driver):
 
     def enlarge(self, device: Path, size_bytes: int) -> None:
         # The monitor has had the relay enlarge the file.
-        take_file_size(self._loop)
+        with reopened_loop(str(device), self.mark) as loop:
+            take_file_size(loop)
 
     def detach(self, device: Path) -> None:
-        self._flush_and_close()
+        self._flush_and_let_go(device)
         process = self._process
         assert process is not None
         await_detach(
@@ -123,15 +135,20 @@ class FuseDriver(Driver):
         try:
             status = process.wait(LEAVE_S)
         except subprocess.TimeoutExpired:
-            self.force_detach(None)  # this loses nothing: the device is flushed and gone
+            self.force_detach(device)  # this loses nothing: the device is flushed and gone
             return
         # Other users' writes are flushed on close, where errors are not reported.
         if status or self.owns(device):
             raise OSError(errno.EIO, "the relay ended before the device was closed")
+        self._dismiss_cleaner()
 
     def cancel_detach(self, device: Path) -> bool:
-        self._loop = reopen_loop(str(device), self.mark)
-        return self._loop is not None
+        try:
+            with reopened_loop(str(device), self.mark) as loop:
+                set_autoclear(loop, False)
+        except OSError:
+            return False
+        return True
 
     def force_detach(self, device: Path | None) -> None:
         # Once the program is dead, the kernel fails all requests to its file, even those in flight.
@@ -140,23 +157,41 @@ class FuseDriver(Driver):
             self._process.wait()
         elif self.program is not None:
             self.program.signal(signal.SIGKILL)
-        loop, self._loop = self._loop, None
-        if loop is not None:
-            os.close(loop)
+        # If the device is not freed here, the cleaner does that when this process exits.
+        if device is not None:
+            with contextlib.suppress(OSError):
+                self._free(device)
         # A killed monitor may have left a mount there, as may the nbdfuse of an older release.
         remove_mount_point(self._mount_point)
 
     def owns(self, device: Path) -> bool:
         return bool(self.mark) and binding_of(str(device)) == self.mark
 
-    def _flush_and_close(self) -> None:
-        # Take the descriptor first: the device may be force-detached during the flush.
-        loop, self._loop = self._loop, None
-        if loop is not None:
-            try:
+    def _flush_and_let_go(self, device: Path) -> None:
+        """Have the device go at its last close, which is this one unless it has another user."""
+        if not self.owns(device):
+            return
+        try:
+            with reopened_loop(str(device), self.mark) as loop:
                 os.fsync(loop)
-            finally:
-                os.close(loop)
+                set_autoclear(loop, True)
+        except OSError as error:
+            # After an earlier call, its last user may close it at any moment.
+            if error.errno != errno.ENXIO:
+                raise
+
+    def _free(self, device: Path) -> None:
+        if self.owns(device):
+            with reopened_loop(str(device), self.mark) as loop:
+                clear(loop)
+        self._dismiss_cleaner()
+
+    def _dismiss_cleaner(self) -> None:
+        # Take it first: the device may be force-detached during a detach.
+        cleaner = self._cleaner
+        self._cleaner = None
+        if cleaner is not None:
+            cleaner.dismiss()
 
     def _has_ended(self) -> bool:
         return self._process is not None and self._process.poll() is not None

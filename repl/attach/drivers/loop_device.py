@@ -2,7 +2,7 @@
 
 A device made by losetup stays behind when its creator is killed. A device made here exists only
 while it is open, and its creator holds it open. If the creator dies, the kernel clears the device
-as soon as it is unmounted.
+as soon as it is unmounted. `set_autoclear` lets a device stay without an open descriptor.
 
 See loop(4) and linux/loop.h for LOOP_CTL_GET_FREE and LOOP_CONFIGURE (Linux 5.8). diskseq in
 /sys/block (Linux 5.15) is unique for each medium within one boot.
@@ -15,6 +15,7 @@ import errno
 import fcntl
 import os
 import struct
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +28,7 @@ NO_DISKSEQ: Final = "it needs Linux 5.15 or later, to recognise its loop device 
 _CTL_GET_FREE: Final = 0x4C82
 _CONFIGURE: Final = 0x4C0A
 _CLEAR: Final = 0x4C01
+_SET_STATUS64: Final = 0x4C04
 _GET_STATUS64: Final = 0x4C05
 _SET_CAPACITY: Final = 0x4C07
 _FLAG_AUTOCLEAR: Final = 4
@@ -69,9 +71,8 @@ def open_loop(
 def _bind(path: str, backing: int, flags: int) -> int | None:
     """Open the device and bind it; None if another process was quicker."""
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    info = _INFO.pack(0, 0, 0, 0, 0, 0, 0, 0, flags, b"", b"", b"", 0, 0)
     try:
-        fcntl.ioctl(descriptor, _CONFIGURE, _CONFIG.pack(backing, SECTOR_BYTES, info, b""))
+        fcntl.ioctl(descriptor, _CONFIGURE, _CONFIG.pack(backing, SECTOR_BYTES, _info(flags), b""))
     except OSError as error:
         os.close(descriptor)
         if error.errno == errno.EBUSY:
@@ -80,23 +81,35 @@ def _bind(path: str, backing: int, flags: int) -> int | None:
     return descriptor
 
 
-def reopen_loop(device: str, binding: str) -> int | None:
-    """Return a new descriptor of a loop device; None if it no longer has this `binding_of`."""
-    try:
-        descriptor = os.open(device, os.O_RDWR | os.O_CLOEXEC)
-    except OSError:
-        return None
-    # Only a check after the open counts, because an open device is not cleared.
-    if binding_of(device) == binding:
-        return descriptor
-    os.close(descriptor)
-    return None
+def _info(flags: int) -> bytes:
+    return _INFO.pack(0, 0, 0, 0, 0, 0, 0, 0, flags, b"", b"", b"", 0, 0)
 
 
-def take_file_size(descriptor: int | None) -> None:
+@contextlib.contextmanager
+def reopened_loop(device: str, binding: str) -> Iterator[int]:
+    """Keep a loop device open. Raises OSError, with ENXIO if it no longer has this `binding_of`."""
+    with opened(device) as descriptor:
+        # Only a check after the open counts, because an open device is not cleared.
+        if not binding or binding_of(device) != binding:
+            raise OSError(errno.ENXIO, "the device is gone")
+        yield descriptor
+
+
+def set_autoclear(descriptor: int, is_on: bool) -> None:
+    """Choose whether a loop device goes at its last close, after the kernel has written it back.
+
+    Waits for the requests in flight. The other flags stay as they are. Raises OSError.
+    """
+    fcntl.ioctl(descriptor, _SET_STATUS64, _info(_FLAG_AUTOCLEAR if is_on else 0))
+
+
+def clear(descriptor: int) -> None:
+    """Free a loop device at its last close, which may drop its cached writes. Raises OSError."""
+    fcntl.ioctl(descriptor, _CLEAR)
+
+
+def take_file_size(descriptor: int) -> None:
     """Give a loop device the current size of its file. Raises OSError."""
-    if descriptor is None:
-        raise OSError(errno.ENXIO, "the device is being detached")
     fcntl.ioctl(descriptor, _SET_CAPACITY)
 
 
@@ -108,7 +121,7 @@ def clear_orphans_on(device: str) -> None:
         if read_attribute(block / "loop/backing_file") == "/":
             with contextlib.suppress(OSError), opened(f"/dev/{block.name}") as loop:
                 if _INFO.unpack(fcntl.ioctl(loop, _GET_STATUS64, bytes(_INFO.size)))[2] == number:
-                    fcntl.ioctl(loop, _CLEAR)
+                    clear(loop)
 
 
 def lacks_diskseq() -> bool:

@@ -85,6 +85,38 @@ def test_what_is_written_and_synced_is_flushed_at_the_server() -> None:
     with_device(use)
 
 
+def test_the_last_close_writes_the_cache_back() -> None:
+    def use(server: FakeNbd, driver: FuseDriver, device: Path, folder: Path) -> None:
+        with device.open("r+b", buffering=0) as opened:
+            opened.write(b"data" * 1024)
+        assert server.content[:4096] == b"data" * 1024
+
+    with_device(use)
+
+
+def test_the_last_close_writes_the_cache_back_after_a_cancelled_detach(monkeypatch) -> None:
+    monkeypatch.setattr("repl.attach.drivers.driver.DETACH_TIMEOUT_S", 0.0)
+
+    def use(server: FakeNbd, driver: FuseDriver, device: Path, folder: Path) -> None:
+        with device.open("r+b", buffering=0) as opened:
+            with raises_code("ATTACH_FAILED"):
+                driver.detach(device)
+            assert driver.cancel_detach(device)
+            opened.write(b"data" * 1024)
+        assert server.content[:4096] == b"data" * 1024
+        assert driver.owns(device)
+
+    with_device(use)
+
+
+def test_an_idle_device_keeps_its_direct_io_and_its_partition_scan() -> None:
+    def use(server: FakeNbd, driver: FuseDriver, device: Path, folder: Path) -> None:
+        loop = Path("/sys/block", device.name, "loop")
+        assert [(loop / flag).read_text() for flag in ("dio", "partscan")] == ["1\n", "1\n"]
+
+    with_device(use)
+
+
 def test_force_detached_device_fails_its_users_at_once() -> None:
     def use(server: FakeNbd, driver: FuseDriver, device: Path, folder: Path) -> None:
         with device.open("rb", buffering=0) as opened:
@@ -102,18 +134,18 @@ def test_force_detached_device_fails_its_users_at_once() -> None:
     with_device(use)
 
 
-def test_relay_that_ends_under_an_open_device_fails_its_detaching() -> None:
+def test_relay_that_ends_under_an_open_device_fails_its_detaching(monkeypatch) -> None:
     """What is written to the device after it was synced is written out when it is closed."""
+    monkeypatch.setattr("repl.attach.drivers.driver.DETACH_TIMEOUT_S", 0.0)
 
     def use(server: FakeNbd, driver: FuseDriver, device: Path, folder: Path) -> None:
         with device.open("rb", buffering=0):
-            # The state after a first detach, which has synced the device and waited for its user.
-            assert driver._loop is not None and driver.program is not None
-            os.close(driver._loop)
-            driver._loop = None
-            driver.program.signal(signal.SIGKILL)
-            with pytest.raises(OSError, match=rf"Errno {errno.EIO}\] the relay"):
+            with raises_code("ATTACH_FAILED"):
                 driver.detach(device)
+            assert driver.program is not None
+            driver.program.signal(signal.SIGKILL)
+        with pytest.raises(OSError, match=rf"Errno {errno.EIO}\] the relay"):
+            driver.detach(device)
         driver.force_detach(device)
 
     with_device(use)
