@@ -324,15 +324,26 @@ class Fence(Command, verb="fence", result="volume", runs_in=BOTH, timeout_s=40, 
     number: Annotated[int, "the number of its hold, or 0 if it has none"] = 0
 
 
+class HolderSync(Command, verb="holder-sync", route="", result="state why", runs_in=SUPERVISOR):
+    """Sync this node's device, because its hold is about to end. The primary repeats it."""
+
+    volume: Annotated[str, "the volume's name"] = ""
+    number: Annotated[int, "the number of the hold, or 0 for a device on the replica"] = 0
+    is_frozen: Annotated[bool, "true while the volume takes no writes"] = False
+
+
 class FailedDevices(
     Command,
     verb="failed-devices",
     route="POST /v1/failed-devices",
-    result="failed targets",
+    result="failed targets open",
     runs_in=SUPERVISOR,
     timeout_s=3,
 ):
-    """Tell why a node's devices have failed for good, and which pods' paths have lost theirs."""
+    """Tell why a node's devices have failed for good, and which pods' paths have lost theirs.
+
+    `open` has, by volume, a force-detached device that is still open.
+    """
 
     node: Annotated[str, "the node to ask, or empty for this one"] = ""
 

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from repl.attach.drivers.driver import CLIENTS, FORMER_NAMES, Driver
 from repl.attach.drivers.force_detach import force_detach
@@ -58,6 +58,8 @@ SYNC_TIMEOUT_S: Final = 20.0
 POLL_PAUSE_S: Final = 0.05
 ANSWER_BYTES_MAX: Final = 64 << 10
 UNSEEN_USER: Final = "a process that this command cannot see, as in another pid namespace"
+
+_T = TypeVar("_T")
 
 
 class Started(Protocol):
@@ -234,19 +236,28 @@ class Attachments:
         found = self.find(volume)
         if found is not None:
             return found
+        settings = {
+            "run": str(self._run),
+            "volume": volume,
+            "address": address,
+            "made_by": made_by,
+            "dead_after_s": dead_after_s,
+            "way": driver,
+        }
+        device = after_sync(lambda: self._make_device(volume, settings))
+        record = self.folder(volume).load()
+        if record is None:
+            # The device was force-detached at once. Its user will get I/O errors.
+            return Attachment(volume, device, "", made_by, new=True)
+        monitor_pid = record.guardian.pid
+        return Attachment(volume, device, record.way, made_by, new=True, monitor_pid=monitor_pid)
+
+    def _make_device(self, volume: str, settings: dict[str, Any]) -> str:
+        """Start a monitor, and return its device. Raises ReplError, leaving nothing behind."""
         self.folder(volume).make()
-        started = self._start(
-            {
-                "run": str(self._run),
-                "volume": volume,
-                "address": address,
-                "made_by": made_by,
-                "dead_after_s": dead_after_s,
-                "way": driver,
-            }
-        )
+        started = self._start(settings)
         try:
-            device = self._answer_of(started, volume)
+            return self._answer_of(started, volume)
         except BaseException:
             started.send_signal(FORCE_SIGNAL)
             with contextlib.suppress(subprocess.TimeoutExpired, ReplError):
@@ -254,12 +265,6 @@ class Attachments:
                 # A monitor that was signalled while starting has not removed its directory.
                 self.clear_leftovers(volume)
             raise
-        record = self.folder(volume).load()
-        if record is None:
-            # The device was force-detached at once. Its user will get I/O errors.
-            return Attachment(volume, device, "", made_by, new=True)
-        monitor_pid = record.guardian.pid
-        return Attachment(volume, device, record.way, made_by, new=True, monitor_pid=monitor_pid)
 
     def detach(self, volume: str, *, force: bool = False) -> None:
         """Detach the volume.
@@ -480,6 +485,16 @@ class Attachments:
                 f"see {folder.log_path}",
                 code="ATTACH_FAILED",
             ) from None
+
+
+def after_sync(take: Callable[[], _T]) -> _T:
+    """Repeat a step that ends another node's hold, while the sync of that node makes progress."""
+    while True:
+        try:
+            return take()
+        except Refused as refusal:
+            if refusal.code != "HOLDER_SYNCING":
+                raise
 
 
 def not_attached(name: str) -> Refused:

@@ -5,6 +5,7 @@ The command chooses between the local replica and a hold. The monitor acquires a
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from repl.api.client import Client, holder_socket_path
 from repl.api.commands import Acquire, Release, Route
 from repl.api.schema import HolderStatus
 from repl.api.status import holders_of, is_in_sync, read_node, read_volume
+from repl.attach.attachments import after_sync
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.monitor.history import Generation, Lineage
 from repl.attach.monitor.holder_link import Replica
@@ -147,7 +149,8 @@ class AnyVolumes(DaemonVolumes):
             raise _without_hold(volume, me, record.device)
 
     def _release(self, volume: str, holder: HolderStatus) -> None:
-        self._client.run(Release(node=holder["node"], number=holder["number"]), volume)
+        release = Release(node=holder["node"], number=holder["number"])
+        after_sync(lambda: self._client.run(release, volume))
 
     def other_clients(
         self, volume: str, own_pid: int, own_clients: int, *, demoting: bool = False
@@ -278,11 +281,13 @@ def route_to(client: Client, volume: str) -> tuple[TlsFiles | None, list[Replica
 
 def _at_the_primary(call: Callable[[], T]) -> T:
     """Repeat a call for a moment while the primary changes."""
-    deadline_s = time.monotonic() + RELEASE_S / 2
+    deadline_s = math.inf
     while True:
         try:
             return call()
         except ReplError as error:
+            # The call may have waited for a holder's sync, so the time begins at its first failure.
+            deadline_s = min(deadline_s, time.monotonic() + RELEASE_S / 2)
             is_passing = error.code in ("NOT_PRIMARY", "NODE_UNREACHABLE")
             if not is_passing or time.monotonic() > deadline_s:
                 raise

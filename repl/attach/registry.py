@@ -402,10 +402,14 @@ def folders(run: Path) -> list[Folder]:
     return [Folder(run, name) for name in names if not name.startswith(".")]
 
 
+def lost_records(run: Path) -> list[Record]:
+    """Return the record of each volume's last force-detached device."""
+    return list(filter(None, map(_record_in, (run / FOLDER_NAME / ".lost").glob("*"))))
+
+
 def failed_devices(run: Path) -> dict[str, str]:
     """Return by volume why a device has failed for good. A newer device hides that."""
-    lost = filter(None, map(_record_in, (run / FOLDER_NAME / ".lost").glob("*")))
-    found = {each.volume: each.frozen or "it was force-detached" for each in lost}
+    found = {each.volume: each.frozen or "it was force-detached" for each in lost_records(run)}
     for folder in folders(run):
         if (record := folder.load()) is None or record.guardian.alive:
             found.pop(folder.volume, None)

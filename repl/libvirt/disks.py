@@ -14,6 +14,7 @@ from repl.api.client import NODES_AWAY, Client
 from repl.api.commands import DepartingGuests
 from repl.api.status import holders_of, read_node, read_volume
 from repl.attach import operations
+from repl.attach.attachments import after_sync
 from repl.attach.holding import Hold
 from repl.attach.host.host import Host
 from repl.attach.registry import LINKS_NAME, Folder, folders
@@ -127,7 +128,7 @@ class GuestDisks:
             self._client.volume(volume)
             self._check_device(volume)
         for volume in volumes:
-            Hold(self._client, volume, node, force=True, stale=0).acquire()
+            after_sync(Hold(self._client, volume, node, force=True, stale=0).acquire)
 
     def _await_primaries(self, volumes: list[str]) -> None:
         """Wait a while until each volume has a primary. If one has none, the next step says why."""

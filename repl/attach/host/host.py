@@ -174,15 +174,11 @@ class Host:
         The path of a block device stands for its partitions and stacked devices too, under any
         name in a `/dev`. A container has its own.
         """
-        devices = [path for path in paths if path.startswith("/dev/")]
-        layers = [layer for path in devices for layer in stack.layers(path)]
-        paths = [*paths, *(layer.path for layer in layers)]
-        numbers = {layer.number for layer in layers}
-        held, me = [], str(os.getpid())
-        for entry in Path("/proc").iterdir():
-            if entry.name.isdigit() and entry.name != me and _uses(entry, paths, numbers):
-                held.append(f"{entry.name} ({_name_of(entry)})")
-        return held
+        return [f"{each.name} ({_name_of(each)})" for each in _users(paths, _all_links)]
+
+    def writers(self, paths: Sequence[str]) -> list[int]:
+        """Return the pids of those `holders` that have such a path open for writing."""
+        return [int(each.name) for each in _users(paths, _writable_links)]
 
     def holders_elsewhere(self, device: str) -> list[str]:
         """Return "pid (name)" of one process in each other namespace that mounts the device.
@@ -344,11 +340,41 @@ def _namespace_of(process: Path) -> str:
         return ""
 
 
-def _uses(process: Path, paths: Sequence[str], numbers: Collection[str]) -> bool:
-    """Return whether a process uses one of the paths, or a block device with such a number."""
-    links = [process / "cwd", process / "root", process / "exe"]
-    with contextlib.suppress(OSError):
-        links += list((process / "fd").iterdir())
+def _users(paths: Sequence[str], links_of: Callable[[Path], list[Path]]) -> Iterator[Path]:
+    """Yield the folder in /proc of each other process of which a link leads to one of the paths."""
+    devices = [path for path in paths if path.startswith("/dev/")]
+    layers = [layer for path in devices for layer in stack.layers(path)]
+    paths = [*paths, *(layer.path for layer in layers)]
+    numbers = {layer.number for layer in layers}
+    me = str(os.getpid())
+    for entry in Path("/proc").iterdir():
+        if entry.name.isdigit() and entry.name != me and _uses(links_of(entry), paths, numbers):
+            yield entry
+
+
+def _descriptors(process: Path) -> list[Path]:
+    try:
+        return list((process / "fd").iterdir())
+    except OSError:
+        return []
+
+
+def _all_links(process: Path) -> list[Path]:
+    return [process / "cwd", process / "root", process / "exe", *_descriptors(process)]
+
+
+def _writable_links(process: Path) -> list[Path]:
+    """Return the descriptors that are open for writing, which the mode of their links shows."""
+    found = []
+    for link in _descriptors(process):
+        with contextlib.suppress(OSError):
+            if link.lstat().st_mode & stat.S_IWUSR:
+                found.append(link)
+    return found
+
+
+def _uses(links: Sequence[Path], paths: Sequence[str], numbers: Collection[str]) -> bool:
+    """Return whether a link leads to one of the paths, or to a block device with such a number."""
     for link in links:
         # Only links into /dev are followed: any other could wait for a filesystem that hangs.
         with contextlib.suppress(OSError):

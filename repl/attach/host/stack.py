@@ -27,6 +27,8 @@ _LOOP_GET_STATUS64 = 0x4C05
 _LOOP_INFO = struct.Struct("=Q224x")
 #: Fields of a device's `stat`. Reads and writes precede the first, and flushes follow the second.
 _IN_FLIGHT, _DISCARDS = 8, 11
+#: The fields with the sectors that were written, and discarded.
+_CHANGED_SECTORS = (6, 13)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +80,12 @@ def progress_while_busy(device: str | Path) -> tuple[str, ...] | None:
     if len(fields) <= _IN_FLIGHT or fields[_IN_FLIGHT] == "0":
         return None
     return (*fields[:_IN_FLIGHT:4], *fields[_DISCARDS::4])
+
+
+def written(device: str | Path) -> int:
+    """Return how many sectors a device has written or discarded; 0 if that is not known."""
+    fields = read_attribute(SYSFS / Path(device).name / "stat").split()
+    return sum(int(fields[at]) for at in _CHANGED_SECTORS if at < len(fields))
 
 
 def layers(device: str, table: Sequence[Mount] = ()) -> list[Layer]:

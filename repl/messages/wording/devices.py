@@ -110,9 +110,15 @@ CODES = {
         "volume's `start` list, so that it is stopped first.",
     ),
     "DEVICE_NOT_SYNCED": Code(
-        event=("warning", "A local device could not be synced before it lost its volume."),
-        remedy="If no other node has been primary and the device is still attached, promote this "
-        "node again, and unmount. Otherwise its unsynced writes are lost, as in a crash.",
+        event=("warning", "A device could not be synced before it lost its volume."),
+        remedy="If the device is on this node and still attached, and no other node has been "
+        "primary, promote this node again, and unmount. Otherwise its unsynced writes are lost, as "
+        "in a crash.",
+    ),
+    "HOLDER_SYNCING": Code(
+        error="The node that is to lose the volume is still writing its cache back.",
+        remedy="Repeat the command. `replctl`, the Proxmox plugin and Kubernetes do that by "
+        "themselves. To give up the cached writes, run `replctl detach VOL --force` on that node.",
     ),
     "NO_SERVICES": Code(
         error="The volume has no `start` list on this node.",

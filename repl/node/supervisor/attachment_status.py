@@ -11,7 +11,7 @@ from repl.api.schema import AttachmentStatus, HoldStatus, SnapshotDeviceStatus
 from repl.attach.drivers.kernel import KernelDriver
 from repl.attach.drivers.loop_device import binding_of
 from repl.attach.host.mounts import parse_mounts
-from repl.attach.registry import Folder, Phase, Record, folders, is_snapshot
+from repl.attach.registry import Folder, Phase, Record, folders, is_snapshot, lost_records
 from repl.system.boot import shared_boot_id
 
 #: Each status of each volume looks for a record, and making the paths would cost the most.
@@ -63,6 +63,11 @@ def snapshot_devices_on(run: Path) -> list[SnapshotDeviceStatus]:
     return found
 
 
+def failed_but_open(run: Path) -> dict[str, str]:
+    """Return by volume the last force-detached device, if a user still keeps it in existence."""
+    return {each.volume: each.device for each in lost_records(run) if device_exists(each)}
+
+
 def current_record(run: Path, volume: str) -> Record | None:
     """Return the record of the device on this node's replica; see `device_record`."""
     record = device_record(run, volume)
@@ -76,10 +81,10 @@ def device_record(run: Path, volume: str) -> Record | None:
     if record is None or record.phase is Phase.ATTACHING:
         return None
     is_of_this_boot = record.guardian.boot_id == shared_boot_id()
-    return record if is_of_this_boot and (record.guardian.alive or _device_exists(record)) else None
+    return record if is_of_this_boot and (record.guardian.alive or device_exists(record)) else None
 
 
-def _device_exists(record: Record) -> bool:
+def device_exists(record: Record) -> bool:
     """Return whether the kernel still has the device.
 
     A killed attachment monitor leaves its record behind whether or not the device remains.

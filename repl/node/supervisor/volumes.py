@@ -23,6 +23,7 @@ from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.backups.backups import SCHEDULED_MAX, Backups
 from repl.node.supervisor.backups.standbys import Standbys
+from repl.node.supervisor.fencing.device_syncs import DeviceSyncs
 from repl.node.supervisor.follower_links import FollowerLinks
 from repl.node.supervisor.launcher import Launcher
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
@@ -79,6 +80,7 @@ class SupervisedVolumes:
         self._config = config
         self.snapshots = NodeSnapshots(self._volumes, self._subject_of, run_on)
         self.holder_freezes = HolderFreezes(self._run, self.emit)
+        self.device_syncs = DeviceSyncs(self._run)
         self.sentinels = Sentinels(self.workers, self._run_on_peer)
         self.follower_links = FollowerLinks(self._node, self._with_three_replicas, run_on)
         self.usage = UsageMeter(self._node, self._state_dir, self._settings)
@@ -137,6 +139,7 @@ class SupervisedVolumes:
         await asyncio.gather(*(volume.backups.close() for volume in self))
         await self.snapshots.close()
         await self.holder_freezes.close()
+        await self.device_syncs.close()
         await self.sentinels.close()
         await self.follower_links.close()
         await self.usage.close()

@@ -10,10 +10,13 @@ from repl.api.commands import (
     DepartingGuests,
     FailedDevices,
     Fence,
+    HolderSync,
     JsonObject,
     Release,
     Route,
 )
+from repl.api.schema import HolderStatus, VolumeStatus
+from repl.api.status import holders_of
 from repl.attach.registry import failed_devices, failed_uses
 from repl.cluster.catalogue.entries import NodeState
 from repl.config.addresses import Address
@@ -23,9 +26,10 @@ from repl.libvirt.tokens import device_tokens
 from repl.link import preamble
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.node.supervisor import file_work
-from repl.node.supervisor.attachment_status import current_record
+from repl.node.supervisor.attachment_status import current_record, failed_but_open
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.commands.primary import primary_elsewhere
+from repl.node.supervisor.fencing.waiting import Ending, forward_after_syncs
 
 
 @handles(Acquire)
@@ -64,7 +68,14 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
         advice = f"unmount and detach it on {me}; or repeat the command with --take-over, which "
         advice += f"loses the writes that {me} has not synced"
         raise Refused(what, f"{me} has it attached, as {record.device}", advice, code="VOLUME_HELD")
-    result = await call.forward(command)
+    if not command.force:
+        return await call.forward(command)
+
+    def ending(status: VolumeStatus) -> list[HolderStatus]:
+        others = [each for each in holders_of(status) if each["node"] != command.node]
+        return others if record is None else [*others, {"node": me, "number": 0}]
+
+    result = await forward_after_syncs(call, command, ending)
     if record is not None:
         # A monitor of an older release would reconnect once the hold has ended.
         record.guardian.signal(record.force_signal)
@@ -95,18 +106,33 @@ def _check_migration(call: Call, command: Acquire, what: str) -> None:
 
 @handles(Release)
 async def release(call: Call, command: Release) -> JsonObject:
-    return await _at_the_primary(call, command)
+    def ending(status: VolumeStatus) -> list[HolderStatus]:
+        own = (each for each in holders_of(status) if each["node"] == command.node)
+        return [each for each in own if command.number in (0, each["number"])]
+
+    return await _at_the_primary(call, command, ending)
 
 
 @handles(Fence)
 async def fence(call: Call, command: Fence) -> JsonObject:
-    return await _at_the_primary(call, command)
+    def ending(status: VolumeStatus) -> list[HolderStatus]:
+        if status.get("volume_id") != command.volume_id:
+            return []
+        meant = command.node, command.number
+        return [each for each in holders_of(status) if (each["node"], each["number"]) == meant]
+
+    return await _at_the_primary(call, command, ending)
 
 
-async def _at_the_primary(call: Call, command: Release | Fence) -> JsonObject:
+async def _at_the_primary(call: Call, command: Release | Fence, ending: Ending) -> JsonObject:
     if primary := await primary_elsewhere(call):
         return await call.remote_nodes.run(primary, command, call.name, caller_fd=call.caller_fd)
-    return await call.forward(command)
+    return await forward_after_syncs(call, command, ending)
+
+
+@handles(HolderSync)
+async def sync(call: Call, command: HolderSync) -> JsonObject:
+    return await call.volumes.device_syncs.sync(command)
 
 
 @handles(FailedDevices)
@@ -114,7 +140,15 @@ async def failed(call: Call, command: FailedDevices) -> JsonObject:
     if command.node not in ("", call.config.node.name):
         return await call.remote_nodes.run(command.node, command, timeout_s=command.timeout_s)
     run = Path(call.config.node.control).parent
-    return await file_work.run(lambda: {"failed": failed_devices(run), "targets": failed_uses(run)})
+    return await file_work.run(_failures_in, run)
+
+
+def _failures_in(run: Path) -> JsonObject:
+    return {
+        "failed": failed_devices(run),
+        "targets": failed_uses(run),
+        "open": failed_but_open(run),
+    }
 
 
 @handles(DepartingGuests)

@@ -1,0 +1,150 @@
+"""The primary's side: it has each device synced before it runs a command that ends the device.
+
+The wait is in the supervisor, and the core knows nothing of it. So it delays no failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from repl.api.commands import (
+    HolderFreeze,
+    HolderSync,
+    HolderThaw,
+    JsonObject,
+    caller_gone,
+)
+from repl.api.declaration import Command
+from repl.api.schema import HolderStatus, VolumeStatus
+from repl.messages.errors import Refused, ReplError
+from repl.messages.fences import fenced_node
+from repl.node.supervisor.commands.call import Call
+from repl.node.supervisor.fencing.patience import STALL_S, SyncState
+
+#: How long one command waits. That is enough to find a holder stuck, and leaves the change of
+#: holder its own 20 s within the command's time.
+ROUND_S: Final = 18.0
+#: How long a holder may take for its first answer; and the same if the catalogue calls it down.
+SILENT_S: Final = 5.0
+DOWN_S: Final = 1.5
+RETRY_PAUSE_S: Final = 0.3
+_PASSING_CODES: Final = ("NODE_UNREACHABLE", "NODE_SILENT")
+
+#: Returns the holds that a command would end. A device on the primary's replica has the number 0.
+Ending = Callable[[VolumeStatus], list[HolderStatus]]
+
+
+async def forward_after_syncs(call: Call, command: Command, ending: Ending) -> JsonObject:
+    """Have the worker run the command, once each device that it ends is synced or cannot be.
+
+    Raises Refused (HOLDER_SYNCING) if a sync still makes progress after `ROUND_S`.
+    """
+    until_s = time.monotonic() + ROUND_S
+    asked: list[HolderStatus] = []
+    failures: dict[str, str] = {}
+    # The holds may change during a sync.
+    while hold := _next_hold(await call.worker.await_volume(), ending, asked):
+        asked.append(hold)
+        if why := await _Wait(call, command, hold, until_s).run():
+            failures[hold["node"]] = why
+    result = await call.forward(command)
+    for node, why in failures.items():
+        text = f"The device on {node} was not synced, so its unsynced writes may be lost: {why}"
+        call.volumes.emit(call.name, "DEVICE_NOT_SYNCED", text, holder=node)
+    return result
+
+
+def _next_hold(
+    status: VolumeStatus, ending: Ending, asked: list[HolderStatus]
+) -> HolderStatus | None:
+    if status["role"] != "primary":
+        return None  # the worker refuses the command
+    holds = (each for each in ending(status) if not fenced_node(each["node"]))
+    return next((each for each in holds if each not in asked), None)
+
+
+class _Wait:
+    """One command's wait for one device."""
+
+    def __init__(self, call: Call, command: Command, hold: HolderStatus, until_s: float) -> None:
+        self._call = call
+        self._command = command
+        self._node = hold["node"]
+        self._number = hold["number"]
+        self._until_s = until_s
+
+    async def run(self) -> str:
+        """Return "" if the device is synced, or else why it will not be. Raises Refused."""
+        silence_s = DOWN_S if self._is_down() else SILENT_S
+        heard_s = time.monotonic()
+        while True:
+            status = await self._call.worker.await_volume()
+            is_frozen = not status["serving"] or status.get("frozen", False)
+            try:
+                reply = await self._ask(is_frozen, min(silence_s, SILENT_S))
+            except ReplError as error:
+                if error.code == "PEER_TOO_OLD":
+                    return await self._freeze_once()
+                if error.code not in _PASSING_CODES or time.monotonic() - heard_s >= silence_s:
+                    return f"{self._node} has not answered ({error.why} [{error.code}])"
+                await asyncio.sleep(RETRY_PAUSE_S)
+            else:
+                if reply.get("state") == SyncState.DONE.value:
+                    return ""
+                if reply.get("state") != SyncState.RUNNING.value:
+                    return str(reply.get("why") or "its answer cannot be understood")
+                # The sync itself may now fill the link.
+                silence_s = STALL_S
+                heard_s = time.monotonic()
+            self._check_may_wait(is_frozen)
+
+    def _is_down(self) -> bool:
+        member = self._call.member
+        return bool(member and member.copy.is_fresh and not member.copy.view().is_up(self._node))
+
+    async def _ask(self, is_frozen: bool, timeout_s: float) -> JsonObject:
+        call = self._call
+        request = HolderSync(volume=call.name, number=self._number, is_frozen=is_frozen)
+        if self._node == call.config.node.name:
+            return await call.volumes.device_syncs.sync(request)
+        return await call.remote_nodes.run(self._node, request, timeout_s=timeout_s)
+
+    def _check_may_wait(self, is_frozen: bool) -> None:
+        name = self._call.name
+        if not self._call.is_waiting():
+            raise caller_gone(self._command.verb)
+        if time.monotonic() < self._until_s:
+            return
+        what = f"{self._node} still has {name}."
+        if is_frozen:
+            why = f"it has cached writes, and {name} takes none at present"
+            raise Refused(what, why, f"replctl status {name}", code="VOLUME_BUSY")
+        why = "it is writing its cache back to the volume, and would lose the rest"
+        raise Refused(what, why, "repeat the command; the sync goes on", code="HOLDER_SYNCING")
+
+    async def _freeze_once(self) -> str:
+        """Sync the device of an older release, as for a snapshot. That reports no progress."""
+        name = self._call.name
+        run = partial(self._call.remote_nodes.run, self._node)
+        cut = secrets.token_hex(8)
+        request = partial(HolderFreeze, volume=name, cut=cut, number=self._number)
+        # The warden, which fences only nodes that are down, does not wait as long as others.
+        limit_s = SILENT_S if self._is_down() else STALL_S
+        try:
+            async with asyncio.timeout(limit_s):
+                reply = await run(request())
+                while reply.get("done") is not True:
+                    reply = await run(request(again=True))
+        except TimeoutError:
+            return f"{self._node} runs an older release, and its sync has taken over {limit_s:g} s"
+        except ReplError as error:
+            return f"{self._node} runs an older release ({error.why} [{error.code}])"
+        with contextlib.suppress(ReplError):  # the holder then thaws by itself
+            await run(HolderThaw(volume=name, cut=cut), timeout_s=DOWN_S)
+        return ""
