@@ -37,9 +37,9 @@ class Site:
         self.place(guest, node)
         return guest
 
-    def place(self, guest: int, node: str, lock: str = "") -> None:
-        """Put a guest's configuration on a node."""
-        self.proxmox.guests[guest] = {"node": node, "lock": lock}
+    def place(self, guest: int, node: str, lock: str = "", config: str | None = "") -> None:
+        """Put a guest's configuration on a node. `config` is its text, or None if unreadable."""
+        self.proxmox.guests[guest] = {"node": node, "lock": lock, "type": "qemu", "config": config}
 
     def holders(self, volume: str) -> list[str]:
         """Return the nodes that hold a volume, by its primary's own status."""

@@ -1,8 +1,16 @@
 """Which node the plugin lets write to a disk: at a start, in a migration, and after a failure."""
 
+import hashlib
+import random
+import subprocess
+
 import pytest
 
+from repl.api.client import Client
+from repl.api.commands import Release
+from repl.attach.registry import Folder
 from tests.e2e.proxmox.scene import opened, read, refusal, write, write_to
+from tests.support.daemon import MIB, wait_for
 
 pytestmark = [pytest.mark.timeout(600)]
 
@@ -32,6 +40,67 @@ def test_a_live_migration_leaves_the_disk_to_its_target(site, alpha, guest, disk
         alpha.deactivate(disk)
         assert read(device) == b"during the migration"
         write_to(target, b"by beta")
+    assert site.holders(disk) == ["beta"]
+
+
+def test_a_clone_that_was_never_flushed_starts_whole_on_another_node(site, alpha, guest):
+    disk = alpha.alloc(guest)
+    image = site.nodes.folder / f"{disk}.raw"
+    image.write_bytes(random.Random(guest).randbytes(4 * MIB))
+    # As `qm clone --full` copies. An offline migration then only moves the configuration.
+    copy = ["qemu-img", "convert", "-n", "-f", "raw", "-O", "raw", image, alpha.activate(disk)]
+    subprocess.run(copy, check=True)
+    site.place(guest, "beta")
+    assert digest_of(site.storage("beta").activate(disk)) == digest_of(image)
+
+
+def digest_of(path):
+    return hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+def end_hold(site, disk):
+    """End alpha's hold under its guest, as the power loss of a degraded primary does."""
+    Client(str(site.nodes["alpha"].control)).run(Release(node="alpha"), disk)
+
+
+def test_a_guest_whose_hold_has_ended_cannot_migrate(site, alpha, guest, disk):
+    site.place(guest, "alpha", lock="migrate", config=f"scsi0: repl:{disk},size=4M\n")
+    with opened(alpha.path(disk)):
+        end_hold(site, disk)
+        error = refusal(site.storage("beta").activate, disk, migrated_from="alpha")
+    assert error.code == "HOLD_LOST"
+    assert site.holders(disk) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("config", ["virtio1: file=repl:{disk}\n", "efidisk0: repl:{disk}", None])
+def test_nor_can_a_guest_whose_disk_is_named_after_another(site, disk, config):
+    user = site.new_guest("alpha")
+    site.place(user, "alpha", lock="migrate", config=config and config.format(disk=disk))
+    end_hold(site, disk)
+    assert refusal(site.storage("beta").activate, disk, migrated_from="alpha").code == "HOLD_LOST"
+    del site.proxmox.guests[user]
+
+
+@pytest.mark.slow
+def test_a_backup_gives_no_new_hold_to_a_guest_that_has_a_failed_device(site, alpha, disk):
+    link = alpha.path(disk)
+    with opened(link):
+        end_hold(site, disk)
+        wait_for(lambda: not Folder(site.nodes["alpha"].folder, disk).load(), what="it has failed")
+        assert refusal(alpha.activate, disk).code == "DEVICE_IN_USE"
+        assert site.holders(disk) == []
+    assert read(alpha.activate(disk)) == b"by alpha"
+
+
+@pytest.mark.slow
+def test_a_live_migration_can_copy_a_local_disk_to_this_storage(site, guest):
+    beta = site.storage("beta")
+    disk = beta.alloc(guest)
+    config = f"scsi0: local:{disk}\nscsi1: repl:{disk}0\n\n[monday]\nscsi0: repl:{disk}\n"
+    site.place(guest, "alpha", lock="migrate", config=config)
+    for _ in range(2):
+        write(beta.activate(disk, migrated_from="alpha"), b"mirrored")
     assert site.holders(disk) == ["beta"]
 
 

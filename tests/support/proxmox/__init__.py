@@ -34,8 +34,8 @@ class PluginError(Exception):
 class ProxmoxCluster:
     """What Proxmox's cluster filesystem says on all nodes."""
 
-    #: By guest id: the `node` that has its configuration, and its `lock` if it has one.
-    guests: dict[int, dict[str, str]] = field(default_factory=dict)
+    #: By guest id: the `node` that has its configuration, its `type`, `lock` and `config`.
+    guests: dict[int, dict[str, str | None]] = field(default_factory=dict)
     has_quorum: bool = True
 
 

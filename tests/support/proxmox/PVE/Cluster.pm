@@ -4,7 +4,7 @@ package PVE::Cluster;
 use 5.036;
 
 our $HAS_QUORUM;
-# By guest id: its `node`, and its `lock` if it has one.
+# By guest id: its `node`, its `type`, its `lock` if it has one, and the text of its `config`.
 our %GUESTS;
 
 # As in Proxmox, the list of guests is a cache that only an update fills.
@@ -21,6 +21,11 @@ sub cfs_update ($) {
 
 sub get_vmlist () {
     return { ids => \%cached_guests };
+}
+
+sub get_config ($path) {
+    my ($node, $guest) = $path =~ m{\Anodes/([^/]+)/qemu-server/([0-9]+)\.conf\z} or return;
+    return $GUESTS{$guest}{node} eq $node ? $GUESTS{$guest}{config} : undef;
 }
 
 sub get_guest_config_property ($property, $guest) {

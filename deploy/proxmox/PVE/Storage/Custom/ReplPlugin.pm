@@ -160,7 +160,7 @@ sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
     my $disks = disks_in(daemon($scfg)->get('cluster/owned'), $storeid);
     my @images = map {
         +{
-            volid => "$storeid:$_->{volname}",
+            volid => $_->{volid},
             vmid => $_->{vmid},
             size => $_->{size_bytes},
             format => 'raw',
@@ -302,16 +302,24 @@ sub acquire ($daemon, $disk) {
     my ($own, @others) = holds($daemon, $volume);
 
     # Without a hold, a device that is still here can only fail. It must not pass for a new one.
-    detach_leftover($daemon, $volume) if !$own;
+    if (!$own) {
+        detach_leftover($daemon, $volume);
+        require_no_failed_device($daemon, $disk);
+    }
 
     # Proxmox sets this variable on the target of a live migration, before it activates the disks.
     my $source = $ENV{PVE_MIGRATED_FROM};
-    if ($source && @others) {
+    if ($source) {
+        $source = checked($source, $NODE_NAME, 'node name');
         my @strangers = grep { $_->{node} ne $source } @others;
         refuse_held($disk, @strangers) if @strangers;
-        my @beside = ('--beside', checked($source, $NODE_NAME, 'node name'));
-        $daemon->post("volumes/$volume/acquire", node => this_node(), beside => $source);
-        return @beside;
+        my %request = (node => this_node(), beside => $source);
+        my $join = sub { $daemon->post("volumes/$volume/acquire", %request) };
+        return ('--beside', $source) if unless_code(['NOT_ATTACHED'], $join);
+
+        # No node holds a disk that this migration has created, to copy a local one into it.
+        refuse_lost($disk, $source) if may_be_used_on($source, $disk);
+        @others = ();
     }
 
     # A running migration needs both holds, whatever else activates the disk meanwhile.
@@ -333,6 +341,37 @@ sub acquire ($daemon, $disk) {
     return;
 }
 
+# A guest keeps its failed device. With a new hold on its node, it could migrate to a working one.
+sub require_no_failed_device ($daemon, $disk) {
+    my $device = $daemon->post('failed-devices')->{open}{ volume_of($disk) } or return;
+    my $why = "this node has lost the disk, and its failed device $device is still open";
+    my $next = "stop the guest, and start it again. To see what has it open:  fuser -v $device";
+    return fail('DEVICE_IN_USE', "$disk->{volname} cannot be activated.", $why, $next);
+}
+
+# Return false only if no virtual machine on that node has the disk as one of its present drives.
+sub may_be_used_on ($node, $disk) {
+    PVE::Cluster::cfs_update(1);
+    my $guests = PVE::Cluster::get_vmlist()->{ids};
+    my @there = grep { $guests->{$_}{node} eq $node } keys $guests->%*;
+    return 1 if !@there;
+    for my $vmid (grep { ($guests->{$_}{type} // '') ne 'lxc' } @there) {
+        my $config = eval { PVE::Cluster::get_config("nodes/$node/qemu-server/$vmid.conf") };
+        return 1 if !defined $config;
+
+        # The sections are snapshots and pending changes.
+        $config =~ s/^\[.*//ms;
+        return 1 if $config =~ /^(?!unused)\w+:.*(?<![\w.-])\Q$disk->{volid}\E(?:,|\s*$)/m;
+    }
+    return 0;
+}
+
+sub refuse_lost ($disk, $source) {
+    my $what = "The guest that uses $disk->{volname} cannot migrate to this node.";
+    my $why = "$source no longer holds the disk, which may lack writes that the guest has made";
+    return fail('HOLD_LOST', $what, $why, "on $source, stop the guest, and start it again");
+}
+
 # Return this node's hold or undef, and then the holds of other nodes.
 sub holds ($daemon, $volume) {
     my $status = $daemon->get("volumes/$volume");
@@ -348,7 +387,10 @@ sub take_from ($daemon, $disk, @holds) {
     my $volume = volume_of($disk);
     for my $hold (@holds) {
         warn "repl: taking $disk->{volname} from $hold->{node}, as its guest is on this node\n";
-        $daemon->post("volumes/$volume/release", $hold->%{qw(node number)});
+
+        # The holder first writes its cache back. The daemon refuses only while that makes progress.
+        my $release = sub { $daemon->post("volumes/$volume/release", $hold->%{qw(node number)}) };
+        1 until unless_code(['HOLDER_SYNCING'], $release);
     }
     return;
 }
@@ -602,7 +644,7 @@ sub label ($storeid, $volname) {
     return "proxmox/$storeid/$volname";
 }
 
-# Return the storage's volumes in a listing, by disk name. Each gains `volname` and `vmid`.
+# Return the storage's volumes in a listing, by disk name. Each gains `volname`, `volid`, `vmid`.
 sub disks_in ($listing, $storeid) {
     my $prefix = label($storeid, '');
     my $pattern = qr/\A\Q$prefix\E(vm-($VMID)-(?:$DISK_KIND))\z/;
@@ -610,6 +652,7 @@ sub disks_in ($listing, $storeid) {
     for my $volume ($listing->{volumes}->@*) {
         my ($volname, $vmid) = ($volume->{owner} // '') =~ $pattern or next;
         $volume->{volname} = $volname;
+        $volume->{volid} = "$storeid:$volname";
         $volume->{vmid} = $vmid;
         ($volume->{size_bytes}) = $volume->{size_bytes} =~ /\A([0-9]+)\z/;
         $volume->{size_bytes} += 0;
