@@ -113,7 +113,7 @@ class ByteBudget:
             if self._waiting:
                 # Pools keep no unused buffers while a client waits, so there is nothing to reclaim.
                 return False
-            self._reclaim_unused()
+            self.reclaim_unused()
             if count_bytes > self.free_bytes(pool):
                 return False
         self.used_bytes += count_bytes
@@ -138,7 +138,7 @@ class ByteBudget:
         if pool not in self._waiting:
             self._waiting[pool] = try_again
             if len(self._waiting) == 1:
-                self._reclaim_unused()
+                self.reclaim_unused()
 
     def served(self, pool: ChunkPool) -> None:
         """Remove the client of `pool` from the queue and let the next one retry."""
@@ -149,7 +149,8 @@ class ByteBudget:
         if self._waiting:
             next(iter(self._waiting.values()))()
 
-    def _reclaim_unused(self) -> None:
+    def reclaim_unused(self) -> None:
+        """Make all pools free the buffers that no request uses."""
         for pool in self._pools:
             pool.drop_unused()
 

@@ -95,6 +95,7 @@ class Connection(Responder):
         "_backend_failed",
         "_bare_fd",
         "_budget",
+        "_carried_bytes",
         "_charged_bytes",
         "_closed",
         "_continue_scheduled",
@@ -166,6 +167,8 @@ class Connection(Responder):
         self._charged_bytes = 0
         self._counters = counters
         self._read_bytes_in_flight = 0
+        #: The part of `bytes_in_flight` that a carrier holds.
+        self._carried_bytes = 0
         self.requests_in_flight = 0
         self.bytes_in_flight = 0
         self.bytes_received = 0
@@ -373,6 +376,24 @@ class Connection(Responder):
         return self._in_flight_requests_max - self.requests_in_flight
 
     @property
+    def free_bytes(self) -> int:
+        """How many more bytes of this client may be in flight. It can be negative."""
+        return self._limits.in_flight_bytes - self.bytes_in_flight
+
+    @property
+    def shared_free_bytes(self) -> int:
+        """The same for all clients together."""
+        budget = self._budget
+        if budget.contended:
+            # What a carrier's requests release is for the clients that wait, not for its next ones.
+            return -budget.used_bytes
+        return budget.free_bytes(self._pool)
+
+    def reclaim_memory(self) -> None:
+        """Free all clients' unused buffers, because a carrier lacks `shared_free_bytes`."""
+        self._budget.reclaim_unused()
+
+    @property
     def may_lend_input(self) -> bool:
         """Whether a carrier may read the socket: a request begins next, and no limit is near."""
         if not self._reading or self._bare_fd < 0 or self.divert is None:
@@ -411,13 +432,20 @@ class Connection(Responder):
         self.bytes_written += written_bytes
         self.bytes_received += received_bytes
 
-    def queue_carried(self, replies: bytearray) -> None:
-        """Queue what the socket has not accepted from a carrier."""
+    def queue_carried(self, replies: Sequence[Data]) -> None:
+        """Queue what the socket has not accepted from a carrier. `charge_carried` must follow."""
         if not self._closed:
             self._replies.add_encoded(replies)
 
+    def charge_carried(self, change_bytes: int) -> None:
+        """Count a change of the bytes that a carrier's requests read or write, and its replies."""
+        self._carried_bytes += change_bytes
+        self.bytes_in_flight += change_bytes
+        if not self._closed:
+            self._update_charge()
+
     def after_carrier(self) -> None:
-        """Do what may follow from the two calls above: send, read again, or end."""
+        """Do what may follow from the calls above: send, read again, or end."""
         if not self._closed:
             if self._replies.pieces or not self._reading:
                 self.send_replies()
@@ -431,13 +459,14 @@ class Connection(Responder):
     def adopt(self, request: Request, age_s: float) -> None:
         """Take over a request that a carrier has counted. It needs a reply like any other."""
         request.arrived_s = time.monotonic() - age_s
+        self._carried_bytes -= request.length
         if request.command == NBD_CMD_WRITE:
-            self.bytes_in_flight += request.length
-        elif request.command == NBD_CMD_READ:
-            self.bytes_in_flight += request.length
+            # Its payload is in no chunk, and stays in memory even after a close.
+            self._budget.force(request.length)
+        else:
             self._read_bytes_in_flight += request.length
-            if not self._closed:
-                self._update_charge()
+        if not self._closed:
+            self._update_charge()
 
     def resubmit(self, requests: list[Request]) -> None:
         """Serve adopted requests that have had no effect yet, as if they had just arrived."""
@@ -556,6 +585,8 @@ class Connection(Responder):
             self.bytes_in_flight -= request.length
             if request.chunk is not None:
                 request.chunk.release()
+            else:
+                self._budget.give(request.length)  # see `adopt`
         elif request.command == NBD_CMD_READ:
             self.bytes_in_flight -= request.length
             self._read_bytes_in_flight -= request.length
@@ -563,8 +594,8 @@ class Connection(Responder):
             self._notify_idle()
 
     def _update_charge(self) -> None:
-        """Update this client's charge on the shared budget: READs in flight plus unsent replies."""
-        held = self._read_bytes_in_flight + self._replies.unsent_bytes
+        """Charge the shared budget for READs in flight, carried requests and unsent replies."""
+        held = self._read_bytes_in_flight + self._carried_bytes + self._replies.unsent_bytes
         change = held - self._charged_bytes
         self._charged_bytes = held
         if change > 0:

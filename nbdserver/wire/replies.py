@@ -141,12 +141,12 @@ class ReplyQueue:
         """Whether the first bytes of the next reply have been sent already."""
         return self._early_bytes > 0
 
-    def add_encoded(self, replies: bytearray) -> None:
+    def add_encoded(self, replies: Sequence[Data]) -> None:
         """Queue replies that other code has encoded, and may have begun to send."""
         assert not self._early_bytes
-        self.pieces.append(replies)
+        self.pieces += replies
         self._has_data = True
-        self._queued_bytes += len(replies)
+        self._queued_bytes += sum(map(len, replies))
 
     def add_success(self, request: Request) -> None:
         """Queue a successful reply without data."""

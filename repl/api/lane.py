@@ -60,6 +60,10 @@ REASONS: Final = {
         "over 32 clients were busy, or too many requests were in flight",
         "Use fewer connections or shorter queues.",
     ),
+    "memory": Reason(
+        "the clients' requests and unread replies had reached `total_bytes`",
+        "Look for clients that read no replies, or raise `total_bytes` in `[nbd.limits]`.",
+    ),
     "backlog": Reason(
         "a client read its replies more slowly than the disk delivered them",
         "That is normal for large reads. The client or its network limits the speed.",

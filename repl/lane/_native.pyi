@@ -16,9 +16,20 @@ class Rules:
     def begin(self, grant: Grant, /) -> None:
         """Take the grant for the next run, and start an empty journal."""
     def set_client(
-        self, stream: int, size_bytes: int, may_write: bool, requests_max: int, /
+        self,
+        stream: int,
+        size_bytes: int,
+        may_write: bool,
+        requests_max: int,
+        free_bytes: int,
+        shared_free_bytes: int,
+        /,
     ) -> None:
-        """Set what one client may ask of the lane."""
+        """Set what one client may ask of the lane.
+
+        The last two are what its own limit and that of all clients have left, beside the requests
+        that are in the lane now. They may be negative.
+        """
     def journal(self) -> tuple[Any, ...]:
         """Return the run's `Journal`. The core must take it once, before anything else."""
     def outcome(self) -> tuple[Any, ...]:

@@ -201,16 +201,26 @@ PyObject *grant_begin(RulesObject *self, PyObject *fields)
     Py_RETURN_NONE;
 }
 
+/* Return the limit that has `free_bytes` left now. Those are negative if it is exceeded. */
+static uint64_t add_free(uint64_t used_bytes, long long free_bytes)
+{
+    return (uint64_t)Py_MAX((long long)used_bytes + free_bytes, 0);
+}
+
 PyObject *grant_set_client(RulesObject *self, PyObject *args)
 {
     int stream, may_write, requests_max;
     unsigned long long size_bytes;
-    if (!PyArg_ParseTuple(args, "iKpi", &stream, &size_bytes, &may_write, &requests_max) ||
+    long long free_bytes, shared_free_bytes;
+    if (!PyArg_ParseTuple(args, "iKpiLL", &stream, &size_bytes, &may_write, &requests_max,
+                          &free_bytes, &shared_free_bytes) ||
         !binding_check(self, stream))
         return NULL;
     Client *client = &self->rules.clients[stream];
     client->size_bytes = size_bytes;
     client->may_write = may_write;
     client->requests_max = requests_max;
+    client->bytes_max = add_free(client->in_flight_bytes, free_bytes);
+    client->total_bytes_max = add_free(self->rules.in_flight_bytes, shared_free_bytes);
     Py_RETURN_NONE;
 }

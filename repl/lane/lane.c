@@ -161,8 +161,9 @@ static PyObject *take_input(Lane *self, PyObject *args)
 /* Return the fields of a `Traffic`, and begin to count anew. */
 static PyObject *take_traffic(const Lane *self, Stream *stream)
 {
+    const Client *client = &self->base.rules.clients[stream->index];
     PyObject *traffic = Py_BuildValue(
-        "iiKKKKKOOON", stream->index, self->base.rules.clients[stream->index].in_flight,
+        "iiKKKKKKOOON", stream->index, client->in_flight, client->in_flight_bytes,
         stream->requests, stream->read_bytes, stream->written_bytes, stream->received_bytes,
         stream->sent_bytes, stream->unsent ? stream->unsent : Py_None,
         stream->unsent_ciphertext ? stream->unsent_ciphertext : Py_None,

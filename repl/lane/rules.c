@@ -90,6 +90,10 @@ static Decline judge_request(const Rules *rules, const Header *header)
         return DECLINE_COMMAND;
     if (!has_ordinary_size(rules, header, client->size_bytes))
         return DECLINE_SIZE;
+    if (client->in_flight_bytes + header->length > client->bytes_max)
+        return DECLINE_LIMIT;
+    if (rules->in_flight_bytes + header->length > client->total_bytes_max)
+        return DECLINE_MEMORY;
     if (header->kind == KIND_READ)
         return DECLINE_NONE;
     if (!client->may_write)
@@ -111,12 +115,36 @@ Slot *rules_admit(Rules *rules, const Header *header)
     return slot;
 }
 
+/* Return what a request counts against the clients' memory limits. Frames are not part of those. */
+static uint64_t limited_bytes(const Slot *slot)
+{
+    return slot->header.stream < LINKS ? 0 : slot->header.length;
+}
+
+/* Count a request that has arrived whole. */
+static void enter_flight(Rules *rules, const Slot *slot)
+{
+    Client *client = &rules->clients[slot->header.stream];
+    client->in_flight++;
+    client->in_flight_bytes += limited_bytes(slot);
+    rules->in_flight_bytes += limited_bytes(slot);
+}
+
+/* Count a request that has ended, or that Python has taken. */
+static void leave_flight(Rules *rules, const Slot *slot)
+{
+    Client *client = &rules->clients[slot->header.stream];
+    client->in_flight--;
+    client->in_flight_bytes -= limited_bytes(slot);
+    rules->in_flight_bytes -= limited_bytes(slot);
+}
+
 void rules_arrived(Rules *rules, Slot *slot)
 {
     int stream = slot->header.stream;
     slot->stage = STAGE_WAITING;
     slot->arrived_s = rules->now_s;
-    rules->clients[stream].in_flight++;
+    enter_flight(rules, slot);
     if (stream < LINKS)
         rules->journal.heard_s[stream] = rules->now_s;
 }
@@ -169,7 +197,7 @@ bool rules_has_waiting(const Rules *rules)
 /* Release the slot of a request that the lane has carried to its end. */
 void rules_finish(Rules *rules, Slot *slot)
 {
-    rules->clients[slot->header.stream].in_flight--;
+    leave_flight(rules, slot);
     if (slot->header.kind != KIND_SYNC_FRAME)
         rules->journal.carried++;
     slots_release(&rules->slots, slot);
@@ -177,7 +205,7 @@ void rules_finish(Rules *rules, Slot *slot)
 
 void rules_hand_over(Rules *rules, Slot *slot)
 {
-    rules->clients[slot->header.stream].in_flight--;
+    leave_flight(rules, slot);
     if (slot->stage == STAGE_FAILED)
         rules->failed_slots--;
 

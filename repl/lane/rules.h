@@ -36,6 +36,7 @@ typedef enum {
     DECLINE_DISK_ERROR,
     DECLINE_CONTROL_FRAME,
     DECLINE_END,
+    DECLINE_MEMORY,
 } Decline;
 
 /* Who starts the next sync: the lane, the core by itself, or the core when the lane asks. */
@@ -129,6 +130,11 @@ typedef struct {
     /* How many requests its limits leave to the lane, and how many of those are in use. */
     int requests_max;
     int in_flight;
+    /* The same in bytes that its requests read or write. */
+    uint64_t bytes_max;
+    uint64_t in_flight_bytes;
+    /* Its next request must also keep `Rules.in_flight_bytes` within this. */
+    uint64_t total_bytes_max;
 } Client;
 
 typedef struct {
@@ -194,6 +200,8 @@ struct Rules {
 
     Grant grant;
     Client clients[STREAMS];
+    /* The sum of the clients' `in_flight_bytes`. */
+    uint64_t in_flight_bytes;
     /* The last reading of the clock that followed no pause. */
     double now_s;
     Slots slots;

@@ -198,18 +198,30 @@ void stream_add(Stream *stream, const uint8_t *header, size_t header_bytes, cons
         add_piece(stream, payload, payload_bytes);
 }
 
-void stream_keep(Stream *stream, PyObject **kept, const void *bytes, size_t count)
+void stream_keep_ciphertext(Stream *stream, const char *bytes, size_t count)
+{
+    assert(!stream->unsent_ciphertext);
+    stream->may_send = false;
+    if (stream->error)
+        return;
+    stream->unsent_ciphertext = PyBytes_FromStringAndSize(bytes, (Py_ssize_t)count);
+    if (!stream->unsent_ciphertext)
+        stream_fail(stream);
+}
+
+/* Keep a piece that the socket has refused. Python counts sent bytes as released, so each piece is
+ * an object of its own, which is freed as soon as it is sent.
+ */
+static void keep_piece(Stream *stream, const char *bytes, size_t count)
 {
     stream->may_send = false;
     if (stream->error)
         return;
-    if (!*kept)
-        *kept = PyByteArray_FromStringAndSize(NULL, 0);
-    Py_ssize_t before = *kept ? PyByteArray_GET_SIZE(*kept) : 0;
-    if (!*kept || PyByteArray_Resize(*kept, before + (Py_ssize_t)count))
+    if (!stream->unsent)
+        stream->unsent = PyList_New(0);
+    if (!stream->unsent ||
+        !append_new(stream->unsent, PyBytes_FromStringAndSize(bytes, (Py_ssize_t)count)))
         stream_fail(stream);
-    else
-        memcpy(PyByteArray_AS_STRING(*kept) + before, bytes, count);
 }
 
 static size_t send_plain(Stream *stream)
@@ -234,10 +246,8 @@ void stream_flush(Stream *stream)
         const struct iovec *piece = &stream->pieces[index];
         size_t skipped = Py_MIN(sent, piece->iov_len);
         sent -= skipped;
-        if (skipped < piece->iov_len) {
-            const uint8_t *rest = (uint8_t *)piece->iov_base + skipped;
-            stream_keep(stream, &stream->unsent, rest, piece->iov_len - skipped);
-        }
+        if (skipped < piece->iov_len)
+            keep_piece(stream, (char *)piece->iov_base + skipped, piece->iov_len - skipped);
     }
     stream->piece_count = 0;
     stream->header_bytes = 0;

@@ -59,7 +59,7 @@ typedef struct {
     int piece_count;
     uint8_t headers[OUTPUT_HEADER_BYTES];
     size_t header_bytes;
-    /* What the socket has refused, for Python's queue: bytearrays, or NULL. */
+    /* What the socket has refused, for Python's queue, or NULL: a list of bytes, and bytes. */
     PyObject *unsent;
     PyObject *unsent_ciphertext;
 
@@ -89,8 +89,8 @@ PyObject *stream_take_input(Stream *stream, Slots *slots);
 void stream_add(Stream *stream, const uint8_t *header, size_t header_bytes, const uint8_t *payload,
                 size_t payload_bytes);
 void stream_flush(Stream *stream);
-/* Add bytes to `unsent` or `unsent_ciphertext`. */
-void stream_keep(Stream *stream, PyObject **kept, const void *bytes, size_t count);
+/* Keep the rest of the records that the socket has refused. Nothing more is encrypted then. */
+void stream_keep_ciphertext(Stream *stream, const char *bytes, size_t count);
 /* Take the exception that is set as the end of the connection. */
 void stream_fail(Stream *stream);
 /* Return the result of a receive or a send as a count, and note an error or the end. */

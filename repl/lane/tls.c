@@ -151,7 +151,7 @@ static bool send_scratch(Stream *stream, size_t count)
     } else {
         size_t sent = stream_sent(stream, send(stream->fd, bytes, (size_t)size, MSG_NOSIGNAL));
         if (sent < (size_t)size)
-            stream_keep(stream, &stream->unsent_ciphertext, bytes + sent, (size_t)size - sent);
+            stream_keep_ciphertext(stream, bytes + sent, (size_t)size - sent);
     }
     Py_XDECREF(records);
     return !stream->error;

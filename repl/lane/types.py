@@ -49,6 +49,7 @@ REASONS: Final = {
     8: Decline.DISK_ERROR,
     9: Decline.CONTROL_FRAME,
     10: Decline.CLOSED,
+    11: Decline.MEMORY,
 }
 
 
@@ -110,16 +111,17 @@ class Traffic(NamedTuple):
     """What has passed over one stream in a run."""
 
     stream: int
-    #: Its requests that are in the lane now.
+    #: Its requests that are in the lane now, and for a client the bytes that they read or write.
     in_flight: int
+    in_flight_bytes: int
     requests: int
     read_bytes: int
     written_bytes: int
     received_bytes: int
     sent_bytes: int
     #: What the socket has refused. With TLS, the ciphertext goes first.
-    unsent: bytearray | None
-    unsent_ciphertext: bytearray | None
+    unsent: list[bytes] | None
+    unsent_ciphertext: bytes | None
     #: What has ended the connection. The kernel and TLS report that only once.
     error: BaseException | None
     #: Bytes are left that may be whole requests. The socket will not become readable for those.

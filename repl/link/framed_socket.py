@@ -278,11 +278,11 @@ class FramedSocket(ABC):
         if self._tls is not None:
             self._tls.on_used()
 
-    def send_carried(self, ciphertext: bytearray | None, plaintext: bytearray | None) -> None:
+    def send_carried(self, ciphertext: bytes | None, plaintext: Sequence[Piece] | None) -> None:
         """Send what the kernel has not accepted from a carrier."""
         if self._tls is not None:
             self._tls.on_used(ciphertext)
-        self.send([] if plaintext is None else [plaintext])
+        self.send(plaintext or ())
 
     def on_carrier_error(self, error: OSError) -> None:
         """End the connection for an error that a carrier has met, after the input before it."""

@@ -26,6 +26,8 @@ REGION_SHIFT = 22
 #: The first region is hot, and the second one is not.
 COLD = 1 << REGION_SHIFT
 SIZE = 2 * COLD
+#: More free memory than the slots can use.
+PLENTY = 1 << 40
 NOW_S = 100.0
 PAUSE_S = 0.5
 GENERATION = 7
@@ -63,7 +65,7 @@ class Lane:
 
     def __init__(self, grant: Grant) -> None:
         self.rules = _native.Stepper(Geometry(512, FRAME_BYTES, PAUSE_S, ()))
-        self.rules.set_client(CLIENT, SIZE, True, 64)
+        self.rules.set_client(CLIENT, SIZE, True, 64, PLENTY, PLENTY)
         self.rules.begin(grant)
 
     def request(self, kind: Kind, offset: int = 0, length: int = BLOCK, flags: int = 0) -> Any:

@@ -28,6 +28,7 @@ from tests.lane.stepping import (
     NOW_S,
     PAUSE_S,
     PEER,
+    PLENTY,
     READS,
     SIZE,
     SYNCS,
@@ -75,22 +76,70 @@ def test_a_request_needs_its_permission() -> None:
 
 def test_a_client_keeps_to_its_limit_and_its_size() -> None:
     lane = Lane(READS)
-    lane.rules.set_client(CLIENT, COLD, True, 1)
+    lane.rules.set_client(CLIENT, COLD, True, 1, PLENTY, PLENTY)
     assert lane.read(COLD) is None
     assert lane.read() is not None
     assert lane.read() is None
 
 
+def test_a_client_keeps_to_its_bytes_in_flight() -> None:
+    lane = Lane(writes())
+    lane.rules.set_client(CLIENT, SIZE, True, 64, 2 * BLOCK, PLENTY)
+    assert lane.write() is not None
+    assert lane.read(BLOCK) is not None
+    assert lane.read(2 * BLOCK) is None
+    assert lane.declined == [Decline.LIMIT]
+
+
+def test_all_clients_together_keep_to_the_free_memory() -> None:
+    lane = Lane(writes())
+    for client in (CLIENT, CLIENT + 1):
+        lane.rules.set_client(client, SIZE, True, 64, PLENTY, BLOCK)
+    assert lane.write() is not None
+    assert lane.rules.admit(CLIENT + 1, Kind.READ, 0, 1, BLOCK, BLOCK, 0) is None
+    assert lane.declined == [Decline.MEMORY]
+
+
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+def test_a_request_that_has_left_frees_its_memory(is_withdrawn: bool) -> None:
+    lane = Lane(READS)
+    lane.rules.set_client(CLIENT, SIZE, True, 64, BLOCK, BLOCK)
+    slot = lane.read()
+    if is_withdrawn:
+        lane.rules.withdraw_all()
+    else:
+        lane.round()
+        lane.end(slot)
+        lane.round()
+    assert lane.read() is not None
+
+
+@pytest.mark.parametrize(("free_bytes", "fits"), [(BLOCK, True), (0, False), (-PLENTY, False)])
+def test_free_memory_is_what_is_left_beside_the_requests_in_the_lane(
+    free_bytes: int, fits: bool
+) -> None:
+    lane = Lane(READS)
+    lane.read()
+    lane.rules.set_client(CLIENT, SIZE, True, 64, PLENTY, free_bytes)
+    assert (lane.read() is not None) == fits
+
+
+def test_a_flush_needs_no_memory() -> None:
+    lane = Lane(writes())
+    lane.rules.set_client(CLIENT, SIZE, True, 64, -1, -1)
+    assert lane.flush() is not None
+
+
 def test_a_client_before_the_write_barrier_is_declined() -> None:
     lane = Lane(writes())
-    lane.rules.set_client(CLIENT, SIZE, False, 64)
+    lane.rules.set_client(CLIENT, SIZE, False, 64, PLENTY, PLENTY)
     assert lane.write() is None
 
 
 def test_a_waiting_write_is_declined_when_the_write_barrier_closes() -> None:
     lane = Lane(writes())
     lane.write()
-    lane.rules.set_client(CLIENT, SIZE, False, 64)
+    lane.rules.set_client(CLIENT, SIZE, False, 64, PLENTY, PLENTY)
     assert (lane.round(), lane.declined) == ([], [Decline.NEW_WRITER])
 
 
@@ -524,7 +573,7 @@ def test_nothing_begins_or_is_answered_beside_a_failed_write(result: int) -> Non
     lane.round()
     lane.end(good)
     lane.rules.transfer_ended(bad, result)
-    lane.rules.set_client(CLIENT + 1, SIZE, True, 64)
+    lane.rules.set_client(CLIENT + 1, SIZE, True, 64, PLENTY, PLENTY)
     lane.rules.fill(lane.rules.admit(CLIENT + 1, Kind.READ, 0, 1, COLD, BLOCK, 0), b"")
     assert lane.round() == []
     assert lane.outcome.wants_recall

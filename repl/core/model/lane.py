@@ -47,6 +47,7 @@ class Decline(enum.Enum):
     PIN = "pin"
     LINK = "link"
     LIMIT = "limit"
+    MEMORY = "memory"
     BACKLOG = "backlog"
     NEW_WRITER = "new_writer"
     CONTROL_FRAME = "control_frame"

@@ -81,7 +81,7 @@ class TlsSocket:
         session = getattr(self._session, "_sslobj", self._session)
         return session.read, session.write, self._received, self._to_send
 
-    def on_used(self, unsent: bytearray | None = None) -> None:
+    def on_used(self, unsent: bytes | None = None) -> None:
         """Record that other code has used the session, and take its unsent ciphertext."""
         self._was_filled = True
         if unsent is not None:

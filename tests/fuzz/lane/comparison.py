@@ -163,6 +163,7 @@ def compare(setup: Setup, scenario: Callable[[Pair], Awaitable[Observations]]) -
 
     async def observed(pair: Pair) -> tuple[Observations, Share]:
         observations = await scenario(pair)
+        await pair.until_memory_is_free()
         alpha, beta = pair.alpha.share, pair.beta.share
         return observations, Share(alpha.carried, beta.carried, _reasons(alpha), _reasons(beta))
 

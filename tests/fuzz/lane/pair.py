@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 from unittest import mock
 
+from nbdserver.buffers import ByteBudget
 from nbdserver.connection import Connection
 from nbdserver.export import ExportInfo, Writers
 from nbdserver.latency import RequestLatency
@@ -193,7 +194,9 @@ class Pair:
         self._raised: list[BaseException] = []
         self._loop.set_exception_handler(lambda _loop, context: self._on_exception(context))
         self._ends: list[SocketEnd] = []
+        self._clients: list[Client] = []
         self.latency = RequestLatency()
+        self.budget = ByteBudget(setup.limits.total_bytes)
         self.alpha = Node("alpha", "beta", folder, setup)
         self.beta = Node("beta", "alpha", folder, setup)
         self.connect()
@@ -237,12 +240,14 @@ class Pair:
             export,
             self.alpha.engine.clients,
             limits=setup.limits,
+            budget=self.budget,
             terms=Terms(style),
         )
         connection.latency = self.latency
         self.alpha.engine.clients.add(connection)
         client = Client(ours, connection, setup.seed + len(self._ends))
         self._ends.append(client.end)
+        self._clients.append(client)
         return client
 
     async def warm_up(self, client: Client) -> None:
@@ -263,6 +268,12 @@ class Pair:
         exchange = client.ask(request, cuts=False)
         await self.until(lambda: client.is_done, f"a reply to {request}")
         return exchange
+
+    async def until_memory_is_free(self) -> None:
+        """Close all clients, and wait until nothing counts against their memory limit."""
+        for client in self._clients:
+            client.end.close()
+        await self.until(lambda: self.budget.used_bytes == 0, "the clients' memory is released")
 
     async def command(self, action: actions.VolumeAction) -> None:
         """Have the primary carry out an action, which must succeed."""

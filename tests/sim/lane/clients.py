@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from tests.sim.lane.driver import SimulatedDriver
     from tests.sim.node import Node
 
+_PLENTY_BYTES = 1 << 40
+
 
 class ClientSocket(Connection):
     """One client's connection. It holds whole requests in place of bytes.
@@ -94,6 +96,17 @@ class ClientSocket(Connection):
     @property
     def free_requests(self) -> int:
         return self._requests_max - len(self.carried)
+
+    @property
+    def free_bytes(self) -> int:
+        return _PLENTY_BYTES
+
+    @property
+    def shared_free_bytes(self) -> int:
+        return _PLENTY_BYTES
+
+    def charge_carried(self, _change_bytes: int) -> None:
+        """Memory is not simulated."""
 
     def return_input(self, _received: bytes) -> None:
         self._serve(self.received)

@@ -120,7 +120,8 @@ class ClientStream(Stream):
     def take_traffic(self) -> Traffic:
         received, self._received = self._received, 0
         socket = self._socket
-        traffic = Traffic(self.index, len(socket.carried), 0, 0, 0, received, 0, None, None, None)
+        in_flight = (len(socket.carried), sum(op.length for op in socket.carried.values()))
+        traffic = Traffic(self.index, *in_flight, 0, 0, 0, received, 0, None, None, None)
         return traffic._replace(has_unparsed_input=bool(socket.received))
 
 
@@ -220,12 +221,13 @@ class LinkStream(Stream):
         traffic = Traffic(
             stream=self.index,
             in_flight=0,
+            in_flight_bytes=0,
             requests=0,
             read_bytes=0,
             written_bytes=0,
             received_bytes=self._received_bytes,
             sent_bytes=self._sent_bytes,
-            unsent=self._unsent or None,
+            unsent=[bytes(self._unsent)] if self._unsent else None,
             unsent_ciphertext=None,
             error=self._error,
             has_unparsed_input=bool(self._input) and self._filling is None,

@@ -123,6 +123,20 @@ MUTANTS: tuple[Mutant, ...] = (
         unit_tests=_RULES,
     ),
     mutant(
+        "lane-ignores-the-bytes-of-a-client",
+        "rules.c:judge_request",
+        "client->in_flight_bytes + header->length > client->bytes_max",
+        "false",
+        unit_tests=_RULES,
+    ),
+    mutant(
+        "lane-ignores-the-memory-of-all-clients",
+        "rules.c:judge_request",
+        "rules->in_flight_bytes + header->length > client->total_bytes_max",
+        "false",
+        unit_tests=_RULES,
+    ),
+    mutant(
         "lane-takes-a-flush-with-arguments",
         "rules.c:judge_request",
         "header->flags || header->offset || header->length",

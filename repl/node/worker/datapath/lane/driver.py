@@ -469,6 +469,8 @@ class LaneDriver:
             stream = self._streams[index]
             if REASONS[number] is Decline.CLOSED:
                 stream.connection.divert = None
+            elif REASONS[number] is Decline.MEMORY:
+                cast(Connection, stream.connection).reclaim_memory()
             stream.return_input()
         for stream in self._streams.values() if why is not None else ():
             stream.return_input()

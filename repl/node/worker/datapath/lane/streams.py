@@ -96,6 +96,7 @@ class ClientStream(Stream):
         self._on_failed_read = on_failed_read
         #: Its requests in the lane, which the connection counts as in flight.
         self._in_flight = 0
+        self._in_flight_bytes = 0
         lane.open_stream(index, connection.fileno(), _SPEAKS[connection.reply_style], None)
 
     @property
@@ -107,11 +108,22 @@ class ClientStream(Stream):
         connection = self.connection
         may_write = connection.write_gate is None and not connection.export.read_only
         requests_max = self._in_flight + connection.free_requests
-        self._lane.set_client(self.index, connection.export.size_bytes, may_write, requests_max)
+        self._lane.set_client(
+            self.index,
+            connection.export.size_bytes,
+            may_write,
+            requests_max,
+            connection.free_bytes,
+            connection.shared_free_bytes,
+        )
 
     def count(self, traffic: Traffic) -> None:
         if traffic.unsent is not None:
             self.connection.queue_carried(traffic.unsent)
+        change_bytes = traffic.in_flight_bytes - self._in_flight_bytes
+        if change_bytes or traffic.unsent is not None:
+            self._in_flight_bytes = traffic.in_flight_bytes
+            self.connection.charge_carried(change_bytes)
         change = traffic.in_flight - self._in_flight
         self._in_flight = traffic.in_flight
         self.connection.on_carried(
@@ -140,6 +152,7 @@ class ClientStream(Stream):
             payload,
         )
         self._in_flight -= 1
+        self._in_flight_bytes -= handed.length
         self.connection.adopt(request, handed.age_s)
         return request
 
