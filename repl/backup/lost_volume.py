@@ -23,7 +23,7 @@ from repl.backup.inventory import Inventory
 from repl.backup.manifest import Manifest
 from repl.backup.observer import Observer
 from repl.backup.restore import lost_ranges
-from repl.backup.standby import make_room
+from repl.backup.standby import make_room, present_name
 from repl.backup.store import Store
 from repl.messages.errors import Refused, ReplError
 from repl.messages.fates import Fate
@@ -49,7 +49,7 @@ def choose(
     standby: what the volume follows. Its latest backup is then the newest of that fork.
     """
     if standby is not None and choosing.is_latest(text):
-        source = store.renamed_to(standby["source"], standby["line"]) or standby["source"]
+        source = present_name(store, standby["source"], standby["line"])
         if text.rpartition("@")[0] in ("", name, source, standby["source"]):
             return choosing.latest(store, source, standby["line"])
     if text not in (choosing.LATEST, f"{name}@{choosing.LATEST}"):

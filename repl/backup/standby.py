@@ -21,6 +21,7 @@ from repl.messages.errors import Refused, ReplError
 def holding(standby: StandbyStatus, backup: Manifest) -> StandbyStatus:
     """Return what a standby stores once it holds this backup."""
     return standby | {
+        "source": backup.volume,
         "backup": backup.id,
         "made_at_s": backup.made_at_s,
         "line": backup.line,
@@ -47,6 +48,11 @@ def with_line(store: Store, standby: StandbyStatus) -> StandbyStatus:
     return standby | {"line": held.line, "root_line": held.root_line} if held else standby
 
 
+def present_name(store: Store, source: str, line: str) -> str:
+    """Return the name that a source has now. Its line identifies it, so no namesake counts."""
+    return store.renamed_to(source, line) or source
+
+
 def next_backup(
     store: Store, standby: StandbyStatus, volume: str
 ) -> tuple[Manifest | None, Refused | None]:
@@ -55,14 +61,9 @@ def next_backup(
     The backup may be the one that it holds. It is never older than that, or of another line.
     """
     standby = with_line(store, standby)
-    source, held_id, words = standby["source"], standby["backup"], store.backend.words
-    if new_name := store.renamed_to(source, standby["line"]):
-        return None, Refused(
-            f"{volume} is not updated.",
-            f"its source {source} was renamed to {new_name}",
-            f"follow the new name:  replctl backup follow {words} {new_name} {volume}",
-            code="STANDBY_OTHER_LINE",
-        )
+    source = present_name(store, standby["source"], standby["line"])
+    held_id = standby["backup"]
+    words = store.backend.words
     newest, rival = choosing.for_standby(store, source, standby["line"])
     if newest and not is_successor(newest, standby):
         newest = next(store.manifests_of([held_id]), None)  # a listing may have left it out
@@ -90,7 +91,7 @@ def mark_activation(
 ) -> None:
     """Tell the store that a standby has begun `line`. Raises ReplError."""
     followed = with_line(store, followed)
-    source = followed["source"]
+    source = present_name(store, followed["source"], followed["line"])
     heads = [each[0] for each in lines.by_line(store.manifests(lambda _: None, source))]
     # The source may have begun a root that the standby has not agreed to.
     roots = lines.roots_after(heads, followed["line"], line)

@@ -224,14 +224,38 @@ def test_known_damage_follows_and_nothing_counts_as_verified(store):
     assert proof.load(store, "shop", LATER_S) == proof.BackupProof(damaged=[made.id])
 
 
-def test_a_standby_is_told_to_follow_the_new_name(store):
-    made = back_up(store, "db", "v1").manifest
-    followed = standby.holding({"source": "db"}, made)
+def standby_of_renamed(store):
+    """Return a standby of db, which is shop now, while another volume is backed up as db."""
+    followed = standby.holding({"source": "db"}, back_up(store, "db", "v1").manifest)
     record(store, fate("v1", "db", "shop"))
     back_up(store, "db", "v2")
+    return followed
+
+
+def test_a_standby_follows_its_source_through_a_rename(store):
+    followed = standby_of_renamed(store)
+    later = back_up(store, "shop", "v1", "b").manifest
     backup, question = standby.next_backup(reopened(store), followed, "copy")
-    assert backup is None
-    assert question.next_step.endswith("backup follow memory shop copy")
+    assert (backup.id, question) == (later.id, None)
+    assert standby.holding(followed, backup)["source"] == "shop"
+
+
+def test_a_standby_follows_its_source_back_to_its_first_name(store):
+    followed = standby.holding({"source": "db"}, back_up(store, "db", "v1").manifest)
+    record(store, fate("v1", "db", "shop"))
+    followed = standby.holding(followed, back_up(store, "shop", "v1", "b").manifest)
+    record(store, fate("v1", "db", "shop", "db"))
+    last = back_up(store, "db", "v1", "c").manifest
+    assert standby.next_backup(reopened(store), followed, "copy")[0].id == last.id
+
+
+def test_an_activation_supersedes_the_last_backup_of_a_renamed_source(store):
+    followed = standby_of_renamed(store)
+    back_up(store, "shop", "v1", "b")
+    standby.mark_activation(reopened(store), followed, "copy", "gamma", "new")
+    with pytest.raises(choosing.NoLatest) as refusal:
+        choosing.named(reopened(store), "shop@latest")
+    assert refusal.value.code == "LATEST_SUPERSEDED"
 
 
 class ScheduledWithId(Scheduled):
@@ -239,7 +263,7 @@ class ScheduledWithId(Scheduled):
         return "v1", "v1"
 
     def back_up(self, _percent, _before):
-        made = back_up(self._store, self.name, "v1", self.letters, made_at_s=self.now_s)
+        made = back_up(self.store, self.name, "v1", self.letters, made_at_s=self.now_s)
         return made.manifest
 
 
