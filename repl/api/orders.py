@@ -9,7 +9,14 @@ from typing import Any
 from repl.api import cluster_commands as commands
 from repl.api import progress
 from repl.api.client import Client
-from repl.messages.errors import Refused, ReplError, TimedOut, UsageError, is_error_code
+from repl.messages.errors import (
+    NoSuchThing,
+    Refused,
+    ReplError,
+    TimedOut,
+    UsageError,
+    is_error_code,
+)
 from repl.messages.sanitize import one_line
 
 #: How long one request waits, and so how often the progress is shown.
@@ -79,6 +86,9 @@ def order(
                 error.what = f"The change of {subject} is recorded. {error.what}"
                 raise
             time.sleep(REQUEST_S)
+        if found and reply.get("entry", {}).get("id", found) != found:
+            why = "another volume has that name now"
+            raise NoSuchThing(f"{subject} was deleted or renamed meanwhile.", why, "replctl list")
     if "notes" in reply:
         reply["notes"] = _notes(first, reply)
     return reply | {"changed": first.get("changed", True)}

@@ -184,7 +184,7 @@ class Volumes:
                     text = f"{name} is being copied to {each['name']}."
                     raise CallFailed(StatusCode.FAILED_PRECONDITION, text)
             # A node that is down removes its replica when it returns.
-            self._run(ClusterDelete(name=name, wait_s=5))
+            self._run(ClusterDelete(name=name, id=volume["id"], wait_s=5))
             with unless("SNAPSHOT_IN_USE"):
                 self._end_cloning(name, volume["source"])
         return {}

@@ -569,10 +569,22 @@ def set_disk(view: ClusterView, node: str, path: str, drain: DrainedDisk | None)
     return replace(entry, drained_disks=tuple(sorted(drains, key=lambda each: each.path)))
 
 
+def _imported_again(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
+    """Return a volume of the catalogue, unless a node's files have another one of its name."""
+    name = volume.name
+    imported = {(each.node, each.backing) for each in volume.named_replicas if each.is_imported}
+    for node in in_files(view, name):
+        if (node, view.reports[node].files[name].backing) not in imported:
+            why = f"the catalogue has another volume named {name} than the files of {node}"
+            advice = f"give that one another name first:  replctl rename {name} NAME"
+            raise Refused(f"Cannot import {name}.", why, advice, code="VOLUME_EXISTS")
+    return volume
+
+
 def take_over(view: ClusterView, name: str, random_id: RandomId) -> VolumeEntry:
     """Describe a volume of the files as an entry, so that the nodes keep it as it is."""
     if (volume := view.catalogue.named(name)) is not None:
-        return volume
+        return _imported_again(view, volume)
     what, nodes = f"Cannot import {name}.", in_files(view, name)
     if not nodes:
         raise NoSuchThing(what, "no node of the cluster has it in its files", "replctl list")

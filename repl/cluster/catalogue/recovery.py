@@ -377,12 +377,13 @@ def _discard(volume: VolumeEntry) -> str:
 def _kept(view: ClusterView, volume: VolumeEntry) -> list[tuple[str, Kept]]:
     """Return the wastebaskets' copies that may be of this volume, the newest first.
 
-    A file that no metadata describes has only its name, and its own id in place of a volume's.
+    A file that no metadata describes has its own id in place of a volume's, and only the name that
+    its volume had when the file was made.
     """
     found = [
         (node, kept)
         for node, kept in view.kept()
-        if (kept.name == volume.name and kept.entry_id in (volume.id, kept.id))
+        if (volume.has_had(kept.name) and kept.entry_id in (volume.id, kept.id))
         or _is_left_by_undelete(view, volume, kept)
         if not survivors.is_kept_gone(view, node, kept)
     ]
@@ -420,7 +421,7 @@ def _save(view: ClusterView, volume: VolumeEntry, node: str, kept: Kept) -> Step
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(kept.since_s))
     words = f"save the former replica on {node} as a volume, although it has no write after {until}"
     if kept.entry_id not in (volume.id, volume.origin):
-        words += f" and may be of an earlier volume named {volume.name}"
+        words += f" and may be of another volume named {kept.name}"
     if _store_of(volume):
         words = f"a backup may be newer, and is restored next, but first {words}"
     names = (f"{_stem_of_saved(volume)}{number}" for number in itertools.count(1))

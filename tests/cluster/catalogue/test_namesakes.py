@@ -5,7 +5,15 @@ from dataclasses import replace
 import pytest
 
 from repl.cluster.catalogue import fates, forgetting, orders, undeleting
-from repl.cluster.catalogue.entries import Catalogue, Creation, Deletion, Provenance, VolumeEntry
+from repl.cluster.catalogue.entries import (
+    Catalogue,
+    Creation,
+    Deletion,
+    PlacedReplica,
+    Provenance,
+    VolumeEntry,
+)
+from repl.cluster.catalogue.reports import FileVolume
 from repl.cluster.catalogue.undeleting import Undelete
 from repl.cluster.catalogue.wastebasket import DiscardCause, Worth
 from repl.messages.errors import ReplError
@@ -165,3 +173,20 @@ def test_a_clone_knows_its_snapshot_after_a_write_by_an_older_release():
 def test_a_finished_clone_of_an_older_release_passes_for_no_snapshot():
     nodes, _volume = with_clone(creation=None, source_id="")
     assert refusal_of(clone, nodes, "db@nightly", "1").code == "VOLUME_EXISTS"
+
+
+def import_beside(replicas):
+    """Import db from the files of b, while the catalogue has a db with these replicas."""
+    nodes = three.Cluster()
+    nodes.write(replace(REAL, replicas=replicas))
+    nodes.change_report("b", files={"db": FileVolume("/srv/db.img", False, {})})
+    return orders.take_over(nodes.view, "db", nodes.random_id)
+
+
+def test_a_namesake_in_the_catalogue_does_not_pass_for_an_imported_volume():
+    assert refusal_of(import_beside, REAL.replicas).code == "VOLUME_EXISTS"
+
+
+def test_a_repeated_import_finds_its_volume():
+    replica = PlacedReplica("b", 1, "/srv/db.img", is_imported=True)
+    assert import_beside((replica,)).id == REAL.id

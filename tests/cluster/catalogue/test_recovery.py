@@ -33,6 +33,7 @@ from repl.cluster.catalogue.reports import (
 )
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
 from repl.messages.errors import Refused
+from repl.messages.fates import FormerName
 from tests.meta.test_advice import LOSS
 
 SCHEDULE = {"backup": {"store": "far", "every": "1h"}, "start": ["mount:/srv/v"]}
@@ -427,3 +428,9 @@ def test_the_saved_replica_of_a_deleted_namesake_is_not_named_as_a_copy():
     saved = VolumeEntry(4, "v-former-1", 1 << 20, (), origin=earlier.id)
     view = replace(scene.view, catalogue=scene.view.catalogue.merged([earlier, saved]))
     assert saved.name not in recovery.advise(view, scene.volume).next
+
+
+def test_a_file_without_metadata_is_saved_although_it_has_a_former_name_of_the_volume():
+    scene = Scene("erased", "erased").keep(entry_id=5, name="old", cause=DiscardCause.FOUND)
+    scene.volume = replace(scene.volume, former_names=(FormerName("old", 1),))
+    assert scene.advice.state is State.WASTEBASKET

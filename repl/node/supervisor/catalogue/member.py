@@ -207,8 +207,8 @@ class Member:
         report = self.copy.own_report
         entry = self.copy.catalogue.named(name)
         origin = entry.origin if entry is not None else 0  # that volume may have had another name
-        kept = [e for e in report.wastebasket if e.kept.name == name or e.kept.entry_id == origin]
         names = {name, *(each.name for each in entry.former_names)} if entry else {name}
+        kept = [e for e in report.wastebasket if e.kept.name in names or e.kept.entry_id == origin]
         return replace(
             report,
             replicas={key: each for key, each in report.replicas.items() if key in names},
