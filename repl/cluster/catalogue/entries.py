@@ -230,6 +230,8 @@ class VolumeEntry:
     settings: Mapping[str, Any] = field(default_factory=dict)
     #: The order chooses it. Release 0.3 leaves it 0 until the first generation exists.
     volume_id: int = 0
+    #: Those from before each restore of the lost volume, oldest first. Its backups have them.
+    former_volume_ids: tuple[int, ...] = ()
     creation: Creation | None = None
     #: The `--mkfs` and the `--from` with which it was created, or "".
     filesystem: str = ""
@@ -409,7 +411,7 @@ def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
     Without `born_s`, a live volume would lie behind the horizon. Without `provenance`, a spared
     replica would expire. Without `owner`, Proxmox would no longer find a guest's disk.
     Without `source_id`, a repeated copy would be refused. Without `standby`, a lost standby would
-    be restored as an ordinary volume.
+    be restored as an ordinary volume. Without `former_volume_ids`, it would lose earlier backups.
     The later rename counts too, because a restored etcd must not take a name back.
     """
     best, born_s = newer(one, other), max(one.born_s, other.born_s)
@@ -418,6 +420,9 @@ def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
         best = replace(best, provenance=provenance)
     if not best.source_id and (source_id := one.source_id or other.source_id):
         best = replace(best, source_id=source_id)
+    former_ids = max(one.former_volume_ids, other.former_volume_ids, key=lambda it: (len(it), it))
+    if best.former_volume_ids != former_ids:
+        best = replace(best, former_volume_ids=former_ids)
     renamed = max(one, other, key=lambda each: (each.renamed_s, each.name))
     if (best.renamed_s, best.name) != (renamed.renamed_s, renamed.name) and renamed.former_names:
         best = replace(best, name=renamed.name, former_names=renamed.former_names)

@@ -65,6 +65,7 @@ def begin(
         replicas=replicas,
         # No replica of the lost data can join the new id, and its backups begin a new fork.
         volume_id=random_id(),
+        former_volume_ids=(*volume.former_volume_ids, volume.volume_id),
         creation=creation,
         lacks_second=True,
         settings=settings,
