@@ -152,7 +152,7 @@ PROOFS = {
     ),
     "repl/disk/delta/delta.py::Delta.create": _CUTS,
     "repl/disk/replica/snapshots/patience.py::PatientFolder.sync": _CUTS,
-    "repl/disk/replica/snapshots/patience.py::_PatientFile.sync": _CUTS,
+    "repl/disk/replica/snapshots/patience.py::PatientFile.sync": _CUTS,
     "repl/disk/delta/delta.py::Delta.open": (
         f"{_DELTA}test_what_a_killed_process_appended_is_durable_before_it_is_believed"
     ),

@@ -15,7 +15,6 @@ import stat
 import struct
 import threading
 from collections.abc import Sequence
-from functools import partial
 from typing import Final
 
 from nbdserver.linux.shortage import retrying
@@ -50,8 +49,7 @@ class DirectIo:
             raise DirectRefused(f"its size is not a multiple of {self.sector_bytes} bytes")
         flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
         try:
-            switch_on = partial(fcntl.fcntl, descriptor, fcntl.F_SETFL, flags | os.O_DIRECT)
-            retrying(switch_on, is_brief=True)
+            retrying(fcntl.fcntl, descriptor, fcntl.F_SETFL, flags | os.O_DIRECT, is_brief=True)
         except OSError as error:
             raise DirectRefused(f"its file system refuses O_DIRECT: {error.strerror}") from error
         try:

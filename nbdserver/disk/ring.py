@@ -87,7 +87,7 @@ def open_ring(descriptor: int, direct: bool) -> tuple[Ring | None, str]:
         return None, "io_uring is used only by 64-bit processes on x86-64 and arm64"
     try:
         # The wait is brief, because a low RLIMIT_MEMLOCK gives a lasting ENOMEM before Linux 5.12.
-        return retrying(lambda: IoUring(descriptor), is_brief=True, on=lacks_resources), ""
+        return retrying(IoUring, descriptor, is_brief=True, on=lacks_resources), ""
     except OSError as error:
         refusal = f"io_uring is not available: {error.strerror}"
     if direct:

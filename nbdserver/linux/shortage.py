@@ -13,7 +13,7 @@ import os
 import resource
 import time
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 #: How long a call that a client may be waiting for is repeated.
 WAIT_S = 10.0
@@ -61,8 +61,8 @@ def is_shortage(error: BaseException | None) -> bool:
 
 
 def retrying(
-    call: Callable[[], _Result],
-    *,
+    call: Callable[..., _Result],
+    *arguments: Any,
     is_brief: bool = False,
     on: Callable[[BaseException], bool] = is_shortage,
 ) -> _Result:
@@ -73,7 +73,7 @@ def retrying(
     deadline_s = time.monotonic() + (BRIEF_S if is_brief else WAIT_S)
     while True:
         try:
-            return call()
+            return call(*arguments)
         except (OSError, MemoryError) as error:
             if not on(error) or time.monotonic() >= deadline_s:
                 raise

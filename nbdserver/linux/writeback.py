@@ -19,6 +19,7 @@ import threading
 from typing import Final
 
 from nbdserver.linux import calls
+from nbdserver.linux.shortage import SyncFailed
 
 _WAIT_BEFORE: Final = 0x01
 _WRITE_AND_WAIT = 0x01 | 0x02 | 0x04
@@ -29,9 +30,9 @@ UNAVAILABLE_ERRORS = frozenset({errno.ENOSYS, errno.EINVAL, errno.ESPIPE, errno.
 
 
 def write_range_out(descriptor: int, offset: int, length: int) -> None:
-    """Write a range back and wait until the disk or its cache has it. Raises OSError."""
+    """Write a range back and wait until the disk or its cache has it. Raises SyncFailed."""
     if error := calls.sync_range(descriptor, offset, length, _WRITE_AND_WAIT):
-        raise OSError(error, os.strerror(error))
+        raise SyncFailed(error, os.strerror(error))
 
 
 class LostWrites:

@@ -11,11 +11,11 @@ undetected.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from nbdserver.linux.shortage import is_shortage
 from nbdserver.linux.writeback import LostWrites
 
 if TYPE_CHECKING:
@@ -65,6 +65,8 @@ class WritebackGuard:
         self._send = send
         self._path = ""
         self._failure_stored = False
+        #: Whether a shortage has kept the supervisor from getting its file.
+        self._is_due = False
 
     def open(self, volume: Volume, path: str) -> None:
         """Fail the replica if an error was inherited; otherwise give the supervisor a new file.
@@ -84,13 +86,17 @@ class WritebackGuard:
         if volume.failed and not self._failure_stored and volume.stored_record.everything_suspect:
             self._failure_stored = True
             self._renew()
+        elif self._is_due:
+            self._renew()
 
     def _renew(self) -> None:
-        # If the backing cannot be opened, the replica has already failed or will at the first
-        # request.
-        with contextlib.suppress(OSError):
+        self._is_due = False
+        try:
             fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 self._send(fd)
             finally:
                 os.close(fd)
+        except OSError as error:
+            # After any other error, the replica has already failed or will at the first request.
+            self._is_due = is_shortage(error)

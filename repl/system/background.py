@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import threading
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -67,5 +68,5 @@ def in_thread(call: Callable[[], T], name: str) -> asyncio.Future[T]:
     try:
         threading.Thread(target=run, name=name, daemon=True).start()
     except RuntimeError as error:
-        raise OSError(0, str(error)) from error
+        raise OSError(errno.EAGAIN, str(error)) from error
     return future

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import cache
 from pathlib import Path
 
+from nbdserver.linux.shortage import lacks_resources, retrying
+
 BOOT_ID_PATH = "/proc/sys/kernel/random/boot_id"
 
 
@@ -14,7 +16,7 @@ def boot_id() -> str:
     The metadata stores it, and takes another one to mean that the page cache was lost.
     """
     try:
-        return _read_once(BOOT_ID_PATH)
+        return retrying(_read_once, BOOT_ID_PATH, on=lacks_resources)
     except OSError:
         return ""
 
@@ -26,7 +28,7 @@ def shared_boot_id() -> str:
     container gets a fresh /proc without that mount, so its `boot_id` is not that of a login.
     """
     try:
-        return _read_once(f"/proc/1/root{BOOT_ID_PATH}")
+        return retrying(_read_once, f"/proc/1/root{BOOT_ID_PATH}", on=lacks_resources)
     except OSError:
         return boot_id()
 

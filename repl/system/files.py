@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from nbdserver.linux.shortage import is_shortage
+
 _NO_HARD_LINKS: Final = (errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
 
 
@@ -51,6 +53,22 @@ def name_new_file(temporary: Path, path: Path, folder: int | None = None) -> boo
             return False
         os.rename(temporary, path, src_dir_fd=folder, dst_dir_fd=folder)
     return True
+
+
+def exists(path: str | Path, *, follows_links: bool = True) -> bool:
+    """Like `os.path.exists`, but raise a shortage, which does not show that the file is gone."""
+    try:
+        os.stat(path, follow_symlinks=follows_links)
+    except OSError as error:
+        if is_shortage(error):
+            raise
+        return False
+    return True
+
+
+def is_taken(path: str | Path) -> bool:
+    """Like `exists`, but a dangling link counts too."""
+    return exists(path, follows_links=False)
 
 
 def opened_folder(folder: str | Path) -> contextlib.AbstractContextManager[int]:

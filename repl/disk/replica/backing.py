@@ -9,6 +9,9 @@ Two rules guard against writeback errors:
   a later success would prove nothing.
 - After a writeback error the disk may hold stale data, which must not be returned. Every read from
   the disk therefore checks for such an error, both before and after.
+
+Any other blocking call is repeated during a shortage, such as one of memory, for as long as a write
+may wait.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from functools import partial
 from nbdserver.disk.direct import DirectIo, device_sector_bytes
 from nbdserver.linux import fallocate
 from nbdserver.linux.holes import FindData, next_data, next_data_now
+from nbdserver.linux.shortage import final_failure, is_shortage, lacks_resources, retrying
 from nbdserver.linux.transfers import Buffer, write_all
 from nbdserver.linux.writeback import LostWrites
 from nbdserver.linux.zeroing import Zeroer, punching_zeroes
@@ -67,6 +71,11 @@ def is_bad_sector(error: Exception) -> bool:
     if isinstance(error, DataGone):
         return False
     return isinstance(error, OSError) and error.errno in BAD_SECTOR
+
+
+def _may_pass(error: BaseException) -> bool:
+    """Return whether a change is worth repeating. EPERM means that the disk is now read-only."""
+    return is_shortage(error) and getattr(error, "errno", None) != errno.EPERM
 
 
 class Backing:
@@ -215,8 +224,13 @@ class Backing:
         # read-ahead bring into the cache before the call returns.
         self._checks.refuse_old_data()
         at_once = self.direct is None and len(buffers) <= BUFFERS_MAX
-        if not at_once or os.preadv(self._fd, buffers, offset) != length:
-            self._read_in_pieces(buffers, offset)
+        try:
+            if not at_once or os.preadv(self._fd, buffers, offset) != length:
+                self._read_in_pieces(buffers, offset)
+        except (OSError, MemoryError) as error:
+            if not is_shortage(error):
+                raise
+            retrying(self._read_in_pieces, buffers, offset)
         self._checks.refuse_old_data()
 
     def _read_in_pieces(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
@@ -261,7 +275,8 @@ class Backing:
             flag = self._no_wait_flag
             cached = flag != 0 and os.preadv(self._fd, [buffer], offset, flag) == length
         except OSError as error:
-            if error.errno not in (errno.EAGAIN, errno.EOPNOTSUPP, errno.EINVAL):
+            is_refused = error.errno in (errno.EAGAIN, errno.EOPNOTSUPP, errno.EINVAL)
+            if not (is_refused or is_shortage(error)):
                 raise
             cached = False
         if not cached or self.lost.found:
@@ -273,15 +288,25 @@ class Backing:
     def pwrite(self, buffer: Buffer, offset: int) -> None:
         """Write one buffer at `offset`; raise OSError. Not for direct mode."""
         length = len(buffer)
-        if not self.begin_write(offset, length) or os.pwrite(self._fd, buffer, offset) != length:
-            self.pwritev([buffer], offset)
+        try:
+            if self.begin_write(offset, length) and os.pwrite(self._fd, buffer, offset) == length:
+                return
+        except OSError as error:
+            if not _may_pass(error):
+                raise
+        self.pwritev([buffer], offset)
 
     def pwritev(self, buffers: Sequence[Buffer], offset: int) -> None:
         """Write the buffers consecutively, starting at `offset`. Raises OSError."""
         length = sum(map(len, buffers))
         if (saver := self.saver) is not None:
             saver.save(offset, length, False)
-        self._write(buffers, offset, length)
+        try:
+            self._write(buffers, offset, length)
+        except (OSError, MemoryError) as error:
+            if not _may_pass(error):
+                raise
+            retrying(self._write, buffers, offset, length, on=_may_pass)
 
     def expect_writes(self, spans: Sequence[tuple[int, int]]) -> None:
         """Announce writes as (offset, length), so that one sync saves all their old content."""
@@ -291,7 +316,7 @@ class Backing:
 
     def rewrite(self, buffer: Buffer, offset: int) -> None:
         """Write the data that an unreadable range should hold. The next sync reads it back."""
-        self._write_unsaved([buffer], offset)
+        retrying(self._write_unsaved, [buffer], offset, on=_may_pass)
         self.read_back_at_sync(offset, len(buffer))
 
     def _write_unsaved(self, buffers: Sequence[Buffer], offset: int) -> None:
@@ -334,7 +359,7 @@ class Backing:
             self._checks.refuse_old_data()
             self.refuse_if_cut_short()
             for offset, length in ranges:
-                self._read_from_disk(offset, length)
+                retrying(self._read_from_disk, offset, length)
         except OSError:
             self._checks.sync_failed = True
             raise
@@ -357,8 +382,10 @@ class Backing:
         start, end = offset - offset % mmap.PAGESIZE, offset + length
         try:
             fd = os.open(f"/proc/self/fd/{self._fd}", os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
-        except OSError:  # no direct I/O on this filesystem
-            fd = os.dup(self._fd)
+        except OSError as error:
+            if lacks_resources(error):
+                raise
+            fd = os.dup(self._fd)  # no direct I/O on this filesystem
             os.posix_fadvise(fd, start, end - start, os.POSIX_FADV_DONTNEED)
         try:
             with mmap.mmap(-1, PIECE_BYTES) as aligned, memoryview(aligned) as view:
@@ -367,6 +394,8 @@ class Backing:
                     with view[: pages * mmap.PAGESIZE] as part:
                         os.preadv(fd, [part], at)
         except OSError as error:
+            if is_shortage(error):
+                raise
             text = f"{self.path} cannot be read at {offset} even after a write: {error.strerror}"
             raise DataGone(errno.EIO, text) from error
         finally:
@@ -379,7 +408,7 @@ class Backing:
         clean. It serves them as if they were on the disk, and syncs on a new descriptor succeed.
         Dirty pages stay in the cache.
         """
-        os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        retrying(os.posix_fadvise, self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def punch(self, offset: int, length: int) -> None:
         """Zero exactly this range, and deallocate as much of it as possible.
@@ -399,7 +428,7 @@ class Backing:
         self._checks.refuse_to_fill_up(offset, length)
         if length:
             self.written_offsets.append(offset)
-            self._zeroer.zero(offset, length, may_punch=may_punch)
+            retrying(partial(self._zeroer.zero, offset, length, may_punch=may_punch), on=_may_pass)
 
     def zero_new_space(self, offset: int, length: int) -> None:
         """Zero a range behind `size_bytes`, which the volume is about to grow into."""
@@ -447,7 +476,9 @@ class Backing:
         Returns False if the backing does not support that. Raises OSError (see `NO_SPACE`).
         """
         assert offset >= 0 and length > 0 and offset + length <= self.size_bytes
-        return self.kind is BackingKind.FILE and fallocate.reserve(self._fd, offset, length)
+        if self.kind is not BackingKind.FILE:
+            return False
+        return retrying(fallocate.reserve, self._fd, offset, length, on=_may_pass)
 
     def next_data(self, offset: int) -> tuple[int, int] | None:
         """Return the first range (start, end) at or after `offset` that may hold data, or None.
@@ -464,7 +495,7 @@ class Backing:
     def _look_for_data(self, look: FindData, offset: int) -> tuple[int, int] | None:
         if offset >= self.size_bytes:
             return None
-        found = look(self._fd, self.size_bytes, offset)
+        found = retrying(look, self._fd, self.size_bytes, offset)
         if found is None or found[0] > offset:
             self._checks.refuse_old_data()
         if found is None or found[0] >= self.size_bytes:
@@ -474,7 +505,8 @@ class Backing:
     def set_size(self, size_bytes: int) -> None:
         """Set the size of a newly created file and sync it. The whole file is a hole."""
         os.ftruncate(self._fd, size_bytes)
-        os.fsync(self._fd)
+        with final_failure():
+            os.fsync(self._fd)
         self._checks.size_bytes = size_bytes
 
     def write_tag(self, tag: str) -> None:
@@ -487,7 +519,8 @@ class Backing:
             if error.errno not in (errno.EOPNOTSUPP, errno.EPERM, errno.ENOSPC):
                 raise
             return
-        os.fsync(self._fd)
+        with final_failure():
+            os.fsync(self._fd)
 
     def stamp(self) -> Stamp:
         """Return the stamp that identifies this backing."""
@@ -499,6 +532,8 @@ class Backing:
         try:
             tag = os.getxattr(self._fd, TAG_ATTRIBUTE).decode("ascii", "replace")
         except OSError as error:
+            if lacks_resources(error):
+                raise
             if error.errno != errno.ENODATA:
                 taggable = False
         return Stamp(

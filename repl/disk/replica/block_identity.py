@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 
+from nbdserver.linux.shortage import lacks_resources
 from repl.system.backing_layers import layers_of
 
 #: The files in a disk's sysfs directory that hold its identity, in order of preference.
@@ -63,5 +64,7 @@ def _read(path: str) -> str:
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return " ".join(file.read().split())
-    except OSError:
+    except OSError as error:
+        if lacks_resources(error):
+            raise  # the right disk would pass for another
         return ""

@@ -5,12 +5,14 @@ Every request passes them on the event loop, so they are apart from the blocking
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 from collections import deque
 from typing import Final, NamedTuple, NoReturn, Protocol
 
 from nbdserver.linux import calls
+from nbdserver.linux.shortage import is_shortage, retrying
 from nbdserver.linux.writeback import LostWrites
 from repl.disk.replica.errors import DataGone
 from repl.disk.replica.truncation import TruncationMarker
@@ -82,8 +84,11 @@ class Checks:
         self.size_bytes = size_bytes
         # A marker that is gone stays in place, as the evidence of a truncation.
         if self._marker is not None and self._marker.is_intact():
-            self._old_markers.append(self._marker)
-            self._marker = TruncationMarker.place(self._fd, size_bytes)
+            # In a shortage, the old marker goes on guarding the old size.
+            with contextlib.suppress(OSError):
+                marker = TruncationMarker.place(self._fd, size_bytes)
+                self._old_markers.append(self._marker)
+                self._marker = marker
 
     def quick_form(self, writeback_fd: int) -> QuickChecks:
         """Describe the checks. `writeback_fd` must be open already, so that no error is missed."""
@@ -122,10 +127,15 @@ class Checks:
         written: without a marker, that write would remove the only evidence. Without `blocking`, a
         network file system is not asked for the current size.
         """
-        if self._is_device:
-            end = os.lseek(self._fd, 0, os.SEEK_END)
-        else:
-            end = os.fstat(self._fd).st_size if blocking else calls.known_size_bytes(self._fd)
+        try:
+            if self._is_device:
+                end = os.lseek(self._fd, 0, os.SEEK_END)
+            else:
+                end = os.fstat(self._fd).st_size if blocking else calls.known_size_bytes(self._fd)
+        except OSError as error:
+            if not is_shortage(error):
+                raise
+            end = retrying(os.lseek, self._fd, 0, os.SEEK_END)
         if end < self.size_bytes:
             raise DataGone(errno.EIO, f"{self._path} ends at {end}: it was cut short")
         if self.was_truncated():

@@ -17,6 +17,7 @@ from functools import lru_cache
 
 from xxhash import xxh3_64_digest, xxh3_128_digest
 
+from nbdserver.linux.shortage import is_shortage, retrying
 from repl.core.model.coverage import (
     EXTENT_BLOCKS,
     EXTENT_BYTES,
@@ -125,17 +126,19 @@ class DigestFile:
         """Return whether the file has this id and serial. Remove it if not.
 
         A crash can leave it one batch ahead. A file that is further ahead may describe later data.
+        Raises a shortage that lasts.
         """
         try:
-            file = self._folder.open(self._name)
-            raw = file.read(0, _HEADER.size + _CHECKSUM_BYTES)
+            file = retrying(self._folder.open, self._name, is_brief=True)
+            raw = retrying(file.read, 0, _HEADER.size + _CHECKSUM_BYTES, is_brief=True)
             its_serial = _HEADER.unpack_from(raw)[3] if len(raw) > _HEADER.size else 0
             if 0 < serial <= its_serial <= serial + 1 and raw == _header(digests_id, its_serial):
                 self._file, self._id = file, digests_id
                 return True
             self._folder.remove(self._name)
-        except OSError:
-            pass
+        except OSError as error:
+            if serial and is_shortage(error):
+                raise
         return not serial
 
     def expected(self, cover: Cover) -> Expected:
@@ -158,8 +161,7 @@ class DigestFile:
 
     def _read(self, digests_id: int, extent: int) -> _Table:
         try:
-            with self._lock:
-                raw = self._file.read(_offset_of(extent), TABLE_BYTES) if self._file else b""
+            raw = retrying(self._read_raw, extent)
         except OSError:
             raw = b""
         body = raw[:-_CHECKSUM_BYTES]
@@ -167,6 +169,10 @@ class DigestFile:
             return _Table(bytearray(_DIGESTS_BYTES))
         present = int.from_bytes(body[_DIGESTS_BYTES:-_WHOLE_BYTES], "little")
         return _Table(bytearray(body[:_DIGESTS_BYTES]), present, body[-_WHOLE_BYTES:])
+
+    def _read_raw(self, extent: int) -> bytes:
+        with self._lock:
+            return self._file.read(_offset_of(extent), TABLE_BYTES) if self._file else b""
 
     def store(self, job: StoreDigests) -> None:
         """Write the digests of a job durably. One call at a time. Raises OSError."""

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import json
 import os
+from pathlib import Path
 
+from nbdserver.linux.shortage import is_shortage, retrying
 from repl.core.model import findings as stored_form
 from repl.core.model.findings import Findings
 from repl.core.wire import PeerError
@@ -27,16 +29,20 @@ class FindingsFile:
         self.path = os.path.join(state_dir, "verify", f"{node_id:016x}.json")
 
     def load(self) -> tuple[Findings, str]:
-        """Return the stored findings, or empty ones and why the file cannot be used."""
+        """Return the stored findings, or empty ones and why the file cannot be used.
+
+        Raises a shortage that lasts. The next `store` would replace a file that is intact.
+        """
         try:
-            with open(self.path, "rb") as file:
-                body = json.load(file)
+            body = json.loads(retrying(Path(self.path).read_bytes, is_brief=True))
             if not isinstance(body, dict) or body.get("version") not in (VERSION, VERSION_OF_THREE):
                 return Findings(), f"it does not have version {VERSION} or {VERSION_OF_THREE}"
             return stored_form.from_json(body), ""
         except FileNotFoundError:
             return Findings(), ""
         except (OSError, ValueError, RecursionError, PeerError) as error:
+            if is_shortage(error):
+                raise
             return Findings(), str(error)
 
     def store(self, findings: Findings) -> None:

@@ -22,6 +22,7 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
+from nbdserver.linux.shortage import is_shortage
 from repl.config import backing_checks, kinds
 from repl.config.backing_content import read_content
 from repl.core.membership.peer_names import configure_peers
@@ -45,6 +46,7 @@ from repl.disk.undo.file import State as UndoState
 from repl.disk.undo.file import folder_of
 from repl.messages.errors import ReplError
 from repl.messages.settings import for_either_kind
+from repl.system.files import is_taken
 
 RandomId = Callable[[], int]
 
@@ -204,7 +206,7 @@ def open_replica(
         metafile.make_volumes_dir(state_dir)
         file = metafile.open_locked(request.metadata_path, name)
         former = ""
-        if file is None and os.path.lexists(backing_path):
+        if file is None and is_taken(backing_path):
             # Report an unusable path first, so that the error never suggests an adoption that
             # would fail.
             _check_path(request)
@@ -259,7 +261,7 @@ def adopt_replica(
                     raise errors.adopt_not_needed(name)
                 undo.pop_all()
                 return files
-        if not os.path.lexists(backing_path):
+        if not is_taken(backing_path):
             if not discard:
                 raise _missing(request)
             stamp = _creating_stamp(request)
@@ -381,6 +383,8 @@ def _open_with(
     try:
         loaded = Metadata.load(file, name, file.path)
     except OSError as error:
+        if is_shortage(error):
+            raise
         raise errors.corrupt_metadata(name, file.path, f"reading it failed: {error}") from error
     file.remove_successor()
     _make_room_for_changes(file, loaded.record.size_bytes)
@@ -588,6 +592,8 @@ def _finish_creation(request: _Request, metadata: Metadata, undo: contextlib.Exi
     try:
         backing.set_size(request.size_bytes)
     except OSError as error:
+        if is_shortage(error):
+            raise  # the next open goes on from here
         # The file is ours and holds no data. Remove it and its metadata, so that the operator can
         # configure another size.
         os.unlink(path)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 
+from nbdserver.linux.shortage import lacks_resources
 from repl.core.model.outbox import Commit
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.block_identity import attachment_of
@@ -21,6 +22,7 @@ from repl.disk.replica.metadata.format import Body
 from repl.disk.replica.stamp import BackingKind, Stamp, difference
 from repl.disk.undo.file import folder_of
 from repl.messages.errors import ReplError
+from repl.system.files import exists, is_taken
 
 
 def take_metadata(state_dir: str, name: str, backing: Backing) -> str:
@@ -63,11 +65,12 @@ def _bodies(state_dir: str) -> dict[str, Body]:
         name, suffix = os.path.splitext(entry)
         if suffix == ".meta":
             path = os.path.join(metafile.volumes_dir(state_dir), entry)
-            with (
-                contextlib.suppress(OSError, ReplError),
-                contextlib.closing(metafile.open_for_reading(path)) as file,
-            ):
-                bodies[name] = read_body(file, name)
+            try:
+                with contextlib.closing(metafile.open_for_reading(path)) as file:
+                    bodies[name] = read_body(file, name)
+            except (OSError, ReplError) as error:
+                if lacks_resources(error):
+                    raise
     return bodies
 
 
@@ -84,9 +87,9 @@ def _is_made_for(body: Body, found: Stamp, path: str) -> bool:
 
 
 def _move_undo_files(old: str, new: str) -> None:
-    if not os.path.isdir(old):
+    if not exists(old):
         return
-    if os.path.lexists(new):
+    if is_taken(new):
         # An earlier volume of the new name has left its versions.
         os.rename(new, metafile.retired_path(new))
     _rename(old, new)

@@ -13,6 +13,8 @@ import mmap
 import os
 import secrets
 
+from nbdserver.linux.shortage import is_shortage, lacks_resources, retrying
+
 
 class TruncationMarker:
     """The marker for one open file. Use `place` to get one."""
@@ -29,9 +31,21 @@ class TruncationMarker:
 
     @classmethod
     def place(cls, fd: int, size_bytes: int) -> TruncationMarker | None:
-        """Mark the last page of the first `size_bytes`; None if the file cannot be mapped."""
+        """Mark the last page of the first `size_bytes`; None if the file cannot be mapped.
+
+        Raises OSError if the process lacks descriptors or memory.
+        """
+        try:
+            return cls._place(fd, size_bytes)
+        except (OSError, ValueError) as error:
+            if lacks_resources(error):
+                raise
+            return None
+
+    @classmethod
+    def _place(cls, fd: int, size_bytes: int) -> TruncationMarker:
         start = (size_bytes - 1) // mmap.PAGESIZE * mmap.PAGESIZE
-        with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as undo:
+        with contextlib.ExitStack() as undo:
             page = mmap.mmap(fd, size_bytes - start, access=mmap.ACCESS_COPY, offset=start)
             undo.callback(page.close)
             page.madvise(mmap.MADV_RANDOM)  # no read-ahead
@@ -39,8 +53,7 @@ class TruncationMarker:
             undo.callback(os.close, memory_fd)
             marker = cls(page, memory_fd)
             undo.pop_all()
-            return marker
-        return None
+        return marker
 
     def describe(self) -> tuple[int, int, bytes]:
         """Return the descriptor and the offset at which `is_intact` reads, and what it expects."""
@@ -50,8 +63,13 @@ class TruncationMarker:
         """Return whether the file was never truncated below the marked page. Thread-safe."""
         try:
             return os.pread(self._memory_fd, len(self._marker), self._address) == self._marker
-        except OSError:
-            return False
+        except OSError as error:
+            if not is_shortage(error):
+                return False
+        with contextlib.suppress(OSError):
+            found = retrying(os.pread, self._memory_fd, len(self._marker), self._address)
+            return found == self._marker
+        return False
 
     def close(self) -> None:
         """Remove the marker. Until then, the mapping keeps the file's locks held."""

@@ -7,6 +7,7 @@ clean pages of the range are dropped instead. All methods block, and may run in 
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import mmap
 import os
@@ -50,7 +51,11 @@ class UncachedReader:
         except DirectRefused:
             self._is_direct = False
             # Read-ahead would fail on a bad sector that was not asked for.
-            os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_RANDOM)
+            with contextlib.suppress(OSError):
+                os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_RANDOM)
+        except BaseException:
+            os.close(self._fd)
+            raise
 
     def close(self) -> None:
         """Close the descriptor. No thread may be inside another method."""

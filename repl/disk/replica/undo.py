@@ -4,7 +4,8 @@ The invariant: while a file is named `NUMBER.whole`, each block of that version 
 the file or unchanged in the backing. So before a block changes, one of these is durable: its data
 in the file's delta, or the file's new name. docs/internals/undo.md has the reasons.
 
-A lack of room or an error here only makes the version partial. The write goes on.
+A lack of room or an error here only makes the version partial. The write goes on. A shortage of
+descriptors, memory or a permission does that only after the write has waited for its end in vain.
 """
 
 from __future__ import annotations
@@ -20,15 +21,17 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 
+from nbdserver.linux.shortage import is_shortage, retrying
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
 from repl.disk.delta import chain
 from repl.disk.delta.delta import Delta, Piece, bytes_for
-from repl.disk.delta.files import DiskFile
+from repl.disk.delta.files import DiskFile, File
 from repl.disk.delta.format import BLOCK_BYTES, Damaged
 from repl.disk.replica import spare_room
 from repl.disk.replica.backing import Backing, is_no_space
 from repl.disk.replica.metadata.file import sync_dir
 from repl.disk.replica.snapshots.area import STEP_BYTES, read_blocks
+from repl.disk.replica.snapshots.patience import PatientFile
 from repl.disk.replica.space import LOW_PART, space_of
 from repl.disk.undo.file import (
     CHECKPOINT_BYTES,
@@ -95,6 +98,8 @@ class UndoArea:
                 self._whole = self._backing.saver = _WholeVersion(self, number, file, self._backing)
                 return
         except OSError as error:
+            if is_shortage(error):
+                raise  # no write waits yet
             state, detail = State.DISK_ERROR, str(error)
         self._end(number, state, detail)
 
@@ -118,8 +123,7 @@ class UndoArea:
         state_dir = os.path.dirname(os.path.dirname(self._folder))
         reserve_bytes = RESERVE_BYTES
         try:
-            filesystem = os.statvfs(state_dir)
-            is_shared = os.stat(state_dir).st_dev == os.fstat(self._backing.fileno()).st_dev
+            filesystem, is_shared = retrying(self._measure, state_dir, is_brief=not claimed_bytes)
         except OSError:
             return 0
         if is_shared and (space := space_of(self._backing)) is not None:
@@ -133,6 +137,11 @@ class UndoArea:
             free_bytes = spare_room.free_bytes(state_dir)
         free_bytes -= reserve_bytes
         return max(0, min(free_bytes, self.bytes_max - sum(self._used_bytes.values())))
+
+    def _measure(self, state_dir: str) -> tuple[os.statvfs_result, bool]:
+        """Return the figures of a filesystem, and whether the backing is on it."""
+        is_shared = os.stat(state_dir).st_dev == os.fstat(self._backing.fileno()).st_dev
+        return os.statvfs(state_dir), is_shared
 
     def describe(self) -> list[dict[str, Any]]:
         """Return an object for each version, oldest first. Blocks."""
@@ -172,7 +181,7 @@ class UndoArea:
             return
         try:
             with self._naming:
-                number = self._create(cause)
+                number = retrying(self._create, cause)
             # The blocks that are not saved must survive a power loss as they are now.
             self._backing.sync()
         except OSError as error:
@@ -213,7 +222,7 @@ class UndoArea:
 
     def _end(self, number: int, state: State, detail: str = "") -> None:
         try:
-            os.rename(self._path(number), path_of(self._folder, number, state))
+            retrying(os.rename, self._path(number), path_of(self._folder, number, state))
         except OSError:
             # A filesystem may be too full for a new name. A mixture must not pass for the version.
             self.delete(number)
@@ -240,7 +249,7 @@ class UndoArea:
     def _stop_saving(self, number: int) -> None:
         """Let blocks change unsaved, once a power loss cannot bring the file's old name back."""
         with contextlib.suppress(FileNotFoundError):
-            sync_dir(self._folder)
+            retrying(sync_dir, self._folder)
         if self._whole is not None and self._whole.number == number:
             self._whole = self._backing.saver = None
 
@@ -272,7 +281,7 @@ def _create_file(path: str, header: Header) -> DiskFile:
     return file
 
 
-def _add_delta(file: DiskFile, header: Header, offset: int) -> Delta:
+def _add_delta(file: File, header: Header, offset: int) -> Delta:
     """Put an empty delta at `offset`, and then name it in the header, which is not synced."""
     header = replace(header, mark_offset=offset, salt=secrets.randbits(64))
     delta = Delta.create(header.delta_part(file), header.salt, header.size_bytes, 1)
@@ -283,11 +292,12 @@ def _add_delta(file: DiskFile, header: Header, offset: int) -> Delta:
 class _WholeVersion:
     """The `Saver` of the version that is whole."""
 
-    def __init__(self, area: UndoArea, number: int, file: DiskFile, backing: Backing) -> None:
+    def __init__(self, area: UndoArea, number: int, raw: DiskFile, backing: Backing) -> None:
         self._area = area
         self._backing = backing
         self.number = number
-        self._file = file
+        self._stat = raw.stat
+        file = self._file = PatientFile(raw, retrying)
         header = self._header = Header.read(file)
         self._old = OldBlocks.of(file, header)
         self._mark = Mark.read(file, header)
@@ -400,7 +410,7 @@ class _WholeVersion:
             self._checkpoint_length = delta.length
         delta.append(blocks)
         self._move_mark(delta, len(blocks))
-        self._area.count_used(self.number, self._file.stat().st_blocks * 512)
+        self._area.count_used(self.number, retrying(self._stat).st_blocks * 512)
 
     def _move_mark(self, delta: Delta, added_count: int) -> None:
         """Show durable blocks to readers. The next save syncs the mark, which may lag safely."""

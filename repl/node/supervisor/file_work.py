@@ -7,6 +7,7 @@ calls, name lookups and the exit of the process.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import threading
 from collections.abc import AsyncIterator, Callable
@@ -35,7 +36,7 @@ class _DaemonThreads(Executor):
         try:
             threading.Thread(target=work, name="file work", daemon=True).start()
         except RuntimeError as error:
-            raise OSError(0, str(error)) from error
+            raise OSError(errno.EAGAIN, str(error)) from error
         return future
 
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from nbdserver.linux import fallocate
 from nbdserver.linux.shortage import SyncFailed, final_failure
 from repl.disk.replica.errors import in_use, open_failure
-from repl.system.files import opened_folder
+from repl.system.files import is_taken, opened_folder
 
 #: The used part of a metadata file is preallocated if it is at most this large. A full filesystem
 #: is then noticed when the volume is created, rather than when a peer is lost.
@@ -38,7 +38,7 @@ def metadata_path(state_dir: str, name: str) -> str:
 def retired_path(path: str) -> str:
     """Return the first PATH.retired-<n> that does not exist."""
     names = (f"{path}.retired-{number}" for number in itertools.count(1))
-    return next(name for name in names if not os.path.lexists(name))
+    return next(name for name in names if not is_taken(name))
 
 
 class DiskMetadataFile:
@@ -186,7 +186,7 @@ def create_locked(
             if not _is_named(fd, temporary):
                 continue  # Another process has just renamed it.
             undo.callback(os.unlink, temporary)
-            if os.path.lexists(path):
+            if is_taken(path):
                 raise in_use(path, name)
             os.ftruncate(fd, 0)
             _allocate(fd, file_bytes, reserved_bytes)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from nbdserver.linux.shortage import BRIEF_S, PAUSE_S, is_shortage
 from nbdserver.linux.transfers import Buffer
@@ -88,10 +88,10 @@ class PatientFolder:
         return self._folder.names()
 
     def open(self, name: str) -> File:
-        return _PatientFile(self._folder.open(name), self._patience)
+        return PatientFile(self._folder.open(name), self._patience.insist)
 
     def create(self, name: str) -> File:
-        return _PatientFile(self._folder.create(name), self._patience)
+        return PatientFile(self._folder.create(name), self._patience.insist)
 
     def rename(self, name: str, new_name: str) -> None:
         self._folder.rename(name, new_name)
@@ -104,12 +104,18 @@ class PatientFolder:
         self._patience.insist(self._folder.sync)
 
 
-class _PatientFile:
+class Insist(Protocol):
+    """A way to make a call that repeats it during a shortage."""
+
+    def __call__(self, call: Callable[..., _Result], /, *arguments: Any) -> _Result: ...
+
+
+class PatientFile:
     """A `File` that repeats each call but a sync, so that no change is left half done."""
 
-    def __init__(self, file: File, patience: Patience) -> None:
+    def __init__(self, file: File, insist: Insist) -> None:
         self._file = file
-        self._insist = patience.insist
+        self._insist = insist
 
     def read(self, offset: int, length: int) -> bytes:
         return self._insist(self._file.read, offset, length)

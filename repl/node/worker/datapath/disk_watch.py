@@ -9,6 +9,7 @@ from typing import Final
 
 from nbdserver.disk.queue import DiskQueue
 from nbdserver.disk.threads import IoThreads
+from nbdserver.linux.shortage import is_shortage
 from repl.core.volume import Volume
 from repl.disk.replica.open import ReplicaFiles
 from repl.disk.replica.space import claim_space, space_of
@@ -29,7 +30,7 @@ class WatchState(Enum):
 
 
 class DiskWatch:
-    """The watch on one replica's disk. A check that fails is a disk failure for the core."""
+    """The watch on one replica's disk. A check that fails, but not in a shortage, fails it."""
 
     def __init__(
         self,
@@ -73,5 +74,5 @@ class DiskWatch:
     def _on_checked(self, _result: object, error: Exception | None) -> None:
         self._state = WatchState.WAITING
         self._due_s = self._volume.now + WATCH_INTERVAL_S
-        if error is not None:
+        if error is not None and not is_shortage(error):
             self._run_turn(partial(self._volume.disk_failed, str(error)))

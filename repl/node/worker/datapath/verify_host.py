@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from nbdserver.disk.threads import Done, IoThreads
+from nbdserver.linux.shortage import retrying
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import Span
 from repl.core.model.findings import Findings
@@ -17,6 +18,7 @@ from repl.disk.replica import digests
 from repl.disk.replica.digests import DigestFile, Expected
 from repl.disk.replica.findings_file import FindingsFile
 from repl.disk.replica.open import ReplicaFiles
+from repl.disk.replica.snapshots.patience import Patience
 from repl.disk.replica.uncached import UncachedReader
 
 
@@ -41,6 +43,8 @@ class VerifyHost:
         self._read_threads: IoThreads | None = None
         self._file_thread: IoThreads | None = None
         self._has_warned = False
+        #: A verify waits for the end of a shortage as for a slow disk. It fails no replica.
+        self._patience = Patience()
 
     def open(self, state_dir: str, *, keeps_digests: bool = True) -> None:
         """Give the core the findings of the last process. Without this call it does not verify."""
@@ -67,6 +71,7 @@ class VerifyHost:
 
     def close(self) -> None:
         """Wait for the threads, and close the descriptor."""
+        self._patience.is_over = True
         for threads in (self._read_threads, self._file_thread):
             if threads is not None:
                 threads.close()
@@ -90,10 +95,10 @@ class VerifyHost:
         self._loop.call_later(delay_s, self._in_turn, action)
 
     def hole_end(self, offset: int) -> int:
-        return self._opened().hole_end(offset)
+        return self._patience.insist(lambda: self._opened().hole_end(offset))
 
     def read(self, offset: int, length: int) -> memoryview:
-        return self._opened().read(offset, length)
+        return self._patience.insist(lambda: self._opened().read(offset, length))
 
     def _opened(self) -> UncachedReader:
         with self._reader_lock:
@@ -106,7 +111,7 @@ class VerifyHost:
     def keep(self, findings: Findings) -> None:
         assert self._file is not None
         self._file_thread = self._file_thread or IoThreads(self._loop, "findings", 1)
-        self._file_thread.run(self._file.store, findings, done=self._on_kept)
+        self._file_thread.run(retrying, self._file.store, findings, done=self._on_kept)
 
     def _on_kept(self, _result: None, error: Exception | None) -> None:
         if error is not None and not self._has_warned:
