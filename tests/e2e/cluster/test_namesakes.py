@@ -69,3 +69,46 @@ def test_a_standby_that_has_lost_both_disks_comes_back_as_a_standby(tmp_path):
         follow(far, "backup restore")
         assert read(far, "db") == content
         assert code_of(primary_of(far, "db"), "backup", "update", "db") == "NOT_STANDBY"
+
+
+def test_a_standby_follows_its_renamed_source_and_not_the_namesake(tmp_path):
+    with cluster(tmp_path / "store", 2) as nodes:
+        for name in ("db", "copy"):
+            create(nodes, name)
+        back_up(nodes, "db")
+        ctl(primary_of(nodes, "copy"), "backup", "follow", "far", "db", "copy")
+        ctl(nodes["alpha"], "rename", "db", "shop")
+        content = back_up(nodes, "shop")
+        create(nodes, "db")
+        back_up(nodes, "db")
+        ctl(primary_of(nodes, "copy"), "backup", "update", "copy")
+        assert read(nodes, "copy") == content
+
+
+def test_undelete_brings_back_the_volume_that_was_renamed_aside_for_its_former_replica(tmp_path):
+    with cluster(tmp_path / "store") as nodes:
+        alpha = nodes["alpha"]
+        create(nodes, "db")
+        write(nodes, "db")
+        ctl(alpha, "move", "db", "--from", "beta", "--to", "gamma")
+        content = write(nodes, "db")
+        ctl(alpha, "rename", "db", "aside")
+        ctl(alpha, "undelete", "aside", "--as", "db", "--lose-data")
+        assert read(nodes, "db") != content
+        ctl(alpha, "delete", "db", "--confirm", "db")
+        ctl(alpha, "rename", "aside", "db")
+        ctl(alpha, "delete", "db", "--confirm", "db")
+        ctl(alpha, "undelete", "db")
+        assert read(nodes, "db") == content
+
+
+def test_a_clone_is_repeated_only_for_the_snapshot_that_it_has_copied(tmp_path):
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha = nodes["alpha"]
+        create(nodes, "db")
+        ctl(alpha, "snapshot", "create", "db", "nightly")
+        ctl(alpha, "clone", "db@nightly", "test")
+        assert not ctl(alpha, "clone", "db@nightly", "test")["changed"]
+        ctl(alpha, "snapshot", "delete", "db", "nightly")
+        ctl(alpha, "snapshot", "create", "db", "nightly")
+        assert code_of(alpha, "clone", "db@nightly", "test") == "VOLUME_EXISTS"
