@@ -58,6 +58,11 @@ libfaketime     /usr/lib/*/faketime/libfaketimeMT.so.1
 systemd         systemd-analyze
 debootstrap     debootstrap
 xz-utils        unxz
+bzip2           bzip2
+zstd            pzstd
+lz4             lz4
+lzop            lzop
+fdisk           sfdisk
 procps          ps
 groff-base      groff
 cppcheck        cppcheck

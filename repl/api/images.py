@@ -7,8 +7,10 @@ import re
 import zlib
 from typing import Final
 
-#: The formats of images, as `qemu-img` names them.
+#: The formats that an export writes, as `qemu-img` names them.
 FORMATS: Final = ("raw", "qcow2", "vmdk", "vdi")
+#: The formats that an import reads. `qemu-img` calls a VHD "vpc".
+IMPORT_FORMATS: Final = (*FORMATS, "vhd", "vhdx")
 
 _TEMPORARY: Final = re.compile(r"temporary-(export|clone)-[0-9a-f]{16}-[0-9a-f]{8}")
 _WRITER_TICKET: Final = re.compile(r"restore (?P<name>\+[0-9a-f]{16})")

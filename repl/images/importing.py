@@ -65,7 +65,7 @@ class Import:
             raise
         is_degraded = arguments.get("allow_degraded", False)
         reply = self._wait(ImageFinish, volume | {"allow_degraded": is_degraded})
-        notes = list(dict.fromkeys([*created["notes"], *reply["notes"]]))
+        notes = list(dict.fromkeys([*self.image.notes, *created["notes"], *reply["notes"]]))
         return reply | {"changed": True, "notes": notes, "format": self.image.format}
 
     def _volume_size(self, wanted_bytes: int) -> int:

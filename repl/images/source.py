@@ -9,108 +9,113 @@ import json
 import os
 import stat
 import struct
-from collections.abc import Callable, Iterator
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
-from repl.api.images import FORMATS
 from repl.api.paths import absolute
-from repl.images import formats, qemu_img
+from repl.backup.observer import Observer
+from repl.images import formats, qemu_img, unpacking
+from repl.images.chain import BrokenLink, Chain, Layer, has_changed
+from repl.images.layouts import blocks, qcow2, raw
+from repl.images.reading import ImageFile, Unreadable, Unsupported
+from repl.images.recognition import Source, not_imported
 from repl.images.sink import Sink
 from repl.messages.errors import PermissionRefused, Refused, ReplError, UsageError
 from repl.messages.sanitize import one_line
 
 _BLKROGET: Final = 0x125E
-#: These names promise a raw image. ".img" does not: many cloud images in qcow2 have it.
-_RAW_SUFFIXES: Final = (".raw", ".iso")
 #: The exit statuses of `qemu-img check` for leaked clusters, and for a format without a check.
 _HARMLESS_CHECKS: Final = (3, 63)
+_SNAPSHOTS_NAMED_MAX: Final = 5
+_STOP_WRITER: Final = "stop what writes to it, and repeat the command"
 
 
 class SourceImage:
     """An open image that has passed the checks. Each method raises ReplError."""
 
     def __init__(
-        self, path: str, descriptor: int, named_format: str | None, *, allows_references: bool
+        self, source: Source, named_format: str | None, *, allows_references: bool
     ) -> None:
-        self.path = path
-        self._descriptor = descriptor
-        self._opened = os.fstat(descriptor)
-        self._is_device = stat.S_ISBLK(self._opened.st_mode)
-        self.format = named_format or self._detected_format()
-        reference = formats.reference(descriptor, self.format)
-        if reference and not allows_references:
-            raise Refused(
-                self._what,
-                one_line(
-                    f"it takes data from {reference}. An image can name any file or URL, and so "
-                    "copy this machine's secrets into a volume"
-                ),
-                "if you trust the image, repeat the command with  --allow-references",
-                code="IMAGE_HAS_REFERENCES",
+        self.path = source.path
+        self._source = source
+        self._descriptor = source.file.descriptor
+        self._opened = os.fstat(self._descriptor)
+        self._chain = Chain()
+        with _explained(source):
+            self.format = named_format or source.detected_format()
+            reference = formats.reference(source.file, self.format)
+            if reference:
+                self._require_allowed(reference, allows_references)
+            if named_format != "raw":
+                self._chain.check_image(self.path, source.file, self.format)
+            self._pinned_name = self._name_of_descriptor()
+            #: The arguments that name the image to `qemu-img`, which must inherit the descriptor.
+            self._arguments = ["-f", self.format, self.path] if reference else [self._pinned_name]
+            layers = self._layers()
+            self._chain.check_references(self.path, layers)
+        self.size_bytes: int = layers[0]["virtual-size"]
+        if not self.size_bytes:
+            raise source.refusal("it is empty", "name another image")
+        self._require_consistent(self._arguments, "it")
+        for layer in layers[1:]:
+            # JSON cannot hold every name. `Chain` has checked such a file's length.
+            if "\N{REPLACEMENT CHARACTER}" not in (name := layer["filename"]):
+                self._require_consistent(["-f", layer["format"], name], name)
+        #: Sentences about what the volume may lack.
+        self.notes = [*self._chain.notes, *_notes_on_snapshots(layers[0])]
+
+    def _require_allowed(self, reference: str, allows_references: bool) -> None:
+        why = f"it takes data from {reference}"
+        advice = "if you trust the image, repeat the command with  --allow-references"
+        if self._source.unpacked_from:
+            advice = "unpack it beside the files that it names, and import the result"
+        elif allows_references:
+            return
+        if not allows_references:
+            why += (
+                ". An image can name any file or URL, and so copy this machine's secrets into a "
+                "volume"
             )
-        #: The arguments that name the image to `qemu-img`, which must inherit the descriptor.
-        self._arguments = ["-f", self.format, path] if reference else [self._pinned_name()]
-        self.size_bytes = self._virtual_size()
-        self._require_whole()
+        raise self._source.refusal(why, advice, "IMAGE_HAS_REFERENCES")
 
-    @property
-    def _what(self) -> str:
-        return _not_imported(self.path)
-
-    def _detected_format(self) -> str:
-        found = formats.detect(self._descriptor)
-        if found == "raw":
-            return found
-        as_raw = "if it is a raw disk, repeat the command with  --format raw"
-        if found not in FORMATS:
-            first = "unpack it first"
-            if found not in formats.PACKED_FORMATS:
-                first = f"convert it first, with  qemu-img convert -f {found} -O qcow2"
-            why = f"its format is {found}, and not one of {', '.join(FORMATS)}"
-            raise Refused(self._what, why, f"{first}; or {as_raw}", code="IMAGE_UNREADABLE")
-        if self._is_device or self.path.lower().endswith(_RAW_SUFFIXES):
-            raise Refused(
-                self._what,
-                f"it begins with a {found} header, which a guest may have written to a raw disk",
-                f"{as_raw}   Otherwise use  --format {found}",
-                code="IMAGE_AMBIGUOUS",
-            )
-        return found
-
-    def _pinned_name(self) -> str:
+    def _name_of_descriptor(self) -> str:
         """Return a name that leads to the very file that was checked, whatever its path holds."""
-        driver = "host_device" if self._is_device else "file"
+        driver = "host_device" if self._source.is_device else "file"
         options: dict[str, object] = {
             "driver": self.format,
             "file": {"driver": driver, "filename": f"/proc/self/fd/{self._descriptor}"},
         }
         if self.format in ("qcow2", "vmdk"):
             options["backing"] = None
+        elif self.format == "vhd":
+            if (fixed_bytes := blocks.check_vhd(self._source.file)) is not None:
+                options |= {"driver": "raw", "size": fixed_bytes}
+            else:
+                # For most creators QEMU would go by the geometry, which leaves the disk's end out.
+                options |= {"driver": "vpc", "force_size_calc": "current_size"}
         return f"json:{json.dumps(options)}"
 
-    def _virtual_size(self) -> int:
+    def _layers(self) -> list[Layer]:
+        """Return what QEMU knows of the image, and then of each of its parents."""
+        arguments = ["info", "--output=json", "--backing-chain", *self._arguments]
         try:
-            info = qemu_img.run(["info", "--output=json", *self._arguments], [self._descriptor])
+            info = qemu_img.run(arguments, [self._descriptor])
         except qemu_img.Failed as failure:
             raise self._unreadable(failure) from None
-        size_bytes: int = json.loads(info.decode(errors="replace"))["virtual-size"]
-        if not size_bytes:
-            raise Refused(self._what, "it is empty", "name another image", code="IMAGE_UNREADABLE")
-        return size_bytes
+        layers: list[Layer] = json.loads(info.decode(errors="replace"))
+        return layers
 
-    def _require_whole(self) -> None:
-        """Refuse a damaged image. QEMU would read the missing end of a download as zeroes."""
-        advice = "copy it again; or look at it with  qemu-img check"
-        if self.format == "vdi" and formats.is_truncated_vdi(self._descriptor):
-            raise Refused(self._what, "it is truncated", advice, code="IMAGE_UNREADABLE")
-        if self.format == "raw":
-            return
+    def _require_consistent(self, arguments: Sequence[str], subject: str) -> None:
+        """Refuse an image whose tables contradict each other. The check leaves parents out."""
         try:
-            qemu_img.run(["check", *self._arguments], [self._descriptor])
+            qemu_img.run(["check", *arguments], [self._descriptor])
         except qemu_img.Failed as failure:
             if failure.exit_status not in _HARMLESS_CHECKS:
-                why = f"it fails its check. {self._described(failure)}"
-                raise Refused(self._what, why, advice, code="IMAGE_UNREADABLE") from None
+                why = f"{subject} fails its check. {self._described(failure)}"
+                advice = "copy it again; or look at it with  qemu-img check"
+                raise self._source.refusal(why, advice) from None
 
     def copy_to(self, sink: Sink, on_percent: Callable[[float], None]) -> None:
         """Write the image's data to a blank target. Zeroes are left out, and so stay holes."""
@@ -121,43 +126,126 @@ class SourceImage:
             qemu_img.convert(arguments, descriptors, on_percent, sink)
         except qemu_img.Failed as failure:
             raise self._unreadable(failure) from None
-        self._require_unchanged()
-
-    def _require_unchanged(self) -> None:
-        """Refuse a file that has changed since its checks. What was read may be a mixture."""
-        now = os.fstat(self._descriptor)
-        is_same = (now.st_ctime_ns, now.st_size) == (self._opened.st_ctime_ns, self._opened.st_size)
-        if not (is_same or self._is_device):
-            why = "it has changed while it was read"
-            advice = "stop what writes to it, and repeat the command"
-            raise Refused(self._what, why, advice, code="IMAGE_UNREADABLE")
+        _require_unchanged(self._source, self._opened)
+        with _explained(self._source):
+            if path := self._chain.changed_file():
+                raise self._source.refusal(f"{path} has changed while it was read", _STOP_WRITER)
 
     def _unreadable(self, failure: qemu_img.Failed) -> ReplError:
         """Return the error for a failure of `qemu-img` on this image."""
         advice = f"check that it is a whole {self.format} image; --format names another format"
         if "lock" in str(failure).split():
             advice = "stop the guest that uses it, and repeat the command"
-        return Refused(self._what, self._described(failure), advice, code="IMAGE_UNREADABLE")
+        return self._source.refusal(self._described(failure), advice)
 
     def _described(self, failure: qemu_img.Failed) -> str:
-        text = str(failure).replace(self._pinned_name(), self.path)
-        return one_line(text.replace(f"/proc/self/fd/{self._descriptor}", self.path))
+        text = str(failure).replace(self._pinned_name, self.path)
+        return text.replace(f"/proc/self/fd/{self._descriptor}", self.path)
+
+
+def _notes_on_snapshots(layer: Layer) -> list[str]:
+    if not (names := [repr(each["name"]) for each in layer.get("snapshots", ())]):
+        return []
+    told = ", ".join(names[:_SNAPSHOTS_NAMED_MAX])
+    if len(names) > _SNAPSHOTS_NAMED_MAX:
+        told += f" and {len(names) - _SNAPSHOTS_NAMED_MAX} more"
+    return [
+        f"The image's internal snapshots are not imported: {told}. To keep them, keep the file."
+    ]
+
+
+def _require_unchanged(source: Source, opened: os.stat_result) -> None:
+    """Refuse a file that has changed since its checks. What was read may be a mixture."""
+    if has_changed(opened, os.fstat(source.file.descriptor)):
+        raise source.refusal("it has changed while it was read", _STOP_WRITER)
+
+
+@contextlib.contextmanager
+def _explained(source: Source) -> Iterator[None]:
+    """Turn what the checks raise into the error for the user."""
+    try:
+        yield
+    except BrokenLink as error:
+        raise source.refusal(str(error), _remedy(error.cause, "that file")) from None
+    except raw.ShortDisk as error:
+        as_raw = source.as_raw("if the disk was shortened on purpose")
+        advice = f"{_remedy(error, 'it')}; or {as_raw}"
+        raise source.refusal(f"it {error}", advice) from None
+    except Unreadable as error:
+        raise source.refusal(f"it {error}", _remedy(error, "it")) from None
+    except OSError as error:
+        raise _not_opened(source.path, error) from None
+
+
+def _remedy(cause: Unreadable, file: str) -> str:
+    match cause:
+        case qcow2.Encrypted():
+            return (
+                "decrypt the image with qemu-img convert, which takes the passphrase as "
+                "--object secret, and import the result"
+            )
+        case blocks.Differencing():
+            return f"merge {file} with its parent in the hypervisor that has made it"
+        case Unsupported():
+            return f"convert {file} to another format with the program that has made it"
+        case unpacking.TrailingData():
+            return (
+                "download it again; or if its publisher appends a signature, unpack it by hand, "
+                "and import the result"
+            )
+    return f"download or copy {file} again"
 
 
 @contextlib.contextmanager
 def opened_image(
-    name: str, named_format: str | None, *, allows_references: bool
+    name: str,
+    named_format: str | None,
+    *,
+    allows_references: bool,
+    observer: Observer | None = None,
 ) -> Iterator[SourceImage]:
-    """Open and check an image. Raises ReplError."""
+    """Open an image, unpack it if it is compressed, and check it. Raises ReplError."""
     path = absolute(name)
     with contextlib.ExitStack() as stack:
         try:
             descriptor = _open(path)
             stack.callback(os.close, descriptor)
-            image = SourceImage(path, descriptor, named_format, allows_references=allows_references)
+            opened = os.fstat(descriptor)
+            source = Source(path, ImageFile(descriptor), stat.S_ISBLK(opened.st_mode))
         except OSError as error:
             raise _not_opened(path, error) from None
-        yield image
+        with _explained(source):
+            if compression := source.compression(named_format):
+                content = _unpacked(source, compression, stack, observer or Observer())
+                _require_unchanged(source, opened)
+                source = replace(source, file=content, is_device=False, unpacked_from=compression)
+        yield SourceImage(source, named_format, allows_references=allows_references)
+
+
+def _unpacked(
+    source: Source, compression: str, stack: contextlib.ExitStack, observer: Observer
+) -> ImageFile:
+    """Return the content in a file without a name. Even a killed process frees it."""
+    qemu_img.program()
+    folder = unpacking.folder()
+    label = one_line(f"unpacking {os.path.basename(source.path)}")
+    try:
+        target = stack.enter_context(tempfile.TemporaryFile(dir=folder)).fileno()  # noqa: SIM115
+    except OSError as error:
+        raise _not_stored(source, folder, str(error.strerror)) from None
+    try:
+        with observer.running(label) as progress:
+            unpacking.unpack(source.file, compression, target, progress)
+    except unpacking.NotStored as error:
+        raise _not_stored(source, folder, str(error)) from None
+    return ImageFile(target)
+
+
+def _not_stored(source: Source, folder: str, cause: str) -> ReplError:
+    advice = "set TMPDIR to a writable directory with enough free space, and repeat the command"
+    return source.refusal(
+        f"it cannot be unpacked in {folder}: {cause}", advice, "IMAGE_NOT_UNPACKED"
+    )
 
 
 def _open(path: str) -> int:
@@ -166,7 +254,7 @@ def _open(path: str) -> int:
         return os.open(path, os.O_RDONLY)
     if not stat.S_ISBLK(mode):
         why = "it is neither a regular file nor a block device"
-        raise UsageError(_not_imported(path), why, "save the image to a file first")
+        raise UsageError(not_imported(path), why, "save the image to a file first")
     try:
         # The kernel refuses this while the device is mounted, and refuses a mount meanwhile.
         return os.open(path, os.O_RDONLY | os.O_EXCL)
@@ -182,7 +270,7 @@ def _is_read_only(device: str) -> bool:
 
 
 def _not_opened(path: str, error: OSError) -> ReplError:
-    what = _not_imported(path)
+    what = not_imported(path)
     if isinstance(error, FileNotFoundError | NotADirectoryError):
         advice = (
             "name a file on this node, or VOL@SNAPSHOT. To copy a volume:  replctl clone --help"
@@ -194,7 +282,3 @@ def _not_opened(path: str, error: OSError) -> ReplError:
         why = "the device is mounted or in use, so its data may change while it is read"
         return Refused(what, why, "unmount it, or import a snapshot of it", code="IMAGE_UNREADABLE")
     return Refused(what, str(error.strerror), "check that file or disk", code="IMAGE_UNREADABLE")
-
-
-def _not_imported(path: str) -> str:
-    return one_line(f"{path} is not imported.")

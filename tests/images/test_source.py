@@ -1,7 +1,6 @@
 """What an import reads from a file, and which files it refuses, with the real `qemu-img`."""
 
 import contextlib
-import gzip
 import os
 import struct
 
@@ -11,31 +10,12 @@ from repl.images import qemu_img as runner
 from repl.images.sink import Sink
 from repl.images.source import opened_image
 from repl.messages.errors import ReplError
+from tests.images.importing import imported, notes_on, refusal
 from tests.support.images import MIB, make_image, qemu_img, sparse_data
 from tests.support.small_disk import loop_device_on
 
 DATA = sparse_data()
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="a loop device needs root")
-
-
-def imported(path, named_format=None, *, allows_references=False):
-    """Return the bytes that an import would leave in a blank volume, and how many it writes."""
-    with opened_image(str(path), named_format, allows_references=allows_references) as image:
-        disk, lengths = bytearray(image.size_bytes), []
-
-        def write(offset, length, data):
-            disk[offset : offset + length] = data
-            lengths.append(length)
-
-        with contextlib.closing(Sink(image.size_bytes, write)) as sink:
-            image.copy_to(sink, lambda _percent: None)
-    return bytes(disk), sum(lengths)
-
-
-def refusal(path, named_format=None, **options):
-    with pytest.raises(ReplError) as caught:
-        imported(path, named_format, **options)
-    return caught.value
 
 
 @pytest.mark.parametrize(
@@ -48,6 +28,10 @@ def refusal(path, named_format=None, **options):
         ("vmdk",),
         ("vmdk", "-o", "subformat=streamOptimized"),
         ("vdi",),
+        ("vpc", "-o", "force_size=on"),
+        ("vpc", "-o", "force_size=on,subformat=fixed"),
+        ("vhdx",),
+        ("vhdx", "-o", "subformat=fixed,block_size=1M"),
     ],
     ids=" ".join,
 )
@@ -170,22 +154,13 @@ def test_a_backing_url_is_refused_and_named(tmp_path):
     assert url in error.why
 
 
-@pytest.mark.parametrize(
-    "options", [("qcow2",), ("vmdk",), ("vmdk", "-o", "subformat=streamOptimized"), ("vdi",)]
-)
-def test_a_truncated_image_is_refused(tmp_path, options):
-    path = make_image(tmp_path / "disk", os.urandom(4 * MIB), *options)
-    os.truncate(path, 2 * MIB)
-    assert refusal(path).code == "IMAGE_UNREADABLE"
-
-
-@pytest.mark.parametrize("image_format", ["vhdx", "vpc", "qed", "qcow"])
+@pytest.mark.parametrize("image_format", ["qed", "qcow", "parallels"])
 def test_another_format_is_not_taken_for_raw(tmp_path, image_format):
     qemu_img("create", "-f", image_format, tmp_path / "disk", "1M")
     assert refusal(tmp_path / "disk").code == "IMAGE_UNREADABLE"
 
 
-@pytest.mark.parametrize("content", [gzip.compress(DATA), b"", b"QFI\xfb"], ids=len)
+@pytest.mark.parametrize("content", [b"", b"QFI\xfb"], ids=len)
 def test_a_file_that_is_no_disk_is_refused(tmp_path, content):
     (tmp_path / "disk").write_bytes(content)
     assert refusal(tmp_path / "disk").code == "IMAGE_UNREADABLE"
@@ -226,3 +201,90 @@ def test_a_missing_qemu_img_has_a_code_of_its_own(monkeypatch):
     with pytest.raises(ReplError) as caught:
         runner.program()
     assert caught.value.code == "QEMU_IMG_MISSING"
+
+
+def with_vhd_footers(path, offset, value):
+    """Change a field in each copy of a VHD's footer, and correct the checksum."""
+    content = bytearray(path.read_bytes())
+    for start in (0, len(content) - 512):
+        footer = content[start : start + 512]
+        if footer.startswith(b"conectix"):
+            footer[offset : offset + len(value)] = value
+            footer[64:68] = bytes(4)
+            footer[64:68] = (~sum(footer) % (1 << 32)).to_bytes(4)
+            content[start : start + 512] = footer
+    path.write_bytes(content)
+    return path
+
+
+@pytest.mark.parametrize("subformat", ["dynamic", "fixed"])
+def test_a_vhd_is_read_beyond_the_end_of_its_geometry(tmp_path, subformat):
+    path = make_image(tmp_path / "a.vhd", DATA, "vpc", "-o", f"force_size=on,subformat={subformat}")
+    with_vhd_footers(path, 28, b"wa\0\0")  # Azure's tools
+    with_vhd_footers(path, 56, struct.pack(">HBB", 120, 4, 17))
+    assert imported(path)[0] == DATA
+
+
+def test_a_fixed_vhd_keeps_a_header_that_its_guest_has_written(tmp_path):
+    data = guest_disk(tmp_path, "disk")[1]
+    path = make_image(tmp_path / "a.vhd", data, "vpc", "-o", "force_size=on,subformat=fixed")
+    assert imported(path)[0] == data
+
+
+def differencing_vhd(path):
+    with_vhd_footers(make_image(path, DATA, "vpc"), 60, (4).to_bytes(4))
+
+
+def differencing_vhdx(path):
+    content = bytearray(make_image(path, DATA, "vhdx").read_bytes())
+    content[content.index(b"metadata") + (64 << 10) + 4] |= 2
+    path.write_bytes(content)
+
+
+def differencing_vdi(path):
+    content = bytearray(make_image(path, DATA, "vdi").read_bytes())
+    content[0x4C] = 4
+    path.write_bytes(content)
+
+
+@pytest.mark.parametrize("make", [differencing_vhd, differencing_vhdx, differencing_vdi])
+def test_a_differencing_image_must_be_merged_first(tmp_path, make):
+    make(tmp_path / "disk")
+    assert "merge" in refusal(tmp_path / "disk", allows_references=True).next_step
+
+
+@pytest.mark.parametrize("name", ["base", "top"])
+def test_an_encrypted_qcow2_must_be_decrypted_first(tmp_path, name):
+    options = ("--object=secret,id=key,data=a", "-o", "encrypt.format=aes,encrypt.key-secret=key")
+    qemu_img("create", "-f", "qcow2", *options, tmp_path / "base", "1M")
+    qemu_img("create", "-u", "-f", "qcow2", "-F", "qcow2", "-b", "base", tmp_path / "top", "1M")
+    assert "decrypt" in refusal(tmp_path / name, allows_references=True).next_step
+
+
+def test_internal_snapshots_are_named_as_left_out(tmp_path):
+    path = make_image(tmp_path / "disk", DATA)
+    assert notes_on(path) == []
+    qemu_img("snapshot", "-c", "before-upgrade", path)
+    (note,) = notes_on(path)
+    assert "before-upgrade" in note
+
+
+def test_a_parent_that_changes_while_it_is_read_is_refused(tmp_path):
+    with_backing_file(tmp_path)
+    with (
+        opened_image(str(tmp_path / "top"), None, allows_references=True) as image,
+        contextlib.closing(
+            Sink(image.size_bytes, lambda *_: os.truncate(tmp_path / "base", MIB))
+        ) as sink,
+        pytest.raises(ReplError) as caught,
+    ):
+        image.copy_to(sink, lambda _percent: None)
+    assert str(tmp_path / "base") in caught.value.why
+
+
+@pytest.mark.parametrize("make", [with_backing_file, with_extent, with_parent])
+def test_a_chain_is_read_in_a_directory_of_any_name(tmp_path, make):
+    (folder := tmp_path / "plain").mkdir()
+    make(folder)
+    folder = folder.rename(tmp_path / "caf\udce9: a,b")
+    assert imported(folder / "top", allows_references=True)[0] == DATA

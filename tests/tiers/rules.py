@@ -27,7 +27,10 @@ SMOKE = (
 NEVER_QUICK = (
     "e2e/",
     "interop/",
+    "images/test_recognition.py",
     "images/test_source.py",
+    "images/test_truncation.py",
+    "images/test_unpacking.py",
     "orders/",
     "deploy/test_c_modules.py",
     "deploy/test_compile.py",

@@ -16,7 +16,7 @@ import click
 
 from repl.api import cluster_commands as commands
 from repl.api import config_edits, orders
-from repl.api.images import FORMATS
+from repl.api.images import IMPORT_FORMATS
 from repl.api.orders import REQUEST_S, TIMEOUT_S, Reply
 from repl.attach.mount.filesystems import MAKERS
 from repl.cli import parameters, previews
@@ -147,8 +147,9 @@ def where(entry: Reply) -> str:
 @click.option(
     "--format",
     "image_format",
-    type=click.Choice(FORMATS),
-    help="The format of FILE, by default from its header. Use raw for a guest's raw disk.",
+    type=click.Choice(IMPORT_FORMATS),
+    help="The format of FILE once it is unpacked, by default from its header. Use raw for a "
+    "guest's raw disk.",
 )
 @click.option(
     "--allow-references",
@@ -204,8 +205,9 @@ def create(
     comes from [cluster] replicas. If a node cannot create its replica, the whole volume is removed
     again.
 
-    FILE is a raw, qcow2, VMDK or VDI image on this node, and needs qemu-img. If the import is
-    interrupted, no client can use the incomplete volume, and it is removed.
+    FILE is a raw, qcow2, VMDK, VDI, VHD or VHDX image on this node, and needs qemu-img. If it is
+    compressed with xz, gzip, zstd or bzip2, it is first unpacked in $TMPDIR or /var/tmp. If the
+    import is interrupted, no client can use the incomplete volume, and it is removed.
     """
     if only_copy and source:
         _copy(session, name, source, only_copy)
@@ -279,11 +281,14 @@ def _import_image(
     if background:
         why = "this command reads the image itself, so it cannot run with --background"
         raise UsageError(f"Cannot create {name}.", why, "run it under nohup or systemd-run")
+    terminal = Terminal(session)
     with (
         interruptible(),
-        opened_image(file, image_format, allows_references=allows_references) as image,
+        opened_image(
+            file, image_format, allows_references=allows_references, observer=terminal
+        ) as image,
     ):
-        return Import(session.client, image, name, Terminal(session), timeout).run(arguments)
+        return Import(session.client, image, name, terminal, timeout).run(arguments)
 
 
 def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:

@@ -11,7 +11,14 @@ import pytest
 
 from tests.support import libnbd
 from tests.support.daemon import MIB, VolumeSpec, wait_for
-from tests.support.images import content_of, make_image, slow_command, sparse_data, tidy_daemons
+from tests.support.images import (
+    content_of,
+    make_image,
+    qemu_img,
+    slow_command,
+    sparse_data,
+    tidy_daemons,
+)
 from tests.support.listing import (
     DEADLINE_S,
     code_of,
@@ -113,6 +120,32 @@ def test_an_image_goes_in_and_out_through_a_node_without_a_replica(nodes, tmp_pa
     ctl(nodes["gamma"], "export", "vm", str(tmp_path / "out.qcow2"))
     assert content_of(tmp_path / "out.qcow2", "qcow2") == DATA
     assert snapshots_of(nodes, "vm") == []
+
+
+def test_a_compressed_image_is_imported_without_its_internal_snapshot(nodes, tmp_path):
+    image = make_image(tmp_path / "in.qcow2", DATA)
+    qemu_img("snapshot", "-c", "before-upgrade", image)
+    subprocess.run(["gzip", image], check=True)
+    reply = ctl(nodes["gamma"], "create", "vm", f"--from={image}.gz", ELSEWHERE)
+    assert served(nodes, "vm") == DATA
+    assert any("before-upgrade" in note for note in reply["notes"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("qemu_format", "named_format"), [("vpc", "vhd"), ("vhdx", "vhdx")])
+def test_the_formats_of_hyper_v_are_imported(nodes, tmp_path, qemu_format, named_format):
+    image = make_image(tmp_path / "in", DATA, qemu_format)
+    reply = ctl(nodes["gamma"], "create", "vm", f"--from={image}", f"--format={named_format}")
+    assert reply["format"] == named_format
+    assert served(nodes, "vm").rstrip(b"\0") == DATA
+
+
+@pytest.mark.slow
+def test_a_truncated_image_leaves_nothing(nodes, tmp_path):
+    image = make_image(tmp_path / "in.qcow2", DATA)
+    os.truncate(image, image.stat().st_size - 1000)
+    assert code_of(nodes["gamma"], "create", "vm", f"--from={image}") == "IMAGE_UNREADABLE"
+    assert_nothing_is_left(nodes)
 
 
 @pytest.mark.slow
