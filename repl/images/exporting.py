@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import socket
+import stat
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -20,16 +21,12 @@ from repl.attach.client.connect import NoConnection, connected
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.snapshots import require_local_copy
 from repl.backup.observer import Observer
-from repl.images import qemu_img, temporary
+from repl.images import formats, qemu_img, temporary
 from repl.images.links import ADMISSION_S, linked
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.sanitize import one_line
 from repl.system.files import name_new_file, opened, opened_folder
 
-#: A raw image under such a name would mislead its next reader.
-_OTHER_SUFFIXES: Final = frozenset(
-    {"vhd", "vhdx", "qcow", "qed", "ova", "gz", "xz", "zst", "bz2", "zip", "tar"}
-)
 _ADVICE_BY_ERRNO: Final[dict[int | None, str]] = {
     errno.EEXIST: "choose another name, or remove that file",
     errno.ENOENT: "create that directory, or name another",
@@ -40,13 +37,16 @@ _ADVICE_BY_ERRNO: Final[dict[int | None, str]] = {
 def format_for(path: Path) -> str:
     """Return the format that a file's name asks for. Raises UsageError."""
     suffix = path.suffix.removeprefix(".").lower()
-    if suffix in _OTHER_SUFFIXES:
+    if suffix in FORMATS:
+        return suffix
+    # A raw image under such a name would mislead its next reader.
+    if formats.by_name(path.name) not in ("", "raw"):
         raise UsageError(
             one_line(f"{path} is not written."),
             f"its name asks for the format {suffix}, which is not one of {', '.join(FORMATS)}",
             "choose another name, or name the format with --format",
         )
-    return suffix if suffix in FORMATS else "raw"
+    return "raw"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +63,7 @@ class Export:
         """Export a snapshot, or with "" the present data. Return the JSON, or raise ReplError."""
         qemu_img.program()
         try:
+            self._refuse_special_file()
             with _new_file(self.path) as partial, self._snapshot(snapshot) as found:
                 self._convert(found, partial)
             used_bytes = self.path.stat().st_blocks * 512
@@ -77,6 +78,12 @@ class Export:
             "size_bytes": found["size_bytes"],
             "used_bytes": used_bytes,
         }
+
+    def _refuse_special_file(self) -> None:
+        """Refuse a name that the user must not remove, such as a device's or /dev/stdout."""
+        if os.path.lexists(self.path) and not stat.S_ISREG(os.lstat(self.path).st_mode):
+            why = "it exists and is no regular file. An export writes only to a new file"
+            raise self._failure(why, "name a new file, and copy the image from there")
 
     @contextlib.contextmanager
     def _snapshot(self, name: str) -> Iterator[dict[str, Any]]:

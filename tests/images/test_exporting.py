@@ -8,6 +8,7 @@ import pytest
 
 from repl.images.exporting import Export, _new_file, format_for
 from repl.messages.errors import Refused, UsageError
+from tests.support.small_disk import loop_device_on, needs_loop
 
 
 @pytest.mark.parametrize(
@@ -18,9 +19,10 @@ def test_the_name_chooses_the_format(name, expected):
     assert format_for(Path(name)) == expected
 
 
-def test_a_name_of_another_format_gets_no_raw_image():
+@pytest.mark.parametrize("name", ["a.vhdx", "a.raw.gz", "a.lz4"])
+def test_a_name_of_another_format_gets_no_raw_image(name):
     with pytest.raises(UsageError):
-        format_for(Path("a.vhdx"))
+        format_for(Path(name))
 
 
 def test_the_data_is_synced_before_the_name_appears_and_the_directory_after(tmp_path, monkeypatch):
@@ -65,3 +67,20 @@ def test_the_advice_fits_what_is_wrong_with_the_path(tmp_path, name, advice):
     with pytest.raises(Refused) as raised:
         Export(None, "db", tmp_path / name, "raw", None).run("")
     assert advice in raised.value.next_step
+
+
+@pytest.mark.parametrize("target", ["/dev/stdout", "/dev/null", "/dev", "pipe", "link"])
+def test_only_a_regular_file_gets_the_advice_to_remove_it(tmp_path, target):
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "link").symlink_to("/dev/null")
+    with pytest.raises(Refused) as raised:
+        Export(None, "db", tmp_path / target, "raw", None).run("")
+    assert "remove" not in raised.value.next_step
+
+
+@needs_loop
+def test_a_block_device_gets_no_advice_to_remove_it(tmp_path):
+    (tmp_path / "disk").write_bytes(bytes(4096))
+    with loop_device_on(tmp_path / "disk") as device, pytest.raises(Refused) as raised:
+        Export(None, "db", Path(device), "raw", None).run("")
+    assert "remove" not in raised.value.next_step
