@@ -201,7 +201,7 @@ def test_a_failover_does_not_wait_for_the_sync_and_costs_none_of_its_writes():
             waiting = pool.submit(scene.run, Release(node="gamma"))
             wait_for(lambda: stack.progress_while_busy(device), DEADLINE_S, "the sync has begun")
             primary.kill()
-            status = secondary.wait_volume(lambda each: each["serving"], "a failover", DEADLINE_S)
+            status = secondary.wait_volume(lambda each: each["serving"], "a failover")
             assert status["holder"]["node"] == "gamma"
             assert stack.progress_while_busy(device)
             assert isinstance(waiting.exception(), ReplError)

@@ -131,8 +131,8 @@ async def _at_the_primary(call: Call, command: Release | Fence, ending: Ending) 
 
 
 @handles(HolderSync)
-async def sync(call: Call, command: HolderSync) -> JsonObject:
-    return await call.volumes.device_syncs.sync(command)
+async def sync_device(call: Call, command: HolderSync) -> JsonObject:
+    return await call.volumes.device_syncs.advance(command)
 
 
 @handles(FailedDevices)

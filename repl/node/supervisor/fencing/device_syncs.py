@@ -70,60 +70,60 @@ class DeviceSyncs:
             self._forget(key)
         await self._tasks.close()
 
-    async def sync(self, command: HolderSync) -> JsonObject:
+    async def advance(self, command: HolderSync) -> JsonObject:
         """Begin or join a sync, wait a moment for it, and return its state. Raises UsageError."""
         if not NAME_PATTERN.fullmatch(command.volume):
             raise UsageError("The device cannot be synced.", "the volume's name is not valid")
         key = command.volume, command.number
-        if (sync := self._current(key)) is None:
+        if (job := self._current(key)) is None:
             folder = Folder(self._run, command.volume)
             record = folder.load()
             if record is None and folder.link.is_symlink():
                 return _result(SyncState.FAILED, "its daemon cannot read the device's record")
             if record is None or not _can_write(record, command.number):
                 return _result(SyncState.DONE)
-            sync = self._begin(key, record, command.by)
-        if command.is_frozen or command.by != sync.asker:
-            sync.asker = command.by
-            sync.patience.excuse(time.monotonic())
-        if sync.timer is not None:
-            sync.timer.cancel()
-        sync.timer = asyncio.get_running_loop().call_later(LASTS_S, self._forget, key)
-        state = await _await_state(sync)
-        if state is not SyncState.RUNNING and self._syncs.get(key) is sync:
+            job = self._begin(key, record, command.by)
+        if command.is_frozen or command.by != job.asker:
+            job.asker = command.by
+            job.patience.excuse(time.monotonic())
+        if job.timer is not None:
+            job.timer.cancel()
+        job.timer = asyncio.get_running_loop().call_later(LASTS_S, self._forget, key)
+        state = await _await_state(job)
+        if state is not SyncState.RUNNING and self._syncs.get(key) is job:
             self._forget(key)
-        return _result(state, _WHY.get(state, sync.failure))
+        return _result(state, _WHY.get(state, job.failure))
 
     def _current(self, key: _Key) -> _Sync | None:
-        sync = self._syncs.get(key)
-        if sync and sync.ended_s is not None and time.monotonic() - sync.ended_s > FRESH_S:
+        job = self._syncs.get(key)
+        if job and job.ended_s is not None and time.monotonic() - job.ended_s > FRESH_S:
             self._forget(key)
         return self._syncs.get(key)
 
     def _begin(self, key: _Key, record: Record, asker: str) -> _Sync:
-        sync = _Sync(record, Patience(time.monotonic(), stack.written(record.device)), asker)
-        sync.task = self._tasks.start(self._write_back(sync), "sync a device")
-        self._syncs[key] = sync
-        return sync
+        job = _Sync(record, Patience(time.monotonic(), stack.written(record.device)), asker)
+        job.task = self._tasks.start(self._write_back(job), "sync a device")
+        self._syncs[key] = job
+        return job
 
     def _forget(self, key: _Key) -> None:
-        sync = self._syncs.pop(key)
-        for pending in (sync.timer, sync.task):
+        job = self._syncs.pop(key)
+        for pending in (job.timer, job.task):
             if pending is not None:
                 pending.cancel()
 
-    async def _write_back(self, sync: _Sync) -> None:
-        record = sync.record
+    async def _write_back(self, job: _Sync) -> None:
+        record = job.record
         for _ in range(PASSES_MAX):
             before = stack.written(record.device)
             failure = await self._write_once(record.device)
             if not device_exists(record):
                 break  # it was being detached, and the kernel has written it back
             # A failed sync may have dropped pages, so a later success does not make up for it.
-            sync.failure = sync.failure or failure
+            job.failure = job.failure or failure
             if not failure and stack.written(record.device) == before:
                 break
-        sync.ended_s = time.monotonic()
+        job.ended_s = time.monotonic()
 
     async def _write_once(self, device: str) -> str:
         """Return why the sync has failed, or "". Outwait a shortage that keeps it from starting."""
@@ -134,16 +134,16 @@ class DeviceSyncs:
                 await asyncio.sleep(RETRY_PAUSE_S)
 
 
-async def _await_state(sync: _Sync) -> SyncState:
-    assert sync.task is not None
-    await asyncio.wait([sync.task], timeout=WAIT_S)
+async def _await_state(job: _Sync) -> SyncState:
+    assert job.task is not None
+    await asyncio.wait([job.task], timeout=WAIT_S)
     has_writer = False
-    if sync.ended_s is None and sync.patience.minds_writers(time.monotonic()):
-        has_writer = await file_work.run(_has_writer, sync.record)
-    if sync.ended_s is not None:
-        return SyncState.FAILED if sync.failure else SyncState.DONE
-    written = stack.written(sync.record.device)
-    return sync.patience.judge(time.monotonic(), written, has_writer=has_writer)
+    if job.ended_s is None and job.patience.minds_writers(time.monotonic()):
+        has_writer = await file_work.run(_has_writer, job.record)
+    if job.ended_s is not None:
+        return SyncState.FAILED if job.failure else SyncState.DONE
+    written = stack.written(job.record.device)
+    return job.patience.judge(time.monotonic(), written, has_writer=has_writer)
 
 
 def _can_write(record: Record, number: int) -> bool:

@@ -112,7 +112,7 @@ class _Wait:
         call = self._call
         request = HolderSync(volume=call.name, number=self._number, is_frozen=is_frozen)
         if self._node == call.config.node.name:
-            return await call.volumes.device_syncs.sync(request)
+            return await call.volumes.device_syncs.advance(request)
         return await call.remote_nodes.run(self._node, request, timeout_s=timeout_s)
 
     def _check_may_wait(self, is_frozen: bool) -> None:
