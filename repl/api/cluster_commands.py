@@ -138,6 +138,7 @@ class ClusterSet(
     confirm: Annotated[bool, "true to continue even if that deletes snapshots"] = False
     pvc: Annotated[str | None, "its new claim in Kubernetes, or empty for none"] = None
     owner: Annotated[str | None, "its new owner's label, or empty for none"] = None
+    settings_from: Annotated[str, "for `restore --all`: the backup that has these settings"] = ""
     dry_run: DryRun = False
 
 

@@ -88,7 +88,7 @@ def apply(
 
     `before` is what the volume follows now, and `after` what it follows afterwards.
     keeps_undo: a standby's later updates leave the snapshot of its present data.
-    only_blank: refuse to overwrite anything but zeroes.
+    only_blank: refuse to change a volume that has anything but zeroes.
     """
     client, volume = target.client, target.volume
     lasting: dict[str, Any] = {"keeps_undo": True} if keeps_undo and before else {}
@@ -102,7 +102,8 @@ def apply(
             with contextlib.closing(old):
                 plan = RestorePlan(store, manifest, old, _held(store, before), damage, comparing)
             replaced_bytes = plan.needs.count(_OTHER) * store.chunk_bytes
-            if only_blank and replaced_bytes:
+            # Beside other data, zeroes are data too.
+            if only_blank and (replaced_bytes or (plan.meets_data and any(plan.needs))):
                 raise has_data(store, volume)
             is_marked = True
             client.run(RestoreWrite(ticket=ticket, replaced_bytes=replaced_bytes), volume)
@@ -193,6 +194,8 @@ class RestorePlan:
         self._changed = store.flags(size_bytes, [(0, size_bytes)] if changes is None else changes)
         self.needs = bytearray(len(self._data))
         self.read_bytes = 0
+        #: Whether a compared chunk of the volume has anything but zeroes.
+        self.meets_data = False
         for number in range(store.count_pages(size_bytes)):
             self._compare_page(number, ZEROES if base is None else base.page(number))
             done_bytes = (number + 1) * store.page_names * store.chunk_bytes
@@ -218,6 +221,7 @@ class RestorePlan:
         digests = dict(zip(unknown, store.map(self._digest, self._read(unknown)), strict=True))
         for at in range(first, end):
             found = digests.get(at, held[at - first]) if self._data[at] else ZEROES
+            self.meets_data |= found != ZEROES
             if found[:DIGEST_BYTES] != wanted[at - first][:DIGEST_BYTES]:
                 self.needs[at] = _BLANK if found == ZEROES else _OTHER
 

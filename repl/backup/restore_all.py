@@ -6,6 +6,9 @@ A volume's snapshots tell how far an earlier run has come:
 - It has the bookmark of a restore, and no such snapshot: the data is there.
 
 A replica that has moved lacks that bookmark. So the store keeps a record too (`descent.py`).
+
+A run adds settings only to a volume that has not been in service since it got its data. The
+volume's change map tells of writes, and its entry of an operator's `set` (`settings_from`).
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from repl.backup.inventory import Inventory
 from repl.backup.manifest import ID_PATTERN, Manifest
 from repl.backup.observer import Observer
 from repl.backup.restore import lost_ranges
-from repl.backup.restore_settings import SettingsRestore
+from repl.backup.restore_settings import SettingsRestore, leave_alone
 from repl.backup.snapshot import line_of
 from repl.backup.standby import make_room
 from repl.backup.store import Damaged, Store
@@ -39,6 +42,8 @@ _GUARD: Final = "clients"
 _UNDO_STEM: Final = "before-restore-"
 #: The `feature_level` in the listing from which a node takes the setting `replicas`.
 _THREE_REPLICAS_LEVEL: Final = 2
+#: The one from which it records `settings_from`.
+_SETTINGS_FROM_LEVEL: Final = 4
 #: The codes with which a cluster refuses a new volume's settings.
 _SETTINGS_CODES: Final = ("USAGE", "SETTING_REFUSED", "VOLUME_EXISTS")
 
@@ -84,7 +89,6 @@ class ClusterRestore:
         self._store = store
         self._observer = observer
         self._announce = announce
-        self.settings = SettingsRestore(client, observer)
         try:
             listing = orders.request(client, commands.ClusterList())
         except ReplError as error:
@@ -95,12 +99,12 @@ class ClusterRestore:
                 )
             raise
         self._node: str = listing["node"]
+        levels = {each["name"]: each.get("feature_level", 0) for each in listing["nodes"]}
+        level = levels.get(self._node, 0)
         #: Whether this node's daemon knows the setting `replicas`.
-        self._takes_replicas = any(
-            each["name"] == self._node and each.get("feature_level", 0) >= _THREE_REPLICAS_LEVEL
-            for each in listing["nodes"]
-        )
-        #: The volumes that this run has found restored with a replica here.
+        self._takes_replicas = level >= _THREE_REPLICAS_LEVEL
+        self.settings = SettingsRestore(client, observer, can_mark=level >= _SETTINGS_FROM_LEVEL)
+        #: The restored volumes that are not in service yet, which may move to free space.
         self._movable: list[str] = []
         self.inventory = Inventory(store)
 
@@ -163,6 +167,7 @@ class ClusterRestore:
         # The volume's id proves nothing, because it outlasts the adoption of a blank disk.
         line = line_of(self._client, name)["id"]
         held = descent.held(self._store, line) or self._held(name)
+        is_own = False
         if held is not None:
             self._take_up(volume, held)
         elif volume.backup is None and self._is_source(name, line):
@@ -171,11 +176,22 @@ class ClusterRestore:
         else:
             # A schedule may have backed the blank volume up already.
             volume.backup = volume.backup or self.inventory.latest(name, without_line=line)
-            self._fill(volume, volume.backup)
+            is_own = self._fill(volume, volume.backup)
             held = SALVAGED_STEM + volume.backup.id if volume.is_salvaged else volume.backup.id
         descent.note_held(self._store, line, held)
-        self._movable.append(name)
-        self.settings.settle(volume, self._entry(name) or {})
+        entry = self._entry(name) or {}
+        if is_own or (not volume.is_restored_now and self._is_untouched(name, entry, held)):
+            self._movable.append(name)
+            self.settings.settle(volume, entry)
+        else:
+            leave_alone(volume, entry)
+
+    def _is_untouched(self, name: str, entry: dict[str, Any], held: str) -> bool:
+        """Return whether neither a write nor an operator's `set` has followed that restore."""
+        if entry.get("settings_from") != held.removeprefix(SALVAGED_STEM):
+            return False
+        listing = self._client.run(SnapshotList(), name)
+        return listing.get("unwritten_since") == RESTORED_STEM + held
 
     def _take_up(self, volume: VolumeRestore, held: str) -> None:
         """Go on with a volume to which an earlier run has given its data."""
@@ -292,9 +308,14 @@ class ClusterRestore:
             raise has_data(self._store, name)
         return target
 
-    def _fill(self, volume: VolumeRestore, backup: Manifest) -> None:
+    def _fill(self, volume: VolumeRestore, backup: Manifest) -> bool:
+        """Write the backup, and return whether the volume has not been in service with its data."""
         observer, name = self._observer, volume.name
         target = self._require_blank(name)
+        is_untouched = self._is_untouched(name, self._entry(name) or {}, backup.id)
+        is_blank = onto_volume.is_blank(target)
+        if is_blank:
+            self.settings.begin(volume)
         self._announce(backup)
         make_room(target, backup)
         done = onto_volume.patiently(
@@ -307,3 +328,4 @@ class ClusterRestore:
         # The blank ones go last, because they tell a repeated run that this one has not ended.
         for undo in dict.fromkeys([done.undo, *self._blank_undos(target)]):
             self._client.run(SnapshotDelete(name=undo), name)
+        return is_blank or is_untouched or done.written_bytes > 0

@@ -46,13 +46,22 @@ def _start_word(present: list[Any], added: list[Any]) -> str:
 
 
 class SettingsRestore:
-    """The settings' part of one run. Each method raises ReplError if the daemon is lost."""
+    """The settings' part of one run. Each method raises ReplError if the daemon is lost.
 
-    def __init__(self, client: Client, observer: Observer) -> None:
+    can_mark: the daemon records from which backup a volume's settings come.
+    """
+
+    def __init__(self, client: Client, observer: Observer, *, can_mark: bool) -> None:
+        self._can_mark = can_mark
         self._client = client
         self._observer = observer
         self._offers: list[_Offer] = []
         self._lacking_third: list[VolumeRestore] = []
+
+    def begin(self, volume: VolumeRestore) -> None:
+        """Mark a blank volume, so that a repeated run may add the settings that it lacks."""
+        if self._can_mark and (error := self._refusal(volume, [])):
+            raise error
 
     def settle(self, volume: VolumeRestore, entry: Entry) -> None:
         """Set the plain keys that a volume with its data lacks, and keep the others for `offer`."""
@@ -80,7 +89,7 @@ class SettingsRestore:
 
     def _give_pvc(self, volume: VolumeRestore, pvc: str) -> bool:
         """Record the claim. It follows the data, so that no pod is given a blank volume."""
-        if pvc and (error := self._refusal(volume.name, [], pvc=pvc)):
+        if pvc and (error := self._refusal(volume, [], pvc=pvc)):
             what = f"The claim of {volume.name} is not recorded."
             _fail(volume, [], Refused(what, _cause(error), error.next_step, code=error.code))
             return False
@@ -88,12 +97,15 @@ class SettingsRestore:
 
     def _give_owner(self, volume: VolumeRestore, label: str) -> None:
         """Record the owner's label. It follows the data, so that no guest gets a blank disk."""
-        if error := self._refusal(volume.name, [], owner=label):
+        if error := self._refusal(volume, [], owner=label):
             what = f"The owner's label of {volume.name} is not recorded."
             _fail(volume, [], Refused(what, _cause(error), error.next_step, code=error.code))
 
-    def _refusal(self, name: str, words: list[str], **more: str) -> ReplError | None:
+    def _refusal(self, volume: VolumeRestore, words: list[str], **more: str) -> ReplError | None:
+        name = volume.name
         arguments = {"name": name, "settings": "\n".join(words), **more}
+        if self._can_mark and volume.backup is not None:
+            arguments["settings_from"] = volume.backup.id
         try:
             with self._observer.waiting(name) as show:
                 orders.order(
@@ -106,7 +118,7 @@ class SettingsRestore:
         return None
 
     def _set(self, volume: VolumeRestore, words: list[str]) -> None:
-        if error := self._refusal(volume.name, words):
+        if error := self._refusal(volume, words):
             _fail(volume, words, _refused(volume, "a setting", words, error))
 
     def offer(self, volumes: list[VolumeRestore], agrees: Callable[[list[str]], bool]) -> None:
@@ -128,7 +140,7 @@ class SettingsRestore:
         """Give a third replica to each volume whose backup had one, or say why that is refused."""
         words = ["replicas=3"]
         for volume in self._lacking_third:
-            if error := self._refusal(volume.name, words):
+            if error := self._refusal(volume, words):
                 _fail(volume, words, _refused(volume, "its third replica", words, error))
 
     def _services_by_volume(self) -> dict[str, list[Any]]:
@@ -143,7 +155,7 @@ class SettingsRestore:
         volume = offer.volume
         if not offer.present or volume.backup is None:
             return offer
-        self._refusal(volume.name, [])  # a request that changes nothing waits all the same
+        self._refusal(volume, [])  # a request that changes nothing waits all the same
         present = self._services_by_volume().get(volume.name, offer.present)
         lacking = enabling.lacking(enabling.services_in(volume.backup.settings), present)
         return replace(offer, present=present, lacking=lacking)
@@ -169,7 +181,7 @@ class SettingsRestore:
     ) -> None:
         volume = offer.volume
         usable, obstacle = enabling.usable(volume.name, offer.lacking, claims)
-        added, error = self._start(volume.name, usable if is_wanted else [])
+        added, error = self._start(volume, usable if is_wanted else [])
         rest = offer.lacking[len(added) :]
         if not rest:
             return
@@ -184,10 +196,10 @@ class SettingsRestore:
         elif obstacle is not None:
             volume.problems.append(_obstructed(volume, word, obstacle, running))
 
-    def _start(self, name: str, services: list[Any]) -> tuple[list[Any], ReplError | None]:
+    def _start(self, volume: VolumeRestore, services: list[Any]) -> tuple[list[Any], ReplError | None]:
         """Add services until one is refused. Return those that were added, and the refusal."""
         for position, service in enumerate(services):
-            if error := self._refusal(name, [carried.word("start", [service], "+=")]):
+            if error := self._refusal(volume, [carried.word("start", [service], "+=")]):
                 return services[:position], error
         return services, None
 
@@ -202,6 +214,21 @@ class SettingsRestore:
         else:
             volume.off += words
             volume.declined += words
+
+
+def leave_alone(volume: VolumeRestore, entry: Entry) -> None:
+    """Change nothing of a volume that is in service, and name the settings that it never got."""
+    volume.notes.append("it is left as it is, because it has been in service since its restore.")
+    backup = volume.backup
+    if backup is None or entry.get("settings_from") != backup.id:
+        return  # an operator has chosen its settings
+    present = enabling.services_in(entry["settings"])
+    services = enabling.lacking(enabling.services_in(backup.settings), present)
+    lacking = {k: v for k, v in backup.settings.items() if k not in entry["settings"]}
+    words = [carried.word(key, value) for key, value in carried.plain(lacking).items()]
+    words += _Offer(volume, present, services, carried.active_groups(lacking)).words
+    volume.off += words
+    volume.declined += words
 
 
 def _fail(volume: VolumeRestore, words: list[str], problem: ReplError) -> None:

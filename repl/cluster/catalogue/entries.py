@@ -269,6 +269,8 @@ class VolumeEntry:
     owner: str = ""
     #: The entry's counter at the last change of `owner`.
     owner_counter: int = 0
+    #: The backup whose settings `restore --all` may still add, or "". See `restored_settings`.
+    settings_from: str = ""
     #: As its primary has last recorded it. See `standbys`.
     standby: Standby | None = None
     #: The entry's counter at the last change of `standby`.

@@ -194,6 +194,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         "source": entry.source,
         "pvc": pvc.to_json(entry.pvc),
         "owner": entry.owner,
+        "settings_from": entry.settings_from,
         "standby": standbys.to_json(entry.standby),
         "settings": dict(entry.settings),
     }
@@ -321,6 +322,7 @@ def _summary(
         "source": "",
         "pvc": None,
         "owner": "",
+        "settings_from": "",
         "standby": None,
         "settings": {},
     }

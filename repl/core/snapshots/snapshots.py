@@ -134,6 +134,11 @@ class Snapshots(Feature):
         return self.keeper.index
 
     @property
+    def has_changes(self) -> bool:
+        """Whether the data may have changed since the newest bookmark."""
+        return bool(self._volume.maps.changed.count)
+
+    @property
     def is_area_stuck(self) -> bool:
         """Whether the snapshots' disk has stopped answering, so that a read of it would hang."""
         return self.keeper.is_stuck

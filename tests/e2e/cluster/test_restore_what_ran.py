@@ -1,12 +1,17 @@
 """After the loss of a cluster, `restore --all` gives back what was running, with its settings."""
 
+import contextlib
 import shlex
 
 import pytest
 
+from repl.api.client import Client
+from repl.attach.daemon_volumes import DaemonVolumes
+from repl.backup.apply import Writer
 from tests.e2e.cluster.test_restore_all import by_name, cluster, fill, read
+from tests.e2e.snapshots import steps
 from tests.support.attached import own_mounts
-from tests.support.daemon import wait_for
+from tests.support.daemon import MIB, wait_for
 from tests.support.immutable import make_removable
 from tests.support.listing import code_of, ctl, error_of, listed, wait_healthy
 
@@ -123,6 +128,59 @@ def test_settings_are_in_effect_without_a_restart(tmp_path):
         assert listed(alpha, "db")["settings"] == before
         # A `set` names each key that waits for a restart.
         assert ctl(alpha, "set", "db", "writers=one")["notes"] == []
+        assert read(nodes, "db") == content
+
+
+def test_a_volume_keeps_the_settings_that_an_operator_has_given_it_since_its_restore(tmp_path):
+    limits = ("snapshot_size=8MiB", "iops_limit=5000", "snapshots.daily=2")
+    with cluster(tmp_path, {"url": tmp_path / "store"}) as (alpha, nodes):
+        ctl(alpha, "backup", "init", "far", "--no-key")
+        for name in ("db", "web"):
+            fill(nodes, name, *limits)
+        ctl(alpha, "set", "db", "--owner=proxmox/repl/vm-100-disk-0")
+        ctl(alpha, "backup", "create", "db", "far")
+        for name in ("db", "web"):
+            delete(alpha, name)
+        ctl(alpha, *RESTORE_ALL, "db")
+        ctl(alpha, "set", "db", "snapshot_size=", "iops_limit=", "snapshots=", "--owner=")
+        ctl(alpha, "backup", "create", "db", "far")
+        ctl(alpha, *RESTORE_ALL, "web", "--enable")
+        assert (listed(alpha, "db")["settings"], listed(alpha, "db")["owner"]) == ({}, "")
+        assert len(listed(alpha, "web")["settings"]) == len(limits)
+
+
+def test_a_repeated_run_enables_only_the_volumes_that_no_client_has_written_to(tmp_path):
+    store = {"url": tmp_path / "store"}
+    schedule = ("backup.store=far", "backup.every=366d", "snapshots.daily=2")
+    with cluster(tmp_path, store) as (alpha, nodes):
+        ctl(alpha, "backup", "init", "far", "--no-key")
+        for name in ("idle", "used"):
+            fill(nodes, name, *schedule)
+    with cluster(tmp_path, store) as (alpha, nodes):
+        ctl(alpha, *RESTORE_ALL)
+        steps.write(alpha, (0, 4096), volume="used")
+        for name in ("idle", "used"):
+            ctl(alpha, "snapshot", "create", name, "later")
+        found = by_name(ctl(alpha, *RESTORE_ALL, "--enable"))
+        assert "backup" in listed(alpha, "idle")["settings"]
+        assert "backup" not in listed(alpha, "used")["settings"]
+        assert [word.partition("=")[0] for word in found["used"]["off"]] == ["backup"]
+
+
+def test_a_volume_that_was_restored_by_hand_keeps_what_a_client_has_zeroed_since(tmp_path):
+    store = {"url": tmp_path / "store"}
+    with cluster(tmp_path, store) as (alpha, nodes):
+        ctl(alpha, "backup", "init", "far", "--no-key")
+        fill(nodes, "db")
+    with cluster(tmp_path, store) as (alpha, nodes):
+        ctl(alpha, "create", "db", "4MiB", "--nodes=alpha,beta")
+        ctl(alpha, "backup", "restore", "far", "db@latest", "--volume=db", "--confirm=db")
+        address = DaemonVolumes(Client(str(alpha.control))).address("db")
+        with contextlib.closing(Writer(address, "db")) as writer:
+            writer.send(0, MIB, None)
+            writer.drain()
+        content = read(nodes, "db")
+        ctl(alpha, *RESTORE_ALL, exit_status=5)
         assert read(nodes, "db") == content
 
 

@@ -17,6 +17,7 @@ from repl.api.schema import ClusterStatus, SnapshotEntry
 from repl.attach.mount.filesystems import MAKERS
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import (
+    restored_settings,
     consequences,
     effects,
     expiry,
@@ -295,7 +296,9 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         changed = orders.change_with_replicas(view, volume, changes, default_replicas, random_id)
         if command.owner is not None:
             changed = owners.labelled(view.catalogue, changed, command.owner)
-        return changed if command.pvc is None else orders.with_pvc(changed, command.pvc)
+        if command.pvc is not None:
+            changed = orders.with_pvc(changed, command.pvc)
+        return restored_settings.after_set(volume, changed, command.settings_from[:64])
 
     if command.dry_run:
         view, new = await previews.rehearse(member, _on_current(old, edited))
@@ -319,7 +322,7 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         return changed
 
     entry, is_changed = await _changed(member, command, old, decide)
-    is_labelling = command.pvc is not None or command.owner is not None
+    is_labelling = command.pvc is not None or command.owner is not None or command.settings_from
     if is_labelling and not changes:  # no node has anything to apply
         return ordering.result(member.copy.view(), entry, [], is_changed)
     notes = [] if command.only_wait else keys.idle_removals(old, changes)

@@ -18,6 +18,7 @@ from repl.api.commands import (
     SnapshotRollback,
 )
 from repl.core import actions
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.snapshot_index import RESTORED
 from repl.core.model.verdict import Verdict, refused
 from repl.disk.replica.snapshots import reading
@@ -46,6 +47,7 @@ async def _settled(call: Call) -> None:
 @handles(SnapshotList)
 async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
     await _settled(call)
+    unwritten_since = await _unwritten_since(call)
     snapshots, jobs = call.volume.snapshots, call.data_path.snapshot_jobs
     measured: asyncio.Future[dict[int, Any] | None] = asyncio.get_running_loop().create_future()
     if jobs.area is not None and not snapshots.is_area_stuck:
@@ -66,7 +68,27 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
         "bookmarks": {each.name: f"{each.id:016x}" for each in named},
         "restored": [f"{each.id:016x}" for each in named if each.kind == RESTORED],
         "deleted": [f"{each:016x}" for each in snapshots.deleted_ids()],
+        "unwritten_since": unwritten_since,
     }
+
+
+async def _unwritten_since(call: Call) -> str:
+    """Return the last restore's bookmark if the data has surely not changed since, or else ""."""
+    snapshots, jobs = call.volume.snapshots, call.data_path.snapshot_jobs
+    bookmarks = snapshots.index.bookmarks
+    restored = [each.snapshot for each in bookmarks if each.snapshot.kind == RESTORED]
+    if not restored or snapshots.has_changes or jobs.area is None or snapshots.is_area_stuck:
+        return ""
+    last = max(restored, key=lambda each: each.rank)
+    newest = next((each.snapshot for each in bookmarks if not each.base), None)
+    if newest is None:
+        return ""
+    found: asyncio.Future[Bitmap | None] = asyncio.get_running_loop().create_future()
+    done = partial(take_result, found)
+    jobs.read_threads.run(reading.changes, jobs.area, last.id, newest.id, done=done)
+    await asyncio.wait([found], timeout=LOADING_S)
+    between = found.result() if found.done() else None
+    return last.name if between is not None and not between.count else ""
 
 
 def take_result(future: asyncio.Future[Any], result: object, error: Exception | None) -> None:
