@@ -408,13 +408,15 @@ class SnapshotList(
     Command,
     verb="snapshots",
     route="GET /v1/volumes/NAME/snapshots",
-    result="volume node summary snapshots bookmarks deleted",
+    result="volume node summary snapshots bookmarks deleted unwritten_since read_on",
     timeout_s=30,
 ):
     """List the snapshots, oldest first, each a [SnapshotEntry](#snapshotentry).
 
     `bookmarks` has the snapshot's id for each name that `qemu:dirty-bitmap:` takes on this node.
-    `deleted` has the ids of those that were lately deleted on purpose.
+    `deleted` has the ids of those that were lately deleted on purpose. `read_on` has the nodes
+    on which a client reads one. `unwritten_since` is the last restore's bookmark if the volume has
+    surely not changed since, and empty otherwise.
     """
 
 

@@ -1,15 +1,36 @@
-"""What uses a volume, and so forbids its removal or its demotion."""
+"""What uses a volume, and so forbids its removal or its demotion.
+
+A volume is in use while it has services or clients, while a client or a backup reads one of its
+snapshots, and while a rollback or a restore writes it. This module reads that from one node's
+status. `repl.cluster.catalogue.answers.use_on` applies it to the nodes of a cluster's volume.
+"""
 
 from __future__ import annotations
 
 from shlex import quote
+from typing import Final
 
 from repl.api.schema import VolumeStatus
 from repl.messages.errors import Refused
 
+SNAPSHOT_READ: Final = "one of its snapshots is mounted, attached or being read"
+
+
+def activity_of(volume: VolumeStatus) -> str:
+    """Return what uses the volume apart from its services and its own clients, or ""."""
+    backup = volume.get("backup")
+    snapshots = volume.get("snapshots")
+    rollback = snapshots["rollback"] if snapshots else None
+    if backup and backup["running"]:
+        return "a backup reads it"
+    # One that cannot go on waits for an operator, who may well choose to delete the volume.
+    if rollback and not rollback["problem"]:
+        return "a rollback or a restore writes it"
+    return SNAPSHOT_READ if volume.get("snapshot_clients") else ""
+
 
 def local_use(volume: VolumeStatus) -> Refused | None:
-    """Return the refusal to remove a volume that has clients or a local device, or None."""
+    """Return the refusal to remove a volume that is in use on this node, or None."""
     name, forwarding, attachment = (
         volume["name"],
         volume.get("forwarding"),
@@ -29,6 +50,8 @@ def local_use(volume: VolumeStatus) -> Refused | None:
         )
     if forwarding is not None and forwarding["peer_clients"]:
         return in_use(name, "its peer forwards clients to it", "disconnect the peer's clients")
+    if activity := activity_of(volume):
+        return in_use(name, activity, "end that, or wait until it has ended")
     return None
 
 

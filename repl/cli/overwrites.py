@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from repl.api.client import Client
+from repl.api.commands import SnapshotList
 from repl.api.declaration import Command
+from repl.api.usage import SNAPSHOT_READ
 from repl.cluster.catalogue import consequences
 from repl.cluster.catalogue.consequences import Overwrite, Seen
 from repl.cluster.catalogue.preview import Preview, describe
@@ -16,7 +18,7 @@ def dry_run(client: Client, request: Overwrite, check: Command) -> dict[str, Any
     """Return the result of a dry run. Raises the refusal of `check`, which is the daemon's part."""
     volume = request.data.volume
     client.run(check, volume)
-    return consequences.of(request, Seen(uses={_primary_of(client, volume): ""})).as_result()
+    return consequences.of(request, _seen(client, volume, "")).as_result()
 
 
 def describe_stake(client: Client, request: Overwrite, check: Command) -> str:
@@ -32,7 +34,15 @@ def describe_stake(client: Client, request: Overwrite, check: Command) -> str:
             note = f"It is not known whether {volume} is in use: {error.why or error.what}."
             return describe(consequences.of(request, Seen()) + Preview(notes=(note,)))
         use = error.why
-    return describe(consequences.of(request, Seen(uses={_primary_of(client, volume): use})))
+    return describe(consequences.of(request, _seen(client, volume, use)))
+
+
+def _seen(client: Client, volume: str, use: str) -> Seen:
+    """Return the primary's use, and the snapshots' readers. An overwrite does not disturb those."""
+    readers = client.run(SnapshotList(), volume).get("read_on", ())
+    uses = dict.fromkeys(readers, SNAPSHOT_READ)
+    primary = _primary_of(client, volume)
+    return Seen(uses=uses | {primary: use or uses.get(primary, "")})
 
 
 def _primary_of(client: Client, volume: str) -> str:

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from repl.cluster.catalogue import last_of_three, third_replica
 from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.wastebasket import HealthProof, file_suffix
 from repl.messages.errors import Refused
-from repl.messages.fences import advice_for_fence
+from repl.messages.fences import advice_for_fence, describe_hold
+
+#: The states in which no service of a replica runs.
+_IDLE_SERVICES: Final = ("", "stopped", "held", "unformatted")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,8 +39,18 @@ class Answer:
     is_degraded: bool = False
     #: Since all its replicas were last in sync, it has served on an operator's word, or may have.
     is_forced: bool = True
-    #: What it does apart from serving clients, such as "a backup reads it". Otherwise "".
+    #: What uses it apart from services and clients, such as "a backup reads it". Otherwise "".
     activity: str = ""
+    #: An operation that has begun and not ended, and may wait for an operator. Otherwise "".
+    unfinished: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Use:
+    """How a volume is in use on one node, and what ends that."""
+
+    how: str
+    advice: str
 
 
 #: By node. None for a node that has not answered.
@@ -160,13 +173,32 @@ def is_unwritten(volume: VolumeEntry, answers: Answers) -> bool:
     )
 
 
-def require_unused(volume: VolumeEntry, reports: Mapping[str, ReplicaReport]) -> None:
+def use_on(node: str, answer: Answer, name: str, *, with_services: bool = True) -> Use | None:
+    """Return what uses the volume `name` on a node. Every refusal and preview goes by this.
+
+    with_services: False for a command that stops the services itself.
+    """
+    if (report := answer.report) is None:
+        return None
+    if with_services and report.services not in _IDLE_SERVICES:
+        return Use("its services run", f"on {node}:  replctl services stop {name}")
+    # A service that is a device may be the holder.
+    if (holder := report.holder) and (with_services or report.user):
+        advice = f"on {holder}, unmount it, or:  replctl detach {name}"
+        return Use(f"it is {describe_hold(holder)}", advice_for_fence(holder, name) or advice)
+    if report.user:
+        return Use(report.user, "unmount or detach it, and disconnect its clients")
+    if answer.activity:
+        return Use(answer.activity, "end that, or repeat the command when it has ended")
+    return None
+
+
+def require_unused(volume: VolumeEntry, answers: Answers) -> None:
     """Refuse to delete a volume that anything but its services uses."""
-    for node, report in reports.items():
-        if report.user:
-            what, why = f"Cannot delete {volume.name}: it is in use.", f"{node}: {report.user}"
-            advice = advice_for_fence(report.holder, volume.name) or "unmount or detach it first"
-            raise Refused(what, why, advice, code="VOLUME_IN_USE")
+    for node, answer in answers.items():
+        if answer and (use := use_on(node, answer, volume.name, with_services=False)):
+            what = f"Cannot delete {volume.name}: it is in use."
+            raise Refused(what, f"{node}: {use.how}", use.advice, code="VOLUME_IN_USE")
 
 
 def require_adoptable(

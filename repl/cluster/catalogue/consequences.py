@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, assert_never
 
 from repl.cluster.catalogue import expiry, keys, placement, third_replica
-from repl.cluster.catalogue.answers import Answers, reports_in
+from repl.cluster.catalogue.answers import Answers, use_on
 from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.preview import (
     LostBackup,
@@ -182,10 +182,11 @@ def of(request: Request, seen: Seen) -> Preview:
 
 def uses_in(answers: Answers) -> dict[str, str | None]:
     """Return `Seen.uses` for these answers."""
-    uses: dict[str, str | None] = {n: None if a is None else "" for n, a in answers.items()}
-    for node, report in reports_in(answers).items():
-        has_services = report.is_serving and report.services not in ("", "stopped")
-        uses[node] = report.user or ("its services run" if has_services else "")
+    uses: dict[str, str | None] = dict.fromkeys(answers)
+    for node, answer in answers.items():
+        if answer is not None:
+            use = use_on(node, answer, answer.report.name if answer.report else "")
+            uses[node] = use.how if use else ""
     return uses
 
 

@@ -13,17 +13,14 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from repl.cluster.catalogue import orders
-from repl.cluster.catalogue.answers import Answer, Answers
+from repl.cluster.catalogue.answers import Answer, Answers, use_on
 from repl.cluster.catalogue.entries import Catalogue, NodeState, PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.messages.errors import Refused, UsageError
 from repl.messages.fates import FormerName
-from repl.messages.fences import advice_for_fence, describe_hold
 
 #: The names that the CSI driver gives. Such a volume need not have a recorded claim.
 _CSI_NAME: Final = re.compile(r"pvc-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|csi-[0-9a-f]{32}")
-#: The states in which no service of a replica runs.
-_IDLE_SERVICES: Final = ("", "stopped", "held", "unformatted")
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,19 +155,11 @@ def _require_answer(
 def _require_unused(volume: VolumeEntry, node: str, answer: Answer | None) -> None:
     assert answer is not None and answer.report is not None
     name = volume.name
-    report = answer.report
-    if report.services not in _IDLE_SERVICES:
-        why = f"its services run on {node}"
-        advice = f"on {node}:  replctl services stop {name};  they start again after the rename"
-    elif report.holder:
-        why = f"it is {describe_hold(report.holder)}"
-        advice = advice_for_fence(report.holder, name)
-        advice = advice or f"on {report.holder}, unmount it, or:  replctl detach {name}"
-    elif report.user:
-        why = f"{node}: {report.user}"
-        advice = "unmount or detach it, and disconnect its clients"
-    elif answer.activity:
-        why = f"{node}: {answer.activity}"
+    if use := use_on(node, answer, name):
+        why = f"{node}: {use.how}"
+        advice = use.advice
+    elif answer.unfinished:
+        why = f"{node}: {answer.unfinished}"
         advice = "repeat the command when that has ended"
     else:
         return

@@ -293,20 +293,26 @@ class Snapshots(Feature):
         self.exchange.delete(snapshot.id)
         self._deletions.append((number, snapshot, self._volume.now + DELETE_S))
 
-    def _judge_deletion(self, name: str, snapshot: Snapshot | None) -> Verdict:
+    def in_use_by_node(self) -> dict[str, tuple[int, ...]]:
+        """Return the ids of the snapshots that clients read, on each node that has told."""
         volume, exchange = self._volume, self.exchange
+        found = {volume.node: exchange.in_use}
+        if exchange.is_current:
+            found |= dict.fromkeys(volume.peers, exchange.theirs.in_use)
+        if volume.third is not None:
+            name = volume.third.name
+            found[name] = found.get(name, ()) + exchange.of_third.in_use
+        return found
+
+    def _judge_deletion(self, name: str, snapshot: Snapshot | None) -> Verdict:
+        volume = self._volume
         if not self.is_known:
             return refused("VOLUME_BUSY", volume.reason("changing"))
         if snapshot is None:
             return refused("NO_SUCH_SNAPSHOT", volume.reason("no-such-snapshot", name=name))
         if snapshot.id == self.keeper.pinned_id:
             return refused("ROLLBACK_UNFINISHED", volume.reason("rolling-back"))
-        users = [volume.node] if snapshot.id in exchange.in_use else []
-        if exchange.is_current and snapshot.id in exchange.theirs.in_use:
-            users += volume.peers
-        if volume.third is not None and snapshot.id in exchange.of_third.in_use:
-            users.append(volume.third.name)
-        if users:
+        if users := [node for node, ids in self.in_use_by_node().items() if snapshot.id in ids]:
             return refused(
                 "SNAPSHOT_IN_USE", volume.reason("snapshot-open", name=name, nodes=users)
             )

@@ -97,7 +97,9 @@ def test_a_refusal_shows_the_preview():
         ({"is_serving": True}, False),
         ({"is_serving": True, "services": "stopped"}, False),
         ({"is_serving": True, "services": "running"}, True),
+        ({"is_serving": True, "services": "held"}, False),
         ({"user": "it is attached"}, True),
+        ({"holder": "c"}, True),
     ],
 )
 def test_services_and_clients_use_a_volume(fields, is_used):

@@ -11,6 +11,7 @@ from repl.messages.errors import ReplError
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.cluster.test_disks import add_disks, backing_on
 from tests.e2e.cluster.test_wastebasket import create, delete, wait_down
+from tests.e2e.snapshots import steps
 from tests.support import libnbd
 from tests.support.daemon import wait_for
 from tests.support.listing import code_of, ctl, error_of, follow, kept_by, listed, wait_listed
@@ -241,3 +242,20 @@ def test_dry_runs_of_the_restores_of_a_cluster_create_nothing(pair, tmp_path):
     reply = ctl(alpha, "backup", "restore", "--all", store, backup_id, "--dry-run")
     assert [(each["volume"], each["id"]) for each in reply["volumes"]] == [("db", backup_id)]
     assert not listed(alpha)
+
+
+def test_a_reader_of_a_snapshot_on_the_secondary_counts_for_each_command(pair):
+    alpha = pair["alpha"]
+    ctl(alpha, "snapshot", "create", "db", "monday")
+    with steps.connected(pair["beta"], "db@monday"):
+        for words in (("delete", "db", "--confirm=db"), ("delete", "db", "--dry-run")):
+            assert code_of(alpha, *words) == "VOLUME_IN_USE"
+        assert code_of(alpha, "rename", "db", "shop") == "VOLUME_IN_USE"
+        question = ClusterDelete(name="db", dry_run=True, despite_use=True)
+        for reply in (
+            Client(str(alpha.control)).run(question),
+            ctl(alpha, "snapshot", "rollback", "db", "monday", "--dry-run"),
+        ):
+            assert [each["node"] for each in reply["preview"]["in_use"]] == ["beta"]
+            assert reply["preview"]["unused"] == []
+    delete(alpha, "db")

@@ -22,6 +22,7 @@ from repl.api.status import (
     is_peer_in_sync,
     is_stopped,
 )
+from repl.api.usage import activity_of
 from repl.cluster.catalogue.answers import Answer
 from repl.cluster.catalogue.entries import Catalogue, Trouble, VolumeEntry
 from repl.cluster.catalogue.keys import of_table
@@ -240,19 +241,15 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
         is_frozen=bool(status.get("alone")),
         is_degraded=is_degraded(status),
         is_forced=status.get("is_forced", True),
-        activity=_activity_of(status),
+        activity=activity_of(status),
+        unfinished=_unfinished_in(status),
     )
 
 
-def _activity_of(status: VolumeStatus) -> str:
-    backup = status.get("backup")
+def _unfinished_in(status: VolumeStatus) -> str:
     snapshots = status.get("snapshots")
-    if backup and backup["running"]:
-        return "a backup reads it"
     if snapshots and snapshots["rollback"]:
-        return "a rollback or a restore writes it"
-    if status.get("snapshot_clients"):
-        return "one of its snapshots is mounted, attached or being read"
+        return "a rollback or a restore has not ended"
     return "its size is changing" if status.get("growth") else ""
 
 

@@ -14,7 +14,7 @@ from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject, ServicesStart, ServicesStop, caller_gone
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import effects, encoding, kept_copies, orders, placement, undeleting
-from repl.cluster.catalogue.answers import Answers
+from repl.cluster.catalogue.answers import Answer, Answers
 from repl.cluster.catalogue.consequences import Delete
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import Deletion, VolumeEntry
@@ -95,9 +95,9 @@ async def _await_unused(
         answers, view = await member.inquiry.answers(entry, nodes), member.copy.view()
         # A node that does not answer may still reach etcd.
         reported = {r.node: view.report_of(entry.name, r) for r in entry.placed}
-        reports = {n: each for n, each in reported.items() if each and answers.get(n, 1) is None}
+        silent = {n: Answer(each) for n, each in reported.items() if answers.get(n, 1) is None}
         try:
-            live.require_unused(entry, reports | live.reports_in(answers))
+            live.require_unused(entry, {**answers, **silent})
         except Refused:
             if time.monotonic() > until_s:
                 raise
