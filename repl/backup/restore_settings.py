@@ -196,7 +196,9 @@ class SettingsRestore:
         elif obstacle is not None:
             volume.problems.append(_obstructed(volume, word, obstacle, running))
 
-    def _start(self, volume: VolumeRestore, services: list[Any]) -> tuple[list[Any], ReplError | None]:
+    def _start(
+        self, volume: VolumeRestore, services: list[Any]
+    ) -> tuple[list[Any], ReplError | None]:
         """Add services until one is refused. Return those that were added, and the refusal."""
         for position, service in enumerate(services):
             if error := self._refusal(volume, [carried.word("start", [service], "+=")]):

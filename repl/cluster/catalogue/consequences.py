@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, assert_never
 
 from repl.cluster.catalogue import expiry, keys, placement, third_replica
 from repl.cluster.catalogue.answers import Answers, use_on
 from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.preview import (
+    BRIEF_ROWS,
     LostBackup,
     LostReplica,
     LostSnapshot,
@@ -26,9 +27,12 @@ from repl.cluster.catalogue.preview import (
     describe,
 )
 from repl.cluster.catalogue.reports import ClusterView, KeptReport
+from repl.config import snapshots as schedules
+from repl.config.retention import GRACE_S
 from repl.config.settings import VolumeSettings
-from repl.config.snapshots import default_limit_bytes, surplus
+from repl.config.snapshots import surplus
 from repl.messages.errors import NotConfirmed, Refused
+from repl.messages.units import describe_duration
 
 #: A node's result of the command `snapshots`, and one snapshot in it.
 Listing = Mapping[str, Any]
@@ -45,6 +49,8 @@ class Seen:
     listings: Mapping[str, Listing | None] = field(default_factory=dict)
     #: By node that was asked: what uses the volume there, "" for nothing, None without an answer.
     uses: Mapping[str, str | None] = field(default_factory=dict)
+    #: When they were asked. With 0, a preview lacks the deletions that future snapshots cause.
+    at_s: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,18 +302,16 @@ def _of_erasure(request: EraseFormer) -> Preview:
 
 
 def _limit_bytes(settings: VolumeSettings, size_bytes: int) -> int:
-    configured = settings.snapshot_bytes_max
-    return default_limit_bytes(size_bytes) if configured is None else configured
+    return schedules.limit_bytes(settings.snapshot_bytes_max, size_bytes)
 
 
 def may_drop_snapshots(old: VolumeEntry, new: VolumeEntry) -> bool:
     """Return whether the change lowers a limit or a count, or changes the snapshots' place."""
     before = keys.parsed(old)
     after = keys.parsed(new)
-    counts = dict(before.snapshots)
     return (
         _limit_bytes(after, new.size_bytes) < _limit_bytes(before, old.size_bytes)
-        or any(count < counts.get(period, count + 1) for period, count in after.snapshots)
+        or schedules.is_weaker(after.snapshots, before.snapshots)
         or after.snapshot_dir != before.snapshot_dir
     )
 
@@ -320,12 +324,29 @@ def _dropped_on(node: str, change: ChangeSettings, seen: Seen) -> Iterator[Snaps
     listed = listing["snapshots"]
     expired = set(surplus(after.snapshots, listed)) - set(surplus(before.snapshots, listed))
     limit_bytes = _limit_bytes(after, change.new.size_bytes)
-    used_bytes = listing["summary"]["used_bytes"]
-    for each in _held_on(node, seen):
-        is_displaced = used_bytes > limit_bytes or after.snapshot_dir != before.snapshot_dir
+    held = _held_on(node, seen)
+    displaced = schedules.displaced(held, listing["summary"]["used_bytes"], limit_bytes)
+    for each in held:
+        is_displaced = each["name"] in displaced or after.snapshot_dir != before.snapshot_dir
         if is_displaced or each["name"] in expired:
             yield each
-        used_bytes -= each["freed_bytes"] or 0
+
+
+def _dropped_later(change: ChangeSettings, seen: Seen) -> list[LostSnapshot]:
+    """Return the snapshots that the new schedule's future ones push out sooner."""
+    before = keys.parsed(change.old).snapshots
+    after = keys.parsed(change.new).snapshots
+    waits_s: dict[str, int] = {}
+    dropped = {}
+    for node in change.old.nodes:
+        if seen.at_s and (listing := seen.listings.get(node)):
+            sooner = schedules.sooner(before, after, listing["snapshots"], seen.at_s)
+            dropped[node] = [each for each in _held_on(node, seen) if each["name"] in sooner]
+            waits_s |= sooner
+    return [
+        replace(each, deleted_at_s=waits_s[each.name] and seen.at_s + waits_s[each.name])
+        for each in _lost_snapshots(change.old.name, dropped, seen)
+    ]
 
 
 def _of_settings(change: ChangeSettings, seen: Seen) -> Preview:
@@ -337,18 +358,22 @@ def _of_settings(change: ChangeSettings, seen: Seen) -> Preview:
         notes.append(
             "A node keeps its snapshots only if you move their files before the volume restarts."
         )
-    return Preview(snapshots=_lost_snapshots(change.old.name, dropped, seen), notes=tuple(notes))
+    at_once = _lost_snapshots(change.old.name, dropped, seen)
+    gone = {each.id for each in at_once if not each.remains_on}
+    later = [each for each in _dropped_later(change, seen) if each.id not in gone]
+    return Preview(snapshots=(*at_once, *later), notes=tuple(notes))
 
 
 def require_harmless(change: ChangeSettings, seen: Seen) -> None:
-    """Raise NotConfirmed if the change would drop snapshots, or if no answer rules that out."""
+    """Raise NotConfirmed if the change drops snapshots within a day, or if that is not known."""
     if not may_drop_snapshots(change.old, change.new):
         return
     name = change.old.name
     # The entry may have changed since the nodes were asked.
     listings = {node: seen.listings.get(node) for node in change.old.nodes}
-    preview = of(change, Seen(listings, seen.uses))
-    if preview.snapshots or preview.unknown:
+    preview = of(change, replace(seen, listings=listings))
+    is_soon = any(each.deleted_at_s < seen.at_s + GRACE_S for each in preview.snapshots)
+    if is_soon or preview.unknown:
         raise NotConfirmed(
             f"Not done: this change of {name} can delete snapshots.",
             describe(preview),
@@ -356,6 +381,17 @@ def require_harmless(change: ChangeSettings, seen: Seen) -> None:
             f"it, repeat the command with  --confirm {name}",
             code="SNAPSHOTS_AT_STAKE",
         )
+
+
+def notes_on_snapshots(change: ChangeSettings, seen: Seen) -> list[str]:
+    """Return what a change that needed no confirmation says about the snapshots."""
+    later = _dropped_later(change, seen)
+    if not later:
+        return []
+    names = ", ".join(each.name for each in later[:BRIEF_ROWS])
+    more = f" and {len(later) - BRIEF_ROWS} more" if len(later) > BRIEF_ROWS else ""
+    wait = describe_duration(max(min(each.deleted_at_s for each in later) - seen.at_s, 0))
+    return [f"The new schedule deletes these snapshots sooner, the first in {wait}: {names}{more}."]
 
 
 # Moves and drains.

@@ -54,6 +54,8 @@ class LostSnapshot:
     nodes: tuple[str, ...]
     #: The nodes that are known to keep a usable copy.
     remains_on: tuple[str, ...] = ()
+    #: When its schedule would delete it; 0 for at once.
+    deleted_at_s: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,6 +193,8 @@ def _describe_snapshot(snapshot: LostSnapshot) -> str:
     if snapshot.remains_on:
         verb = "keeps" if len(snapshot.remains_on) == 1 else "keep"
         rest = f"{_listed(snapshot.remains_on)} {verb} a copy"
+    if snapshot.deleted_at_s:
+        rest = f"deleted after {_time(snapshot.deleted_at_s)}"
     return f"{snapshot.volume}@{snapshot.name} on {_listed(snapshot.nodes)}: {rest}"
 
 

@@ -78,7 +78,7 @@ class SupervisedVolumes:
         #: Returns the configuration with which the named volume starts now.
         self.config_for_start: Callable[[str], Config] = lambda _name: config
         self._config = config
-        self.snapshots = NodeSnapshots(self._volumes, self._subject_of, run_on)
+        self.snapshots = NodeSnapshots(self._volumes, self._subject_of, run_on, self._state_dir)
         self.holder_freezes = HolderFreezes(self._run, self.emit)
         self.device_syncs = DeviceSyncs(self._run)
         self.sentinels = Sentinels(self.workers, self._run_on_peer)

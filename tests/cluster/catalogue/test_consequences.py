@@ -65,6 +65,26 @@ def test_a_lower_count_drops_the_oldest_snapshots_of_that_period():
     assert lost(preview) == [("one", ("a", "b"), ())]
 
 
+DAY_S = 86400
+NOON_S = 10 * DAY_S + DAY_S // 2
+DAILY = [snapshot(f"daily-197001{day}", kind="daily") for day in (10, 11)]
+
+
+def test_a_lower_count_names_what_future_snapshots_push_out_sooner():
+    change = change_of("snapshots.daily=3", before=["snapshots.daily=7"])
+    seen = replace(seen_on_both(*DAILY), at_s=NOON_S)
+    times_s = [each.deleted_at_s for each in consequences.of(change, seen).snapshots]
+    assert times_s == [12 * DAY_S, 13 * DAY_S]
+    consequences.require_harmless(change, seen)
+
+
+@pytest.mark.parametrize("before", [[], ["snapshots.daily=7"]])
+def test_a_deletion_by_the_next_snapshot_needs_a_confirmation(before):
+    change = change_of("snapshots.daily=2", before=before)
+    with pytest.raises(NotConfirmed):
+        consequences.require_harmless(change, replace(seen_on_both(*DAILY), at_s=NOON_S))
+
+
 def test_a_limit_that_only_one_node_exceeds_leaves_the_other_copy():
     small = listing(snapshot("old")) | {"summary": {"used_bytes": 1}}
     seen = Seen({"a": listing(snapshot("old")), "b": small}, IDLE)

@@ -77,7 +77,8 @@ def test_a_newer_copy_that_was_passed_over_outlives_its_time():
         for node in (alpha, gamma):
             node.cluster = ("keep_deleted = 1",)
             node.write_config()
-            ctl(node, "config", "reload")
+            node.stop()  # after a reload, the copies would stay for a day
+            node.start()
         wait_for(lambda: not kept_by(beta, "other"), what="a later deletion has expired")
         advice = kept_by(beta, "db")[0]["next"].replace("NAME", "saved").partition(";")[0]
         assert transfer(nodes[follow(nodes, advice)["entry"]["primary"]], "saved") == LATE

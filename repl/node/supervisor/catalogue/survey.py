@@ -36,7 +36,8 @@ async def survey(
         return None if answers[node] is None else await inquiry.snapshots(volume, node)
 
     listings = await asyncio.gather(*map(listing_of, volume.nodes))
-    return Seen(dict(zip(volume.nodes, listings, strict=True)), uses_in(answers))
+    by_node = dict(zip(volume.nodes, listings, strict=True))
+    return Seen(by_node, uses_in(answers), int(time.time()))
 
 
 async def forecast(

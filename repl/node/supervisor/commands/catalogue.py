@@ -17,7 +17,6 @@ from repl.api.schema import ClusterStatus, SnapshotEntry
 from repl.attach.mount.filesystems import MAKERS
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import (
-    restored_settings,
     consequences,
     effects,
     expiry,
@@ -27,6 +26,7 @@ from repl.cluster.catalogue import (
     overview,
     owners,
     placement,
+    restored_settings,
 )
 from repl.cluster.catalogue.consequences import ChangeSettings, Seen
 from repl.cluster.catalogue.effects import Lag
@@ -328,6 +328,7 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
     notes = [] if command.only_wait else keys.idle_removals(old, changes)
     notes += keys.notes_on_access(old, new)
     notes += expiry.notes(old.name, backups)
+    notes += consequences.notes_on_snapshots(ChangeSettings(old, new), seen)
     notes += keys.notes_on_old_nodes(member.copy.view(), entry)
     if count is not None and not command.only_wait:
         await ordering.try_again(member, [entry.name])

@@ -25,7 +25,7 @@ from repl.config.settings import Config, PeerSettings, VolumeSettings, load_conf
 from repl.messages.errors import ConfigMistake, Refused, ReplError, TimedOut, UsageError
 from repl.messages.sanitize import escaped_strings
 from repl.node.supervisor import file_work
-from repl.node.supervisor.reload import expiry, reading
+from repl.node.supervisor.reload import expiry, losses, reading
 from repl.node.supervisor.reload import plan as plans
 from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.plan import ReloadPlan
@@ -177,7 +177,10 @@ class Reloader:
         if len(self.config.volumes) == 1 and len(wanted.volumes) > 1:
             notes.append("With several volumes, an NBD client must name its export.")
         before = self.config
+        lost = await losses.of_reload(before, plan.config, self._volumes)
+        notes += [each.describe(dry_run=dry_run) for each in lost]
         if not dry_run:
+            await losses.begin_grace(before.node.state_dir, lost)
             notes += await self._apply(plan, order)
             self.file_volumes, self._file_peers = set(files.volumes), files.peers
             self._texts, self._failure, self._loaded_s = texts, None, time.time()

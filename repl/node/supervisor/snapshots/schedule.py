@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import time
-
-from repl.config.snapshots import PERIODS, Schedule
+from repl.config.snapshots import Schedule, name_at
 
 
 def names_at(schedule: Schedule, now_s: float) -> dict[str, str]:
     """Return, for each period of the schedule, the name of the snapshot that is due now."""
-    moment = time.gmtime(now_s)
-    return {period: f"{period}-{time.strftime(PERIODS[period], moment)}" for period, _ in schedule}
+    return {period: name_at(period, now_s) for period, _ in schedule}

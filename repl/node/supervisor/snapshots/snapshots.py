@@ -26,6 +26,7 @@ from repl.core.model.snapshot_index import BACKUP, NAME, OPERATOR
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.messages.wording.reasons import reason
 from repl.node.ipc import Message
+from repl.node.supervisor import file_work, grace
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.peer_calls import PeerHandlers, shortened
 from repl.node.supervisor.services import local_device
@@ -72,8 +73,13 @@ class NodeSnapshots:
     """
 
     def __init__(
-        self, names: Collection[str], subject_of: Callable[[str], Subject], run_on: RunOn
+        self,
+        names: Collection[str],
+        subject_of: Callable[[str], Subject],
+        run_on: RunOn,
+        state_dir: str,
     ) -> None:
+        self._state_dir = state_dir
         self._run_on = run_on
         self._names = names
         self._subject_of = subject_of
@@ -298,10 +304,24 @@ class NodeSnapshots:
                         await self._take([subject], name, period)
         finally:
             listed = (await worker.run(SnapshotList()))["snapshots"]
-            for name in surplus(subject.settings.snapshots, listed):
+            for name in await self._expired(subject.settings, listed):
                 # One that is in use goes with the next.
                 with _unless("SNAPSHOT_IN_USE", "NO_SUCH_SNAPSHOT"):
                     await worker.run(SnapshotDelete(name=name))
+
+    async def _expired(self, volume: VolumeSettings, listed: list[Message]) -> list[str]:
+        """Return the surplus snapshots that no grace of a reload covers."""
+        names = surplus(volume.snapshots, listed)
+        if not names or volume.entry_id:  # `replctl set` asks before it lowers a count
+            return names
+        try:
+            subject = grace.snapshots_of(volume.name)
+            waiting = await file_work.run(grace.load, self._state_dir, subject)
+        except OSError:
+            return []  # they go with the next
+        now = grace.Moment.now()
+        covered = {each["name"] for each in listed if waiting.covers(each["made_at_s"], now)}
+        return [name for name in names if name not in covered]
 
 
 def _require_filled(volume: VolumeSettings) -> None:

@@ -28,7 +28,7 @@ from repl.core.model.retirement import renewed_ancestry
 from repl.disk.replica import spare_room
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.messages.units import format_size
-from repl.node.supervisor import file_work
+from repl.node.supervisor import file_work, grace
 from repl.node.supervisor.wastebasket import door, files
 from repl.node.supervisor.wastebasket.files import Item
 from repl.node.tasks import set_within
@@ -359,12 +359,12 @@ class Wastebasket:
                     await _await_free(path, before + item.used_bytes[device] // 2)
             await self._publish()
 
-    def _is_expired(self, item: Item) -> bool:
+    def _is_expired(self, item: Item, keep_s: float) -> bool:
         """Return whether a replica has been kept for `[cluster] keep_deleted`.
 
         Count by the monotonic clock, so that a wall clock that jumps erases nothing.
         """
-        kept, keep_s, now_s = item.kept, self._keep_s, time.monotonic()
+        kept, now_s = item.kept, time.monotonic()
         # A retired replica gets the whole time again when its volume is deleted.
         entry = self._catalogue.volumes.get(kept.entry_id)
         key = kept.id, entry is not None and entry.is_deleted
@@ -389,6 +389,11 @@ class Wastebasket:
             await set_within(self._woken, min(SCAN_PAUSE_S, self._keep_s or math.inf))
 
     async def _judge_all(self) -> None:
+        if not self._items:
+            return
+        keep_s = self._keep_s
+        # A reload records its grace before it lowers the time.
+        waiting = await file_work.run(grace.load, self._state_dir, grace.WASTEBASKET)
         surplus = self._spare()[: max(0, len(self._items) - rules.KEPT_MAX)]
         for item in list(self._items.values()):
             kept, code, why = item.kept, "KEPT_ERASED", ""
@@ -398,7 +403,9 @@ class Wastebasket:
                 why = "an operator has purged it"
             elif rules.is_needless(kept, self._catalogue):
                 why = "its creation was undone"
-            elif self._is_expired(item):
+            elif self._is_expired(item, keep_s) and not waiting.covers(
+                kept.since_s, grace.Moment.now()
+            ):
                 why = "its time has run out"
             elif item in surplus:
                 code, why = "KEPT_YIELDED", f"a node keeps at most {rules.KEPT_MAX}"

@@ -1,0 +1,134 @@
+"""The snapshots and the wastebasket's copies that a reload would cost, and their grace.
+
+A reload asks for no confirmation. So a deletion that can wait does, and one that cannot is refused.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from repl.api.commands import SnapshotList
+from repl.cluster.catalogue.wastebasket import DiscardCause
+from repl.config import snapshots
+from repl.config.retention import GRACE_S
+from repl.config.settings import Config, VolumeSettings
+from repl.messages.errors import Refused, ReplError
+from repl.messages.expiry import NAMED_MAX
+from repl.messages.units import describe_duration, format_duration
+from repl.node.supervisor import file_work, grace
+from repl.node.supervisor.volumes import SupervisedVolumes
+from repl.node.supervisor.wastebasket import files
+
+_REFUSED: Final = "The configuration was not reloaded."
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """Things that the new configuration deletes sooner than the old one."""
+
+    #: What `grace` calls them, and for how long they stay.
+    subject: str
+    grace_s: float
+    #: The parts of the sentence that announces it.
+    things: str
+    remedy: str
+    #: A lower limit on their space may delete them in spite of the grace.
+    may_be_at_once: bool = False
+
+    def describe(self, *, dry_run: bool) -> str:
+        if self.may_be_at_once:
+            return (
+                f"The lower snapshot_size deletes at once what does not fit, of the {self.things}."
+            )
+        verb = "would" if dry_run else "will"
+        wait = describe_duration(self.grace_s)
+        return (
+            f"The new settings {verb} delete these sooner, but not within {wait}: {self.things}. "
+            f"To prevent that, {self.remedy}."
+        )
+
+
+async def of_reload(before: Config, after: Config, volumes: SupervisedVolumes) -> list[Loss]:
+    """Return what would go after a grace. Raises Refused if snapshots would go at once."""
+    losses = [await _of_wastebasket(before, after)]
+    for name, new in after.volumes.items():
+        if (old := before.volumes.get(name)) is not None and not new.entry_id:
+            losses.append(await _of_snapshots(old, new, volumes))
+    return [each for each in losses if each is not None]
+
+
+async def begin_grace(state_dir: str, losses: Sequence[Loss]) -> None:
+    """Record each grace, before the new settings take effect. Raises Refused."""
+    for each in losses:
+        try:
+            await file_work.run(grace.begin, state_dir, each.subject, each.grace_s)
+        except OSError as error:
+            raise Refused(
+                _REFUSED,
+                f"it would delete {each.things}, and their delay cannot be recorded in "
+                f"{state_dir}: {error.strerror}",
+                "correct that, or put the old value back. Then:  replctl config reload",
+            ) from None
+
+
+async def _of_wastebasket(before: Config, after: Config) -> Loss | None:
+    if before.cluster is None or after.cluster is None:
+        return None
+    old_s = before.cluster.keep_deleted_s
+    if after.cluster.keep_deleted_s >= old_s:
+        return None
+    try:
+        items = await file_work.run(files.read_all, before.node.state_dir, {})
+    except OSError as error:
+        names = [f"the copies in the wastebasket, which cannot be listed ({error.strerror})"]
+    else:
+        kept = [each.kept for each in items.values() if each.kept.cause is not DiscardCause.FOUND]
+        names = sorted(f"the wastebasket's copy {each.id:016x} of {each.name}" for each in kept)
+    remedy = f'put keep_deleted = "{format_duration(old_s)}" back'
+    return Loss(grace.WASTEBASKET, min(old_s, GRACE_S), _listed(names), remedy) if names else None
+
+
+async def _of_snapshots(
+    old: VolumeSettings, new: VolumeSettings, volumes: SupervisedVolumes
+) -> Loss | None:
+    name = new.name
+    if name not in volumes.workers:
+        return None
+    worker = volumes.workers[name]
+    size_bytes = max(worker.last_volume()["size_bytes"], new.size_bytes)
+    limit_bytes = snapshots.limit_bytes(new.snapshot_bytes_max, size_bytes)
+    is_smaller = limit_bytes < snapshots.limit_bytes(old.snapshot_bytes_max, size_bytes)
+    is_weaker = snapshots.is_weaker(new.snapshots, old.snapshots)
+    if not (is_smaller or is_weaker):
+        return None
+    subject = grace.snapshots_of(name)
+    remedy = f"put the former snapshot settings of {name} back"
+    try:
+        listing = await worker.run(SnapshotList())
+    except ReplError as error:
+        cause = (error.why or error.what).rstrip(".")
+        things = f"snapshots of {name} that cannot be listed now ({cause})"
+        # No refusal, because `snapshot_size = 0` is the way to open it without its snapshots.
+        return Loss(subject, GRACE_S, things, remedy, may_be_at_once=is_smaller)
+    held = [each for each in listing["snapshots"] if listing["node"] in each["nodes"]]
+    displaced = snapshots.displaced(held, listing["summary"]["used_bytes"], limit_bytes)
+    if is_smaller and displaced:
+        lost = _listed([f"{name}@{each}" for each in displaced])
+        raise Refused(
+            _REFUSED,
+            f"the lower snapshot_size would delete {lost} at once",
+            "check the value and its unit. If you mean it, first delete the snapshots that do not "
+            f"fit:  replctl snapshot list {name}",
+            code="SNAPSHOTS_AT_STAKE",
+        )
+    sooner = snapshots.sooner(old.snapshots, new.snapshots, listing["snapshots"], int(time.time()))
+    names = [f"{name}@{each}" for each in sooner]
+    return Loss(subject, GRACE_S, _listed(names), remedy) if names else None
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + more

@@ -1,0 +1,47 @@
+"""A reload names the snapshots that it costs, and deletes none at once."""
+
+import pytest
+
+from repl.api.commands import Reload, SnapshotDelete
+from tests.e2e.snapshots import steps
+from tests.support.daemon import MIB, VolumeSpec, wait_for
+
+pytestmark = pytest.mark.slow
+
+
+def write_options(node, *lines):
+    node.volumes = (VolumeSpec("r0", node.volumes[0].size_bytes, lines),)
+    node.write_config()
+
+
+def reload(node, *lines, dry_run=False):
+    write_options(node, *lines)
+    return " ".join(steps.run(node, Reload(dry_run=dry_run), "")["notes"])
+
+
+def test_a_weaker_schedule_names_the_snapshots_and_they_stay(served):
+    alpha = served.alpha
+    reload(alpha, "snapshots = { minutely = 9 }")
+    wait_for(lambda: steps.holders(alpha))
+    reload(alpha)
+    old = min(steps.holders(alpha))
+    for dry_run in (True, False):
+        assert old in reload(alpha, "snapshots = { minutely = 1 }", dry_run=dry_run)
+    # The schedule prunes after each snapshot, so only the second shows that it has.
+    for _ in range(2):
+        known = set(steps.holders(alpha))
+        wait_for(lambda known=known: steps.holders(alpha).keys() - known, 90, "the next minute's")
+    assert old in steps.holders(alpha)
+
+
+def test_a_limit_below_the_snapshots_is_refused_until_they_are_deleted(served):
+    alpha = served.alpha
+    steps.write(alpha, (0, 2 * MIB))
+    steps.create(alpha, "monday")
+    steps.write(alpha, (0, 2 * MIB))
+    write_options(alpha, 'snapshot_size = "1MiB"')
+    for dry_run in (True, False):
+        assert steps.code_of(alpha, Reload(dry_run=dry_run), "") == "SNAPSHOTS_AT_STAKE"
+    assert "monday" in steps.holders(alpha)
+    steps.run(alpha, SnapshotDelete(name="monday"))
+    steps.run(alpha, Reload(), "")
