@@ -182,7 +182,7 @@ class ClusterRestore:
         entry = self._entry(name) or {}
         if is_own or (not volume.is_restored_now and self._is_untouched(name, entry, held)):
             self._movable.append(name)
-            self.settings.settle(volume, entry)
+            self.settings.settle(volume, entry, self.inventory.census)
         else:
             leave_alone(volume, entry)
 

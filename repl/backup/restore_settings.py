@@ -10,8 +10,10 @@ from typing import Any, Final
 from repl.api import cluster_commands as commands
 from repl.api import orders
 from repl.api.client import Client
-from repl.backup import carried, enabling
+from repl.backup import carried, enabling, labels
 from repl.backup.enabling import Obstacle
+from repl.backup.inventory import Census
+from repl.backup.manifest import Manifest
 from repl.backup.observer import Observer
 from repl.backup.volume_restore import VolumeRestore
 from repl.config.diff import EFFECTS, Effect
@@ -63,7 +65,7 @@ class SettingsRestore:
         if self._can_mark and (error := self._refusal(volume, [])):
             raise error
 
-    def settle(self, volume: VolumeRestore, entry: Entry) -> None:
+    def settle(self, volume: VolumeRestore, entry: Entry, census: Census) -> None:
         """Set the plain keys that a volume with its data lacks, and keep the others for `offer`."""
         backup = volume.backup
         if backup is None or "settings" not in entry:
@@ -72,7 +74,7 @@ class SettingsRestore:
             volume.notes.append("its backup is of release 0.3, and carries no settings.")
         volume.has_pvc = bool(entry.get("pvc")) or self._give_pvc(volume, backup.pvc)
         if backup.owner and not entry.get("owner"):
-            self._give_owner(volume, backup.owner)
+            self._give_owner(volume, backup, labels.rivals(census, volume.name, backup))
         if backup.replicas > len(entry["nodes"]):
             self._lacking_third.append(volume)
         lacking = {k: v for k, v in backup.settings.items() if k not in entry["settings"]}
@@ -95,10 +97,16 @@ class SettingsRestore:
             return False
         return bool(pvc)
 
-    def _give_owner(self, volume: VolumeRestore, label: str) -> None:
+    def _give_owner(
+        self, volume: VolumeRestore, backup: Manifest, rivals: dict[str, Manifest]
+    ) -> None:
         """Record the owner's label. It follows the data, so that no guest gets a blank disk."""
-        if error := self._refusal(volume, [], owner=label):
-            what = f"The owner's label of {volume.name} is not recorded."
+        what = f"The owner's label of {volume.name} is not recorded."
+        if rivals:
+            listed = orders.request(self._client, commands.ClusterList())["volumes"]
+            holder = next((it["name"] for it in listed if it.get("owner") == backup.owner), "")
+            _fail(volume, [], _contested(what, volume.name, backup, rivals, holder))
+        elif error := self._refusal(volume, [], owner=backup.owner):
             _fail(volume, [], Refused(what, _cause(error), error.next_step, code=error.code))
 
     def _refusal(self, volume: VolumeRestore, words: list[str], **more: str) -> ReplError | None:
@@ -237,6 +245,23 @@ def _fail(volume: VolumeRestore, words: list[str], problem: ReplError) -> None:
     volume.off += words
     volume.problems.append(problem)
     volume.is_incomplete = True
+
+
+def _contested(
+    what: str, name: str, backup: Manifest, rivals: dict[str, Manifest], holder: str
+) -> Refused:
+    """Return why a label is left to the operator. `holder` has it now, or is empty."""
+    claims = ", ".join(f"{other} in {each.id}" for other, each in {name: backup, **rivals}.items())
+    why = (
+        f"several volumes have {backup.owner} in their backups ({claims}), and the store does not "
+        "prove which had it last. Usually that is the one with the later backup"
+    )
+    command = shlex.join(["replctl", "set", name, "--owner", backup.owner])
+    if holder:
+        why = f"{holder} has the label {backup.owner}"
+        command = f"{shlex.join(['replctl', 'set', holder, '--owner', ''])} && {command}"
+    step = f"only if {name} is to have it:  {command}"
+    return Refused(what, why, step, code="SETTING_NOT_RESTORED")
 
 
 def _leave_for_restart(volume: VolumeRestore, key: str, value: Any) -> None:

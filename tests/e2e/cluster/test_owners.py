@@ -3,6 +3,7 @@
 import pytest
 
 from tests.e2e.cluster.test_commands import start
+from tests.e2e.cluster.test_restore_what_ran import run_advice
 from tests.support.daemon import wait_for
 from tests.support.listing import ctl, listed, wait_listed
 from tests.support.nodes import Nodes
@@ -39,6 +40,23 @@ def test_a_blank_cluster_gets_the_labels_from_the_backups(tmp_path):
         alpha, beta = start(nodes)
         ctl(alpha, "backup", "restore", "--all", store)
         assert listed(beta, "disk")["owner"] == LABEL
+
+
+def test_a_label_that_two_last_backups_carry_is_left_to_the_operator(tmp_path):
+    store = str(tmp_path / "store")
+    with Nodes.make(2) as nodes:
+        alpha, _beta = start(nodes)
+        ctl(alpha, "backup", "init", store, "--no-key")
+        for name in ("former", "present"):
+            create_labelled(alpha, name)
+            ctl(alpha, "backup", "create", name, store)
+            ctl(alpha, "set", name, "--owner=")
+    with Nodes.make(2) as nodes:
+        alpha, _beta = start(nodes)
+        _former, present = ctl(alpha, "backup", "restore", "--all", store, exit_status=5)["volumes"]
+        assert [each["owner"] for each in listed(alpha).values()] == ["", ""]
+        run_advice(alpha, present["problems"][0]["next"])
+        assert listed(alpha, "present")["owner"] == LABEL
 
 
 def test_a_label_outlasts_a_change_by_a_node_of_release_0_4():

@@ -40,9 +40,7 @@ class Loss:
 
     def describe(self, *, dry_run: bool) -> str:
         if self.may_be_at_once:
-            return (
-                f"The lower snapshot_size deletes at once what does not fit, of the {self.things}."
-            )
+            return f"The lower snapshot_size may at once delete {self.things}."
         verb = "would" if dry_run else "will"
         wait = describe_duration(self.grace_s)
         return (
