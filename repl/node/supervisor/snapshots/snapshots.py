@@ -92,6 +92,8 @@ class NodeSnapshots:
         self._failures: dict[str, _Failure] = {}
         #: By volume: the `snapshot_after` that has failed at the last snapshot, and how.
         self._failed_after: dict[str, tuple[object, str]] = {}
+        #: By name: the id of the entry to which those three belong.
+        self._entry_ids: dict[str, int] = {}
 
     def open(self) -> None:
         self._tasks.start(self._follow_schedules(), "follow the schedules of snapshots")
@@ -243,13 +245,20 @@ class NodeSnapshots:
             for name in list(self._names):
                 if name in self._names:
                     await self._look_at(self._subject_of(name))
-            for kept in (self._done, self._failures, self._failed_after):
-                for name in kept.keys() - set(self._names):
-                    del kept[name]
+            for name in {*self._entry_ids, *self._failed_after} - set(self._names):
+                self._forget(name)
             await asyncio.sleep(LOOK_S)
+
+    def _forget(self, name: str) -> None:
+        for kept in (self._done, self._failures, self._failed_after, self._entry_ids):
+            kept.pop(name, None)
 
     async def _look_at(self, subject: Subject) -> None:
         volume, wanted = subject.settings.name, subject.settings.snapshots
+        entry_id = subject.settings.entry_id
+        if self._entry_ids.get(volume, entry_id) != entry_id:  # the name has passed on
+            self._forget(volume)
+        self._entry_ids[volume] = entry_id
         status = subject.worker.last_volume()
         if not wanted or status["role"] != "primary":
             self._failures.pop(volume, None)
