@@ -24,8 +24,7 @@ def rename(session: Session, /, name: str, new_name: str, **waiting: Any) -> Non
     """Give VOL the name NEW. Its data, settings, snapshots and backups stay with it.
 
     VOL must not be in use, and all its replicas must be in sync. They restart, and no data is
-    copied. Afterwards, change the name in your clients, and repeat `replctl backup follow` with the
-    new name for each standby.
+    copied. Afterwards, change the name in your clients.
     """
     _require_upgraded_daemon(request(session.client, commands.ClusterList()), name)
     reply = order(session, commands.ClusterRename, name, **waiting, name=name, new_name=new_name)

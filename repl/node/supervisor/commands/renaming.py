@@ -115,13 +115,7 @@ async def _commit(
 
 def _notes(view: ClusterView, volume: VolumeEntry) -> list[str]:
     name = volume.name
-    former = volume.previous_name
-    # No cluster knows of the standbys at other sites.
-    notes = [
-        f"If a standby follows the backups of {former}, it stops until it follows the new name. "
-        f"On that standby:  replctl backup follow STORE {name} VOL"
-    ]
     reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
     if any(each.is_failover_paused for each in reports):
-        notes.append(f"Its failover is paused, so no node serves it until:  replctl promote {name}")
-    return notes
+        return [f"Its failover is paused, so no node serves it until:  replctl promote {name}"]
+    return []
