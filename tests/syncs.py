@@ -44,6 +44,9 @@ _CUTS = f"{_AREA}test_the_files_of_a_cut_are_durable_before_the_index_names_them
 _AREA_MADE = (
     "disk/replica/snapshots/test_place.py::test_a_new_area_and_its_index_outlive_a_power_loss"
 )
+_AREA_MOVED = (
+    "disk/replica/snapshots/test_moving.py::test_each_step_is_durable_before_the_next_relies_on_it"
+)
 #: The recorded run of two engines, cut at every step.
 RECORDED = (
     "node/worker/datapath/test_power_cuts.py::test_a_power_cut_at_any_step_loses_nothing_promised"
@@ -175,6 +178,11 @@ PROOFS = {
     "repl/disk/delta/files.py::DiskFolder.sync": _AREA_MADE,
     "repl/disk/replica/snapshots/place.py::DiskPlace.create": _AREA_MADE,
     "repl/disk/replica/snapshots/place.py::DiskPlace.create 2": _AREA_MADE,
+    "repl/disk/replica/snapshots/moving.py::AreaMove._run_in": _AREA_MOVED,
+    "repl/disk/replica/snapshots/moving.py::AreaMove._bring": _AREA_MOVED,
+    "repl/disk/replica/snapshots/moving.py::AreaMove._copy": _AREA_MOVED,
+    "repl/disk/replica/snapshots/moving.py::AreaMove._copy_file": _AREA_MOVED,
+    "repl/disk/replica/snapshots/moving.py::AreaMove._remove": _AREA_MOVED,
     "repl/disk/replica/snapshots/records.py::write_index": _CUTS,
     "repl/disk/replica/snapshots/records.py::write_index 2": _AREA_MADE,
     "repl/disk/replica/snapshots/records.py::_write_new": _AREA_MADE,

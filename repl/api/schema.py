@@ -430,6 +430,9 @@ class SnapshotsStatus(TypedDict):
         Annotated[int, "How many this node has yet to compare with its peer's, or to replace."]
     ]
     loss: Annotated[ProblemStatus | None, "Why this node has lately had to delete some."]
+    not_moved: NotRequired[
+        Annotated[ProblemStatus, "Why they are still in their former `snapshot_dir` on this node."]
+    ]
     has_image: Annotated[bool, "Whether a resync target keeps its last whole image."]
     rollback: Annotated[RollbackStatus | None, "The rollback that is under way."]
 

@@ -49,6 +49,8 @@ def trouble(volume: VolumeStatus) -> Finding | None:
         step = f"replctl verify {volume['name']} --heal; if it stays, delete it:  {listing}"
     elif (loss := found["loss"]) is not None:
         what, step = loss["why"], loss["next"]
+    elif stay := found.get("not_moved"):
+        return from_problem(DEGRADED, "snapshots", stay)
     elif found["low"]:
         used, limit = map(units.format_size, (found["used_bytes"], found["limit_bytes"]))
         what = f"its snapshots take {used} of {limit}, and at the limit the oldest is deleted"

@@ -49,14 +49,23 @@ def on_disk(view: ClusterView, node: str, disk: str) -> Iterator[Trouble]:
             advice = f"replctl import {name};  then repeat the command"
             yield Trouble("NOT_IN_CATALOGUE", why, advice, is_final=True)
         elif name in in_files:
-            advice = f"change `snapshot_dir` in the files of {node}, then:  replctl config reload"
+            advice = (
+                f"change `snapshot_dir` in the files of {node}, then:  replctl config reload   "
+                + _restart_advice(view, name, node)
+            )
             yield _snapshots_stay(name, path, advice)
         elif _stays_on_node(view, name, node):
             advice = (
-                f"replctl move {name} --from {node}   Or give it another `snapshot_dir`, and move "
-                f"the directories {name}@* there while it is stopped"
+                f"replctl move {name} --from {node}   Or give it another `snapshot_dir`.   "
+                + _restart_advice(view, name, node)
             )
             yield _snapshots_stay(name, path, advice)
+
+
+def _restart_advice(view: ClusterView, name: str, node: str) -> str:
+    first = f"Upgrade {node}. " if view.lacking_snapshot_moves([node]) else ""
+    restart = f"replctl volume stop {name} && replctl volume start {name}"
+    return f"{first}The snapshots then move with a restart, on {node}:  {restart}"
 
 
 def _snapshots_stay(name: str, path: str, advice: str) -> Trouble:

@@ -33,6 +33,8 @@ RENAME_LEVEL: Final = 3
 PERIODS_LEVEL: Final = 4
 #: The one from which it restores a lost standby as a standby.
 STANDBYS_LEVEL: Final = 4
+#: The one from which it moves its snapshots to a changed `snapshot_dir`.
+SNAPSHOT_DIR_LEVEL: Final = 4
 #: What a node of this release reports as its `feature_level`.
 FEATURE_LEVEL: Final = PERIODS_LEVEL
 
@@ -383,6 +385,11 @@ class ClusterView:
         """Return those of these nodes that would restore a lost standby as an ordinary volume."""
         levels = {node: report.feature_level for node, report in self.reports.items()}
         return [node for node in nodes if levels.get(node, 0) < STANDBYS_LEVEL]
+
+    def lacking_snapshot_moves(self, nodes: Iterable[str]) -> list[str]:
+        """Return those of these nodes that would lose their snapshots to a new `snapshot_dir`."""
+        levels = {node: report.feature_level for node, report in self.reports.items()}
+        return [node for node in nodes if levels.get(node, 0) < SNAPSHOT_DIR_LEVEL]
 
     def lacking_renames(self, nodes: Iterable[str]) -> list[str]:
         """Return those of these nodes that have not reported a release that follows a rename."""

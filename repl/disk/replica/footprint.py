@@ -7,11 +7,13 @@ import os
 import stat
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
 from repl.disk.replica.digests import digests_path
 from repl.disk.replica.metadata.file import metadata_path
+from repl.disk.replica.snapshots import directories
 from repl.disk.undo.file import folder_of as undo_folder_of
 
 #: The unit of `st_blocks`, and of a device's size in sysfs.
@@ -37,14 +39,13 @@ def measure(
 
     The result lacks each volume whose files cannot all be measured.
     """
-    try:
-        areas = _snapshot_areas(state_dir, node, snapshot_dir)
-    except OSError:
-        return {}
+    areas_in = cache(partial(_snapshot_areas, state_dir, node))
     found = {}
     for name, backing in backings.items():
         with contextlib.suppress(OSError, ValueError):
-            found[name] = _measure_replica(state_dir, name, backing, areas.get(name, []))
+            stored = directories.load(state_dir, name)
+            areas = areas_in(snapshot_dir if stored is None else stored.current).get(name, [])
+            found[name] = _measure_replica(state_dir, name, backing, areas)
     return found
 
 

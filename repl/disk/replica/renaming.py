@@ -19,6 +19,7 @@ from repl.disk.replica.digests import digests_path
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT, Metadata, read_body
 from repl.disk.replica.metadata.format import Body
+from repl.disk.replica.snapshots import directories
 from repl.disk.replica.stamp import BackingKind, Stamp, difference
 from repl.disk.undo.file import folder_of
 from repl.messages.errors import ReplError
@@ -45,8 +46,9 @@ def take_metadata(state_dir: str, name: str, backing: Backing) -> str:
     with contextlib.closing(file):
         store_name(file, body.volume, name)
         _move_undo_files(folder_of(state_dir, former), folder_of(state_dir, name))
-        with contextlib.suppress(FileNotFoundError):
-            _rename(digests_path(state_dir, former), digests_path(state_dir, name))
+        for path_of in (digests_path, directories.path_of):
+            with contextlib.suppress(FileNotFoundError):
+                _rename(path_of(state_dir, former), path_of(state_dir, name))
         _rename(file.path, metafile.metadata_path(state_dir, name))
     return former
 

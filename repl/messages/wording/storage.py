@@ -38,6 +38,19 @@ CODES = {
         error="Another process uses the backing or has locked the metadata.",
         remedy="End the use that the message names. The volume then opens by itself.",
     ),
+    "SNAPSHOTS_MOVING": Code(
+        error="The volume is closed on this node while its snapshots move to a new `snapshot_dir`.",
+        remedy="Wait. The volume then opens by itself. If you stop it, no snapshot is lost, and "
+        "the next start begins again.",
+    ),
+    "SNAPSHOTS_MOVED": Code(event=("info", "The snapshots are now in the new `snapshot_dir`.")),
+    "SNAPSHOTS_NOT_MOVED": Code(
+        error="The snapshots could not be moved to the new `snapshot_dir`, and stay where they "
+        "were.",
+        event=("warning", "The volume runs with its snapshots in their former directory."),
+        remedy="Mount or create the new directory, free some space there, or change "
+        "`snapshot_dir` back. Then stop and start the volume on that node.",
+    ),
     "BACKING_EXPOSED": Code(
         event=("warning", "The host may activate LVM or md inside a backing device."),
         remedy="Install the udev rule `63-repl-hide.rules` for this device, so that the host does "

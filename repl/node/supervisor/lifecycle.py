@@ -24,7 +24,7 @@ from repl.node.supervisor.worker_process import WorkerProcess
 #: After this time, a stop goes on without the demotion. The worker's own stop is bounded too.
 DEMOTE_TIMEOUT_S: Final = 10.0
 #: The problems that end without an operator. A killed worker holds the backing for a moment.
-_PASSING_CODES: Final = ("WORKER_SILENT", "BACKING_IN_USE", "RESOURCE_SHORTAGE")
+_PASSING_CODES: Final = ("WORKER_SILENT", "BACKING_IN_USE", "RESOURCE_SHORTAGE", "SNAPSHOTS_MOVING")
 
 
 def is_opening(volume: VolumeStatus) -> bool:

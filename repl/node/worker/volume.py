@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import mmap
 import os
 import secrets
@@ -40,7 +41,7 @@ from repl.disk.replica.backing import is_in_use
 from repl.disk.replica.errors import open_failure, shortage
 from repl.disk.replica.open import ReplicaFiles, adopt_replica, open_replica
 from repl.disk.replica.rot_listing import list_damage
-from repl.disk.replica.snapshots.place import snapshot_dir_of
+from repl.disk.replica.snapshots import directories
 from repl.disk.replica.space import space_of
 from repl.disk.replica.spare_room import SpareRoom
 from repl.disk.replica.stamp import BackingKind
@@ -58,9 +59,11 @@ from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.live_timeouts import LiveTimeouts
 from repl.node.worker.peer_links import PeerLinks
+from repl.node.worker.snapshot_dir import SnapshotDir
 from repl.node.worker.snapshot_exports import SnapshotExports
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
 from repl.node.writeback_watch import WritebackGuard
+from repl.system.background import in_thread
 from repl.system.boot import boot_id
 
 if TYPE_CHECKING:
@@ -104,6 +107,9 @@ class ServedVolume:
         self._engine: DataPath | None = None
         self._exports: SnapshotExports | None = None
         self._lane_report: LaneReport
+        self._snapshot_dir: SnapshotDir
+        #: The snapshots' move to another directory, while the volume waits for it.
+        self._moving: asyncio.Future[None] | None = None
         #: Set once a volume with `export = "any"` has been opened. It then has all clients.
         self.forwarding: Forwarding | None = None
         self._problem: ReplError | None = None
@@ -131,14 +137,45 @@ class ServedVolume:
         try:
             files = self._files_by(open_replica)
         except ReplError as problem:
-            self._tried_s = time.monotonic()
-            before, self._problem = self._problem, problem
-            if before is None or before.code != problem.code:
-                text = f"{problem.what.rstrip('.')}: {problem.why}"
-                self.emit("VOLUME_NOT_OPENED", text, error=problem.code)
-            self._on_change()
+            self._stay_closed(problem)
             return
-        self._serve(files)
+        if self._snapshot_dir.move.is_needed:
+            self._move_snapshots(files)
+        else:
+            self._serve(files)
+
+    def _stay_closed(self, problem: ReplError) -> None:
+        self._tried_s = time.monotonic()
+        before, self._problem = self._problem, problem
+        if before is None or before.code != problem.code:
+            text = f"{problem.what.rstrip('.')}: {problem.why}"
+            self.emit("VOLUME_NOT_OPENED", text, error=problem.code)
+        self._on_change()
+
+    def _move_snapshots(self, files: ReplicaFiles) -> None:
+        """Serve the replica once its snapshots are moved. It stays locked meanwhile."""
+        try:
+            self._moving = in_thread(self._snapshot_dir.move.run, "move the snapshots")
+        except OSError as error:
+            self._on_move_failed(files, OSError(errno.EAGAIN, error.strerror))
+            return
+        self._moving.add_done_callback(partial(self._on_moved, files))
+        self._problem = self._snapshot_dir.progress()
+        self._on_change()
+
+    def _on_moved(self, files: ReplicaFiles, moving: asyncio.Future[None]) -> None:
+        self._moving = None
+        try:
+            moving.result()
+        except OSError as error:
+            self._on_move_failed(files, error)
+            return
+        if not self._stopping:
+            self._serve(files)
+
+    def _on_move_failed(self, files: ReplicaFiles, error: OSError) -> None:
+        files.close()
+        self._stay_closed(self._snapshot_dir.failure(error))
 
     def _files_by(self, opener: Callable[..., ReplicaFiles]) -> ReplicaFiles:
         volume, placement = self.settings.volume, self.settings.placement
@@ -154,6 +191,7 @@ class ServedVolume:
         with contextlib.ExitStack() as undo:
             undo.callback(files.close)
             self._require_access(files)
+            self._snapshot_dir = SnapshotDir(self.settings, files)
             try:
                 list_damage(files, self.name, int(time.time()))
             except OSError as error:
@@ -171,7 +209,7 @@ class ServedVolume:
         if not record.snapshots_id or volume.snapshot_bytes_max == 0:
             return
         try:
-            folder = snapshot_dir_of(volume.snapshot_dir, state_dir)
+            folder = directories.current_path(state_dir, self.name, volume.snapshot_dir)
             access.require_area(folder, record.snapshots_id)
         except OSError as error:
             raise shortage(self.name, error, is_for_snapshots=True) from error
@@ -224,7 +262,7 @@ class ServedVolume:
             limits=self._clients.limits,
             spin=self.settings.volume.spin,
             direct=self.settings.volume.cache == "direct",
-            snapshot_dir=self.settings.volume.snapshot_dir,
+            snapshot_dir=self._snapshot_dir.move.directory,
             timed=self._clients.timed,
         )
         self._engine.lane.is_enabled = self.settings.volume.lane
@@ -241,6 +279,7 @@ class ServedVolume:
         )
         self._poll_undo(self._engine)
         self._engine.start()
+        self._snapshot_dir.finish(self.emit)
         self._update_link()
         self._on_change()
 
@@ -529,6 +568,8 @@ class ServedVolume:
 
     def reopen(self, *, discard: bool, in_contact: bool) -> None:
         """Open the backing with new metadata and a new core. Raises ReplError."""
+        if self._moving is not None:
+            raise self._snapshot_dir.progress()
         discarded_id = self._engine.files.record.node_id if self._engine and in_contact else 0
         self._close_engine()
         try:
@@ -547,7 +588,9 @@ class ServedVolume:
 
         Client changes are emitted as summary events.
         """
-        if self._may_open_now():
+        if self._moving is not None:
+            self._problem = self._snapshot_dir.progress()
+        elif self._may_open_now():
             self.open()
         if self._engine is not None:
             self._writeback_guard.check(self._engine.volume)
@@ -601,6 +644,8 @@ class ServedVolume:
             )
         core = self._engine.volume
         status = self._links.status(self._engine, self.cut_by)
+        if (snapshots := status.get("snapshots")) and (stay := self._snapshot_dir.not_moved()):
+            snapshots["not_moved"] = stay
         space = self._engine.disk_watch.space
         primary = self.node if core.is_primary else status["fitness"]["successor"]
         for peer in status["peers"]:

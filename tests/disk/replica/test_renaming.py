@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from repl.disk.replica.open import ReplicaFiles, open_replica
+from repl.disk.replica.snapshots import directories
 from repl.messages.errors import ReplError
 from repl.node.worker.volume import random_id
 from tests.disk.replica.power_loss_folder import PowerLossFolder
@@ -38,6 +39,13 @@ def test_metadata_and_undo_versions_follow_the_name(tmp_path: Path, node_id: int
         assert sorted(os.listdir(tmp_path / "state/volumes")) == sorted(
             [f"{name}.meta", "other.meta"]
         )
+
+
+def test_the_directory_of_the_snapshots_follows_the_name(tmp_path: Path, node_id: int) -> None:
+    state_dir = str(tmp_path / "state")
+    directories.store(state_dir, "r0", directories.Directories("/former"))
+    with opened(tmp_path, "data"):
+        assert directories.current_path(state_dir, "data", "/new") == "/former"
 
 
 def test_copy_of_a_backing_is_not_taken_for_the_volume(tmp_path: Path, node_id: int) -> None:

@@ -190,11 +190,11 @@ def result(
         for node, report in reports
         if report is not None and report.pending
     ]
-    if any(report and "snapshot_dir" in report.pending for _node, report in reports):
-        notes.append(
-            f"While it is stopped, move the directories {entry.name}@* to the new snapshot_dir, "
-            "or that node loses its snapshots."
-        )
+    moving = [node for node, report in reports if report and "snapshot_dir" in report.pending]
+    notes += [
+        f"Upgrade {node} before that. Its release does not move the snapshots, and loses them."
+        for node in view.lacking_snapshot_moves(moving)
+    ]
     return progress(lags, is_changed) | {"entry": overview.of_volume(view, entry), "notes": notes}
 
 

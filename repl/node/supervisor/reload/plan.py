@@ -64,7 +64,7 @@ def pending(
 ) -> list[ChangeStatus]:
     """Return the changes that wait for an operator, each with its command."""
     found = [
-        to_status(change, _advice(running, change))
+        to_status(change, restart_advice(running, change.volume))
         for change in ([] if running == wanted else diff.changes(running, wanted))
         if change.effect is Effect.VOLUME
     ]
@@ -100,14 +100,6 @@ def _sizes(wanted: Config, volumes: Mapping[str, VolumeStatus]) -> Iterator[tupl
         is_open = name in volumes and not volumes[name]["problem"]
         if volume.size_bytes and is_open and not volume.entry_id:
             yield name, volumes[name]["size_bytes"], volume.size_bytes
-
-
-def _advice(running: Config, change: Change) -> str:
-    restart = restart_advice(running, change.volume)
-    if change.key.endswith(".snapshot_dir"):
-        move = f"move the directories {change.volume}@* to the new snapshot_dir while it is stopped"
-        return f"{restart}   ({move}, or this node loses its snapshots)"
-    return restart
 
 
 def restart_advice(config: Config, volume: str) -> str:

@@ -28,6 +28,7 @@ from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import digests_path
 from repl.disk.replica.findings_file import FindingsFile
 from repl.disk.replica.metadata.file import metadata_path
+from repl.disk.replica.snapshots import directories
 from repl.disk.replica.stamp import BackingKind
 from repl.disk.undo.file import folder_of as undo_folder_of
 from repl.messages.errors import Refused, ReplError
@@ -113,6 +114,7 @@ def _erase_named(state_dir: str, name: str, areas: list[str]) -> None:
     for folder in (*areas, undo_folder_of(state_dir, name)):
         with contextlib.suppress(FileNotFoundError):
             shutil.rmtree(folder)
+    Path(directories.path_of(state_dir, name)).unlink(missing_ok=True)
 
 
 def resume(state_dir: str) -> None:
@@ -142,8 +144,7 @@ def erase_file_volume(state_dir: str, volume: VolumeSettings, node: str, volume_
         if volume_id not in (0, opened.record.volume_id):
             return f"Nothing was deleted: {volume.backing} holds another volume."
         _unlink(opened.backing)
-        folder = volume.snapshot_dir or os.path.join(state_dir, "snapshots")
-        _erase_named(state_dir, name, files.areas_in(folder, f"{name}@{node}@"))
+        _erase_named(state_dir, name, files.areas_named(state_dir, volume.snapshot_dir, name, node))
         os.unlink(path)
     Path(FindingsFile(state_dir, opened.record.node_id).path).unlink(missing_ok=True)
     if opened.backing.kind is BackingKind.FILE:

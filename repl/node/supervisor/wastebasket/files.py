@@ -40,6 +40,7 @@ from repl.disk.replica.digests import digests_path
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT, read_body
 from repl.disk.replica.open import ReplicaFiles, adopt_replica, open_replica
+from repl.disk.replica.snapshots import directories
 from repl.disk.replica.snapshots.records import read_index
 from repl.disk.undo.file import folder_of as undo_folder_of
 from repl.messages.errors import ReplError
@@ -85,15 +86,22 @@ def alias_of(kept: Kept) -> str:
 
 def areas_of(state_dir: str, kept: Kept) -> list[str]:
     """Return the directories of a kept replica's snapshots."""
-    return areas_in(_snapshot_dir(state_dir, kept.settings), f"{alias_of(kept)}@")
+    return areas_named(state_dir, _snapshot_dir(kept.settings), alias_of(kept))
 
 
-def _snapshot_dir(state_dir: str, settings: Mapping[str, Any]) -> str:
-    return str(settings.get("snapshot_dir") or os.path.join(state_dir, "snapshots"))
+def _snapshot_dir(settings: Mapping[str, Any]) -> str:
+    return str(settings.get("snapshot_dir") or "")
 
 
-def areas_in(folder: str, prefix: str) -> list[str]:
-    return [os.path.join(folder, name) for name in _names_in(folder) if name.startswith(prefix)]
+def areas_named(state_dir: str, snapshot_dir: str, name: str, node: str = "") -> list[str]:
+    """Return the snapshots' directories of a name, also those outside the `snapshot_dir`."""
+    prefix = f"{name}@{node}@" if node else f"{name}@"
+    return [
+        os.path.join(folder, entry)
+        for folder in directories.all_paths(state_dir, name, snapshot_dir)
+        for entry in _names_in(folder)
+        if entry.startswith(prefix)
+    ]
 
 
 def _names_in(folder: str) -> list[str]:
@@ -209,9 +217,10 @@ def store_ancestry(state_dir: str, kept: Kept, ancestry: Ancestry) -> None:
 
 def move_files(state_dir: str, node: str, settings: Mapping[str, Any], old: str, new: str) -> None:
     """Rename the snapshots, the digests and the undo files."""
-    for area in areas_in(_snapshot_dir(state_dir, settings), f"{old}@{node}@"):
+    for area in areas_named(state_dir, _snapshot_dir(settings), old, node):
         folder, name = os.path.split(area)
         rename(area, os.path.join(folder, new + name.removeprefix(old)))
+    rename(directories.path_of(state_dir, old), directories.path_of(state_dir, new))
     rename(digests_path(state_dir, old), digests_path(state_dir, new))
     source, target = undo_folder_of(state_dir, old), undo_folder_of(state_dir, new)
     if os.path.lexists(source) and os.path.lexists(target):  # an earlier volume has left it

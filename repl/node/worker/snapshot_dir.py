@@ -1,0 +1,95 @@
+"""A worker's side of a changed `snapshot_dir`: the move before it serves, and its report."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from threading import Thread
+
+from nbdserver.linux.shortage import is_shortage
+from repl.api.schema import ProblemStatus
+from repl.disk.replica.errors import shortage
+from repl.disk.replica.open import ReplicaFiles
+from repl.disk.replica.snapshots.moving import AreaMove
+from repl.disk.replica.snapshots.patience import describe
+from repl.disk.replica.snapshots.place import DiskPlace, snapshot_dir_of
+from repl.messages.errors import Refused
+from repl.messages.units import format_size
+from repl.node.worker_settings import WorkerSettings
+
+
+class SnapshotDir:
+    """The directory of an open replica's snapshots. Raises Refused if it cannot be determined."""
+
+    def __init__(self, settings: WorkerSettings, files: ReplicaFiles) -> None:
+        self._name = settings.volume.name
+        self._node = settings.node
+        self._state_dir = settings.state_dir
+        setting = settings.volume.snapshot_dir
+        place = DiskPlace(setting, self._name, self._node, self._state_dir, files.backing)
+        self._wanted = place.path
+        area = (files.record.snapshots_id, files.record.snapshots_serial)
+        try:
+            self.move = AreaMove(self._state_dir, self._name, setting, *area, place.free_bytes)
+            if not self.move.is_needed:
+                self.move.skip()
+        except OSError as error:
+            raise self.failure(error) from error
+
+    @property
+    def path(self) -> str:
+        return snapshot_dir_of(self.move.directory, self._state_dir)
+
+    @property
+    def _restart(self) -> str:
+        return f"replctl volume stop {self._name} && replctl volume start {self._name}"
+
+    def progress(self) -> Refused:
+        """Return why the volume is closed while the move runs."""
+        move = self.move
+        why = f"They go from {self.path} to {self._wanted}"
+        if move.total_bytes:
+            why += f": {format_size(move.done_bytes)} of {format_size(move.total_bytes)} are copied"
+        return Refused(
+            f"Volume {self._name} opens on {self._node} when its snapshots are moved.",
+            f"{why}.",
+            f"Wait, and look again:  replctl status {self._name}",
+            code="SNAPSHOTS_MOVING",
+        )
+
+    def failure(self, error: OSError) -> Refused:
+        """Return the problem for an error that keeps the volume closed."""
+        if is_shortage(error):
+            problem = shortage(self._name, error)
+        else:
+            problem = Refused(
+                f"Volume {self._name} cannot record where its snapshots are. None is deleted.",
+                f"{describe(error)}.",
+                f"Repair that disk, or free some space on it. Then:  {self._restart}",
+                code="SNAPSHOTS_NOT_MOVED",
+            )
+        problem.__cause__ = error
+        return problem
+
+    def not_moved(self) -> ProblemStatus | None:
+        """Return why the volume is served with its snapshots in their former directory."""
+        if self.move.error is None:
+            return None
+        cause = describe(self.move.error)
+        return {
+            "code": "SNAPSHOTS_NOT_MOVED",
+            "why": f"its snapshots stay in {self.path}, and not in {self._wanted}: {cause}",
+            "next": f"correct that, or snapshot_dir. Then, on {self._node}:  {self._restart}",
+        }
+
+    def finish(self, emit: Callable[[str, str], None]) -> None:
+        """Report the result, and begin to delete the other copies. Their disk may hang."""
+        if (problem := self.not_moved()) is not None:
+            emit(problem["code"], problem["why"])
+        elif self.move.origin is not None:
+            origin = snapshot_dir_of(self.move.origin, self._state_dir)
+            emit("SNAPSHOTS_MOVED", f"the snapshots were moved from {origin} to {self.path}")
+        if self.move.has_leftovers:
+            thread = Thread(target=self.move.remove_leftovers, name="old snapshots", daemon=True)
+            with contextlib.suppress(RuntimeError):  # no thread: the next start deletes them
+                thread.start()
