@@ -12,7 +12,8 @@ from collections import Counter
 
 from tests.orders.bad_day import BadDay
 from tests.orders.images_world import ImagesWorld
-from tests.orders.mutants import MUTANTS
+from tests.orders.mutants import MUTANTS, OF_NAMES
+from tests.orders.names.world import NamesWorld
 from tests.orders.renames import RenameWorld, ThreeRenameWorld
 from tests.orders.three_bad_day import ThreeBadDay
 from tests.orders.three_world import ThreeWorld
@@ -26,11 +27,12 @@ KINDS = {
     "images": ImagesWorld,
     "rename": RenameWorld,
     "three-rename": ThreeRenameWorld,
+    "names": NamesWorld,
 }
 
 
 def main():
-    mutants = {each.__name__: each for each in MUTANTS}
+    mutants = {each.__name__: each for each in (*MUTANTS, *OF_NAMES)}
     parser = argparse.ArgumentParser(prog="python -m tests.orders")
     parser.add_argument("--seeds", metavar="FIRST[..LAST]", help="by default new ones, for ever")
     parser.add_argument("--kind", choices=KINDS, help="by default each seed plays all")

@@ -6,8 +6,10 @@ Each mutant yields (owner, name, value), and names the rules of which one must b
 import contextlib
 from dataclasses import replace
 
+from repl.backup.restore_all import ClusterRestore
 from repl.cluster.catalogue import (
     answers,
+    chronology,
     degraded,
     effects,
     forgetting,
@@ -17,10 +19,12 @@ from repl.cluster.catalogue import (
     orders,
     rebuilding,
     recovery,
+    standbys,
     third_replica,
 )
 from repl.cluster.catalogue.entries import Catalogue, Trouble
 from repl.cluster.catalogue.wastebasket import HealthProof, Worth
+from repl.config import retention
 from repl.core.model.lineage import FIRST_LINE
 from repl.core.model.placement import Placement
 from repl.node.supervisor.catalogue import duties, duty_decision, removal, reporting, stored
@@ -262,6 +266,39 @@ def new_name_is_success(_world):
     yield effects, "of_rename", lambda _view, _volume: ()
 
 
+def period_weakens_nothing(_world):
+    """A shorter period of backups has no preview, and does not wait for a day."""
+    yield retention, "adds_backups", lambda _new_every_s, _old_every_s: False
+
+
+def restore_settles_every_volume(_world):
+    """`restore --all` gives a volume that is in service its backup's settings again."""
+    yield ClusterRestore, "_is_untouched", lambda *_arguments: True
+
+
+def origin_is_deleted_first(_world):
+    """An undelete takes a volume for newer than the one of which it is a copy."""
+    yield chronology, "_was_free_only_after", lambda _volume, _name: True
+
+
+def snapshot_is_known_by_name(_world):
+    """A clone counts as done if its snapshot had the same name."""
+    yield orders, "_has_same_source", lambda old, creation: old.source == creation.source
+
+
+def standby_is_not_recorded(_world):
+    """Only its replicas know that a volume is a standby."""
+    yield standbys, "of_status", lambda _status: None
+
+
+#: Those that `test_names.py` hunts.
+OF_NAMES = {
+    period_weakens_nothing: {"announced"},
+    restore_settles_every_volume: {"bystander"},
+    origin_is_deleted_first: {"bytes"},
+    snapshot_is_known_by_name: {"bytes"},
+    standby_is_not_recorded: {"standby"},
+}
 #: Those that are hunted among renames.
 OF_RENAMES = {
     rename_is_not_stored: {"files-follow"},
