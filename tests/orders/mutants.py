@@ -30,6 +30,7 @@ from repl.core.model.placement import Placement
 from repl.node.supervisor.catalogue import duties, duty_decision, removal, reporting, stored
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.catalogue.watch import Watch
+from repl.node.supervisor.wastebasket.keeper import Wastebasket
 
 
 def undo_trusts_the_flag(_world):
@@ -291,6 +292,11 @@ def standby_is_not_recorded(_world):
     yield standbys, "of_status", lambda _status: None
 
 
+def kept_copy_expires_early(_world):
+    """A wastebasket erases after an hour what the preview has said that it keeps for a day."""
+    yield Wastebasket, "_keep_s", 3600
+
+
 #: Those that `test_names.py` hunts.
 OF_NAMES = {
     period_weakens_nothing: {"announced"},
@@ -298,6 +304,7 @@ OF_NAMES = {
     origin_is_deleted_first: {"bytes"},
     snapshot_is_known_by_name: {"bytes"},
     standby_is_not_recorded: {"standby"},
+    kept_copy_expires_early: {"announced"},
 }
 #: Those that are hunted among renames.
 OF_RENAMES = {

@@ -17,6 +17,7 @@ FIRST_SEEDS = {
     "origin_is_deleted_first": 120,
     "snapshot_is_known_by_name": 2,
     "standby_is_not_recorded": 13,
+    "kept_copy_expires_early": 5,
 }
 HUNTED_MAX = 100
 QUICK_SEEDS = (1, 3, 11, 13)
