@@ -7,14 +7,14 @@ the entry, so that a standby which loses all its replicas is restored as a stand
 from __future__ import annotations
 
 import shlex
+from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
-from repl.api.schema import StandbyStatus
 from repl.cluster.catalogue.entries import Standby, VolumeEntry
 
 
-def of_status(status: StandbyStatus | None) -> Standby | None:
+def of_status(status: Mapping[str, Any] | None) -> Standby | None:
     """Return the part of a standby's status that an update with the next backup leaves as it is."""
     if not status:
         return None
