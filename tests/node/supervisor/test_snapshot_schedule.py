@@ -9,7 +9,9 @@ from repl.node.supervisor.snapshots import snapshots
 
 
 @pytest.mark.parametrize(("entry_ids", "count"), [((1, 1), 1), ((1, 2), 2)])
-async def test_each_volume_of_a_name_gets_one_snapshot_in_a_period(monkeypatch, entry_ids, count):
+def test_each_volume_of_a_name_gets_one_snapshot_in_a_period(
+    monkeypatch, tmp_path, entry_ids, count
+):
     pending = list(entry_ids)
 
     def subject_of(name):
@@ -28,6 +30,7 @@ async def test_each_volume_of_a_name_gets_one_snapshot_in_a_period(monkeypatch, 
     monkeypatch.setattr(snapshots.freezing, "thaw_leftovers", mock.AsyncMock())
     monkeypatch.setattr(snapshots.schedule, "names_at", lambda *_: {"daily": "today"})
     monkeypatch.setattr(snapshots.NodeSnapshots, "_take", take)
+    node = snapshots.NodeSnapshots(["db"], subject_of, mock.Mock(), str(tmp_path))
     with pytest.raises(asyncio.CancelledError):
-        await snapshots.NodeSnapshots(["db"], subject_of, mock.Mock())._follow_schedules()
+        asyncio.run(node._follow_schedules())
     assert take.await_count == count
