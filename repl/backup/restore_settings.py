@@ -267,7 +267,7 @@ def _contested(
 def _leave_for_restart(volume: VolumeRestore, key: str, value: Any) -> None:
     """Leave a key to the operator that would wait for the volume's next start.
 
-    Set now, it would take effect at an unplanned moment. `snapshot_dir` would then drop snapshots.
+    Set now, it would take effect at an unplanned moment.
     """
     words = [carried.word(key, value)]
     why = f"{volume.name} was created without it, and it takes effect only when the volume starts"

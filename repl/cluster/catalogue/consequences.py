@@ -83,6 +83,25 @@ class ChangeSettings:
     backups: expiry.Forecast | None = None
     #: The replica that leaves, if the volume goes from three replicas to two.
     shrink: MoveReplica | None = None
+    #: The nodes whose release does not move the snapshots to a new `snapshot_dir`.
+    older_nodes: tuple[str, ...] = ()
+
+    @classmethod
+    def seen_in(
+        cls,
+        view: ClusterView,
+        old: VolumeEntry,
+        new: VolumeEntry,
+        backups: expiry.Forecast | None = None,
+    ) -> ChangeSettings:
+        """Return the change with what the view says of the nodes' releases."""
+        return cls(old, new, backups, older_nodes=tuple(view.lacking_snapshot_moves(old.nodes)))
+
+    @property
+    def nodes_losing_snapshots(self) -> tuple[str, ...]:
+        """Those that would look for their snapshots in a new `snapshot_dir`, and find none."""
+        is_moved = keys.parsed(self.old).snapshot_dir != keys.parsed(self.new).snapshot_dir
+        return self.older_nodes if is_moved else ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,14 +324,16 @@ def _limit_bytes(settings: VolumeSettings, size_bytes: int) -> int:
     return schedules.limit_bytes(settings.snapshot_bytes_max, size_bytes)
 
 
-def may_drop_snapshots(old: VolumeEntry, new: VolumeEntry) -> bool:
-    """Return whether the change lowers a limit or a count, or changes the snapshots' place."""
+def may_drop_snapshots(change: ChangeSettings) -> bool:
+    """Return whether the change lowers a limit or a count, or leaves a node's snapshots behind."""
+    old = change.old
+    new = change.new
     before = keys.parsed(old)
     after = keys.parsed(new)
     return (
         _limit_bytes(after, new.size_bytes) < _limit_bytes(before, old.size_bytes)
         or schedules.is_weaker(after.snapshots, before.snapshots)
-        or after.snapshot_dir != before.snapshot_dir
+        or bool(change.nodes_losing_snapshots)
     )
 
 
@@ -327,7 +348,7 @@ def _dropped_on(node: str, change: ChangeSettings, seen: Seen) -> Iterator[Snaps
     held = _held_on(node, seen)
     displaced = schedules.displaced(held, listing["summary"]["used_bytes"], limit_bytes)
     for each in held:
-        is_displaced = each["name"] in displaced or after.snapshot_dir != before.snapshot_dir
+        is_displaced = each["name"] in displaced or node in change.nodes_losing_snapshots
         if is_displaced or each["name"] in expired:
             yield each
 
@@ -350,14 +371,13 @@ def _dropped_later(change: ChangeSettings, seen: Seen) -> list[LostSnapshot]:
 
 
 def _of_settings(change: ChangeSettings, seen: Seen) -> Preview:
-    if not may_drop_snapshots(change.old, change.new):
+    if not may_drop_snapshots(change):
         return Preview()
     dropped = {node: _dropped_on(node, change, seen) for node in change.old.nodes}
-    notes = []
-    if keys.parsed(change.old).snapshot_dir != keys.parsed(change.new).snapshot_dir:
-        notes.append(
-            "A node keeps its snapshots only if you move their files before the volume restarts."
-        )
+    notes = [
+        f"Upgrade {node} first. Its release does not move the snapshots to a new snapshot_dir."
+        for node in change.nodes_losing_snapshots
+    ]
     at_once = _lost_snapshots(change.old.name, dropped, seen)
     gone = {each.id for each in at_once if not each.remains_on}
     later = [each for each in _dropped_later(change, seen) if each.id not in gone]
@@ -366,7 +386,7 @@ def _of_settings(change: ChangeSettings, seen: Seen) -> Preview:
 
 def require_harmless(change: ChangeSettings, seen: Seen) -> None:
     """Raise NotConfirmed if the change drops snapshots within a day, or if that is not known."""
-    if not may_drop_snapshots(change.old, change.new):
+    if not may_drop_snapshots(change):
         return
     name = change.old.name
     # The entry may have changed since the nodes were asked.

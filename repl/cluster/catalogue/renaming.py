@@ -184,12 +184,9 @@ def _require_restartable(
     if report is None or report.name != name or report.counter < volume.counter:
         why = f"{node} has not taken its last change yet"
         raise _refusal(volume, why, "repeat the command", "VOLUME_BUSY")
-    if "snapshot_dir" in report.pending:
+    if "snapshot_dir" in report.pending and view.lacking_snapshot_moves([node]):
         why = f"its new snapshot_dir waits for a restart on {node}, which would drop its snapshots"
-        advice = (
-            f"on {node}:  replctl volume stop {name};  move the directories {name}@* to the new "
-            f"snapshot_dir;  replctl volume start {name}"
-        )
+        advice = f"upgrade {node}, whose release does not move the snapshots, or change it back"
         raise _refusal(volume, why, advice, "SNAPSHOTS_AT_STAKE")
     if report.trouble is not None and report.trouble.code == "SETTING_REFUSED":
         raise _refusal(volume, report.trouble.why, report.trouble.next, report.trouble.code)

@@ -65,6 +65,18 @@ def test_a_lower_count_drops_the_oldest_snapshots_of_that_period():
     assert lost(preview) == [("one", ("a", "b"), ())]
 
 
+def test_another_snapshot_dir_needs_no_confirmation_even_without_the_nodes_answers():
+    change = change_of("snapshot_dir=/new")
+    assert lost(consequences.of(change, seen_on_both(snapshot("mine")))) == []
+    consequences.require_harmless(change, Seen())
+
+
+def test_another_snapshot_dir_costs_a_node_of_an_older_release_its_snapshots():
+    change = replace(change_of("snapshot_dir=/new"), older_nodes=("b",))
+    preview = consequences.of(change, seen_on_both(snapshot("mine")))
+    assert lost(preview) == [("mine", ("b",), ("a",))]
+
+
 DAY_S = 86400
 NOON_S = 10 * DAY_S + DAY_S // 2
 DAILY = [snapshot(f"daily-197001{day}", kind="daily") for day in (10, 11)]

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import effects, encoding, orders, placement, renaming
+from repl.cluster.catalogue import effects, encoding, orders, placement, renaming, reports
 from repl.cluster.catalogue.answers import Answer
 from repl.cluster.catalogue.entries import Catalogue, Creation, Deletion, Move, NodeState
 from repl.cluster.catalogue.fates import fates_in
@@ -86,7 +86,6 @@ OBSTACLES = {
     "client": ("VOLUME_IN_USE", change_replica("b", user="it is attached")),
     "resync": ("PEER_NOT_IN_SYNC", change_replica("b", is_in_sync=False)),
     "late report": ("VOLUME_BUSY", change_replica("b", counter=0)),
-    "snapshot_dir": ("SNAPSHOTS_AT_STAKE", change_replica("b", pending=("snapshot_dir",))),
 }
 
 
@@ -111,6 +110,14 @@ def test_the_advice_to_stop_the_services_names_their_node(cluster):
 
 def test_a_node_that_counts_as_up_must_answer(cluster):
     assert error_of(planned, cluster, answers_of(cluster) | {"b": None}).code == "NODE_UNREACHABLE"
+
+
+def test_a_pending_snapshot_dir_stops_a_rename_only_on_a_node_that_would_not_move_them(cluster):
+    cluster.change_replica("b", pending=("snapshot_dir",))
+    cluster.change_report("b", feature_level=reports.SNAPSHOT_DIR_LEVEL)
+    assert planned(cluster).name == "shop"
+    cluster.change_report("b", feature_level=reports.RENAME_LEVEL)
+    assert error_of(planned, cluster).code == "SNAPSHOTS_AT_STAKE"
 
 
 def test_a_backup_counts_as_a_use(cluster):

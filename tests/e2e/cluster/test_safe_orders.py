@@ -242,12 +242,12 @@ def test_two_primaries_are_critical_and_a_discard_needs_a_serving_replica(nodes)
     assert found["level"] == "critical"
 
 
-def test_a_setting_that_drops_snapshots_names_them_and_needs_a_confirmation(nodes, tmp_path):
+def test_a_setting_that_drops_snapshots_names_them_and_needs_a_confirmation(nodes):
     alpha, _beta, gamma = nodes
     create(alpha)
     ctl(alpha, "snapshot", "create", "db", "monday")
     transfer(alpha, "db", DATA)
-    for change in ("snapshot_size=16", "snapshot_size=0", f"snapshot_dir={tmp_path}"):
+    for change in ("snapshot_size=16", "snapshot_size=0"):
         error = ctl(gamma, "set", "db", change, exit_status=7)["error"]
         assert error["code"] == "SNAPSHOTS_AT_STAKE" and "monday" in error["why"]
     assert listed(gamma, "db")["settings"] == {}

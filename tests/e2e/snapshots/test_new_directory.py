@@ -128,7 +128,6 @@ def test_snapshots_outlast_a_rename_a_missing_directory_and_an_undelete(tmp_path
 
         ctl(alpha, "create", "db", "4MiB")
         contents = take_two(wait_serving(nodes, "db"), "db")
-        assert ctl(alpha, "set", "db", f"snapshot_dir={new}", "--dry-run")["snapshots"] == []
         ctl(alpha, "set", "db", f"snapshot_dir={new}")
         ctl(alpha, "rename", "db", "shop")  # it restarts both replicas
         assert_has_snapshots("shop")

@@ -37,6 +37,8 @@ from repl.cluster.catalogue.reports import (
 )
 from repl.config import backing_checks
 from repl.config.settings import Config
+from repl.disk.replica.snapshots import directories
+from repl.disk.replica.snapshots.place import snapshot_dir_of
 from repl.messages.fences import describe_hold
 from repl.messages.steps import on_node
 from repl.node.supervisor.lifecycle import is_opening
@@ -101,8 +103,11 @@ def used_paths(config: Config) -> tuple[UsedPath, ...]:
     state_dir = config.node.state_dir
     users: dict[tuple[str, str], list[str]] = {}
     for name, volume in sorted(config.volumes.items()):
-        folder = volume.snapshot_dir or os.path.join(state_dir, "snapshots")
-        users.setdefault(("snapshot_dir", folder), []).append(name)
+        folders = {snapshot_dir_of(volume.snapshot_dir, state_dir)}
+        with contextlib.suppress(OSError):  # the snapshots may not have moved there
+            folders.add(directories.current_path(state_dir, name, volume.snapshot_dir))
+        for folder in sorted(folders):
+            users.setdefault(("snapshot_dir", folder), []).append(name)
         if not volume.entry_id:
             users["backing", volume.backing] = [name]
     return tuple(

@@ -304,11 +304,13 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         view, new = await previews.rehearse(member, _on_current(old, edited))
         backups = await forecast(member.inquiry, view, old, new)
         expiry.require_grace(view, old, new, backups)
-        preview = await previews.of_settings(member, view, ChangeSettings(old, new, backups))
+        change = ChangeSettings.seen_in(view, old, new, backups)
+        preview = await previews.of_settings(member, view, change)
         return preview.as_result()
     seen = Seen()
     new = old if command.only_wait else edited(member.copy.view(), old)
-    if consequences.may_drop_snapshots(old, new) and not command.confirm:
+    change = ChangeSettings.seen_in(member.copy.view(), old, new)
+    if consequences.may_drop_snapshots(change) and not command.confirm:
         seen = await survey(member.inquiry, old, with_snapshots=True)
     if not command.confirm:
         await previews.require_harmless_shrink(member, old, new)
@@ -318,7 +320,8 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         changed = edited(view, volume)
         expiry.require_grace(view, volume, changed, backups)
         if not command.confirm:
-            consequences.require_harmless(ChangeSettings(volume, changed, backups), seen)
+            decided = ChangeSettings.seen_in(view, volume, changed, backups)
+            consequences.require_harmless(decided, seen)
         return changed
 
     entry, is_changed = await _changed(member, command, old, decide)
@@ -328,7 +331,7 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
     notes = [] if command.only_wait else keys.idle_removals(old, changes)
     notes += keys.notes_on_access(old, new)
     notes += expiry.notes(old.name, backups)
-    notes += consequences.notes_on_snapshots(ChangeSettings(old, new), seen)
+    notes += consequences.notes_on_snapshots(change, seen)
     notes += keys.notes_on_old_nodes(member.copy.view(), entry)
     if count is not None and not command.only_wait:
         await ordering.try_again(member, [entry.name])

@@ -56,7 +56,7 @@ async def rehearse(
 
 async def of_settings(member: Member, view: ClusterView, change: ChangeSettings) -> Preview:
     """Return what a change of a volume's settings would destroy."""
-    may_drop = consequences.may_drop_snapshots(change.old, change.new)
+    may_drop = consequences.may_drop_snapshots(change)
     shrink = consequences.shrink_in(view, change.new)
     seen = await survey(member.inquiry, change.old, with_snapshots=may_drop or shrink is not None)
     return consequences.of(replace(change, shrink=shrink), seen)
