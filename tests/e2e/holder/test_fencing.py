@@ -23,6 +23,9 @@ from tests.support.released import RELEASE_0_5, released_tree
 
 pytestmark = pytest.mark.timeout(900)
 
+LARGE_BYTES = 128 * MIB
+PAGE_BYTES = 4096
+
 _numbers = itertools.count()
 
 
@@ -45,10 +48,10 @@ def nodes():
 class Scene:
     """A new volume on alpha and beta. gamma has no replica."""
 
-    def __init__(self, nodes, name=""):
+    def __init__(self, nodes, name="", size="16MiB"):
         alpha, beta, self.gamma = nodes
         self.name = name or f"v{next(_numbers)}"
-        ctl(alpha, "create", self.name, "16MiB", "--nodes", "alpha,beta")
+        ctl(alpha, "create", self.name, size, "--nodes", "alpha,beta")
 
         def roles():
             found = {each.volume(self.name)["role"]: each for each in (alpha, beta)}
@@ -68,8 +71,48 @@ class Scene:
     def run(self, command):
         return Client(str(self.secondary.control)).run(command, self.name)
 
-    def limit_bandwidth(self):
-        ctl(self.primary, "set", self.name, "bandwidth_limit=256KiB/s")
+    def limit_bandwidth(self, rate):
+        ctl(self.primary, "set", self.name, f"bandwidth_limit={rate}")
+
+    @contextlib.contextmanager
+    def slow_cache(self):
+        """Give gamma cached writes that it can write back only a few at a time.
+
+        Yields their digest, and an event that ends the slowness.
+        """
+        device = self.attach(self.gamma)
+        relay = traces_of(self.gamma, self.name).record.program
+        may_hurry = threading.Event()
+        data = bytearray(LARGE_BYTES)
+
+        def throttle():
+            while not may_hurry.wait(3):
+                before = stack.written(device)
+                relay.signal(signal.SIGCONT)
+                while stack.progress_while_busy(device) and stack.written(device) == before:
+                    if may_hurry.is_set():
+                        break
+                relay.signal(signal.SIGSTOP)
+            relay.signal(signal.SIGCONT)
+
+        with open(device, "rb"), ThreadPoolExecutor() as pool:
+            with open(device, "r+b", buffering=0) as writer:
+                # Pages that are no neighbours need one request each.
+                for offset in range(0, LARGE_BYTES, 2 * PAGE_BYTES):
+                    page = offset.to_bytes(8) * (PAGE_BYTES // 8)
+                    data[offset : offset + PAGE_BYTES] = page
+                    os.pwrite(writer.fileno(), page, offset)
+            relay.signal(signal.SIGSTOP)
+            pool.submit(throttle)
+            try:
+                yield hashlib.sha256(data).hexdigest(), may_hurry
+            finally:
+                may_hurry.set()
+
+    def code_of_release(self):
+        with pytest.raises(ReplError) as refused:
+            self.run(Release(node="gamma"))
+        return refused.value.code
 
     def warnings(self):
         events = Client(str(self.primary.control)).events(None, self.name, follow=False)
@@ -137,20 +180,27 @@ def test_an_ordinary_detach_warns_of_nothing(scene):
 
 
 @pytest.mark.slow
-def test_a_sync_that_outlasts_two_commands_is_awaited(scene):
-    scene.limit_bandwidth()
-    with cached_write(scene.attach(scene.gamma), 12 * MIB) as digest:
-        with pytest.raises(ReplError) as refused:
-            scene.run(Release(node="gamma"))
-        assert refused.value.code == "HOLDER_SYNCING"
-        device = scene.take_over(scene.secondary)
-    ctl(scene.primary, "set", scene.name, "bandwidth_limit=")
-    assert digest_of(device, 12 * MIB) == digest
+def test_a_sync_that_outlasts_a_command_is_awaited(nodes):
+    scene = Scene(nodes, size="128MiB")
+    with ThreadPoolExecutor() as pool, scene.slow_cache() as (digest, may_hurry):
+        taking = pool.submit(scene.take_over, scene.secondary)
+        assert [scene.code_of_release() for _ in range(2)] == ["HOLDER_SYNCING"] * 2
+        may_hurry.set()
+        assert digest_of(taking.result(), LARGE_BYTES) == digest
+
+
+@pytest.mark.slow
+def test_a_low_limit_costs_an_idle_device_none_of_its_writes(scene):
+    with cached_write(scene.attach(scene.gamma), 4 * MIB) as digest:
+        scene.limit_bandwidth("4KiB/s")
+        scene.run(Release(node="gamma"))
+    scene.limit_bandwidth("")
+    assert digest_of(scene.attach(scene.secondary), 4 * MIB) == digest
 
 
 @pytest.mark.slow
 def test_a_program_that_keeps_writing_does_not_keep_the_hold(scene):
-    scene.limit_bandwidth()
+    scene.limit_bandwidth("256KiB/s")
     device = scene.attach(scene.gamma)
     has_lost = threading.Event()
 
@@ -193,21 +243,19 @@ def test_a_silent_holder_is_fenced_with_a_warning(nodes, scene):
 @pytest.mark.slow
 def test_a_failover_does_not_wait_for_the_sync_and_costs_none_of_its_writes():
     with cluster() as nodes, ThreadPoolExecutor() as pool:
-        scene = Scene(nodes, "r0")
-        scene.limit_bandwidth()
+        scene = Scene(nodes, "r0", "128MiB")
         primary, secondary = wait_ready(scene.primary, scene.secondary)
-        device = scene.attach(scene.gamma)
-        with cached_write(device, 12 * MIB) as digest:
-            waiting = pool.submit(scene.run, Release(node="gamma"))
+        with scene.slow_cache() as (digest, may_hurry):
+            device = traces_of(scene.gamma).record.device
+            waiting = pool.submit(scene.code_of_release)
             wait_for(lambda: stack.progress_while_busy(device), DEADLINE_S, "the sync has begun")
             primary.kill()
             status = secondary.wait_volume(lambda each: each["serving"], "a failover")
             assert status["holder"]["node"] == "gamma"
             assert stack.progress_while_busy(device)
-            assert isinstance(waiting.exception(), ReplError)
-            device = scene.take_over(secondary)
-        ctl(secondary, "set", scene.name, "bandwidth_limit=")
-        assert digest_of(device, 12 * MIB) == digest
+            waiting.result()
+            may_hurry.set()
+            assert digest_of(scene.take_over(secondary), LARGE_BYTES) == digest
 
 
 @pytest.mark.slow

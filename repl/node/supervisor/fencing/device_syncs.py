@@ -32,9 +32,11 @@ FRESH_S: Final = 2.0
 #: A further pass takes what was written during the last one, or what a failed one has left.
 PASSES_MAX: Final = 3
 RETRY_PAUSE_S: Final = 0.5
+#: How long a search for writers may take, which is less than `IN_USE_S`, and the pause before it.
+SEARCH_S: Final = 10.0
+SEARCH_PAUSE_S: Final = 1.0
 
 _WHY: Final = {
-    SyncState.RUNNING: "",
     SyncState.STUCK: f"its device has completed no write for {STALL_S:g} s",
     SyncState.IN_USE: f"a process still has it open for writing after {IN_USE_S:g} s",
 }
@@ -52,7 +54,10 @@ class _Sync:
     #: The primary that has asked last.
     asker: str
     task: asyncio.Task[None] | None = None
+    watcher: asyncio.Task[None] | None = None
     timer: asyncio.TimerHandle | None = None
+    #: True until the first search has ended.
+    has_writer: bool = True
     failure: str = ""
     ended_s: float | None = None
 
@@ -90,7 +95,7 @@ class DeviceSyncs:
             job.timer.cancel()
         job.timer = asyncio.get_running_loop().call_later(LASTS_S, self._forget, key)
         state = await _await_state(job)
-        if state is not SyncState.RUNNING and self._syncs.get(key) is job:
+        if not state.is_running and self._syncs.get(key) is job:
             self._forget(key)
         return _result(state, _WHY.get(state, job.failure))
 
@@ -103,12 +108,13 @@ class DeviceSyncs:
     def _begin(self, key: _Key, record: Record, asker: str) -> _Sync:
         job = _Sync(record, Patience(time.monotonic(), stack.written(record.device)), asker)
         job.task = self._tasks.start(self._write_back(job), "sync a device")
+        job.watcher = self._tasks.start(_watch_writers(job), "watch a device's writers")
         self._syncs[key] = job
         return job
 
     def _forget(self, key: _Key) -> None:
         job = self._syncs.pop(key)
-        for pending in (job.timer, job.task):
+        for pending in (job.timer, job.task, job.watcher):
             if pending is not None:
                 pending.cancel()
 
@@ -137,13 +143,17 @@ class DeviceSyncs:
 async def _await_state(job: _Sync) -> SyncState:
     assert job.task is not None
     await asyncio.wait([job.task], timeout=WAIT_S)
-    has_writer = False
-    if job.ended_s is None and job.patience.minds_writers(time.monotonic()):
-        has_writer = await file_work.run(_has_writer, job.record)
     if job.ended_s is not None:
         return SyncState.FAILED if job.failure else SyncState.DONE
     written = stack.written(job.record.device)
-    return job.patience.judge(time.monotonic(), written, has_writer=has_writer)
+    return job.patience.judge(time.monotonic(), written, has_writer=job.has_writer)
+
+
+async def _watch_writers(job: _Sync) -> None:
+    """Search beside the requests, so that no answer waits for it. Most syncs end before that."""
+    while True:
+        await asyncio.sleep(SEARCH_PAUSE_S)
+        job.has_writer = await _has_writer(job.record)
 
 
 def _can_write(record: Record, number: int) -> bool:
@@ -153,11 +163,21 @@ def _can_write(record: Record, number: int) -> bool:
     return (record.program is None or record.program.alive) and device_exists(record)
 
 
-def _has_writer(record: Record) -> bool:
-    host = Host()
-    points = [mount.point for mount in stack.mounts_of(host.mounts(), record.device)]
+async def _has_writer(record: Record) -> bool:
+    """Return whether a writer is known. A search that fails or hangs must cost no data."""
+
+    def writers() -> list[int]:
+        host = Host()
+        points = [mount.point for mount in stack.mounts_of(host.mounts(), record.device)]
+        return host.writers([record.device, *points])
+
+    try:
+        async with asyncio.timeout(SEARCH_S):
+            found = await file_work.run(writers)
+    except OSError:
+        return False
     # The monitor of release 0.5 or older keeps its loop device open.
-    return bool(set(host.writers([record.device, *points])) - {record.guardian.pid})
+    return any(pid != record.guardian.pid for pid in found)
 
 
 def _result(state: SyncState, why: str = "") -> JsonObject:

@@ -15,11 +15,18 @@ IN_USE_S: Final = 15.0
 class SyncState(enum.Enum):
     """The values are those of `state` in the result of `HolderSync`."""
 
+    #: The device is idle: no process has it, or a file on it, open for writing.
     RUNNING = "running"
+    RUNNING_BESIDE_WRITER = "running-beside-writer"
     DONE = "done"
     FAILED = "failed"
     STUCK = "stuck"
     IN_USE = "in-use"
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the holder must not be fenced yet."""
+        return self in (SyncState.RUNNING, SyncState.RUNNING_BESIDE_WRITER)
 
 
 class Patience:
@@ -35,17 +42,14 @@ class Patience:
         self._began_s = now_s
         self._progress_s = now_s
 
-    def minds_writers(self, now_s: float) -> bool:
-        """Return whether `has_writer` matters to `judge`. Finding it out is costly."""
-        return now_s - self._began_s > IN_USE_S
-
     def judge(self, now_s: float, written: int, *, has_writer: bool) -> SyncState:
-        """Return RUNNING while the holder must not be fenced, and else the reason why it may."""
+        """Return a running state, or else the reason why the holder may be fenced."""
         if written != self._written:
             self._written = written
             self._progress_s = now_s
         if now_s - self._progress_s > STALL_S:
             return SyncState.STUCK
-        if has_writer and self.minds_writers(now_s):
-            return SyncState.IN_USE
-        return SyncState.RUNNING
+        if not has_writer:
+            return SyncState.RUNNING
+        is_overdue = now_s - self._began_s > IN_USE_S
+        return SyncState.IN_USE if is_overdue else SyncState.RUNNING_BESIDE_WRITER

@@ -34,6 +34,7 @@ ROUND_S: Final = 18.0
 SILENT_S: Final = 5.0
 DOWN_S: Final = 1.5
 RETRY_PAUSE_S: Final = 0.3
+_STATES: Final = {state.value: state for state in SyncState}
 _PASSING_CODES: Final = ("NODE_UNREACHABLE", "NODE_SILENT")
 
 #: Returns the holds that a command would end. A device on the primary's replica has the number 0.
@@ -81,11 +82,19 @@ class _Wait:
 
     async def run(self) -> str:
         """Return "" if the device is synced, or else why it will not be. Raises Refused."""
+        try:
+            return await self._await_sync()
+        finally:
+            self._call.worker.suspend_limits(self, is_running=False)
+
+    async def _await_sync(self) -> str:
         silence_s = DOWN_S if self._is_down() else SILENT_S
         heard_s = time.monotonic()
+        has_taken_writes = False
         while True:
             status = await self._call.worker.await_volume()
             is_frozen = not status["serving"] or status.get("frozen", False)
+            has_taken_writes = has_taken_writes or not is_frozen
             try:
                 reply = await self._ask(is_frozen, min(silence_s, SILENT_S))
             except ReplError as error:
@@ -95,14 +104,17 @@ class _Wait:
                     return f"{self._node} has not answered ({error.why} [{error.code}])"
                 await asyncio.sleep(RETRY_PAUSE_S)
             else:
-                if reply.get("state") == SyncState.DONE.value:
+                state = _STATES.get(str(reply.get("state")), SyncState.FAILED)
+                if state is SyncState.DONE:
                     return ""
-                if reply.get("state") != SyncState.RUNNING.value:
+                if not state.is_running:
                     return str(reply.get("why") or "its answer cannot be understood")
+                # At a low limit, the sync would seem stuck. A writer stays within its limits.
+                self._call.worker.suspend_limits(self, is_running=state is SyncState.RUNNING)
                 # The sync itself may now fill the link.
                 silence_s = STALL_S
                 heard_s = time.monotonic()
-            self._check_may_wait(is_frozen)
+            self._check_may_wait(has_taken_writes)
 
     def _is_down(self) -> bool:
         member = self._call.member
@@ -115,14 +127,14 @@ class _Wait:
             return await call.volumes.device_syncs.advance(request)
         return await call.remote_nodes.run(self._node, request, timeout_s=timeout_s)
 
-    def _check_may_wait(self, is_frozen: bool) -> None:
+    def _check_may_wait(self, has_taken_writes: bool) -> None:
         name = self._call.name
         if not self._call.is_waiting():
             raise caller_gone(self._command.verb)
         if time.monotonic() < self._until_s:
             return
         what = f"{self._node} still has {name}."
-        if is_frozen:
+        if not has_taken_writes:
             why = f"it has cached writes, and {name} takes none at present"
             raise Refused(what, why, f"replctl status {name}", code="VOLUME_BUSY")
         why = "it is writing its cache back to the volume, and would lose the rest"
@@ -140,6 +152,7 @@ class _Wait:
             async with asyncio.timeout(limit_s):
                 reply = await run(request())
                 while reply.get("done") is not True:
+                    self._call.worker.suspend_limits(self, is_running=True)
                     reply = await run(request(again=True))
         except TimeoutError:
             return f"{self._node} runs an older release, and its sync has taken over {limit_s:g} s"

@@ -26,7 +26,7 @@ def states_of(polls):
             patience.excuse(now_s)
         state = patience.judge(now_s, written, has_writer=has_writer)
         yield state, history
-        if state is not SyncState.RUNNING:
+        if not state.is_running:
             return
 
 
@@ -47,7 +47,7 @@ def is_used_for_long(history):
 def test_a_holder_may_be_fenced_exactly_when_it_is_stuck_or_stays_in_use(polls):
     for state, history in states_of(polls):
         may_be_fenced = is_stuck(history) or is_used_for_long(history)
-        assert (state is not SyncState.RUNNING) == may_be_fenced
+        assert state.is_running != may_be_fenced
 
 
 def test_an_idle_device_that_makes_progress_has_no_time_limit():
