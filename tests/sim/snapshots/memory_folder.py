@@ -6,6 +6,7 @@ before each change, so that a test can end a process there.
 
 import errno
 import itertools
+import os
 import random
 from collections.abc import Callable
 
@@ -29,8 +30,19 @@ class MemoryPlace:
         self.writes_partly = False
         #: If it is a list, it gets the removed files. They keep their space, as open files do.
         self.removed: list[MemoryFile] | None = None
+        #: So many further calls of the jobs meet this shortage. A sync and a checker meet none.
+        self.short_calls = 0
+        self.shortage = errno.EMFILE
+        self.is_in_job = False
+
+    def meet_shortage(self):
+        if self.short_calls and self.is_in_job:
+            self.short_calls -= 1
+            raise OSError(self.shortage, os.strerror(self.shortage))
 
     def do(self, operation):
+        if operation != "sync":
+            self.meet_shortage()
         if operation != "read":
             self.step()
         if operation in self.failing:
@@ -74,6 +86,7 @@ class MemoryPlace:
         return self.size_bytes - sum(len(file.data) for file in files)
 
     def free_bytes(self):
+        self.meet_shortage()
         return 1 << 40 if self.hides_end else self.room_bytes() - (64 << 10)
 
     def shares_backing(self):
@@ -99,9 +112,11 @@ class MemoryFolder:
             self.files[name] = file
 
     def names(self):
+        self._place.meet_shortage()
         return list(self.files)
 
     def open(self, name):
+        self._place.meet_shortage()
         if name not in self.files:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", name)
         return self.files[name]

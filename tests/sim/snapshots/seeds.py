@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import random
 from collections.abc import Iterator
 from dataclasses import replace
@@ -58,7 +59,22 @@ def with_snapshots(plan: Plan) -> Plan:
             steps[place:place] = group
         rounds.append((step("snapshot", 0.2), *steps))
     bytes_max = choice.choice((1 << 40, 1 << 40, 1 << 40, plan.geometry.size_bytes // 2))
-    return replace(plan, rounds=tuple(rounds), snapshot_bytes=bytes_max)
+    return _with_shortages(replace(plan, rounds=tuple(rounds), snapshot_bytes=bytes_max))
+
+
+def _with_shortages(plan: Plan) -> Plan:
+    """In some seeds, put shortages before some of the commands and the strikes."""
+    choice = random.Random(f"shortages {plan.seed}")
+    share = choice.choice((0.0, 0.0, 0.3))
+
+    def with_shortage(step: Step) -> Iterator[Step]:
+        if step.action in _COMMANDS + _STRIKES and choice.random() < share:
+            values = ACTIONS["snapshots-short"].draw(choice)
+            yield Step("snapshots-short", choice.choice(NODE_NAMES), 0.0, values)
+        yield step
+
+    rounds = [[each for step in steps for each in with_shortage(step)] for steps in plan.rounds]
+    return replace(plan, rounds=tuple(map(tuple, rounds)))
 
 
 @contextlib.contextmanager
@@ -195,6 +211,19 @@ def snapshots_hang(scenario: Scenario, node: Node, values) -> None:
     node.snapshots.hangs_until_s = scenario.world.clock.now_s + values[0]
 
 
+def _draw_shortage(choice: random.Random):
+    return choice.choice(("EMFILE", "ENOMEM", "EACCES")), choice.choice((1, 3, 30, 100))
+
+
+@action("snapshots-short", _draw_shortage, own_seeds=True)
+def snapshots_short(_scenario: Scenario, node: Node, values) -> None:
+    """The next calls of the snapshots' jobs meet a shortage. That excuses no loss."""
+    node.say(f"the next {values[1]} calls for its snapshots fail with {values[0]}")
+    place = node.snapshots.place
+    place.shortage = getattr(errno, values[0])
+    place.short_calls = values[1]
+
+
 @action("snapshots-fill", lambda choice: (choice.random(), choice.random() < 0.5), own_seeds=True)
 def snapshots_fill(scenario: Scenario, node: Node, values) -> None:
     _strike(scenario, node, "fills up")
@@ -224,6 +253,7 @@ def mend(world: World) -> None:
     for node in world.every.values():
         place = node.snapshots.place
         place.failing.clear()
+        place.short_calls = 0
         place.size_bytes, node.snapshots.hangs_until_s = 1 << 40, 0.0
     primary = world.primary()
     if primary is None or not can_be_told(primary):

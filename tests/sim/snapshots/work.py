@@ -146,7 +146,11 @@ class _Thread:
             if clock.now_s < self._work.hangs_until_s:
                 node.later(0.25, carry_out)
                 return
-            result = call()
+            self._work.place.is_in_job = True
+            try:
+                result = call()
+            finally:
+                self._work.place.is_in_job = False
             node.later(node.world.disk_delay_s(node), lambda: done(result, None))
 
         node.later(node.world.disk_delay_s(node) * 2, carry_out)
