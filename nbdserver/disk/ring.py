@@ -24,7 +24,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from nbdserver.linux.calls import CQE_BYTES, SQE_BYTES, Layout, Queues
-from nbdserver.linux.shortage import lacks_resources, retrying
+from nbdserver.linux.shortage import may_pass, retrying
 
 READ: Final = 0
 WRITE: Final = 1
@@ -87,7 +87,7 @@ def open_ring(descriptor: int, direct: bool) -> tuple[Ring | None, str]:
         return None, "io_uring is used only by 64-bit processes on x86-64 and arm64"
     try:
         # The wait is brief, because a low RLIMIT_MEMLOCK gives a lasting ENOMEM before Linux 5.12.
-        return retrying(IoUring, descriptor, is_brief=True, on=lacks_resources), ""
+        return retrying(IoUring, descriptor, is_brief=True, on=may_pass), ""
     except OSError as error:
         refusal = f"io_uring is not available: {error.strerror}"
     if direct:

@@ -60,6 +60,11 @@ def is_shortage(error: BaseException | None) -> bool:
     return lacks_resources(error)
 
 
+def may_pass(error: BaseException) -> bool:
+    """Like `is_shortage`, but not for EPERM, by which a sandbox or a read-only disk refuses."""
+    return is_shortage(error) and getattr(error, "errno", None) != errno.EPERM
+
+
 def retrying(
     call: Callable[..., _Result],
     *arguments: Any,

@@ -29,7 +29,7 @@ from functools import partial
 from nbdserver.disk.direct import DirectIo, device_sector_bytes
 from nbdserver.linux import fallocate
 from nbdserver.linux.holes import FindData, next_data, next_data_now
-from nbdserver.linux.shortage import final_failure, is_shortage, lacks_resources, retrying
+from nbdserver.linux.shortage import final_failure, is_shortage, lacks_resources, may_pass, retrying
 from nbdserver.linux.transfers import Buffer, write_all
 from nbdserver.linux.writeback import LostWrites
 from nbdserver.linux.zeroing import Zeroer, punching_zeroes
@@ -71,11 +71,6 @@ def is_bad_sector(error: Exception) -> bool:
     if isinstance(error, DataGone):
         return False
     return isinstance(error, OSError) and error.errno in BAD_SECTOR
-
-
-def _may_pass(error: BaseException) -> bool:
-    """Return whether a change is worth repeating. EPERM means that the disk is now read-only."""
-    return is_shortage(error) and getattr(error, "errno", None) != errno.EPERM
 
 
 class Backing:
@@ -292,7 +287,7 @@ class Backing:
             if self.begin_write(offset, length) and os.pwrite(self._fd, buffer, offset) == length:
                 return
         except OSError as error:
-            if not _may_pass(error):
+            if not may_pass(error):
                 raise
         self.pwritev([buffer], offset)
 
@@ -304,9 +299,9 @@ class Backing:
         try:
             self._write(buffers, offset, length)
         except (OSError, MemoryError) as error:
-            if not _may_pass(error):
+            if not may_pass(error):
                 raise
-            retrying(self._write, buffers, offset, length, on=_may_pass)
+            retrying(self._write, buffers, offset, length, on=may_pass)
 
     def expect_writes(self, spans: Sequence[tuple[int, int]]) -> None:
         """Announce writes as (offset, length), so that one sync saves all their old content."""
@@ -316,7 +311,7 @@ class Backing:
 
     def rewrite(self, buffer: Buffer, offset: int) -> None:
         """Write the data that an unreadable range should hold. The next sync reads it back."""
-        retrying(self._write_unsaved, [buffer], offset, on=_may_pass)
+        retrying(self._write_unsaved, [buffer], offset, on=may_pass)
         self.read_back_at_sync(offset, len(buffer))
 
     def _write_unsaved(self, buffers: Sequence[Buffer], offset: int) -> None:
@@ -428,7 +423,7 @@ class Backing:
         self._checks.refuse_to_fill_up(offset, length)
         if length:
             self.written_offsets.append(offset)
-            retrying(partial(self._zeroer.zero, offset, length, may_punch=may_punch), on=_may_pass)
+            retrying(partial(self._zeroer.zero, offset, length, may_punch=may_punch), on=may_pass)
 
     def zero_new_space(self, offset: int, length: int) -> None:
         """Zero a range behind `size_bytes`, which the volume is about to grow into."""
@@ -478,7 +473,7 @@ class Backing:
         assert offset >= 0 and length > 0 and offset + length <= self.size_bytes
         if self.kind is not BackingKind.FILE:
             return False
-        return retrying(fallocate.reserve, self._fd, offset, length, on=_may_pass)
+        return retrying(fallocate.reserve, self._fd, offset, length, on=may_pass)
 
     def next_data(self, offset: int) -> tuple[int, int] | None:
         """Return the first range (start, end) at or after `offset` that may hold data, or None.
@@ -530,7 +525,8 @@ class Backing:
             return Stamp(self.kind, self.size_bytes, device=status.st_rdev, serial=serial)
         tag, taggable = "", True
         try:
-            tag = os.getxattr(self._fd, TAG_ATTRIBUTE).decode("ascii", "replace")
+            raw = retrying(os.getxattr, self._fd, TAG_ATTRIBUTE, is_brief=True, on=may_pass)
+            tag = raw.decode("ascii", "replace")
         except OSError as error:
             if lacks_resources(error):
                 raise

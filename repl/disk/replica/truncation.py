@@ -13,7 +13,7 @@ import mmap
 import os
 import secrets
 
-from nbdserver.linux.shortage import is_shortage, lacks_resources, retrying
+from nbdserver.linux.shortage import is_shortage, lacks_resources, may_pass, retrying
 
 
 class TruncationMarker:
@@ -36,7 +36,7 @@ class TruncationMarker:
         Raises OSError if the process lacks descriptors or memory.
         """
         try:
-            return cls._place(fd, size_bytes)
+            return retrying(cls._place, fd, size_bytes, is_brief=True, on=may_pass)
         except (OSError, ValueError) as error:
             if lacks_resources(error):
                 raise

@@ -19,6 +19,7 @@ from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.open import ReplicaFiles, open_replica
 from repl.messages.errors import ReplError
 from repl.node.supervisor.wastebasket import door
+from repl.system.files import exists, is_taken
 
 MARKER_VERSION: Final = 1
 _NOT_ITS_BACKING: Final = (
@@ -44,7 +45,7 @@ def delete_data(state_dir: str, volume: VolumeSettings, node: str, volume_id: in
     """
     mark_removed(state_dir, volume)
     note = door.erase_file_volume(state_dir, volume, node, volume_id)
-    if not os.path.exists(metafile.metadata_path(state_dir, volume.name)):
+    if not exists(metafile.metadata_path(state_dir, volume.name)):
         _marker(state_dir, volume.name).unlink(missing_ok=True)
     return note
 
@@ -72,7 +73,7 @@ def free_name(state_dir: str, volume: VolumeSettings, is_new: bool = False) -> s
 
 
 def _is_another_volume(state_dir: str, volume: VolumeSettings) -> bool:
-    if not os.path.lexists(volume.backing):
+    if not is_taken(volume.backing):
         return True
     try:
         _open(state_dir, volume).close()

@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from nbdserver.linux.shortage import lacks_resources
 from repl.api.schema import conform
 from repl.node.supervisor import file_work
 from repl.node.supervisor.backups import reports
@@ -26,6 +27,7 @@ FORMAT_VERSION: Final = 2
 FORMAT_OF_0_4: Final = 1
 #: How long a stuck `state_dir` may delay the start or the end of a schedule.
 WAIT_S: Final = 1.0
+SHORTAGE_PAUSE_S = 1.0
 
 
 def path_of(state_dir: str, volume: str) -> Path:
@@ -52,8 +54,7 @@ class Memory:
     async def recall(self) -> None:
         """Give the tracker what the file has, unless it is of another volume of that name."""
         with contextlib.suppress(OSError, ValueError, TypeError, KeyError, RecursionError):
-            async with asyncio.timeout(WAIT_S):
-                found = json.loads(await file_work.run(self._path.read_bytes))
+            found = json.loads(await self._read())
             findings = conform(Findings, found["findings"])
             self._token = findings["token"]
             if found["entry_id"] != self._entry_id:
@@ -67,6 +68,17 @@ class Memory:
                 return
             passed_s = max(time.time() - found["saved_at_s"], 0)
             self._tracker.recall(reports.aged(findings, passed_s))
+
+    async def _read(self) -> bytes:
+        """Read the file. Wait while the daemon lacks resources, or `save` would replace it."""
+        while True:
+            try:
+                async with asyncio.timeout(WAIT_S):
+                    return await file_work.run(self._path.read_bytes)
+            except OSError as error:
+                if not lacks_resources(error):
+                    raise
+            await asyncio.sleep(SHORTAGE_PAUSE_S)
 
     @property
     def is_behind(self) -> bool:

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from typing import Any, Final
 
+from nbdserver.linux.shortage import is_shortage, retrying
 from repl.cluster.catalogue import degraded, forgetting, keys, renaming
 from repl.cluster.catalogue.encoding import Unreadable
 from repl.cluster.catalogue.entries import Catalogue, PlacedReplica, Trouble, VolumeEntry
@@ -88,9 +89,13 @@ class Reconciler:
     async def load(self) -> None:
         """Read the stored catalogue, and declare its volumes. Call it before any volume starts."""
         try:
-            found = await file_work.run(stored.load, self._state_dir)
+            found = await file_work.run(retrying, stored.load, self._state_dir)
         except (OSError, Unreadable) as error:
             path = stored.path_of(self._state_dir)
+            if is_shortage(error):  # the file is intact, and the next store would replace it
+                advice = f"allow it, or raise the limits of repld. Look at:  ls -l {path}"
+                what = f"{path} cannot be read."
+                raise ReplError(what, str(error), advice, code="RESOURCE_SHORTAGE") from error
             self._volumes.emit(_OF_NODE, "CATALOGUE_DAMAGED", f"{path} is ignored: {error}")
             found = None
         if found is not None:

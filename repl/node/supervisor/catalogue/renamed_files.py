@@ -17,6 +17,7 @@ from repl.messages.errors import ReplError
 from repl.node import arming_memory
 from repl.node.supervisor.backups import memory
 from repl.node.supervisor.wastebasket import files
+from repl.system.files import exists
 
 
 def rename_files(node: NodeSettings, former: str, volume: VolumeEntry) -> None:
@@ -35,7 +36,7 @@ def rename_files(node: NodeSettings, former: str, volume: VolumeEntry) -> None:
     with contextlib.closing(file):
         stored_name, volume_id = _identity_in(file, former)
         # Metadata without an id is of a blank replica, or damaged. It displaces no other.
-        is_own = volume_id == volume.volume_id or not (volume_id or os.path.exists(new_path))
+        is_own = volume_id == volume.volume_id or not (volume_id or exists(new_path))
         if not is_own:
             return
         _forget_armings(node, former, name)
@@ -43,7 +44,7 @@ def rename_files(node: NodeSettings, former: str, volume: VolumeEntry) -> None:
         files.rename(str(memory.path_of(state_dir, former)), str(memory.path_of(state_dir, name)))
         if stored_name:
             store_name(file, stored_name, name)
-        if os.path.exists(new_path):  # a volume of the files has left it
+        if exists(new_path):  # a volume of the files has left it
             files.rename(new_path, metafile.retired_path(new_path))
         files.rename(old_path, new_path)
 
