@@ -34,6 +34,7 @@ from repl.disk.undo.file import folder_of as undo_folder_of
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.wastebasket import files
 from repl.node.supervisor.wastebasket.files import Item
+from repl.system.files import exists
 
 
 def objection(item: Item, warrant: Warrant) -> str:
@@ -79,7 +80,7 @@ def _locked_backing(folder: str, kept: Kept, locks: contextlib.ExitStack) -> Bac
 
     Return None for a device, a missing file or another file. A scan then finds that other file.
     """
-    if kept.is_device or not os.path.exists(kept.backing):
+    if kept.is_device or not exists(kept.backing):
         return None
     if kept.cause is DiscardCause.FOUND:
         return locks.enter_context(contextlib.closing(Backing.open(kept.backing, kept.name)))
@@ -122,7 +123,7 @@ def resume(state_dir: str) -> None:
     for folder in Path(files.root_of(state_dir)).glob(f"*{files.ERASING}"):
         if (kept := files.read_kept(str(folder))) is None:
             shutil.rmtree(folder)
-        elif os.path.exists(kept.backing) and os.path.exists(metadata_path(str(folder), kept.name)):
+        elif exists(kept.backing) and exists(metadata_path(str(folder), kept.name)):
             files.rename(str(folder), files.folder_of(state_dir, kept.id))
         else:
             _erase_rest(state_dir, str(folder), kept)
@@ -134,7 +135,7 @@ def erase_file_volume(state_dir: str, volume: VolumeSettings, node: str, volume_
     volume_id: that of the replica which ran under the name when the order came, or 0 if unknown.
     """
     name, path = volume.name, metadata_path(state_dir, volume.name)
-    if not os.path.exists(path):
+    if not exists(path):
         return f"Nothing was deleted: {name} has no metadata that identifies {volume.backing}."
     try:
         opened = files.open_identified(state_dir, name, volume.backing)

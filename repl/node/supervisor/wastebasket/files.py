@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from nbdserver.linux.shortage import is_shortage, retrying
 from repl.cluster.catalogue import encoding
 from repl.cluster.catalogue.encoding import Unreadable
 from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
@@ -45,7 +46,7 @@ from repl.disk.replica.snapshots.records import read_index
 from repl.disk.undo.file import folder_of as undo_folder_of
 from repl.messages.errors import ReplError
 from repl.system.boot import boot_id
-from repl.system.files import replace_file
+from repl.system.files import exists, is_taken, replace_file
 
 FORMAT_VERSION: Final = 1
 RECORD_NAME: Final = "kept.json"
@@ -68,6 +69,8 @@ class Item:
     #: By the device number of each filesystem.
     used_bytes: Mapping[int, int] = field(default_factory=dict)
     ancestry: Ancestry | None = None
+    #: Whether a shortage has kept its snapshots from being read.
+    is_partly_read: bool = False
 
 
 def root_of(state_dir: str) -> str:
@@ -113,10 +116,10 @@ def _names_in(folder: str) -> list[str]:
 
 def rename(old: str, new: str) -> None:
     """Rename a file or a directory durably, unless that has happened already."""
-    if os.path.lexists(old) and old != new:
+    if is_taken(old) and old != new:
         os.rename(old, new)
-    if os.path.lexists(new):
-        for folder in filter(os.path.isdir, dict.fromkeys(map(os.path.dirname, (new, old)))):
+    if is_taken(new):
+        for folder in filter(exists, dict.fromkeys(map(os.path.dirname, (new, old)))):
             metafile.sync_dir(folder)
 
 
@@ -132,7 +135,7 @@ def read_record(state_dir: str, name: str) -> VolumeRecord | None:
 
 def open_identified(state_dir: str, name: str, backing: str) -> ReplicaFiles:
     """Open a replica that exists, and thereby check that its metadata describes this backing."""
-    if not os.path.exists(metafile.metadata_path(state_dir, name)):
+    if not exists(metafile.metadata_path(state_dir, name)):
         raise errors.corrupt_metadata(name, state_dir, "it is missing")
     return open_replica(state_dir, name, 0, backing, (), _random_id)
 
@@ -158,7 +161,7 @@ def put_away(state_dir: str, node: str, held: VolumeEntry, entry: VolumeEntry) -
         0,
     )
     paths = metafile.metadata_path(state_dir, name), metafile.metadata_path(folder, name)
-    if os.path.exists(paths[1]) and not os.path.exists(paths[0]):
+    if exists(paths[1]) and not exists(paths[0]):
         rename(*paths)  # a crash may have come before its sync
         return
     size_bytes = held.size_bytes
@@ -168,7 +171,7 @@ def put_away(state_dir: str, node: str, held: VolumeEntry, entry: VolumeEntry) -
             return
         is_superseded = bool(entry.volume_id) and record.volume_id not in (0, entry.volume_id)
         # A restore gives the entry a new volume id. A replica that it had given up may still exist.
-        has_returned = record.volume_id == held.volume_id and os.path.exists(replica.backing)
+        has_returned = record.volume_id == held.volume_id and exists(replica.backing)
         if is_superseded and not has_returned:
             return
         is_member = entry.is_deleted and replica in entry.placed
@@ -223,7 +226,7 @@ def move_files(state_dir: str, node: str, settings: Mapping[str, Any], old: str,
     rename(directories.path_of(state_dir, old), directories.path_of(state_dir, new))
     rename(digests_path(state_dir, old), digests_path(state_dir, new))
     source, target = undo_folder_of(state_dir, old), undo_folder_of(state_dir, new)
-    if os.path.lexists(source) and os.path.lexists(target):  # an earlier volume has left it
+    if is_taken(source) and is_taken(target):  # an earlier volume has left it
         rename(target, metafile.retired_path(target))
     rename(source, target)
 
@@ -241,8 +244,9 @@ def read_kept(folder: str) -> Kept | None:
 
 
 def _read_ancestry(state_dir: str, kept: Kept) -> Ancestry | None:
+    path = Path(folder_of(state_dir, kept.id), ANCESTRY_NAME)
     with contextlib.suppress(OSError, Unreadable):  # without it, a proof only covers less
-        text = Path(folder_of(state_dir, kept.id), ANCESTRY_NAME).read_bytes().decode("latin-1")
+        text = retrying(path.read_bytes, is_brief=True).decode("latin-1")
         return encoding.decode(Ancestry, text, FORMAT_VERSION)
     return None
 
@@ -253,19 +257,22 @@ def read_item(state_dir: str, kept: Kept) -> Item:
     with contextlib.suppress(ReplError):
         record = read_record(folder_of(state_dir, kept.id), kept.name)
     areas, area_id = areas_of(state_dir, kept), record.snapshots_id if record else 0
+    is_partly_read = False
     for area in (each for each in areas if each.endswith(f"@{area_id:016x}")):
-        with contextlib.suppress(OSError):
+        try:
             listed = read_index(DiskFolder(area), area_id).snapshots
             snapshots = tuple(each for each in listed if each.kind not in (ANCHOR, BACKUP, IMAGE))
+        except OSError as error:
+            is_partly_read = is_shortage(error)
     used_bytes: dict[int, int] = {}
     for path in (kept.backing, *(os.path.join(a, n) for a in areas for n in _names_in(a))):
         with contextlib.suppress(OSError):
             if stat.S_ISREG((found := os.stat(path)).st_mode):
                 used_bytes[found.st_dev] = used_bytes.get(found.st_dev, 0) + found.st_blocks * 512
-    if not os.path.exists(kept.backing):
+    if not os.path.exists(kept.backing):  # `read_all` corrects a wrong result
         kept = replace(kept, worth=Worth.MISSING)
     ancestry = _read_ancestry(state_dir, kept)
-    return Item(kept, record, snapshots if area_id else (), used_bytes, ancestry)
+    return Item(kept, record, snapshots if area_id else (), used_bytes, ancestry, is_partly_read)
 
 
 def history_of(record: VolumeRecord, snapshots: Iterable[int]) -> History | None:
@@ -289,7 +296,7 @@ def facts_of(item: Item) -> KeptFacts:
     """Return a kept replica with its lineage, as another node needs it to rank the copies."""
     kept = replace(item.kept, settings={})
     mark = os.path.join(os.path.dirname(kept.backing), disk_marks.MARK_NAME)
-    is_erased = os.path.exists(mark) and not os.path.exists(kept.backing)
+    is_erased = os.path.exists(mark) and not exists(kept.backing)
     if item.record is None or kept.cause is DiscardCause.FOUND:
         return KeptFacts(kept, is_erased=is_erased)
     history = history_of(item.record, (each.id for each in item.snapshots or ()))
@@ -299,15 +306,21 @@ def facts_of(item: Item) -> KeptFacts:
 
 
 def read_all(state_dir: str, known: Mapping[int, Item]) -> dict[int, Item]:
-    """Return the wastebasket's items. A `known` item is read again if its disk came or went."""
+    """Return the wastebasket's items. A `known` item is read again if it may be out of date."""
     items = {}
     for name in filter(_FOLDER.fullmatch, _names_in(root_of(state_dir))):
         old = known.get(int(name, 16))
-        if old and os.path.exists(old.kept.backing) != (old.kept.worth is Worth.MISSING):
+        if old and _is_current(old):
             items[old.kept.id] = old
         elif (kept := read_kept(os.path.join(root_of(state_dir), name))) is not None:
             items[kept.id] = read_item(state_dir, kept)
     return items
+
+
+def _is_current(item: Item) -> bool:
+    """Return whether an item was read in full, and its disk has neither come nor gone since."""
+    is_missing = item.kept.worth is Worth.MISSING
+    return not item.is_partly_read and os.path.exists(item.kept.backing) != is_missing
 
 
 def find_strays(
@@ -356,7 +369,7 @@ def prepare(state_dir: str, kept: Kept) -> None:
         open_identified(folder, kept.name, kept.backing).close()
         return
     _store(state_dir, kept)
-    if os.path.exists(path := metafile.metadata_path(folder, kept.name)):
+    if exists(path := metafile.metadata_path(folder, kept.name)):
         rename(path, metafile.retired_path(path))
     size_bytes = kept.size_bytes
     adopt_replica(
@@ -373,14 +386,14 @@ def bring_back(state_dir: str, node: str, kept_id: int, entry: VolumeEntry) -> b
         metafile.metadata_path(folder, kept.name),
         metafile.metadata_path(state_dir, entry.name),
     )
-    if os.path.exists(old):
-        if not os.path.exists(replica.backing):
+    if exists(old):
+        if not exists(replica.backing):
             os.stat(kept.backing)  # its disk may not be mounted
         rename(kept.backing, replica.backing)
         move_files(state_dir, node, kept.settings, alias_of(kept), entry.name)
         _give_identity(folder, kept.name, replica.backing, entry)
         metafile.make_volumes_dir(state_dir)
-        if os.path.exists(new):  # a volume of the files has left it
+        if exists(new):  # a volume of the files has left it
             rename(new, metafile.retired_path(new))
     rename(old, new)
     shutil.rmtree(folder)
