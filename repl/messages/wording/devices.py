@@ -117,8 +117,9 @@ CODES = {
     ),
     "HOLDER_SYNCING": Code(
         error="The node that is to lose the volume is still writing its cache back.",
-        remedy="Repeat the command. `replctl`, the Proxmox plugin and Kubernetes do that by "
-        "themselves. To give up the cached writes, run `replctl detach VOL --force` on that node.",
+        remedy="Wait, and repeat the command. `replctl`, the Proxmox plugin and Kubernetes do that "
+        "by themselves. `replctl detach VOL --force` on that node ends the wait, and loses the "
+        "cached writes.",
     ),
     "NO_SERVICES": Code(
         error="The volume has no `start` list on this node.",

@@ -28,8 +28,8 @@ from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import current_record, failed_but_open
 from repl.node.supervisor.commands.call import Call, handles
+from repl.node.supervisor.commands.fencing import Ending, forward_after_syncs
 from repl.node.supervisor.commands.primary import primary_elsewhere
-from repl.node.supervisor.fencing.waiting import Ending, forward_after_syncs
 
 
 @handles(Acquire)

@@ -1,4 +1,4 @@
-"""The primary's side: it has each device synced before it runs a command that ends the device.
+"""The primary has each device synced before it runs a command that ends that device.
 
 The wait is in the supervisor, and the core knows nothing of it. So it delays no failover.
 """
