@@ -476,7 +476,7 @@ class HolderThaw(
 
 
 class SnapshotExport(
-    Command, verb="snapshot-export", route="", result="id size_bytes older doubted"
+    Command, verb="snapshot-export", route="", result="id size_bytes older doubted suspect"
 ):
     """Describe a snapshot that this node can serve."""
 

@@ -411,6 +411,14 @@ class MissingSnapshotsStatus(TypedDict):
     newest: Annotated[str, "The name of the newest."]
 
 
+class SuspectSnapshotsStatus(TypedDict):
+    """The snapshots that a node has kept through a failure of its replica, and not yet verified."""
+
+    node: Annotated[Word, "The node that holds them."]
+    count: Annotated[int, "How many they are."]
+    newest: Annotated[str, "The name of the newest."]
+
+
 class SnapshotsStatus(TypedDict):
     """The snapshots of a volume."""
 
@@ -428,6 +436,9 @@ class SnapshotsStatus(TypedDict):
     damaged: Annotated[int, "In how many a read has failed on this node."]
     doubted: NotRequired[
         Annotated[int, "How many this node has yet to compare with its peer's, or to replace."]
+    ]
+    suspect: NotRequired[
+        Annotated[list[SuspectSnapshotsStatus], "Those that a failed replica has left unverified."]
     ]
     loss: Annotated[ProblemStatus | None, "Why this node has lately had to delete some."]
     not_moved: NotRequired[
@@ -489,6 +500,9 @@ class SnapshotEntry(TypedDict):
     nodes: Annotated[list[str], "The nodes that hold it. A peer counts only while it is connected."]
     damaged: Annotated[bool, "Whether a read of it has failed on this node."]
     doubted: NotRequired[Annotated[bool, "Whether this node has yet to compare or replace it."]]
+    suspect_on: NotRequired[
+        Annotated[list[str], "The nodes whose copy is unverified since their replica failed."]
+    ]
     used_bytes: Annotated[int | None, "The space that it takes on this node."]
     freed_bytes: Annotated[int | None, "What deleting it would free there."]
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import JsonObject
-from repl.messages.errors import NoSuchThing, ReplError
+from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.wording.reasons import reason
 
 _TICKET: Final = re.compile(r"snapshot (?P<id>[0-9a-f]{16}) (?P<name>\S+)")
 
@@ -29,6 +31,26 @@ class SnapshotTicket:
         """Return None for any other text, such as a holder's ticket."""
         found = _TICKET.fullmatch(text)
         return None if found is None else cls(found["name"], found["id"])
+
+
+def export_description(snapshot_id: str, *, is_suspect: bool = False) -> str:
+    """Return the description of a snapshot's NBD export.
+
+    A suspect copy has another one, so a client that compares it reads such a copy only by choice.
+    """
+    return f"snapshot {snapshot_id}" + (" suspect" if is_suspect else "")
+
+
+def is_only_suspect(entry: Mapping[str, Any]) -> bool:
+    """Return whether each known copy of a snapshot, an entry of `SnapshotList`, is suspect."""
+    suspect_on = entry.get("suspect_on", ())
+    return bool(suspect_on) and set(entry["nodes"]) <= set(suspect_on)
+
+
+def suspect_refusal(what: str, volume: str, name: str, node: str) -> Refused:
+    """Return the error for a command that may not read a node's suspect copy."""
+    cause = reason("snapshot-suspect", volume=volume, name=name, holder=node)
+    return Refused(what, cause.why, cause.next_step, code="SNAPSHOT_FAILED")
 
 
 def find_snapshot(listing: JsonObject, volume: str, name: str | None) -> JsonObject:

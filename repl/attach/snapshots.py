@@ -10,7 +10,7 @@ from typing import Any
 
 from repl.api.client import Client
 from repl.api.commands import SnapshotList
-from repl.api.snapshots import SnapshotTicket, find_snapshot
+from repl.api.snapshots import SnapshotTicket, find_snapshot, suspect_refusal
 from repl.attach.holding import route_to
 from repl.attach.monitor.history import Generation, Lineage
 from repl.attach.monitor.holder_link import Replica
@@ -72,6 +72,8 @@ def require_local_copy(client: Client, volume: str, name: str) -> dict[str, Any]
     if listing["node"] not in found["nodes"]:
         why = "this node has no copy, and without a [cluster] table it cannot read another node's"
         raise Refused(what, why, advice, code="SNAPSHOT_NOT_HELD")
+    if listing["node"] in found.get("suspect_on", ()):
+        raise suspect_refusal(what, volume, name, listing["node"])
     if found.get("doubted"):
         why = "since a crash, this node's copy has not been verified against its peer's"
         raise Refused(what, why, advice, code="SNAPSHOT_FAILED")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+from repl.api.client import Client
 from repl.api.commands import (
     RestoreBegin,
     RestoreFinish,
@@ -13,6 +14,7 @@ from repl.api.commands import (
     SnapshotList,
 )
 from repl.api.progress_file import ProgressFile
+from repl.api.snapshots import suspect_refusal
 from repl.api.standby import COPY_ID
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage, Unreadable
@@ -35,12 +37,21 @@ def _named(target: Target, kind: str) -> list[str]:
     return [each["name"] for each in listed if each["kind"] == kind]
 
 
-def _copy(target: Target, export: str, snapshot_id: str) -> None:
-    client, volume, (source, _, _) = target.client, target.volume, export.partition("@")
-    what, listing = f"{export} is not copied.", client.run(SnapshotList(), source)
-    if all(each["id"] != snapshot_id for each in listing["snapshots"]):
+def _require_usable(client: Client, what: str, source: str, snapshot_id: str) -> None:
+    """Raise Refused if the snapshot is gone, or if this node's copy of it is suspect."""
+    listing = client.run(SnapshotList(), source)
+    found = next((each for each in listing["snapshots"] if each["id"] == snapshot_id), None)
+    if found is None:
         advice = f"replctl snapshot list {source}"
         raise Refused(what, "it was deleted meanwhile", advice, code="SNAPSHOT_FAILED")
+    if listing["node"] in found.get("suspect_on", ()):
+        raise suspect_refusal(what, source, found["name"], listing["node"])
+
+
+def _copy(target: Target, export: str, snapshot_id: str) -> None:
+    client, volume, (source, _, _) = target.client, target.volume, export.partition("@")
+    what = f"{export} is not copied."
+    _require_usable(client, what, source, snapshot_id)
     try:
         with contextlib.ExitStack() as stack:
             image = ExportImage(target.address, export, f"snapshot {snapshot_id}")
@@ -60,6 +71,8 @@ def _copy(target: Target, export: str, snapshot_id: str) -> None:
                     part = memoryview(data)[start:end]
                     writer.send(offset + start, len(part), part)
             writer.drain()
+            # The holes are asked for on other connections, which a suspect copy would answer.
+            _require_usable(client, what, source, snapshot_id)
             client.run(RestoreFinish(ticket=begun["ticket"], backup=COPY_ID), volume)
     except Unreadable as error:
         raise Refused(

@@ -8,6 +8,7 @@ from collections.abc import Collection
 
 from repl.api.commands import Grow, SnapshotDelete, SnapshotList, VerifyShow, VerifyStart
 from repl.api.schema import StandbyStatus
+from repl.api.snapshots import is_only_suspect
 from repl.api.standby import is_leftover, snapshot_name
 from repl.api.status import is_in_sync, read_volume
 from repl.backup import activations, choosing, descent, lines
@@ -111,6 +112,7 @@ def is_whole(target: Target, standby: StandbyStatus) -> bool:
     )
     can_serve = any(
         (each["name"], each["kind"], each["damaged"]) == (name, "restored", False)
+        and not is_only_suspect(each)
         for each in listing["snapshots"]
     )
     is_sound = not listed_damage(target.client, target.volume)

@@ -7,6 +7,8 @@ Each part gets the shared `VolumeState` and the parts below it that it calls. `P
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.controller import Failover
 from repl.core.failover.lease import Lease
@@ -285,6 +287,9 @@ class Parts:
 
     def image_id(self) -> int:
         return self.snapshots.state.image_id
+
+    def after_marking_snapshots(self, then: Callable[[], None]) -> None:
+        self.snapshots.suspicion.after_storing(then)
 
     def ask_for_polls(self) -> None:
         self.has_rare_work = True

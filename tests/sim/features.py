@@ -144,4 +144,5 @@ def _shortened(plan: Plan, names: frozenset[str]) -> Plan:
     drills = random.Random(f"drills {plan.seed}").sample(has_drill, min(_FEW, len(has_drill)))
     drills += names & {"tampering"}  # it has no steps
     drills += ["rest"] * plan.rests
+    drills += ["suspects"] * ("snapshots" in drills)
     return replace(plan, rounds_wanted=1, drills=tuple(sorted(drills)))

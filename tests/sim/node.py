@@ -205,9 +205,11 @@ class Node:
 
     # Disks and life.
 
-    def make_metadata(self, *, known_zeroes: bool) -> None:
-        """What `repld` does when a volume is first opened."""
+    def make_metadata(self, *, known_zeroes: bool, former: VolumeRecord | None = None) -> None:
+        """What `repld` does when a volume is first opened. A `former` record has snapshots."""
         size_bytes = self.world.geometry.first_bytes or self.data.size_bytes
+        if former is not None:
+            size_bytes = former.size_bytes
         growth_work.limit_to(self.data, size_bytes)
         self.meta = metadata_disk(size_bytes)
         record = VolumeRecord(
@@ -216,6 +218,8 @@ class Node:
             known_zeroes=known_zeroes,
             peers=tuple(map(PeerRecord, self.placement.others or (self.peer,))),
         )
+        if former is not None:
+            record = record.inherit_snapshots(former)
         Metadata.create(self.meta, VOLUME, record, Stamp(BackingKind.FILE, size_bytes))
         self.started = True
         if self.world.trio is not None:
@@ -378,7 +382,7 @@ class Node:
             self.note(Event.CRASH)
         self._end(silent=False, died=True)
 
-    def discard(self) -> None:
+    def discard(self, former: VolumeRecord | None = None) -> None:
         """`volume adopt --discard`: the core ends. A gateway and its clients outlive that."""
         port = None if self.backlog.frozen or self.meta.failing else self.gateway_port
         if port is not None:
@@ -386,7 +390,7 @@ class Node:
         self.crash()
         self.discarded_id = self.node_id
         self.world.lines.discarded_ids.add(self.node_id)
-        self.world.replace_disk(self, blank=False)
+        self.world.replace_disk(self, blank=False, former=former)
         if port is not None:
             self.start(port)
 

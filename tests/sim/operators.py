@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from repl.core import queries
 from repl.core.handshake.decision import Action
 from repl.core.membership import replacement
+from repl.core.membership.full_resync import FullResyncMethod
 from repl.core.membership.promotion import PromoteRequest, join_refusal
 from repl.core.model.states import Phase
 from tests.sim import growth_work
@@ -240,9 +241,20 @@ class Operators:
             node.say(f"its copy is not discarded: {verdict.reason}")
         elif node.core.query(queries.handover_peer):
             self._world.compare_all(node)
+        elif _has_snapshots_to_keep(node):
+            node.say("its copy is reset by resync --full")
+            node.discard(former=node.core.record)
         else:
             node.say("its copy is discarded by an operator")
             node.discard()
+
+
+def _has_snapshots_to_keep(node: Node) -> bool:
+    """Whether a failed replica has snapshots, and `resync --full` would give it new metadata."""
+    record = node.core.record
+    if not (record.everything_suspect and record.snapshots_id):
+        return False
+    return node.core.query(queries.judge_full_resync, node.peer) is FullResyncMethod.RESET
 
 
 def _is_succeeded(node: Node) -> bool:

@@ -41,7 +41,7 @@ from tests.sim.operators import Operators
 from tests.sim.overlaps import Overlaps, Pair
 from tests.sim.plan import Plan, Step
 from tests.sim.resuming import Resuming
-from tests.sim.snapshots import restores
+from tests.sim.snapshots import restores, suspects
 from tests.sim.snapshots import seeds as snapshots
 from tests.sim.three import seeds as three
 from tests.sim.verifying import seeds as verifying
@@ -212,6 +212,7 @@ class Scenario:
             "forwarding": plan.load.rides and partial(calmed, forwarding.drill),
             "snapshots": plan.snapshot_bytes and partial(snapshots.drill, self),
             "restores": plan.restores and partial(restores.drill, self),
+            "suspects": plan.snapshot_bytes and partial(suspects.drill, self),
         }
         return {name: drill for name, drill in found.items() if drill}
 

@@ -17,6 +17,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model import lineage
 from repl.core.model.lineage import Origin
 from repl.core.model.outbox import ApplyJob
+from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
@@ -311,9 +312,9 @@ class World:
         for line in self.lines.all:
             line.copy_lost(node.name)
 
-    def replace_disk(self, node: Node, *, blank: bool) -> None:
+    def replace_disk(self, node: Node, *, blank: bool, former: VolumeRecord | None = None) -> None:
         """`volume adopt --discard`: fresh metadata with another node id, on a new disk or, unless
-        `blank`, on the old one as it is."""
+        `blank`, on the old one as it is. The snapshots of a `former` record stay."""
         assert not node.running
         if self.mover is not None and node is self.mover.staying:
             self.mover.end()  # its new record would not know the outcome
@@ -323,12 +324,12 @@ class World:
             # What only this copy had is given up by name: the other one is the truth now.
             other.data.sync()
             self.lines.fork(other, lacks=False, reason="an operator discarded the better copy")
-        self.new_identity(node)
+        self.new_identity(node, loses_snapshots=former is None)
         if blank:
             node.data.wipe()
             node.data.write(4096, bytes([170]) * 8192)
             node.data.sync()
-        node.make_metadata(known_zeroes=False)
+        node.make_metadata(known_zeroes=False, former=former)
         self.lines.discarded.add(node.name)
         self.copy_lost(node)
 

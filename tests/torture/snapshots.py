@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from fnmatch import fnmatch
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from repl.api.commands import SnapshotList
 from repl.messages.errors import ReplError
@@ -106,6 +106,7 @@ class Snapshots:
 
     def judge(self) -> None:
         """Check all snapshots of a pair that is well. Raises an AssertionError."""
+        self._delete_unverifiable()
         names = self.wait_on_both()
         self._judge_existence(names)
         for node in self._pair.nodes:
@@ -113,8 +114,24 @@ class Snapshots:
                 self._judge_content(node, name)
         self._judge_change_maps(names)
 
+    def _delete_unverifiable(self) -> None:
+        """Delete each snapshot whose only copy is suspect, as the status advises."""
+        for node in self._pair.nodes:
+            for each in steps.run(node, SnapshotList())["snapshots"]:
+                if each["nodes"] == each["suspect_on"] == [node.name] and self._lacks(node, each):
+                    if node.name not in self.afflicted:
+                        raise TortureFailed(f"{each['name']} is suspect on {node.name} unprovoked")
+                    self.delete(node, each["name"])
+                    self.counts["unverifiable"] += 1
+
+    def _lacks(self, holder: Node, entry: dict[str, Any]) -> bool:
+        """Return whether the other node says itself that it has no copy."""
+        (other,) = (node for node in self._pair.nodes if node is not holder)
+        listed = steps.run(other, SnapshotList())["snapshots"]
+        return not any(each["id"] == entry["id"] and other.name in each["nodes"] for each in listed)
+
     def wait_on_both(self) -> list[str]:
-        """Wait until each node holds every snapshot; return their names, oldest first."""
+        """Wait until each node holds every snapshot, verified. Return their names, oldest first."""
 
         def agreed() -> tuple[list[str]]:
             try:
@@ -123,6 +140,7 @@ class Snapshots:
                 raise AssertionError(error.lines()) from error
             here, there = ([(each["name"], each["nodes"]) for each in one] for one in lists)
             assert here == there and all(nodes == steps.BOTH for _, nodes in here), (here, there)
+            assert not any(each["suspect_on"] for one in lists for each in one), lists
             return ([name for name, _ in here],)
 
         return wait_for(agreed, WELL_DEADLINE_S, "both nodes hold every snapshot")[0]

@@ -6,8 +6,14 @@ from typing import Final
 
 from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings, from_problem
 from repl.api.remarks import moment
-from repl.api.schema import MissingSnapshotsStatus, RollbackStatus, SnapshotsStatus, VolumeStatus
-from repl.api.status import rollback_of
+from repl.api.schema import (
+    MissingSnapshotsStatus,
+    RollbackStatus,
+    SnapshotsStatus,
+    SuspectSnapshotsStatus,
+    VolumeStatus,
+)
+from repl.api.status import is_in_sync, rollback_of
 from repl.messages import units
 from repl.messages.plurals import counted
 
@@ -55,10 +61,28 @@ def trouble(volume: VolumeStatus) -> Finding | None:
         used, limit = map(units.format_size, (found["used_bytes"], found["limit_bytes"]))
         what = f"its snapshots take {used} of {limit}, and at the limit the oldest is deleted"
         step = f"delete snapshots, free space in snapshot_dir, or raise snapshot_size:  {listing}"
+    elif (suspect := found.get("suspect")) and is_in_sync(volume):
+        # Any earlier, the peer may still bring a good copy, and the status has other advice.
+        return _is_suspect(volume, suspect[0])
     elif missing := found.get("missing"):
         return _keeps_lacking(volume, missing[0])
     else:
         return None
+    return Finding(DEGRADED, "snapshots", what, step)
+
+
+def _is_suspect(volume: VolumeStatus, suspect: SuspectSnapshotsStatus) -> Finding:
+    name = volume["name"]
+    node = suspect["node"]
+    newest = suspect["newest"]
+    which = f"{suspect['count']} snapshots are" if suspect["count"] > 1 else f"{newest} is"
+    what = f"{which} suspect on {node}, whose replica has failed or was overwritten"
+    step = (
+        "wait until the nodes have verified each snapshot that two of them hold:  "
+        f"replctl snapshot list {name}   if one stays suspect, copy your files from it, on "
+        f"{node}:  replctl snapshot mount {name}@{newest} DIR   then delete it, which loses its "
+        f"data:  replctl snapshot delete {name} {newest}"
+    )
     return Finding(DEGRADED, "snapshots", what, step)
 
 

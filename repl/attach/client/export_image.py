@@ -44,12 +44,15 @@ class Unreadable(OSError):
 
 
 class ExportImage(Image):
-    """The export `name` with this description. The constructor connects, or raises NoConnection."""
+    """The export `name` with one of these descriptions.
 
-    def __init__(self, address: str, name: str, description: str) -> None:
+    The constructor connects, or raises NoConnection.
+    """
+
+    def __init__(self, address: str, name: str, *descriptions: str) -> None:
         self._address = address
         self._name = name
-        self._description = description
+        self._descriptions = descriptions
         self._server: socket.socket | None = None
         self._is_replaced = False
         #: When reads stop waiting for the server; None if no read has missed it.
@@ -105,7 +108,7 @@ class ExportImage(Image):
         steps = ask_for_description(self._name)
         server, (offer, description) = negotiated(self._address, steps, HANDSHAKE_S)
         self._server = server
-        if description != self._description:
+        if description not in self._descriptions:
             self._is_replaced = True
             self.close()
             raise NoConnection(f"{self._name} was deleted, and another one has its name")

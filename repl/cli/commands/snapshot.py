@@ -15,7 +15,7 @@ from repl.api.cluster_commands import ClusterList
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
 from repl.api.features.snapshots import describe_rollback, describe_space
 from repl.api.images import looks_temporary
-from repl.api.snapshots import doubt_of, find_snapshot
+from repl.api.snapshots import doubt_of, export_description, find_snapshot
 from repl.cli import parameters, previews
 from repl.cli.output import Session, format_time, pass_session, write_words
 from repl.messages.errors import Refused, ReplError, UsageError
@@ -164,7 +164,12 @@ def _print_table(session: Session, rows: list[tuple[str, ...]]) -> None:
 
 def _row(each: dict[str, Any]) -> tuple[str, ...]:
     flaw = "damaged" if each["damaged"] else "doubted" if each.get("doubted") else ""
-    nodes = ", ".join(each["nodes"]) + (f"; {flaw} on this node" if flaw else "")
+    nodes = ", ".join(each["nodes"])
+    suspect_on = each.get("suspect_on", [])
+    if suspect_on:
+        nodes += f"; suspect on {', '.join(suspect_on)}"
+    if flaw == "damaged" or (flaw and not suspect_on):
+        nodes += f"; {flaw} on this node"
     sizes = (each["used_bytes"], each["freed_bytes"])
     shown = ("-" if size is None else format_size(size) for size in sizes)
     return each["name"], format_time(each["made_at_s"]), nodes, *shown
@@ -225,8 +230,12 @@ def _connect(session: Session, volume: str, name: str) -> ExportImage:
     session.client.volume_here(volume)
     found = _find(session, volume, name)
     address = DaemonVolumes(session.client).address(volume)
+    descriptions = [export_description(found["id"])]
+    if session.client.status()["node"] in found.get("suspect_on", ()):
+        session.say(f"Warning: this copy of {volume}@{name} is suspect. Check what you copy.")
+        descriptions.append(export_description(found["id"], is_suspect=True))
     try:
-        return ExportImage(address, f"{volume}@{name}", f"snapshot {found['id']}")
+        return ExportImage(address, f"{volume}@{name}", *descriptions)
     except NoConnection as error:
         listing = session.client.run(SnapshotList(), volume)
         raise Refused(

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from repl.api.snapshots import is_only_suspect
 from repl.cluster.catalogue import last_of_three, third_replica
 from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
@@ -122,7 +123,9 @@ def proof_of(
         return Trouble("REPLICA_KEPT", "no primary answers for the volume")
     if not answer.report.is_in_sync or volume.volume_id not in (0, answer.report.volume_id):
         return Trouble("REPLICA_KEPT", "the volume does not have two replicas in sync")
-    ids = [*(each["id"] for each in listing["snapshots"]), *listing.get("deleted", ())]
+    # The kept replica may have the only good copy of a snapshot that is suspect on the others.
+    held = [each["id"] for each in listing["snapshots"] if not is_only_suspect(each)]
+    ids = [*held, *listing.get("deleted", ())]
     snapshots = frozenset(int(each, 16) for each in ids)
     return HealthProof(answer.report.volume_id, answer.generations, snapshots)
 

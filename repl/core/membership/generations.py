@@ -469,7 +469,9 @@ class Generations:
         self._begin(ChangeKind.PROMOTE)
         # A rollback that was unfinished before the resync makes the replica whole too.
         self._rollback_to = self._volume.record.generation.rollback_to or image_id
-        self._sync(lambda: self._promote_synced(origin, permit, then, asked))
+        self._volume.hooks.after_marking_snapshots(
+            lambda: self._sync(lambda: self._promote_synced(origin, permit, then, asked))
+        )
 
     def _promote_synced(self, origin: Origin, permit: str, then: Step, asked: Peer | None) -> None:
         volume = self._volume

@@ -250,6 +250,13 @@ class VolumeRecord:
             return self
         return replace(self, snapshots_id=area_id, snapshots_serial=serial, snapshots_length=length)
 
+    def inherit_snapshots(self, former: VolumeRecord) -> VolumeRecord:
+        """Take over the area of the backing's former record. Its snapshots become suspect."""
+        if not former.snapshots_id:
+            return self
+        area = former.snapshots_id, former.snapshots_serial, former.snapshots_length
+        return self.invalidate().with_snapshots(*area)
+
     def with_digests(self, digests_id: int, serial: int) -> VolumeRecord:
         """Name the digest file, and record how far it has come."""
         return replace(self, digests_id=digests_id, digests_serial=serial)

@@ -94,6 +94,8 @@ class SnapshotIndex:
     deleted: tuple[int, ...] = ()
     #: The serials of the indexes that have added the last two cuts, the newer first.
     cut_serials: tuple[int, ...] = (0, 0)
+    #: The ids of the doubted snapshots that were held while no block of the replica was trusted.
+    suspect: tuple[int, ...] = ()
 
     def find(self, snapshot_id: int) -> Snapshot | None:
         return next((each for each in self.snapshots if each.id == snapshot_id), None)
@@ -202,6 +204,7 @@ class SnapshotIndex:
             snapshots=tuple(each for each in self.snapshots if each.id not in ids),
             links=tuple(link for link in links if link.number in needed),
             doubted=tuple(each for each in self.doubted if each not in ids),
+            suspect=tuple(each for each in self.suspect if each not in ids),
         )
 
     def readers_of(self, number: int) -> set[int]:
@@ -234,7 +237,12 @@ class SnapshotIndex:
     def with_doubted(self, ids: Iterable[int], trusted: Iterable[int] = ()) -> SnapshotIndex:
         held = {each.id for each in self.snapshots}
         doubted = set(self.doubted).difference(trusted).union(ids)
-        return replace(self, doubted=tuple(sorted(doubted & held)))
+        suspect = tuple(each for each in self.suspect if each in doubted)
+        return replace(self, doubted=tuple(sorted(doubted & held)), suspect=suspect)
+
+    def with_all_suspect(self) -> SnapshotIndex:
+        held = tuple(sorted(each.id for each in self.snapshots))
+        return replace(self, doubted=held, suspect=held)
 
 
 def _path(bases: dict[int, int], first: int) -> list[int]:

@@ -66,6 +66,11 @@ class Edit:
 
 
 @dataclass(frozen=True, slots=True)
+class Suspect:
+    """Mark every snapshot as suspect, also one that an earlier job is still adding."""
+
+
+@dataclass(frozen=True, slots=True)
 class Tidy:
     """Do one step of the background work, and keep the limit."""
 
@@ -149,7 +154,7 @@ class Measure:
 
 #: These only read, and may run beside the others.
 Read = Send | Lend | Sum | Check | Restore | Measure
-Work = Load | Purge | Cut | Save | Edit | Tidy | Receive | Read
+Work = Load | Purge | Cut | Save | Edit | Suspect | Tidy | Receive | Read
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,13 +78,16 @@ class Target:
             # The source does not send again the client writes that this node has acknowledged.
             volume.syncs.request(self._on_earlier_frames_durable)
         else:
-            volume.commits.request(self._ready, with_maps=True)
+            volume.commits.request(self._on_start_stored, with_maps=True)
+
+    def _on_start_stored(self) -> None:
+        self._volume.hooks.after_marking_snapshots(self._ready)
 
     def _on_earlier_frames_durable(self) -> None:
         if self._receiver.is_alive:
             # Otherwise a crash would compare the intents of all earlier connections again.
             self._volume.intents.clear_suspects()
-            self._volume.commits.request(self._ready, with_maps=True)
+            self._volume.commits.request(self._on_start_stored, with_maps=True)
 
     def _ready(self) -> None:
         if not self._receiver.is_alive:

@@ -149,6 +149,21 @@ class Exchange:
             nodes.append(self._volume.third.name)
         return sorted(nodes)
 
+    def suspect_holders(self, snapshot_id: int) -> list[str]:
+        """Return those of `holders` whose copy is suspect."""
+        volume = self._volume
+        nodes = [volume.node] if snapshot_id in self._keeper.suspect_ids else []
+        if self.peer is not None and self.is_current and snapshot_id in self.theirs.suspect:
+            nodes.append(self.peer.name)
+        if volume.third is not None and snapshot_id in self.of_third.suspect:
+            nodes.append(volume.third.name)
+        return sorted(nodes)
+
+    def is_only_suspect(self, snapshot_id: int) -> bool:
+        """Return whether a snapshot has copies, and each known one is suspect."""
+        suspect = self.suspect_holders(snapshot_id)
+        return bool(suspect) and suspect == self.holders(snapshot_id)
+
     @property
     def of_third(self) -> SnapshotListing:
         """The listing that the third replica has sent on its present connection, or none."""
@@ -181,6 +196,8 @@ class Exchange:
         listing, doubted = self.of_guest or SnapshotListing(), self._keeper.index.doubted
         # A doubted copy will do only where this node has no better one to give.
         held = {each.id for each in listing.snapshots} - {*listing.doubted}.difference(doubted)
+        # It cannot fetch a suspect copy, and that stays when the peer leaves.
+        held.update(self._keeper.suspect_ids)
         return [each.name for each in self.known() if each.id not in held - self._undecided()]
 
     def _undecided(self) -> set[int]:
@@ -325,6 +342,9 @@ class Exchange:
 
         def read(result: SnapshotResult) -> None:
             self._sends -= 1
+            # This is judged after the read, because the replica may have failed meanwhile.
+            if ids[0] in self._keeper.suspect_ids and not isinstance(work, jobs.Sum):
+                result = SnapshotResult(error="suspect")
             if result.error and result.unsaved:
                 self._urgent.fetch(list(result.unsaved), lambda _fetched: None)  # that lists it
             if result.is_damaged:
@@ -421,6 +441,8 @@ class Exchange:
         renamed = self._renamed(self.theirs, deleted) or self._renamed(self.of_follower, deleted)
         if not (dropped or doubted or renamed or self._deleted != index.deleted):
             return
+        if volume.failed and self._deleted == index.deleted:
+            return  # the area may be on the disk that has failed, so only a deletion touches it
 
         def edited(result: SnapshotResult) -> None:
             for each in () if result.error else dropped:
@@ -456,9 +478,11 @@ class Exchange:
     ) -> tuple[int, SnapshotListing, int]:
         keeper, index = self._keeper, self._keeper.index
         all_ids = tuple(each.id for each in index.snapshots)
+        doubts_all = self._doubts_all or self._volume.record.everything_suspect
+        doubted = (all_ids if doubts_all else index.doubted)[-LISTED_MAX:]
         mine = SnapshotListing(
             tuple(each for each in index.snapshots if each.kind != IMAGE)[-LISTED_MAX:],
-            (all_ids if self._doubts_all else index.doubted)[-LISTED_MAX:],
+            doubted,
             self._deleted,
             self.in_use,
             keeper.is_fetching,
@@ -467,6 +491,7 @@ class Exchange:
             tuple(sorted(self.damaged))[-DAMAGED_MAX:],
             self.checked,
             self._damaged_beside(peer),
+            keeper.suspect_ids,
         )
         room_bytes = max(0, keeper.limit_bytes - keeper.holdings.used_bytes)
         room_bytes -= room_bytes % ROOM_STEP_BYTES
@@ -518,6 +543,7 @@ class Exchange:
         """Return those that are not deleted, and whose copy on the source is worth having.
 
         One that the source doubts is better than none or a damaged one, unless it is damaged too.
+        The source sends no suspect one.
         """
         theirs = self._listing_of(source)
         index = self._keeper.index
@@ -525,7 +551,7 @@ class Exchange:
         usable = {each.id for each in index.snapshots} - bad
         poor = {each for each in theirs.doubted if each in theirs.damaged or each in usable}
         deleted = {*self._deleted, *self.theirs.deleted, *theirs.deleted}
-        unwanted = poor | deleted - {self._keeper.pinned_id}
+        unwanted = poor.union(theirs.suspect) | deleted - {self._keeper.pinned_id}
         return [each for each in snapshots if each.id not in unwanted]
 
     def _is_offered(self, source: Peer, snapshot: Snapshot) -> bool:
@@ -537,7 +563,8 @@ class Exchange:
             return False
         if not (self.peer.is_established or self.theirs.is_for_newcomer):
             return False
-        is_able = bool(keeper.bytes_max) and not (volume.failed or keeper.is_stuck)
+        is_sick = volume.record.everything_suspect or keeper.is_stuck
+        is_able = bool(keeper.bytes_max) and not is_sick
         return is_able and volume.now >= self._retry_at_s
 
     def _comparable(self) -> Snapshot | None:
@@ -559,7 +586,8 @@ class Exchange:
         def is_pointless() -> bool:
             both = (snapshot, base)
             is_held = all(keeper.index.find(e.id) and self._is_offered(peer, e) for e in both)
-            return peer is not self.peer or peer.connection_number != connection or not is_held
+            is_cut_off = peer is not self.peer or peer.connection_number != connection
+            return is_cut_off or not is_held or self._volume.record.everything_suspect
 
         difference: Awaited[int] = Awaited()
         yield from self._sum_both(peer, snapshot, base, is_pointless, difference)
@@ -579,6 +607,14 @@ class Exchange:
         elif difference() and snapshot.id in theirs.doubted:
             self.on_damage(snapshot.id, peer.reason("copies-differ").why, replaces=False)
             self._copies[snapshot.id] = self._copies[snapshot.id].after_dispute()
+        elif difference() and self._is_superseded(snapshot.id):
+            # The resync may have filled the area, so this copy goes before the good one comes.
+            dropped: Awaited[SnapshotResult] = Awaited()
+            edit = jobs.Edit(frozenset({snapshot.id}), frozenset(), keeper.index.deleted, ())
+            keeper.submit(edit, dropped.set)
+            yield dropped
+            if dropped.value.error:
+                self._wait()
         elif (
             snapshot.id in theirs.doubted
             and snapshot.id not in theirs.damaged
@@ -588,6 +624,12 @@ class Exchange:
             self._wait()
         else:
             self._copies[snapshot.id] = self._copies[snapshot.id].after_mismatch()
+
+    def _is_superseded(self, snapshot_id: int) -> bool:
+        """Return whether this node's copy is suspect, and the peer trusts its own."""
+        keeper = self._keeper
+        is_good = snapshot_id not in (*self.theirs.doubted, *self.theirs.damaged)
+        return is_good and snapshot_id in keeper.suspect_ids and snapshot_id != keeper.pinned_id
 
     def _sum_both(
         self,
@@ -667,7 +709,8 @@ class Exchange:
         def is_pointless() -> bool:
             is_held = self._keeper.index.find(base.id) is not None and self._is_offered(peer, base)
             is_wanted = bool(self._clean(peer, (snapshot,))) and self._is_offered(peer, snapshot)
-            return peer.connection_number != connection or not (is_held and is_wanted)
+            is_cut_off = peer.connection_number != connection
+            return is_cut_off or not (is_held and is_wanted) or volume.record.everything_suspect
 
         while not is_pointless():
             answer = self.ask(peer, cursor, {"id": snapshot.id, "base": base.id})

@@ -93,7 +93,8 @@ class Keeper:
         yield loaded
         self.is_loading = False
         images = [each.id for each in self.index.snapshots if each.kind == IMAGE]
-        self._state.image_id = images[-1] if images and was_inconsistent else 0
+        has_image = was_inconsistent and images and images[-1] not in self.suspect_ids
+        self._state.image_id = images[-1] if has_image else 0
 
     def configure(self, bytes_max: int) -> None:
         """Take the limit. The first call also removes the files of an area that was given up."""
@@ -108,6 +109,18 @@ class Keeper:
     @property
     def index(self) -> SnapshotIndex:
         return self.holdings.index
+
+    @property
+    def suspect_ids(self) -> tuple[int, ...]:
+        """The snapshots to which the suspect rule applies. See `suspicion.py`."""
+        if self._volume.record.everything_suspect:
+            return tuple(each.id for each in self.index.snapshots)
+        return self.index.suspect
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether a job that changes the area has not ended."""
+        return any(not isinstance(job.work, jobs.Read) for job, _then in self._jobs.values())
 
     @property
     def has_area(self) -> bool:
@@ -273,7 +286,11 @@ class Keeper:
         yield lambda: not gate.is_saving
         synced: Awaited[None] = Awaited()
         volume.syncs.request(synced.end)
-        yield synced
+        # The sync of a failed replica never ends.
+        yield lambda: synced() or volume.record.everything_suspect
+        if volume.record.everything_suspect:
+            self._fail_cuts(reason("backing-untrusted"))
+            return
         assert gate.is_closed and not gate.is_saving, "cut rule: a write could pass"
         if is_first := not self._area_id:
             self.submit(jobs.Purge())  # the areas of a former replica
@@ -340,12 +357,6 @@ class Keeper:
     def poll(self) -> None:
         """Go on with what the closed gate waits for, and then open it."""
         volume, gate = self._volume, self._gate
-        if volume.record.everything_suspect:
-            self.give_up(reason("backing-untrusted"))
-            if self._cuts:
-                self._procedure.abort()
-                self._procedure.start(self._forget())
-                self._fail_cuts(reason("backing-untrusted"))
         while gate.is_closed:
             self._procedure.advance()
             if self._procedure.is_running:
@@ -356,7 +367,7 @@ class Keeper:
                 gate.open(tracks=self.has_area, saves=self.index.live is not None)
         if volume.coverage.has_outgoing and self.index.live is None:
             volume.coverage.track_outgoing(False)
-        if not volume.record.inconsistent:
+        if not volume.record.inconsistent or volume.record.everything_suspect:
             self._state.image_id = 0
         if self._area_id and not (self.index.links or self.index.bookmarks):
             self.give_up(None)
@@ -370,17 +381,19 @@ class Keeper:
             self.submit(self._guard.with_covers(save, self.index))
 
     def _tidy(self) -> None:
-        if not self.is_running(jobs.Tidy):
+        # The area may be on the disk that has failed, and an error there would cost it.
+        if not (self.is_running(jobs.Tidy) or self._volume.failed):
             self.submit(jobs.Tidy(bool(self._volume.full), self.is_fetching))
 
     def tick(self) -> None:
         volume = self._volume
         passed_s, self._ticked_s = min(volume.now - self._ticked_s, PAUSE_S), volume.now
-        if any(not isinstance(job.work, jobs.Read) for job, _then in self._jobs.values()):
+        if self.is_changing:
             self._silent_s += passed_s
             # A cut holds requests back before they reach the gate. A load does not.
             is_held = self._gate.is_wanted if self.is_loading else self._gate.is_closed
-            is_awaited = is_held or self._gate.is_saving
+            is_awaited = is_held or self._gate.is_saving or self._state.is_mark_awaited
+            is_awaited &= not volume.failed  # it takes no write
             # A disk that the volume shares is a matter of its fitness, and may recover.
             self._waited_s += passed_s if is_awaited else 0.0
             self._waited_s = 0.0 if volume.health.is_disk_lagging else self._waited_s

@@ -58,7 +58,9 @@ class Lacks:
 
     def _lacking(self) -> list[tuple[str, Snapshot]]:
         """Return each node with each snapshot that it lacks, oldest first."""
-        return self._lacking_in_pair() + self._lacking_on_follower() + self._only_on_follower()
+        found = self._lacking_in_pair() + self._lacking_on_follower() + self._only_on_follower()
+        # No node fetches a suspect copy, and the status reports that separately.
+        return [pair for pair in found if not self._exchange.is_only_suspect(pair[1].id)]
 
     def _lacking_on_follower(self) -> list[tuple[str, Snapshot]]:
         """Only the primary hears of the follower's snapshots, and only it can supply them."""

@@ -35,6 +35,8 @@ class SnapshotListing:
     checked: int | None = None
     #: From the primary of three replicas: the `damaged` of its other receiver.
     damaged_on_third: tuple[int, ...] = ()
+    #: The ids of the doubted ones that the node gives to no other, because its replica has failed.
+    suspect: tuple[int, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         # Lists, because the names of the fields would not leave room for all in one frame.
@@ -53,6 +55,10 @@ class SnapshotListing:
             body["newcomer"] = True
         if self.damaged_on_third:
             body["damaged_on_third"] = self.damaged_on_third
+        if self.suspect:
+            # Places in `doubted`, because one frame has no space for another list of all ids.
+            suspect = set(self.suspect)
+            body["suspect"] = [place for place, each in enumerate(self.doubted) if each in suspect]
         return body
 
 
@@ -64,9 +70,13 @@ def listing_from(body: dict[str, Any]) -> SnapshotListing:
     if not all(isinstance(row, list) and len(row) == len(Snapshot.__slots__) for row in rows):
         raise PeerError("SNAPSHOTS: a snapshot is not a list of its fields")
     named = (Fields("SNAPSHOTS", dict(zip(Snapshot.__slots__, row, strict=True))) for row in rows)
+    doubted = fields.numbers("doubted", LISTED_MAX)
+    places = fields.numbers("suspect", LISTED_MAX) if fields.has("suspect") else ()
+    if any(place >= len(doubted) for place in places):
+        raise PeerError("SNAPSHOTS: a suspect snapshot is not among the doubted ones")
     return SnapshotListing(
         tuple(sorted(map(snapshot_from, named), key=lambda each: each.rank)),
-        fields.numbers("doubted", LISTED_MAX),
+        doubted,
         fields.numbers("deleted", DELETED_MAX),
         fields.numbers("in_use", LISTED_MAX),
         fields.flag("fetching"),
@@ -75,6 +85,7 @@ def listing_from(body: dict[str, Any]) -> SnapshotListing:
         fields.numbers("damaged", LISTED_MAX) if fields.has("damaged") else (),
         fields.number("checked") if fields.has("checked") else None,
         fields.numbers("damaged_on_third", LISTED_MAX) if fields.has("damaged_on_third") else (),
+        tuple(doubted[place] for place in places),
     )
 
 

@@ -250,7 +250,7 @@ class Rollback:
         yield from self._restore(snapshot.id, undo_name)
 
     def refusal_of_members(self, snapshot: Snapshot, changed_bytes: int) -> Verdict | None:
-        """Return a refusal if a replica in sync lacks the snapshot, or room for what changes."""
+        """Return a refusal if a replica in sync has no usable copy, or no room for what changes."""
         volume, keeper, exchange = self._volume, self._keeper, self._exchange
         rooms = {volume.node: keeper.limit_bytes - keeper.holdings.used_bytes}
         for peer in volume.named():
@@ -263,6 +263,9 @@ class Rollback:
                 if node == volume.node:
                     cause = volume.reason("snapshot-not-there", name=snapshot.name, lacking=node)
                 return refused("SNAPSHOT_NOT_HELD", cause)
+            if node in exchange.suspect_holders(snapshot.id):
+                cause = volume.reason("snapshot-suspect", name=snapshot.name, holder=node)
+                return refused("SNAPSHOT_FAILED", cause)
             if needed_bytes > max(0, room_bytes):
                 cause = volume.reason(
                     "no-room-for-rollback",
@@ -278,6 +281,9 @@ class Rollback:
         assert _mark(volume.commits.stored) == snapshot_id, "rollback rule: no mark is stored"
         # The writes of an interrupted restore must have saved their blocks before those are listed.
         yield lambda: not (self._keeper.is_loading or writes.pending)
+        if snapshot_id in self._keeper.suspect_ids:
+            self._get_stuck(volume.reason("target-suspect"))
+            return
         read: Awaited[SnapshotResult] = Awaited()
         self._keeper.submit(jobs.Measure(snapshot_id), read.set)
         yield read

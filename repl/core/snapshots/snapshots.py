@@ -25,6 +25,7 @@ from repl.core.snapshots.restore import Restore, knows_standbys
 from repl.core.snapshots.rollback import Rollback, problem_status
 from repl.core.snapshots.state import SnapshotState
 from repl.core.snapshots.supply import Supply, Then
+from repl.core.snapshots.suspicion import Suspicion
 from repl.core.state.feature import Feature, Opening, PollTime
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.verification import Verification
@@ -54,6 +55,7 @@ class Snapshots(Feature):
         self._volume = volume
         state = self.state = SnapshotState()
         self.keeper = Keeper(volume, state, SaveGuard(volume, verification.state))
+        self.suspicion = Suspicion(volume, state, self.keeper)
         self.exchange = Exchange(volume, state, sizes, self.keeper, verification.urgent)
         self.check = SnapshotCheck(volume, self.keeper, self.exchange, verification)
         self._lacks = Lacks(volume, self.keeper, self.exchange)
@@ -142,6 +144,15 @@ class Snapshots(Feature):
     def is_area_stuck(self) -> bool:
         """Whether the snapshots' disk has stopped answering, so that a read of it would hang."""
         return self.keeper.is_stuck
+
+    @property
+    def is_area_changing(self) -> bool:
+        """Whether a job is changing the snapshots' files, on a disk that answers."""
+        return self.keeper.is_changing and not self.keeper.is_stuck
+
+    def is_suspect(self, snapshot_id: int) -> bool:
+        """Return whether this node's copy may be read only by a client that has asked for that."""
+        return snapshot_id in self.keeper.suspect_ids
 
     @property
     def standby(self) -> str:
@@ -234,13 +245,14 @@ class Snapshots(Feature):
         rollback.poll()
         cuts.poll()
         keeper.poll()
+        self.suspicion.poll()
         self.check.poll()
         self._supply.poll()
         self.exchange.poll(is_cutting=cuts.is_running)
         if self._deletions:
             self._deletions = [each for each in self._deletions if not self._end_deletion(*each)]
         is_running = cuts.is_running or rollback.is_running or self.restore.is_running
-        self.is_due |= keeper.is_busy or is_running
+        self.is_due |= keeper.is_busy or is_running or self.suspicion.is_running
 
     def tick(self) -> None:
         self.keeper.tick()
@@ -352,6 +364,7 @@ class Snapshots(Feature):
         exchange = self.exchange
         here = {each.id for each in self.keeper.index.snapshots}
         there = {each.id for each in exchange.theirs.snapshots} if exchange.is_current else set()
+        doubted = self._doubted_ids()
         holders = [(self._volume.node, here), *((name, there) for name in self._volume.peers)]
         if (third := self._volume.third) is not None:
             holders.append((third.name, {each.id for each in exchange.of_third.snapshots}))
@@ -365,9 +378,26 @@ class Snapshots(Feature):
                 "size_bytes": each.size_bytes,
                 "nodes": sorted(node for node, ids in holders if each.id in ids),
                 "damaged": each.id in exchange.damaged,
-                "doubted": each.id in self.keeper.index.doubted,
+                "doubted": each.id in doubted,
+                "suspect_on": exchange.suspect_holders(each.id),
             }
             for each in exchange.known()
+        ]
+
+    def _doubted_ids(self) -> set[int]:
+        return {*self.index.doubted, *self.keeper.suspect_ids}
+
+    def _suspect_status(self, known: list[Snapshot]) -> list[dict[str, Any]]:
+        """Return an object for each node that holds suspect copies."""
+        exchange = self.exchange
+        ids = {*self.keeper.suspect_ids, *exchange.theirs.suspect, *exchange.of_third.suspect}
+        names: dict[str, list[str]] = {}
+        for each in known:
+            for node in exchange.suspect_holders(each.id) if each.id in ids else ():
+                names.setdefault(node, []).append(each.name)
+        return [
+            {"node": node, "count": len(found), "newest": found[-1]}
+            for node, found in sorted(names.items())
         ]
 
     def deleted_ids(self) -> list[int]:
@@ -409,7 +439,8 @@ class Snapshots(Feature):
             "missing": self._lacks.status(),
             "fetching": None if exchange.fetched is None else exchange.fetched.name,
             "damaged": sum(each.id in exchange.damaged for each in known),
-            "doubted": sum(each.id in keeper.index.doubted for each in known),
+            "doubted": len(self._doubted_ids().intersection(each.id for each in known)),
+            "suspect": self._suspect_status(known),
             "loss": problem_status(keeper.last_loss),
             "has_image": bool(self.state.image_id),
             "rollback": self.rollback.status(),

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class SnapshotState:
-    """`Keeper` changes the first two fields, and `Rollback` the others."""
+    """`Keeper` changes the first two fields, `Rollback` the next two, and `Suspicion` the last."""
 
     #: Whether this node knows the frames of snapshots. Its hello says so.
     keeps_snapshots: bool = False
@@ -17,3 +17,5 @@ class SnapshotState:
     is_rolling_back: bool = False
     #: Whether the volume follows the backups of another one.
     is_standby: bool = False
+    #: A promotion or a resync waits until the snapshots are marked as suspect.
+    is_mark_awaited: bool = False

@@ -110,6 +110,9 @@ class Hooks(Protocol):
     def image_id(self) -> int:
         """Return the id of the snapshot of this replica from before its resync, or 0."""
 
+    def after_marking_snapshots(self, then: Callable[[], None]) -> None:
+        """Call `then` once the record may lose `everything_suspect` (the suspect rule)."""
+
     def before_intents_clear(self) -> None:
         """This primary is about to tell its receivers that they may clear write intents."""
 

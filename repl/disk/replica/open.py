@@ -235,18 +235,21 @@ def adopt_replica(
     *,
     discard: bool,
     placement: Placement | None = None,
+    former: VolumeRecord | None = None,
 ) -> ReplicaFiles:
     """Give an existing backing new metadata and open it, for `replctl volume adopt`.
 
     With `discard`, the replica becomes fresh (it has no generation) and a resync will overwrite it.
     Existing metadata is renamed to NAME.meta.retired-<n>. A missing backing is created, as is
-    needed after its filesystem was replaced.
+    needed after its filesystem was replaced. The snapshots of a `former` record stay, as suspect.
 
     Without `discard`, the volume must have no metadata or no generation yet. The caller creates the
     first generation.
 
     The volume must not be open. Raises like `open_replica`, and Refused (ADOPT_*).
     """
+    if former is not None and former.snapshots_id:
+        size_bytes = former.size_bytes  # the snapshots share blocks up to there
     request = _Request(state_dir, name, size_bytes, backing_path, tuple(peer_names), random_id)
     request = replace(request, placement=placement or Placement())
     _check_peer_count(name, request.peer_names)
@@ -271,7 +274,7 @@ def adopt_replica(
             # Keep the old file open until the end: its lock keeps other processes out until the new
             # file exists.
             file.retire()
-        file = _create_metadata(request, stamp, known_zeroes=False)
+        file = _create_metadata(request, stamp, known_zeroes=False, former=former)
         with contextlib.ExitStack() as undo_new:
             undo_new.callback(file.close)
             files = _open_with(request, file, undo_new)
@@ -352,7 +355,7 @@ def _natural_size(name: str, backing: Backing) -> int:
 
 
 def _create_metadata(
-    request: _Request, stamp: Stamp, *, known_zeroes: bool
+    request: _Request, stamp: Stamp, *, known_zeroes: bool, former: VolumeRecord | None = None
 ) -> metafile.DiskMetadataFile:
     record = VolumeRecord(
         node_id=request.random_id(),
@@ -361,6 +364,8 @@ def _create_metadata(
         peers=tuple(PeerRecord(peer) for peer in request.peer_names),
         size_is_open=not request.size_bytes,
     )
+    if former is not None:
+        record = record.inherit_snapshots(former)
     layout = Layout.for_volume(stamp.size_bytes)
     return metafile.create_locked(
         request.metadata_path,

@@ -45,7 +45,12 @@ TEMPLATES = {
     "has free space; or " + _MAKE_ROOM,
     "snapshot-not-sent": "{peer} cannot read it",
     "copies-differ": "it differs from the copy on {peer}, and neither node could verify its data "
-    "after a crash. Read both copies, save the right one, and delete the snapshot",
+    "after a crash or a failure. Read both copies, save the right one, and delete the snapshot",
+    "snapshot-suspect": "the copy of {name} on {holder} is suspect, because it shares its blocks "
+    "with a replica that has failed or was overwritten → wait until it is verified against another "
+    "node's copy:  replctl snapshot list {volume}   if there is none, copy your files from it, on "
+    "{holder}:  replctl snapshot mount {volume}@{name} DIR",
+    "target-suspect": "the copy on {node} is suspect, because its replica has failed",
     "cut-missed": "it is not in sync",
     "rollback-on-primary": "{node} is not primary → run the command on the primary, or first: "
     "replctl promote {volume}",
@@ -100,6 +105,8 @@ TEMPLATES = {
     "SNAPSHOT_GONE": "snapshot {name} is lost: only the replica that was replaced had it → take a "
     "new one: replctl snapshot create {volume} NAME",
     "SNAPSHOTS_LOST": "{node} had to delete all snapshots of {volume}: {why} → " + _LOOK_AT_DISK,
+    "SNAPSHOTS_SUSPECT": "{node} keeps its snapshots of {volume}, but they are suspect until they "
+    "are verified against another node's → " + _LIST,
     "RESYNC_IMAGE_LOST": "{node} has no whole image until its resync ends: {why}",
     "ROLLBACK_STARTED": "{volume} is being rolled back to {name}. Its present data is kept as "
     "{undo}",
@@ -186,6 +193,14 @@ CODES = {
             "incremental backups.",
         ),
         remedy=f"Repair the disk that the message names. {_FETCHED}",
+    ),
+    "SNAPSHOTS_SUSPECT": Code(
+        event=(
+            "warning",
+            "The replica has failed or is being overwritten, and its snapshots share its blocks.",
+        ),
+        remedy="Bring the replicas in sync. The node then verifies each snapshot against its "
+        "peer's copy. Until then, only `replctl snapshot mount` and NBD clients can read them.",
     ),
     "SNAPSHOT_PROGRAM_FAILED": Code(
         event=("warning", "The program `snapshot_after` has failed."),

@@ -117,6 +117,9 @@ class HolderListener:
         found = await worker.run(SnapshotExport(name=wanted.name))
         if found["id"] != wanted.id:
             raise Refused(what, "another snapshot has that name there", code="NO_SUCH_SNAPSHOT")
+        if found["suspect"]:
+            why = "since its replica failed, its copy has not been verified against its peer's"
+            raise Refused(what, why, code="SNAPSHOT_FAILED")
         if found["doubted"]:
             why = "since a crash, its copy has not been verified against its peer's"
             raise Refused(what, why, code="SNAPSHOT_FAILED")

@@ -47,6 +47,7 @@ from nbdserver.tls import TlsServerFiles
 from repl.api import standby
 from repl.api.commands import SnapshotExport
 from repl.api.schema import NegotiationStatus, VolumeStatus
+from repl.api.snapshots import export_description
 from repl.config.settings import Config
 from repl.messages.errors import ReplError
 from repl.messages.fences import describe_hold
@@ -210,7 +211,8 @@ class NbdListener:
         finally:
             self._held -= Counter([worker.name])  # which drops a count of 0
         if followed := worker.last_volume().get("standby"):
-            return await _snapshot_export(worker, standby.snapshot_name(followed["backup"]))
+            name = standby.snapshot_name(followed["backup"])
+            return await _snapshot_export(worker, name, is_named=False)
         if begins and isinstance(decision, Refusal):
             self._refusals = {n: each for n, each in self._refusals.items() if each.is_recent}
             if self._refusals.setdefault(worker.name, Refusals()).add():
@@ -366,14 +368,22 @@ def client_message(agreed: Agreed, client: str) -> Message:
     }
 
 
-async def _snapshot_export(worker: WorkerProcess, name: str) -> ExportInfo | Refusal:
-    """Describe `VOLUME@name`, whatever this node's role."""
+async def _snapshot_export(
+    worker: WorkerProcess, name: str, *, is_named: bool = True
+) -> ExportInfo | Refusal:
+    """Describe `VOLUME@name`, whatever this node's role.
+
+    A suspect copy is granted only if the client has named the snapshot.
+    """
     try:
         found = await worker.run(SnapshotExport(name=name))
     except ReplError as error:
         return Refusal(Reply.ERR_UNKNOWN, f"{error.what.rstrip('.')}: {error.why}"[:1000])
     if found["id"] is None:  # the writer of a restore
         return ExportInfo(f"{worker.name}@{name}", found["size_bytes"])
+    if found["suspect"] and not is_named:
+        why = "this node's copy of its backup is suspect, because its replica has failed"
+        return Refusal(Reply.ERR_POLICY, f"Cannot serve {worker.name}: {why}")
     return snapshot_info(worker.name, name, found)
 
 
@@ -384,7 +394,7 @@ def snapshot_info(volume: str, name: str, found: Message) -> ExportInfo:
         size_bytes=found["size_bytes"],
         read_only=True,
         can_multi_conn=True,
-        description=f"snapshot {found['id']}",
+        description=export_description(found["id"], is_suspect=found["suspect"]),
         contexts=contexts_of_snapshot(found["older"]),
     )
 

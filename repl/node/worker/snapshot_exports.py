@@ -20,6 +20,7 @@ from nbdserver.linux.shortage import is_shortage
 from nbdserver.protocol import NBD_CMD_FLAG_REQ_ONE, NBD_CMD_READ, NBD_EIO
 from nbdserver.requests import Extents, Request, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
+from repl.api.snapshots import export_description
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.budget import Budget
 from repl.core.model.coverage import EXTENT_BYTES, Cover, Coverage, spans_in
@@ -84,6 +85,17 @@ class SnapshotExport:
         self._area = area
         self._older = older_bookmarks(area.view.index, snapshot)
         self._changes: dict[str, Bitmap | None] = {}
+        #: Whether the copy was suspect when the client connected. The handshake has told it so.
+        self._takes_suspect = self._is_suspect
+
+    @property
+    def _is_suspect(self) -> bool:
+        return self._exports.engine.volume.snapshots.is_suspect(self.snapshot.id)
+
+    @property
+    def description(self) -> str:
+        """The description that the client's handshake must have shown."""
+        return export_description(f"{self.snapshot.id:016x}", is_suspect=self._takes_suspect)
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
         threads = self._exports.engine.snapshot_jobs.read_threads
@@ -160,7 +172,9 @@ class SnapshotExport:
     def _reply(
         self, connection: Connection, request: Request, result: Any, error: Exception | None
     ) -> None:
-        if isinstance(error, OSError):
+        if error is None and self._is_suspect and not self._takes_suspect:
+            connection.reply(request, NBD_EIO, text="the replica has failed or is being replaced")
+        elif isinstance(error, OSError):
             text = str(error.strerror or error)
             connection.reply(request, NBD_EIO, text=text)
             if not (isinstance(error, reading.Gone | Contradicted) or is_shortage(error)):

@@ -31,6 +31,7 @@ from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
 from repl.core.model.budget import CELLS, Budget
 from repl.core.model.fitness import Ailment
+from repl.core.model.record import VolumeRecord
 from repl.core.model.throttle import ResyncPriority, ThrottleSettings
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.undo import Room
@@ -515,8 +516,9 @@ class ServedVolume:
         exports = self._exports
         if exports is None or (export := exports.open(snapshot)) is None:
             client.close()
-        elif client.agreed[0].description != f"snapshot {export.snapshot.id:016x}":
-            client.close()  # the name has passed to another snapshot since the handshake
+        elif client.agreed[0].description != export.description:
+            # Since the handshake, another snapshot has got the name, or this one became suspect.
+            client.close()
         elif (connection := self._clients.connection(client, export, exports.clients)) is not None:
             exports.add(connection, export)
 
@@ -566,14 +568,19 @@ class ServedVolume:
             for name in self._links.names:
                 engine.peers.drop(name, "an operator disconnected it")
 
-    def reopen(self, *, discard: bool, in_contact: bool) -> None:
-        """Open the backing with new metadata and a new core. Raises ReplError."""
+    def reopen(
+        self, *, discard: bool, in_contact: bool, former: VolumeRecord | None = None
+    ) -> None:
+        """Open the backing with new metadata and a new core. Raises ReplError.
+
+        The snapshots that a `former` record names stay, as suspect.
+        """
         if self._moving is not None:
             raise self._snapshot_dir.progress()
         discarded_id = self._engine.files.record.node_id if self._engine and in_contact else 0
         self._close_engine()
         try:
-            files = self._files_by(partial(adopt_replica, discard=discard))
+            files = self._files_by(partial(adopt_replica, discard=discard, former=former))
         except ReplError:
             # Reopen whatever exists now. The volume is either served as before, or stays closed
             # with the current error.

@@ -26,6 +26,7 @@ class Scene:
             of_guest=None,
             theirs=SimpleNamespace(snapshots=held["beta"], is_fetching=False, needs_anchor=False),
             known=lambda: [self.snapshot],
+            is_only_suspect=lambda _snapshot_id: False,
         )
         self.lacks = Lacks(self.volume, self.keeper, self.exchange)
 
@@ -87,6 +88,12 @@ def test_a_report_outlasts_further_attempts_and_ends_with_the_copy():
     assert scene.reported_after(1) == ["beta"]
     scene.exchange.theirs.snapshots = (scene.snapshot,)
     assert scene.reported_after(0) == []
+
+
+def test_the_lack_of_a_snapshot_that_no_node_may_send_is_not_reported():
+    scene = Scene("beta")
+    scene.exchange.is_only_suspect = lambda _snapshot_id: True
+    assert scene.reported_after(LONG_S) == []
 
 
 def test_a_lack_on_the_follower_is_reported():

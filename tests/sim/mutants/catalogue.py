@@ -1415,6 +1415,48 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ROLLBACK,
         features="snapshots",
     ),
+    # The suspect rule.
+    mutant(
+        "erase-the-snapshots-of-a-failed-replica",
+        "Suspicion.poll",
+        "self._mark = _Mark.NOTICED",
+        'self._mark = _Mark.NOTICED; keeper.give_up(volume.reason("backing-untrusted"))',
+        Rule.SNAPSHOT_KEPT,
+        features="snapshots",
+    ),
+    mutant(
+        "forget-the-suspects-after-a-resync",
+        "Area.suspect",
+        "if index != self.view.index:",
+        "if False:",
+        Rule.SNAPSHOT,
+        features="snapshots",
+    ),
+    mutant(
+        "clear-the-failure-before-the-suspects-are-marked",
+        "Suspicion.after_storing",
+        "if self.is_unstored:",
+        "if False:",
+        Rule.SNAPSHOT,
+        features="snapshots",
+    ),
+    mutant(
+        "use-a-suspect-snapshot",
+        "Keeper.suspect_ids",
+        "return self.index.suspect",
+        "return ()",
+        Rule.SNAPSHOT,
+        Rule.ROLLBACK,
+        features="snapshots",
+    ),
+    mutant(
+        "trust-the-change-map-of-a-failed-replica",
+        "Suspicion._store",
+        "volume.maps.changed.mark_all()",
+        "pass",
+        Rule.CHANGES,
+        features="snapshots",
+    ),
     # Restores.
     mutant(
         "serve-before-the-mark-of-a-restore-is-stored",

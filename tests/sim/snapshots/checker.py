@@ -39,7 +39,9 @@ class Checker:
         self.unreadable: set[str] = set()
         #: The nodes whose backing was changed behind their back.
         self.tampered: set[str] = set()
-        #: The snapshots that such a node has cut by itself. Nothing says what they hold.
+        #: The nodes whose backing has changed after their replica's failure was stored.
+        self.decayed: set[str] = set()
+        #: The snapshots that a tampered node has cut by itself. Nothing says what they hold.
         self._unknown: set[int] = set()
         #: The node of each image of a resync target.
         self._images: dict[int, Node] = {}
@@ -83,11 +85,12 @@ class Checker:
 
     def on_note(self, node: Node, note: Note) -> None:
         if note.code in ("SNAPSHOT_GIVEN_UP", "SNAPSHOTS_LOST", "SNAPSHOT_DAMAGED"):
-            is_sick = node.core.record.everything_suspect or node.data.failing
-            is_sick = is_sick or (note.code == "SNAPSHOT_DAMAGED" and self._may_be_damaged(node))
+            # A failed replica is no cause to lose a snapshot, only to find damage in it.
+            is_sick = note.code == "SNAPSHOT_DAMAGED" and self._may_be_damaged(node)
             if "differs from the copy on" in note.text:
                 # Neither of two unverified copies can tell that the damage is the other's.
                 is_sick = is_sick or self._may_be_damaged(self._world.other(node))
+                is_sick = is_sick or bool(self.decayed)
             if not (is_sick or node.name in self.excused or node.name in self.tampered):
                 raise Violation(Rule.SNAPSHOT_KEPT, f"without a cause: {note.text}")
             if note.code != "SNAPSHOT_DAMAGED":
@@ -175,6 +178,8 @@ class Checker:
             self.compared += 1
             if self._digests is not None:
                 self._correct_what_is_refused(node, area, snapshot, found)
+            if node.name in self.decayed and _is_suspect(node, area, snapshot):
+                continue
             if node.name not in self.tampered or snapshot.id not in area.view.index.doubted:
                 self._compare(found, snapshot, what)
 
@@ -250,6 +255,19 @@ class Checker:
 
     # What must hold once all is well.
 
+    def _unverifiable(self, nodes: list[Node]) -> set[int]:
+        """Return the snapshots that have only suspect copies, of which no two are connected."""
+        copies: dict[int, list[Node]] = {}
+        for node in nodes:
+            for snapshot in node.core.snapshots.index.snapshots:
+                copies.setdefault(snapshot.id, []).append(node)
+        return {
+            snapshot_id
+            for snapshot_id, holders in copies.items()
+            if all(each.core.snapshots.is_suspect(snapshot_id) for each in holders)
+            if len(holders) == 1 or (len(nodes) > 2 and self._world.primary() not in holders)
+        }
+
     def unsettled(self) -> str:
         """Return what the replicas have yet to do, or ""."""
         world = self._world
@@ -264,6 +282,7 @@ class Checker:
             held.append({each.id: each.name for each in keeper.index.snapshots})
         # A snapshot that is damaged where it is held cannot be fetched.
         damaged = {each for node in nodes for each in node.core.snapshots.exchange.damaged}
+        damaged |= self._unverifiable(list(nodes))
         is_lost = any(node.core.verification.findings.lost for node in nodes)
         if all(node.snapshots.bytes_max > 1 << 30 for node in nodes) and not is_lost:
             sound = [{k: name for k, name in each.items() if k not in damaged} for each in held]
@@ -282,6 +301,10 @@ class Checker:
             if any(snapshot_id in each for each in held):
                 return f"{name} was deleted, and is back"
         return ""
+
+
+def _is_suspect(node: Node, area: Area, snapshot: Snapshot) -> bool:
+    return node.core.record.everything_suspect or snapshot.id in area.view.index.suspect
 
 
 def _shares_reported_bad_sector(node: Node) -> bool:

@@ -453,6 +453,12 @@ class Area:
                 raise
             self._store_in_any_case(index)
 
+    def suspect(self) -> None:
+        """Mark every snapshot as suspect."""
+        index = self.view.index.with_all_suspect()
+        if index != self.view.index:
+            self._store_in_any_case(index)
+
     def tidy(self, job: jobs.Tidy) -> None:
         """Keep the limit, and do one step of the first background work that there is."""
         index, live = self.view.index, self._live

@@ -17,6 +17,8 @@ from repl.disk.delta.format import Damaged
 from repl.disk.replica.metadata.record_json import from_json, to_json
 
 FORMAT_VERSION: Final = 1
+#: A snapshot index with suspect snapshots. It has the key `suspect`, which format 1 lacks.
+SUSPECT_FORMAT_VERSION: Final = 2
 #: The file of the snapshot index. Its name is part of the format.
 INDEX_NAME: Final = "catalogue"
 
@@ -40,8 +42,12 @@ def write_index(folder: Folder, area_id: int, index: SnapshotIndex) -> None:
 
     After an OSError other than SyncFailed, the old snapshot index still counts.
     """
-    body = json.dumps(to_json(index), separators=(",", ":")).encode("ascii")
-    _write_new(folder, area_id, 0, body)
+    fields = to_json(index)
+    if not index.suspect:
+        del fields["suspect"]
+    body = json.dumps(fields, separators=(",", ":")).encode("ascii")
+    version = SUSPECT_FORMAT_VERSION if index.suspect else FORMAT_VERSION
+    _write_new(folder, area_id, 0, body, version)
     sync_or_fail(folder)
     folder.rename("new", INDEX_NAME)
     sync_or_fail(folder)
@@ -51,7 +57,10 @@ def read_index(folder: Folder, area_id: int) -> SnapshotIndex:
     """Return the area's stored snapshot index. Raises OSError, such as Damaged."""
     body = _read(folder, INDEX_NAME, area_id, 0)
     try:
-        return from_json(SnapshotIndex, json.loads(body), "index")
+        fields = json.loads(body)
+        if isinstance(fields, dict):
+            fields.setdefault("suspect", [])
+        return from_json(SnapshotIndex, fields, "index")
     except ValueError as error:
         raise Damaged(f"the snapshot index is not understood: {error}") from error
 
@@ -90,8 +99,10 @@ def joined(one: Bitmap, other: Bitmap) -> Bitmap:
     return larger
 
 
-def _write_new(folder: Folder, area_id: int, own_id: int, body: bytes) -> None:
-    checked = _IDENTITY.pack(FORMAT_VERSION, area_id, own_id) + body
+def _write_new(
+    folder: Folder, area_id: int, own_id: int, body: bytes, version: int = FORMAT_VERSION
+) -> None:
+    checked = _IDENTITY.pack(version, area_id, own_id) + body
     file = folder.create("new")
     file.write([_HEAD.pack(_MAGIC, crc32c(checked)), checked], 0)
     file.sync()
@@ -103,6 +114,8 @@ def _read(folder: Folder, name: str, area_id: int, own_id: int) -> bytes:
     checked = raw[_HEAD.size :]
     if raw[: _HEAD.size] != _HEAD.pack(_MAGIC, crc32c(checked)):
         raise Damaged(f"the file {name} is damaged")
-    if checked[: _IDENTITY.size] != _IDENTITY.pack(FORMAT_VERSION, area_id, own_id):
+    versions = (FORMAT_VERSION,) if own_id else (FORMAT_VERSION, SUSPECT_FORMAT_VERSION)
+    identities = [_IDENTITY.pack(version, area_id, own_id) for version in versions]
+    if checked[: _IDENTITY.size] not in identities:
         raise Damaged(f"the file {name} is of another format or area")
     return checked[_IDENTITY.size :]

@@ -14,6 +14,7 @@ from repl.api import cluster_commands as commands
 from repl.api import folding
 from repl.api.commands import Grow, JsonObject, SnapshotList
 from repl.api.schema import ClusterStatus, SnapshotEntry
+from repl.api.snapshots import is_only_suspect, suspect_refusal
 from repl.attach.mount.filesystems import MAKERS
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import (
@@ -217,6 +218,8 @@ async def _snapshot(member: Member, command: commands.ClusterCreate) -> Snapshot
     await member.copy.refresh(with_reports=True)
     listed: list[SnapshotEntry] = (await member.run(SnapshotList(), volume))["snapshots"]
     for each in listed:
+        if each["name"] == name and is_only_suspect(each):
+            raise suspect_refusal(what, volume, name, each["nodes"][0])
         if each["name"] == name:
             return each
     why, advice = f"{volume} has no snapshot {name}", f"replctl snapshot list {volume}"

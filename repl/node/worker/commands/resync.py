@@ -10,8 +10,9 @@ from repl.core import actions, queries
 from repl.core.membership.full_resync import FullResyncMethod
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX, ThrottleSettings
 from repl.core.model.undo import UndoCause
-from repl.core.model.verdict import Verdict
+from repl.core.model.verdict import Verdict, refused
 from repl.messages.errors import Refused, UsageError
+from repl.messages.wording.reasons import reason
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
 
 
@@ -60,7 +61,11 @@ async def compare(call: Call, command: ResyncFull) -> JsonObject:
         )
 
     async def judge() -> FullResyncMethod | Verdict:
-        return volume.query(queries.judge_full_resync, source)
+        found = volume.query(queries.judge_full_resync, source)
+        # A reset hands the snapshots to a new core, so no job of this one may be changing them.
+        if found is FullResyncMethod.RESET and volume.snapshots.is_area_changing:
+            return refused("VOLUME_BUSY", reason("changing"))
+        return found
 
     method = await retry(judge)
     if isinstance(method, Verdict):
@@ -68,7 +73,8 @@ async def compare(call: Call, command: ResyncFull) -> JsonObject:
     if method is FullResyncMethod.RESET:
         text = f"the replica on {served.node} is reset, and gets a full resync from {source}"
         served.emit("FULL_COMPARISON_ORDERED", text, peer=source, by=command.by)
-        served.reopen(discard=True, in_contact=True)
+        former = None if volume.snapshots.is_area_stuck else volume.record
+        served.reopen(discard=True, in_contact=True, former=former)
         served.require_open().command(actions.KeepVersion(UndoCause.FULL_RESYNC))
         return {"reason": text}
     # Drop the page cache of the backing. Cached blocks would hide damage on the disk.

@@ -19,7 +19,7 @@ from repl.api.commands import (
 )
 from repl.core import actions
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.snapshot_index import RESTORED
+from repl.core.model.snapshot_index import BACKUP, RESTORED
 from repl.core.model.verdict import Verdict, refused
 from repl.disk.replica.snapshots import reading
 from repl.messages.errors import Refused
@@ -102,7 +102,14 @@ def take_result(future: asyncio.Future[Any], result: object, error: Exception | 
 @handles(SnapshotExport)
 async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
     if restore_export.is_expected(call.data_path, command.name):
-        return {"id": None, "size_bytes": call.volume.size_bytes, "older": [], "doubted": False}
+        size_bytes = call.volume.size_bytes
+        return {
+            "id": None,
+            "size_bytes": size_bytes,
+            "older": [],
+            "doubted": False,
+            "suspect": False,
+        }
     await _settled(call)
     snapshots, names = call.volume.snapshots, {"volume": call.served.name, "name": command.name}
     what = f"Cannot serve {call.served.name}@{command.name} on {call.served.node}"
@@ -113,12 +120,18 @@ async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
     if snapshots.index.find(snapshot.id) is None:
         cause = reason("snapshot-not-there", lacking=call.served.node, **names)
         return require_granted(what, refused("SNAPSHOT_NOT_HELD", cause))
+    is_suspect = snapshots.is_suspect(snapshot.id)
+    if is_suspect and snapshot.kind == BACKUP:
+        # Only its backup reads it, and that asks for the holes on connections of their own.
+        cause = reason("snapshot-suspect", holder=call.served.node, **names)
+        return require_granted(what, refused("SNAPSHOT_FAILED", cause))
     older = older_bookmarks(snapshots.index, snapshot)
     return {
         "id": f"{snapshot.id:016x}",
         "size_bytes": snapshot.size_bytes,
         "older": list(older),
         "doubted": snapshot.id in snapshots.index.doubted,
+        "suspect": is_suspect,
     }
 
 

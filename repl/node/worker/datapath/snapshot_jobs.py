@@ -281,6 +281,8 @@ def _change(area: Area, batch: list[_Waiting], checker: Checker | None) -> None:
         area.cut(work)
     elif isinstance(work, jobs.Edit):
         area.edit(work)
+    elif isinstance(work, jobs.Suspect):
+        area.suspect()
     elif isinstance(work, jobs.Tidy):
         area.tidy(work)
     else:

@@ -158,6 +158,32 @@ def test_names_doubts_and_deletions_are_stored_and_a_fetch_ends_a_doubt():
     assert node.index.doubted == (2, 3)
 
 
+def test_suspicion_is_stored_and_ends_only_with_a_match_or_a_fetch():
+    node = node_with(3)
+    node.area.suspect()
+    node.lose_power()
+    node.reopen()
+    assert node.index.suspect == node.index.doubted == (1, 2, 3)
+    node.area.edit(jobs.Edit(frozenset(), frozenset(), (), (), trusted=frozenset({3})))
+    node.fetch(3, 1)
+    node.reopen()
+    assert node.index.suspect == node.index.doubted == (2,)
+
+
+def test_only_an_index_with_suspect_snapshots_has_format_2():
+    node = node_with(1)
+
+    def stored():
+        raw = node.area.folder.open("catalogue").read(0, 4096)
+        return raw[12], b'"suspect"' in raw
+
+    assert stored() == (1, False)
+    node.area.suspect()
+    assert stored() == (2, True)
+    node.area.edit(jobs.Edit(frozenset(), frozenset(), (), (), trusted=frozenset({1})))
+    assert stored() == (1, False)
+
+
 def test_a_payload_has_the_bytes_of_the_protocol():
     data = b"a" * BLOCK_BYTES
     payload = transfer.encode(7, ZERO_BLOCK * 2 + data)
