@@ -9,7 +9,14 @@ from __future__ import annotations
 from repl.core.failover.controller import ClaimWait, Failover
 from repl.core.fitness.advice import serve_on_peer
 from repl.core.handshake.decision import Action
-from repl.core.membership import dead_nodes, identity, promotion, replacement, succession
+from repl.core.membership import (
+    dead_nodes,
+    failed_replicas,
+    identity,
+    promotion,
+    replacement,
+    succession,
+)
 from repl.core.membership.promotion import PromoteRequest, judge, last_resort, peer_dead
 from repl.core.model import fitness
 from repl.core.model.failover import PACEMAKER
@@ -155,9 +162,21 @@ def _of_a_refusal(other: Peer, cause: Reason) -> list[Reason]:
     if remaining.phase in (Phase.TARGET_STARTING, Phase.TARGET):
         return []
     is_unheard = remaining.phase in _AWAY and not _has_unfit_replica(remaining)
+    whole = _with_all_steps(other, cause)
     if is_unheard and cause.name in _OF_INCONSISTENCY:
-        return [remaining.reason("may-have-better-replica"), reason("otherwise"), cause]
-    return [cause]
+        return [remaining.reason("may-have-better-replica"), reason("otherwise"), whole]
+    return [whole]
+
+
+def _with_all_steps(other: Peer, cause: Reason) -> Reason:
+    """Return the cause of a refusal, with the whole way back if both replicas have failed."""
+    volume = other.volume
+    theirs = other.their_hello
+    has_other_failed = theirs is None or theirs.everything_suspect
+    if cause.name == "both-inconsistent" and volume.record.everything_suspect and has_other_failed:
+        resort = failed_replicas.keep(volume, failed_replicas.best_node(volume))
+        return volume.reason("both-failed", resort=resort)
+    return cause
 
 
 def _has_unfit_replica(other: Peer) -> bool:
@@ -195,7 +214,7 @@ def _of_the_pair(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
 def _of_the_connection(peer: Peer) -> list[Reason]:
     volume, decision = peer.volume, peer.decision
     if peer.phase in (Phase.REFUSED, Phase.IDLE) and decision is not None:
-        return [decision.cause]
+        return [_with_all_steps(peer, decision.cause)]
     if (slow := slowness(peer)) is not None:
         return [peer.reason("slow", what=slow.what, for_s=slow.for_s, limit_s=slow.limit_s)]
     if where := paused_on(peer):

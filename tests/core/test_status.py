@@ -231,7 +231,7 @@ def test_a_failed_copy_that_had_served_alone_is_not_to_be_replaced_by_an_older_o
     fields = pair.alpha.situation()["failed-alone"].fields
     assert (fields["lack"].name, fields["resort"].name) == (
         "peer-lacks-writes",
-        "lose-data-half-copied",
+        "keep-failed",
     )
 
 

@@ -11,7 +11,7 @@ import enum
 import itertools
 import shlex
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from repl.cluster.catalogue import last_of_three, rebuilding, restoring, survivors
@@ -102,10 +102,14 @@ def advise(view: ClusterView, volume: VolumeEntry) -> Advice | None:
         return _promote(view, volume, whole[0], found, why)
     if nameless := _having(left, Condition.NO_METADATA):
         return Advice(State.REPLICA, why, _adopt(view, volume, nameless, found))
-    if awaited := [each for each in left if each.condition is not Condition.HALF_COPIED]:
+    awaited = [each for each in left if each.condition is not Condition.HALF_COPIED]
+    if len(left) > 1 and awaited and all(map(_has_failed, awaited)):
+        repairs = [_repair(volume, each) for each in awaited]
+        return Advice(State.WAITING, why, (*repairs, *_accept_half_copied(view, volume, left)))
+    if awaited:
         steps = [step for each in awaited for step in _return_or_give_up(volume, each)]
         return Advice(State.WAITING, why, (*steps, *_salvage(view, volume)))
-    return Advice(State.REPLICA, why, _accept_half_copied(view, volume, left[0]))
+    return Advice(State.REPLICA, why, _accept_half_copied(view, volume, left))
 
 
 def require_lost(view: ClusterView, volume: VolumeEntry) -> None:
@@ -157,6 +161,15 @@ def _start(volume: VolumeEntry, idle: Survivor) -> Step:
     if idle.condition is Condition.STOPPED:
         return Step("", start, idle.node)
     return Step("", f"replctl volume stop {volume.name} && {start}", idle.node)
+
+
+def _has_failed(survivor: Survivor) -> bool:
+    return survivor.condition is Condition.UNUSABLE and survivor.report.has_failed
+
+
+def _repair(volume: VolumeEntry, failed: Survivor) -> Step:
+    words = "repair the disk or free its space, and restart the volume"
+    return replace(_start(volume, failed), words=words)
 
 
 def _own_step(survivor: Survivor) -> Step:
@@ -317,12 +330,24 @@ def _adopt_step(
     return Step(words, f"replctl volume adopt {name}{options}", nameless.node)
 
 
-def _accept_half_copied(view: ClusterView, volume: VolumeEntry, best: Survivor) -> tuple[Step, ...]:
+def _accept_half_copied(
+    view: ClusterView, volume: VolumeEntry, left: list[Survivor]
+) -> tuple[Step, ...]:
     name = volume.name
+    best, *others = left
     promote = f"replctl promote {name} --lose-data {name} --accept-half-copied"
     accept = Step("accept that writes are lost and files may be damaged", promote, best.node)
+    # A replica whose disk has failed keeps no history, so the others count as unrelated to it.
+    resync = f"replctl resync {name} --full --from {best.node}"
+    words = "then, unless it resyncs by itself, overwrite the other replica, and lose its writes"
+    overwrites = [Step(words, resync, each.node) for each in others]
     words = "or, to use an older copy or a backup, first give up this last replica"
-    return (accept, Step(words, _discard(volume), best.node), *_other_copies(view, volume))
+    return (
+        accept,
+        *overwrites,
+        Step(words, _discard(volume), best.node),
+        *_other_copies(view, volume),
+    )
 
 
 # A replica may still have data.

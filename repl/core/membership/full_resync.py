@@ -49,6 +49,8 @@ class FullResyncMethod(enum.Enum):
 
 def judge(volume: VolumeState, peer_name: str) -> FullResyncMethod | Verdict:
     """Return how the comparison can be started, or the refusal. Has no side effects."""
+    if _is_declined_as_unrelated(volume, peer_name):
+        return _local_refusal(volume) or FullResyncMethod.RESET
     peer = volume.peers.get(peer_name)
     if peer is None:
         cause = reason("no-such-peer", peer=peer_name, known=[*volume.peers])
@@ -63,6 +65,18 @@ def judge(volume: VolumeState, peer_name: str) -> FullResyncMethod | Verdict:
             return refused("RESYNC_SOURCE", decision.cause)
         return FullResyncMethod.RESET
     return FullResyncMethod.INVALIDATE
+
+
+def _is_declined_as_unrelated(volume: VolumeState, name: str) -> bool:
+    """Whether this replica has failed, and its last handshake with that one of three was refused.
+
+    Two nodes that are no pair disconnect after a refusal. Beside an inconsistent replica, the rule
+    `unrelated` shows that the other one is consistent.
+    """
+    if volume.third is None or not volume.record.everything_suspect:
+        return False
+    decisions = [each.decision for each in volume.others() if each.name == name]
+    return any(each is not None and each.rule == "unrelated" for each in decisions)
 
 
 def _local_refusal(volume: VolumeState) -> Verdict | None:

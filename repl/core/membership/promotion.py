@@ -9,7 +9,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from repl.core.handshake.decision import Decision
-from repl.core.membership import dead_nodes, identity, replacement, revalidation, succession
+from repl.core.membership import (
+    dead_nodes,
+    failed_replicas,
+    identity,
+    replacement,
+    revalidation,
+    succession,
+)
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -145,7 +152,8 @@ def _busy_or_unusable(volume: VolumeState) -> Verdict | None:
 def failure(volume: VolumeState) -> Reason:
     """Return the failure of the local replica, with the way out."""
     if not volume.record.alone:
-        return volume.reason("failed", reason=volume.failed)
+        resort = failed_replicas.keep(volume, failed_replicas.best_node(volume))
+        return volume.reason("failed", reason=volume.failed, resort=resort)
     lack = volume.reason("peer-lacks-writes" if volume.peers else "no-other-replica")
     resort = last_resort(volume) or quoted()
     return volume.reason("failed-alone", reason=volume.failed, lack=lack, resort=resort)
@@ -159,6 +167,8 @@ def last_resort(volume: VolumeState) -> Reason | None:
     record = volume.record
     if record.fresh:
         return volume.reason("adopt-anew" if record.inconsistent else "adopt")
+    if record.everything_suspect:
+        return failed_replicas.keep(volume, volume.node)
     if record.inconsistent and not volume.hooks.image_id():
         return volume.reason("lose-data-half-copied")
     lacks = record.inconsistent or record.outdated or (record.cache_lost and not record.alone)

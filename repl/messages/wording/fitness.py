@@ -11,10 +11,11 @@ _FULL = "no space is left for the local replica: {reason}"
 TEMPLATES = {
     "failed": f"{_FAILED} → let the peer serve; then remove that cause (repair the disk, free its "
     f"space, or end its other use) and run: {_RESTART}; to overwrite a disk that is new: replctl "
-    "volume adopt {volume} --discard",
+    "volume adopt {volume} --discard   only if every replica has failed, repair and restart each; "
+    "then accept the loss of writes and damaged files, {resort:next}",
     "failed-alone": f"{_FAILED} "
     "→ {lack}: save what can be read of the backing, repair the disk (or free its space), run: "
-    f"{_RESTART}; then accept the loss of damaged blocks: "
+    f"{_RESTART}; then accept the loss of damaged blocks, "
     "{resort:next}",
     "peer-lacks-writes": "{peer} lacks what was acknowledged here since",
     "no-other-replica": "there is no other replica",

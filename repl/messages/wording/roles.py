@@ -8,6 +8,8 @@ _START_PEER = (
     f"start the peer, then: {_WAIT}   "
     "(or give up the writes that only the peer has:  {resort:next})"
 )
+_KEEP_FAILED = "on {kept}:  replctl promote {volume} --lose-data {volume} --accept-half-copied"
+_OVERWRITE = "replctl resync {volume} --full --from {kept}"
 
 TEMPLATES = {
     # Ways to force a promotion.
@@ -20,6 +22,13 @@ TEMPLATES = {
     "adopt-anew": "→ replctl volume adopt {volume} --discard, then: replctl volume adopt {volume}",
     "lose-data": "→ replctl promote {volume} --lose-data {volume}",
     "lose-data-half-copied": "→ replctl promote {volume} --lose-data {volume} --accept-half-copied",
+    "keep-failed": f"→ {_KEEP_FAILED}   then overwrite the other replica, on {{other}}:  "
+    + _OVERWRITE,
+    "keep-failed-of-three": f"→ {_KEEP_FAILED}   then overwrite the others, on {{other}}:  "
+    f"{_OVERWRITE}   and on {{third}}:  {_OVERWRITE}",
+    "both-failed": "Both replicas are inconsistent, because their disks have failed. → bring a "
+    "consistent replica back; if none is left, accept the loss of writes and damaged files, "
+    "{resort:next}",
     # Refusals of a promotion.
     "changing": f"another change of this volume is in progress → {AGAIN}",
     "abandoned-writes": "the local disk still works on writes that were abandoned when this node "

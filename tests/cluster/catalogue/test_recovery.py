@@ -205,6 +205,16 @@ def test_a_replica_that_may_return_is_named_before_any_command(absent, other):
     assert not first.command and " b," in first.words
 
 
+def test_the_way_back_of_two_failed_replicas_has_all_its_steps():
+    restart = "replctl volume stop v && replctl volume start v"
+    assert Scene("failed", "failed").commands[:4] == [
+        ("a", restart),
+        ("b", restart),
+        ("a", f"{LOSE_DATA} --accept-half-copied"),
+        ("b", "replctl resync v --full --from a"),
+    ]
+
+
 def test_nobody_is_told_to_repair_an_inconsistent_replica():
     first = Scene("unsure", "half copied").advice.steps[0]
     assert (first.node, first.command) == ("a", LOSE_DATA)
