@@ -24,7 +24,8 @@ def activity_of(volume: VolumeStatus) -> str:
     if backup and backup["running"]:
         return "a backup reads it"
     # One that cannot go on waits for an operator, who may well choose to delete the volume.
-    if rollback and not rollback["problem"]:
+    is_writer = volume["role"] == "primary" and not volume.get("alone")
+    if rollback and is_writer and not rollback["problem"]:
         return "a rollback or a restore writes it"
     return SNAPSHOT_READ if volume.get("snapshot_clients") else ""
 
