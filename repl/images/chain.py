@@ -88,6 +88,7 @@ class Chain:
         if stat.S_ISBLK(os.fstat(file.descriptor).st_mode):
             return
         raw.check(file)
+        file.require(_length_in_descriptor(path))
         if (end := raw.end_of_mbr(file)) > file.size_bytes:
             self.notes.append(
                 f"{path} may be truncated: its disk has {file.size_bytes} bytes, and its partition "
@@ -126,6 +127,20 @@ class Chain:
             raise BrokenLink(path, cause) from None
         except OSError as error:
             raise BrokenLink(path, Unreadable(f"cannot be read: {error.strerror}")) from None
+
+
+def _length_in_descriptor(path: str) -> int:
+    """Return the length that NAME.vmdk gives for the file NAME-flat.vmdk beside it, or 0."""
+    if not path.endswith("-flat.vmdk"):
+        return 0
+    try:
+        name = path.removesuffix("-flat.vmdk") + ".vmdk"
+        with opened(name, os.O_RDONLY | os.O_NONBLOCK) as descriptor:
+            extents = vmdk.check(ImageFile(descriptor))
+    except (OSError, Unreadable):
+        return 0  # the user has not named that file
+    own = (each for each in extents if each.name == os.path.basename(path))
+    return max((each.flat_bytes or 0 for each in own), default=0)
 
 
 def has_changed(before: os.stat_result, now: os.stat_result) -> bool:

@@ -75,7 +75,8 @@ class Source:
         if promise not in ("", "raw"):
             why = f"its name promises the format {promise}, but it has no such header or footer"
             advice = "download or copy it again"
-            if may_be_raw and promise in IMPORT_FORMATS:
+            # A fixed VHD that is cut looks just like a raw disk.
+            if may_be_raw and promise in IMPORT_FORMATS and promise != "vhd":
                 advice += "; or " + self.as_raw("if it is a whole raw disk with a wrong name")
             raise self.refusal(why, advice)
         return "raw"

@@ -167,7 +167,7 @@ def _content(file: ImageFile, compression: str) -> Iterator[tuple[bytes, int]]:
         while not stream.eof:
             packed = b""
             if stream.needs_input and not (packed := file.read(position, _INPUT_BYTES)):
-                raise Unreadable(f"is truncated: it ends within a {compression} stream")
+                raise Unreadable(f"is truncated: it ends within a stream of {compression}")
             position += len(packed)
             try:
                 plain = stream.decompress(packed, _OUTPUT_BYTES)

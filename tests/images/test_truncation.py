@@ -11,7 +11,7 @@ import pytest
 
 from repl.images.source import opened_image
 from repl.messages.errors import ReplError
-from tests.images.importing import imported, notes_on, refusal, written
+from tests.images.importing import imported, notes_on, offers_raw, refusal, written
 from tests.support.images import MIB, make_image, qemu_img
 
 SECTOR = 512
@@ -186,7 +186,14 @@ def test_the_refusal_names_the_half_copied_file(tmp_path, kind):
 def test_a_fixed_vhd_without_its_footer_is_refused(tmp_path, missing_bytes):
     path = make_image(tmp_path / "a.vhd", DATA, "vpc", "-o", "subformat=fixed")
     os.truncate(path, path.stat().st_size - missing_bytes)
-    assert refusal(path).code == "IMAGE_UNREADABLE"
+    assert not offers_raw(refusal(path))
+
+
+def test_a_flat_extent_that_is_named_directly_is_compared_with_its_descriptor(tmp_path):
+    make_image(tmp_path / "vm.vmdk", DATA, "vmdk", "-o", "subformat=monolithicFlat")
+    assert_is_whole(tmp_path / "vm-flat.vmdk")
+    os.truncate(tmp_path / "vm-flat.vmdk", MIB)
+    assert not is_accepted(tmp_path / "vm-flat.vmdk")
 
 
 def test_a_descriptor_that_ends_within_its_extents_is_refused(tmp_path):

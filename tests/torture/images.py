@@ -7,6 +7,7 @@ that admits a client must have it too.
 from __future__ import annotations
 
 import contextlib
+import gzip
 import random
 import subprocess
 import time
@@ -37,6 +38,8 @@ class ImageRound:
         folder = self._nodes.folder
         image_format = self._dice.choice(["raw", "qcow2", "vmdk", "vdi"])
         image = make_image(folder / "image", self._data, image_format)
+        if self._dice.random() < 0.3:
+            image.write_bytes(gzip.compress(image.read_bytes(), 1))
         replicas = f"replicas={self._dice.choice([2, 3])}"
         if not self._give("create", IMPORTED, f"--from={image}", replicas, "--timeout=15"):
             return
