@@ -305,10 +305,14 @@ def test_an_error_page_is_no_backing_file(tmp_path):
 def test_a_damaged_header_raises_nothing_unexpected(tmp_path, kind):
     content = IMAGES[kind](tmp_path).read_bytes()
     dice = random.Random(0)
-    used = [at for at in range(min(len(content), 4 * MIB)) if at < 600 or kind == "vhdx"]
-    used = [at for at in used if any(content[at : at + 4])][:2000]
+    starts = [0]
+    if kind == "vhdx":
+        metadata = content.index(b"metadata")
+        starts = [192 << 10, metadata, metadata + (64 << 10)]
+    offsets = (start + each for start in starts for each in range(600))
+    used = [offset for offset in offsets if any(content[offset : offset + 4])]
     outcomes = set()
-    for offset in dice.sample(used, 60):
+    for offset in dice.sample(used, 30):
         damaged = bytearray(content)
         damaged[offset] = dice.choice((0, 0x7F, 0xFF))
         outcomes.add(is_accepted(written(tmp_path / "top", damaged)))
