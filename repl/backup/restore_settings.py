@@ -62,7 +62,9 @@ class SettingsRestore:
 
     def begin(self, volume: VolumeRestore) -> None:
         """Mark a blank volume, so that a repeated run may add the settings that it lacks."""
-        if self._can_mark and (error := self._refusal(volume, [])):
+        if not self._can_mark or volume.backup is None:
+            return
+        if error := self._refusal(volume, [], settings_from=volume.backup.id):
             raise error
 
     def settle(self, volume: VolumeRestore, entry: Entry, census: Census) -> None:
@@ -112,7 +114,8 @@ class SettingsRestore:
     def _refusal(self, volume: VolumeRestore, words: list[str], **more: str) -> ReplError | None:
         name = volume.name
         arguments = {"name": name, "settings": "\n".join(words), **more}
-        if self._can_mark and volume.backup is not None:
+        # A request without a change keeps the mark anyway, and with it would not wait for a trial.
+        if self._can_mark and volume.backup is not None and (words or more):
             arguments["settings_from"] = volume.backup.id
         try:
             with self._observer.waiting(name) as show:
