@@ -16,7 +16,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(4), pytest.param(range(4, 300), marks=pytest.mark.slow)], ids=["few", "many"]
+    "seeds", [range(4, 8), pytest.param(range(300), marks=pytest.mark.slow)], ids=["few", "many"]
 )
 def test_a_changed_schedule_deletes_what_its_preview_names_and_nothing_for_a_day(seeds):
     seen = sum(map(play, seeds), Counter())
