@@ -44,7 +44,10 @@ def check_vdi(file: ImageFile) -> None:
     if image_type == _VDI_DIFFERENCING:
         raise Differencing
     table, data = file.fields("<II", 0x154)
-    size_bytes, block_bytes = file.fields("<QI", 0x170)
+    size_bytes, block_bytes, blocks = file.fields("<QI4xI", 0x170)
+    # `qemu-img check` would take the data for entries, and print an error for each of millions.
+    if table + 4 * blocks > data:
+        raise Unreadable("is damaged: its table of blocks overlaps its data")
     numbers = file.table("<I", table, pieces(size_bytes, block_bytes))
     starts = (data + each * block_bytes if each < _VDI_DISCARDED else 0 for each in numbers)
     _require_blocks(file, starts, block_bytes, size_bytes)
