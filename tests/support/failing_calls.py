@@ -53,20 +53,16 @@ class FailingCalls:
             (ring, "_set_up_uring"),
         ):
             self._wrap(owner, name)
-        close = os.close
-
-        def forget_and_close(fd):
-            self._spoiled.discard(fd)
-            close(fd)
-
-        os.close = forget_and_close
 
     def _wrap(self, owner, name):
         call = getattr(owner, name)
 
         def stand_in(*arguments, **keywords):
             self._before(name, arguments)
-            return call(*arguments, **keywords)
+            result = call(*arguments, **keywords)
+            if name == "open":  # a descriptor's number is used again
+                self._spoiled.discard(result if isinstance(result, int) else result.fileno())
+            return result
 
         setattr(owner, name, stand_in)
 

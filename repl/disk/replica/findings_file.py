@@ -10,7 +10,7 @@ import json
 import os
 from pathlib import Path
 
-from nbdserver.linux.shortage import is_shortage, retrying
+from nbdserver.linux.shortage import final_failure, is_shortage, retrying
 from repl.core.model import findings as stored_form
 from repl.core.model.findings import Findings
 from repl.core.wire import PeerError
@@ -55,6 +55,7 @@ class FindingsFile:
         with open(temporary, "w", encoding="utf-8") as file:
             json.dump({"version": version} | stored_form.to_json(findings), file)
             file.flush()
-            os.fsync(file.fileno())
+            with final_failure():
+                os.fsync(file.fileno())
         os.rename(temporary, self.path)
         sync_dir(folder)
