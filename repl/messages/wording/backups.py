@@ -61,7 +61,7 @@ CODES = {
     "BACKUPS_EXPIRING": Code(
         event=(
             "warning",
-            "A schedule's `keep` now keeps fewer backups. The others are deleted after a day.",
+            "A schedule's new `keep` or period keeps fewer backups. The others go after a day.",
         ),
         remedy="`replctl status VOL` names them. To keep them, put the earlier `keep` back.",
     ),

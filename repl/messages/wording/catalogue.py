@@ -126,15 +126,16 @@ CODES = {
         remedy="To keep deleted volumes for the whole of `keep_deleted`, add disk space.",
     ),
     "BACKUPS_AT_STAKE": Code(
-        error="The new `keep` may delete backups, and a node of the volume runs an older release "
+        error="The new schedule may delete backups, and a node of the volume runs an older release "
         "that would delete them without the usual day of grace.",
-        remedy="Upgrade the volume's nodes to release 0.5, and repeat the command. To delete "
+        remedy="Upgrade the volume's nodes to this release, and repeat the command. To delete "
         "backups without that, use `replctl backup prune`.",
     ),
     "SNAPSHOTS_AT_STAKE": Code(
         error="A setting, a move or a drain would lose snapshots, and was not confirmed.",
         remedy="`--dry-run` lists them. For `set`, check the values and their units. For a move, "
-        "let the other node fetch them first. `--confirm` accepts their loss.",
+        "let the other node fetch them first. `--confirm` accepts their loss. Before a "
+        "reload, delete the snapshots that do not fit.",
     ),
     "SERVICE_REJECTED": Code(
         error="A service that was added did not start, and was removed from the list again.",
