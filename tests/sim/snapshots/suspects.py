@@ -46,7 +46,9 @@ def drill(scenario: Scenario) -> None:
     scenario.run_until(5.0, lambda: all(map(_has_stored_its_failure, failing)))
     if choice.random() < 0.3:
         _lose_snapshots(pair[1])
-    if choice.random() < 0.7 and _has_stored_its_failure(pair[0]):
+    # The checker of digests takes every write for the node's own, and plants its damage itself.
+    may_decay = not scenario.plan.digests and _has_stored_its_failure(pair[0])
+    if choice.random() < 0.7 and may_decay:
         _decay(pair[0], choice)
     for node in failing:
         _restart(scenario, node, choice, is_forced=len(failing) == 2 and node is pair[0])
