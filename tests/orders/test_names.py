@@ -38,7 +38,9 @@ def test_a_fix_that_is_taken_out_is_noticed(mutant):
     first = FIRST_SEEDS[mutant.__name__]
     seeds = (first + number * len(SUBJECTS) for number in range(HUNTED_MAX))
     failures = (simulate(seed, mutant, NamesWorld).failure for seed in seeds)
-    assert any(isinstance(each, Violation) and each.rule in OF_NAMES[mutant] for each in failures)
+    first_failure = next(filter(None, failures), None)
+    assert isinstance(first_failure, Violation), repr(first_failure)
+    assert first_failure.rule in OF_NAMES[mutant], first_failure
 
 
 @pytest.mark.slow

@@ -84,7 +84,7 @@ def _nbd(world):
 
     def connect(image):
         snapshot = snapshot_at(image._address, image._name)
-        if image._description != f"snapshot {snapshot.id}":
+        if f"snapshot {snapshot.id}" not in image._descriptions:
             raise NoConnection(f"another snapshot has the name {image._name}")
         image.writes = snapshot.writes
         image.size_bytes = replica_at(image._address, image._name).settings.size_bytes
