@@ -158,3 +158,9 @@ def test_capacity_counts_every_replica(daemon, parameters, default, free, zones,
     request = protocol.classes_of("GetCapacity")[0](parameters=parameters)
     found = Volumes(Cluster(daemon), Turns()).get_capacity(request)
     assert found == {"available_capacity": total, "maximum_volume_size": {"value": largest}}
+
+
+def test_a_deletion_names_the_volume_that_was_checked_by_its_id(daemon):
+    request = protocol.classes_of("DeleteVolume")[0](volume_id=daemon.volume["name"])
+    Volumes(Cluster(daemon), Turns()).delete_volume(request)
+    assert daemon.deleted_ids == ["1"]
