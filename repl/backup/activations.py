@@ -8,10 +8,11 @@ home needs no mark to be removed.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from repl.backup.manifest import Manifest
+from repl.backup.manifest import Manifest, time_of
 from repl.backup.store import Store
 
 ACTIVATIONS: Final = "activations"
@@ -32,16 +33,41 @@ class Activation:
     #: The source's newest backup when the mark was stored. Release 0.4 leaves it empty.
     newest: str = ""
 
-    def outdates(self, backup: Manifest) -> bool:
+    def outdates(self, store: Store, backup: Manifest) -> bool:
         """Return whether the activated volume may have newer data than a backup of its source.
 
         Under another name it is a volume of its own, so the source's later backups are current.
         """
-        return self.displaces(backup.volume) or backup.id <= max(self.backup, self.newest)
+        if backup.id <= max(self.backup, self.newest):
+            return True
+        return self.displaces(store, backup.volume, (backup.line, backup.root_line))
 
-    def displaces(self, volume: str) -> bool:
-        """Return whether it has that volume's name, so that their backups would compete."""
-        return self.volume in ("", volume)
+    def displaces(self, store: Store, volume: str, lines: Iterable[str]) -> bool:
+        """Return whether it has taken the place of its source, by having the same name.
+
+        A rename at either site can bring that about, but cannot undo it.
+        volume, lines: the source's present name, and its line and root line.
+        """
+        if volume == self.present_name(store) or self.volume in ("", volume):
+            return True
+        since_s = time_of(max(self.backup, self.newest))
+        return any(store.tag(self.volume) in _names_since(store, each, since_s) for each in lines)
+
+    def present_name(self, store: Store) -> str:
+        """Return the name that the activated volume's backups have now."""
+        return store.renamed_to(self.volume, self.line) or self.volume
+
+
+def _names_since(store: Store, line: str, since_s: int) -> set[str]:
+    """Return the tags of the names that a line's volume has given up or taken since that time."""
+    tag = store.tag(line)
+    marks = [each for each in store.rename_marks() if each.line == tag and not each.through]
+    earlier = [each for each in marks if each.renamed_s < since_s]
+    later = [each for each in marks if each.renamed_s >= since_s]
+    names = {each.present for each in later}
+    if earlier:  # a later mark also repeats the names from before that rename
+        return names | {max(earlier, key=lambda each: each.renamed_s).present}
+    return names | {each.former for each in later}
 
 
 def _folder(store: Store, root_line: str) -> str:

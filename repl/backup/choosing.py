@@ -155,14 +155,14 @@ def only_one(
 def require_no_activation(store: Store, backup: Manifest) -> None:
     """Raise NoLatest if the store knows that a standby has gone on after this backup."""
     for each in activations.since(store, backup.root_line).values():
-        if not each.outdates(backup):
+        if not each.outdates(store, backup):
             continue
         why = "a standby of it was activated, and the record of where is damaged"
         if each.volume:
             why = f"a standby of it was activated on {each.node} as {each.volume}"
         step = "if that site still exists, back the volume up there first"
-        if not each.displaces(backup.volume):
-            step += f", and restore {each.volume}@{LATEST} instead"
+        if not each.displaces(store, backup.volume, (backup.line, backup.root_line)):
+            step += f", and restore {each.present_name(store)}@{LATEST} instead"
         raise NoLatest(
             f"Backup {backup.id} may not have the newest data of {backup.volume}.",
             f"{why}. That backup lacks what was written there",

@@ -34,6 +34,13 @@ def new_id(made_at_s: int) -> str:
     return f"{time.strftime(_ID_TIME, time.gmtime(made_at_s))}-{secrets.token_hex(6)}"
 
 
+def time_of(backup_id: str) -> int:
+    """Return the time that an id tells, or 0 if it tells none."""
+    with contextlib.suppress(ValueError):
+        return calendar.timegm(time.strptime(backup_id.rpartition("-")[0], _ID_TIME))
+    return 0
+
+
 def id_after(ids: Iterable[str], made_at_s: int) -> str:
     """Return a new id that sorts after all `ids`, also if a clock was or is wrong."""
     for each in sorted(ids, reverse=True):

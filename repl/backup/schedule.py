@@ -238,13 +238,14 @@ class _Turn:
         self._notices += notices_of_lines(store, heads, self._line)
         self._tell()
         for each in marks:
-            if each.displaces(name):
+            if each.displaces(store, name, (self._line, self._root_line)):
+                source = each.present_name(store) or name
                 words = store.backend.words
                 raise Refused(
                     f"{name} is not backed up.",
                     taken_over(name, each),
                     f"that site has the current data, so stop this one's services. Back it up "
-                    f"there, and then here:  replctl backup follow {words} {name} {name} "
+                    f"there, and then here:  replctl backup follow {words} {source} {name} "
                     f"--line {each.line}; "
                     f"only after a rehearsal:  replctl backup create {name} {words} --overrule",
                     code="BACKUP_FOREIGN",
