@@ -1129,6 +1129,9 @@ class ListedVolume(TypedDict):
     pvc: NotRequired[Annotated[ListedPvc | None, "Its claim in Kubernetes, if it has one."]]
     owner: NotRequired[Annotated[str, "The label by which Proxmox knows it; may be empty."]]
     standby: NotRequired[Annotated[ListedStandby | None, "Null unless it is a standby."]]
+    volume_ids: NotRequired[
+        Annotated[list[str], "Its `volume_id`, after those from before each restore of its loss."]
+    ]
 
 
 class ListedKept(TypedDict):

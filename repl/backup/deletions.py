@@ -58,6 +58,15 @@ class DeletionMarks:
             return False
         return not last_id or backup.id <= last_id
 
+    def heirs(self, volume_id: str) -> set[str]:
+        """Return the tags of a volume, and of all that undeletes have made of it."""
+        found: set[str] = set()
+        new = {self.tag(volume_id)}
+        while new:
+            found |= new
+            new = {each.tag for tag in new for each in self.successors.get(tag, ())} - found
+        return found
+
     def running_names(self, backup: Manifest, backed_up: Collection[str]) -> list[str]:
         """Return the names of the running volumes whose newest data is in this backup.
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from repl.backup import choosing, deletions, lines
+from repl.backup import choosing, deletions, descent, lines
 from repl.backup.choosing import Forks, Unreadable
 from repl.backup.deletions import DeletionMarks
 from repl.backup.manifest import Manifest
@@ -93,6 +93,16 @@ class Inventory:
         running = self.census.running.items()
         names = [name for name, heads in running if backup.line in (each.line for each in heads)]
         return backup.volume if backup.volume in names or not names else names[0]
+
+    def is_of(self, backup: Manifest, volume_ids: Sequence[str]) -> bool:
+        """Return whether a backup is of the volume that has had these ids.
+
+        That includes one from before an undelete, and the one that was restored onto the volume.
+        """
+        if self._marks.heirs(backup.volume_id) & set(map(self._store.tag, volume_ids)):
+            return True
+        # A volume's first fork has the volume's id.
+        return any(backup.id in descent.restored_ids(self._store, each) for each in volume_ids)
 
     def candidates(self, name: str, without_line: str | None = None) -> list[Manifest]:
         """Return the backups that may have a running volume's newest data, as of now."""

@@ -18,6 +18,7 @@ from repl.api.commands import SnapshotDelete, SnapshotList
 from repl.api.schema import ListedStandby, StandbyStatus
 from repl.api.status import read_volume
 from repl.backup import carried, choosing, following, lines, onto_volume
+from repl.backup.access import known_fates
 from repl.backup.apply import Applied, Target
 from repl.backup.inventory import Inventory
 from repl.backup.manifest import Manifest
@@ -38,8 +39,21 @@ def require_not_lost(listed: dict[str, Any] | None) -> None:
         raise Refused(what, advice["why"], advice["next"], code="VOLUME_NOT_SERVED")
 
 
+def choose_in_cluster(client: Client, store: Store, text: str, name: str) -> Manifest:
+    """Like `choose`, with what the catalogue knows of the volume."""
+    volumes = orders.request(client, commands.ClusterList())["volumes"]
+    listed: dict[str, Any] = next((each for each in volumes if each["name"] == name), {})
+    fates = known_fates(client)
+    return choose(store, text, name, fates, listed.get("standby"), listed.get("volume_ids"))
+
+
 def choose(
-    store: Store, text: str, name: str, fates: Sequence[Fate], standby: ListedStandby | None = None
+    store: Store,
+    text: str,
+    name: str,
+    fates: Sequence[Fate],
+    standby: ListedStandby | None = None,
+    volume_ids: Sequence[str] | None = None,
 ) -> Manifest:
     """Return the backup that `text` names. Raises ReplError, which says if the store has none.
 
@@ -47,6 +61,7 @@ def choose(
     not tell that: a deleted volume may have had the name, and an undelete may have changed it.
     fates: what the catalogue knows of that. The store may not have been told yet.
     standby: what the volume follows. Its latest backup is then the newest of that fork.
+    volume_ids: the ids that its backups have. A daemon of release 0.5 does not tell them.
     """
     if standby is not None and choosing.is_latest(text):
         source = present_name(store, standby["source"], standby["line"])
@@ -56,11 +71,23 @@ def choose(
         return choosing.named(store, text, name)
     inventory = Inventory(store, fates)
     if name in inventory.census.running:
-        return inventory.latest(name)
+        latest = inventory.latest(name)
+        if volume_ids is None or inventory.is_of(latest, volume_ids):
+            return latest
+        heads = choosing.read_forks(store, name).heads
+        raise _foreign(name, latest, [each for each in heads if inventory.is_of(each, volume_ids)])
     forks = choosing.read_forks(store, name)
     if forks.unreadable:
         raise forks.unreadable[0].damage
     raise _no_copy(store, name, lines.contenders(forks.heads))
+
+
+def _foreign(name: str, latest: Manifest, own: list[Manifest]) -> ReplError:
+    """Return the error for a volume whose name has the latest backup of another volume."""
+    why = [f"{choosing.describe(latest)}. That may be of another cluster's {name}"]
+    why += [f"{choosing.describe(each)}. That is of this volume" for each in own]
+    what = f"The latest backup under the name {name} is not known to be of this volume."
+    return choosing.NoLatest(what, "\n".join(why), [latest, *own], code="LINES_COMPETE")
 
 
 def _no_copy(store: Store, name: str, namesakes: list[Manifest]) -> ReplError:

@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from repl.backup import deletions, lost_volume, onto_volume
+from repl.backup import deletions, descent, lost_volume, onto_volume
 from repl.messages.errors import Refused
 from repl.messages.fates import Fate
 from tests.backup.scene import Memory, new_store
@@ -24,9 +24,9 @@ def choose(request, store):
 
     def chosen(text, name, *fates):
         if request.param == "catalogue":
-            return lost_volume.choose(store, text, name, fates)
+            return lost_volume.choose(store, text, name, fates, volume_ids=["new"])
         deletions.record(store, fates)
-        return lost_volume.choose(store, text, name, ())
+        return lost_volume.choose(store, text, name, (), volume_ids=["new"])
 
     return chosen
 
@@ -81,3 +81,41 @@ def test_a_lost_standby_gets_the_fork_that_it_followed(store, text):
     back_up(store, "copy", "other")
     standby = {"source": "db", "line": followed.line}
     assert lost_volume.choose(store, text, "copy", (), standby) == followed
+
+
+@pytest.mark.parametrize("text", ["latest", "db@latest"])
+def test_a_namesake_of_another_cluster_is_only_listed(store, choose, text):
+    foreign = back_up(store, "db", "foreign")
+    assert error_of(choose, text, "db").choices == [foreign]
+
+
+def test_a_namesake_of_another_cluster_is_taken_by_its_id(store, choose):
+    foreign = back_up(store, "db", "foreign")
+    assert choose(foreign.id, "db") == foreign
+
+
+def test_a_namesake_that_has_continued_its_backup_is_listed_beside_that(store, choose):
+    own = back_up(store, "db", "new")
+    foreign = back_up(store, "db", "foreign", [own])
+    assert error_of(choose, "db@latest", "db").choices == [foreign, own]
+
+
+def test_the_backup_that_was_restored_onto_the_volume_is_its_own(store, choose):
+    restored = back_up(store, "db", "foreign")
+    descent.note_restored(store, "new", restored.id)
+    assert choose("db@latest", "db") == restored
+
+
+def test_a_backup_from_before_an_earlier_loss_is_its_own(store):
+    own = back_up(store, "db", "old")
+    assert lost_volume.choose(store, "latest", "db", (), volume_ids=["old", "new"]) == own
+
+
+def test_the_command_passes_on_the_ids_that_the_cluster_lists(store):
+    foreign = back_up(store, "db", "foreign")
+    listed = {"volumes": [{"name": "db", "volume_ids": ["new"]}]}
+    client = mock.Mock()
+    client.run = lambda command, **_: listed if command.verb == "list" else {"volumes": []}
+    assert error_of(lost_volume.choose_in_cluster, client, store, "latest", "db").choices == [
+        foreign
+    ]

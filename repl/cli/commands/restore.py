@@ -17,6 +17,7 @@ from repl.cli.commands import standby
 from repl.cli.commands.grow import size_hint
 from repl.cli.output import Session, pass_session
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
+from repl.cli.targets import same_volume
 from repl.cli.terminal import Terminal
 from repl.cluster.catalogue.preview import Overwritten, Preview
 from repl.messages.errors import ReplError, UsageError
@@ -85,8 +86,7 @@ def restore(
 
     With --salvage, the exit status is 10 if any data could not be restored.
     """
-    from repl.backup import choosing, following, lost_volume
-    from repl.backup.access import known_fates
+    from repl.backup import choosing, lost_volume
     from repl.backup.restore import Salvaging, lost_ranges
     from repl.backup.store import Damaged
     from repl.cli.commands.restore_all import preview_all, restore_all
@@ -108,9 +108,7 @@ def restore(
     if is_all:
         return restore_all(session, store, words, enable)
     if if_lost:
-        followed = following.listed_standby(session.client, str(volume))
-        fates = known_fates(session.client)
-        manifest = lost_volume.choose(store, words[0], str(volume), fates, followed)
+        manifest = lost_volume.choose_in_cluster(session.client, store, words[0], str(volume))
     else:
         manifest = choosing.named(store, words[0], volume)
     if dry_run:
@@ -232,7 +230,8 @@ def _onto(
     require_room(session.client, volume, manifest)
     has_lost = lost.warn_of_undo(session.client, volume)
     command = f"repeat the command with  --confirm {volume}"
-    previews.confirm(volume, confirm, command, describe_stake)
+    with same_volume(session.client, volume, confirm):
+        previews.confirm(volume, confirm, command, describe_stake)
     done = apply_onto(store, manifest, Target.of(session.client, volume), Terminal(session))
     sentences = [f"{volume} holds {standby.amounts(manifest, done.written_bytes)}."]
     sentences += filter(None, [size_hint(session, volume, manifest.size_bytes)])

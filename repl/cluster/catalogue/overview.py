@@ -196,6 +196,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         "owner": entry.owner,
         "settings_from": entry.settings_from,
         "standby": standbys.to_json(entry.standby),
+        "volume_ids": [f"{each:016x}" for each in (*entry.former_volume_ids, entry.volume_id)],
         "settings": dict(entry.settings),
     }
 
