@@ -17,6 +17,7 @@ from repl.cli import parameters
 from repl.cli.commands.wait import DURATION
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
+from repl.cli.targets import same_volume
 from repl.messages.errors import UsageError
 from repl.messages.sanitize import one_line
 
@@ -136,7 +137,8 @@ def attach(
         command = f"replctl attach {volume}"
         command += " --hold" if hold else ""
         command += " --no-partitions" if no_partitions else ""
-        confirm_take_over(volume, confirm, command)
+        with same_volume(session.client, volume, confirm):
+            confirm_take_over(volume, confirm, command)
     found = operations.attach(
         session.client,
         volume,

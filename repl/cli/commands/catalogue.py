@@ -23,6 +23,7 @@ from repl.cli import parameters, previews
 from repl.cli.commands.wait import DURATION
 from repl.cli.confirm import confirm_by_name, has_terminal
 from repl.cli.output import Session, pass_session
+from repl.cli.targets import unchanged
 from repl.cli.terminal import Terminal
 from repl.config.constants import NAME_PATTERN, SNAPSHOT_NAME_PATTERN
 from repl.messages import units
@@ -87,11 +88,16 @@ def _confirm_option(metavar: str) -> Callable[[F], F]:
 
 
 def _with_confirmation(
-    send: Callable[..., Reply], kind: str, name: str, given: str | None
+    send: Callable[..., Reply],
+    kind: str,
+    name: str,
+    given: str | None,
+    identify: Callable[[], object] = lambda: None,
 ) -> Reply:
     """Send a move or a drain. If it would remove the only copy of a snapshot, ask first.
 
     kind: "volume" or "node", whichever `name` is the name of.
+    identify: returns the id of the volume that has this name.
     """
     command = f"repeat the command with  --confirm {name}"
     if given:
@@ -107,7 +113,14 @@ def _with_confirmation(
             if not has_terminal():
                 raise
             shown = refusal.why
-            confirm_by_name(name, None, command, partial(str, shown), kind=kind)
+            with unchanged(f"the {kind} {name}", None, identify):
+                confirm_by_name(name, None, command, partial(str, shown), kind=kind)
+
+
+def _entry_id(session: Session, name: str) -> str | None:
+    """Return a volume's id from the catalogue, which knows it even if its nodes are down."""
+    listed = orders.request(session.client, commands.ClusterList())["volumes"]
+    return next((each["id"] for each in listed if each["name"] == name), None)
 
 
 def finish(session: Session, reply: Reply, sentence: str) -> None:
@@ -437,7 +450,7 @@ def move(
     if cancel:
         reply = orders.cancel_move(session.client, name, send)
     else:
-        reply = _with_confirmation(send, "volume", name, confirm)
+        reply = _with_confirmation(send, "volume", name, confirm, partial(_entry_id, session, name))
     finish(session, reply, f"{name} is {where(reply['entry'])}.")
 
 

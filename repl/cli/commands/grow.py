@@ -18,6 +18,7 @@ from repl.attach.growth_request import GROW_UNMOUNTED, grow_attachment
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
+from repl.cli.targets import same_volume
 from repl.messages import units
 from repl.messages.errors import DaemonUnreachable, ReplError, UsageError, from_json
 from repl.messages.sanitize import one_line
@@ -82,7 +83,8 @@ def grow(
     size_bytes = _total_bytes(name, size.strip(), before_bytes)
     request: dict[str, Any] = {"size_bytes": size_bytes}
     if overwrite:
-        _confirm(name, overwrite, confirm, before_bytes, size_bytes)
+        with same_volume(session.client, name, confirm):
+            _confirm(name, overwrite, confirm, before_bytes, size_bytes)
         request["overwrite"] = ",".join(overwrite)
     elif sys.stdin.isatty() and sys.stderr.isatty():
         # Only a terminal is refused beside a peer of release 0.2: scripts must keep working.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ import click
 
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, report
+from repl.cli.targets import same_volume
 from repl.libvirt import virsh
 from repl.libvirt.arrivals import Arrivals
 from repl.libvirt.disks import GuestDisks
@@ -41,7 +43,10 @@ def take_over(session: Session, name: str, confirm: str | None) -> None:
     command = f"replctl guest take-over --confirm={shlex.quote(name)} -- {shlex.quote(name)}"
     if name == domain.argument:
         command = f"replctl guest take-over {name} --confirm {name}"
-    confirm_by_name(name, confirm, command, lambda: f"After this, {loss}.", loss, kind="guest")
+    with contextlib.ExitStack() as checks:
+        for volume in volumes:
+            checks.enter_context(same_volume(session.client, volume, confirm))
+        confirm_by_name(name, confirm, command, lambda: f"After this, {loss}.", loss, kind="guest")
     disks.take_over()
     result = {"guest": domain.name, "uuid": domain.uuid, "volumes": volumes}
     session.done(result, f"Only this node holds {listed} now.")

@@ -22,6 +22,7 @@ from repl.cli.commands.attach import (
 )
 from repl.cli.commands.role import peer_dead_statement
 from repl.cli.output import Session, pass_session, write_words
+from repl.cli.targets import same_volume
 from repl.messages.errors import ReplError, UsageError
 
 
@@ -76,7 +77,8 @@ def mount(
         write_words(peer_dead_statement(session, volume, peer_dead))
     operations.attachments(session.client).check_allowed()
     if take_over:
-        confirm_take_over(volume, confirm, request.command())
+        with same_volume(session.client, volume, confirm):
+            confirm_take_over(volume, confirm, request.command())
     # Write to stderr even with --json: an interrupted command prints no JSON for a failed rollback.
     done = operations.mount(
         session.client, request, write_words, take_over=take_over, keep_hold=keep_hold

@@ -17,6 +17,7 @@ from repl.api.usage import dropping
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session, write_words
+from repl.cli.targets import same_volume
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.messages.sanitize import one_line
@@ -71,7 +72,8 @@ def promote(
         command = f"replctl promote {volume} --lose-data {volume}"
         command += " --accept-half-copied" if accept_half_copied else ""
         loss = "the writes that only the other replica has are lost"
-        confirm_by_name(volume, lose_data, command, lambda: _stake(session, volume), loss)
+        with same_volume(session.client, volume, lose_data):
+            confirm_by_name(volume, lose_data, command, lambda: _stake(session, volume), loss)
         if lose_data:
             # Warn even if the name was on the command line: the last line states a condition.
             write_words(_stake(session, volume))

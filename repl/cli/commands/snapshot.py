@@ -311,6 +311,7 @@ def rollback(
     from repl.cli import lost, overwrites
     from repl.cli.commands.grow import size_hint
     from repl.cli.progress_line import ProgressLine
+    from repl.cli.targets import same_volume, unchanged
     from repl.cluster.catalogue.consequences import rollback_to
 
     if abandon == (name is not None):
@@ -324,9 +325,20 @@ def rollback(
     if dry_run:
         previews.show(session, overwrites.dry_run(session.client, stake, check))
         return
-    previews.confirm(
-        volume, confirm, command, lambda: overwrites.describe_stake(session.client, stake, check)
-    )
+
+    def identify() -> object:
+        return None if abandon else _find(session, volume, name)["id"]
+
+    with (
+        same_volume(session.client, volume, confirm),
+        unchanged(f"the snapshot {name}", confirm, identify),
+    ):
+        previews.confirm(
+            volume,
+            confirm,
+            command,
+            lambda: overwrites.describe_stake(session.client, stake, check),
+        )
     request = SnapshotRollback(name=name or "", abandon=abandon)
     with ProgressLine(plain=True) as line:
         while not (reply := session.client.run(request, volume))["done"]:

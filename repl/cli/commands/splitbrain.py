@@ -16,6 +16,7 @@ from repl.cli import parameters
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session, write_words
+from repl.cli.targets import same_volume
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused
 from repl.messages.sanitize import one_line
@@ -89,7 +90,10 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
     command = f"replctl splitbrain resolve {volume} --keep {keep} --confirm {volume}"
     outlook = _outlook(session, volume, keep, found)
     loss = f"every change that {keep} lacks is overwritten on the other node"
-    confirm_by_name(volume, confirm, command, lambda: _stake(volume, keep, found, outlook), loss)
+    with same_volume(session.client, volume, confirm):
+        confirm_by_name(
+            volume, confirm, command, lambda: _stake(volume, keep, found, outlook), loss
+        )
     if confirm and not outlook.fits:
         write_words(outlook.text)
     reply = session.client.run(SplitBrainResolve(keep=keep), volume)

@@ -14,6 +14,7 @@ from repl.api.standby import EVERY_S
 from repl.cli import parameters, stores
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session
+from repl.cli.targets import same_volume
 from repl.cli.terminal import Terminal
 from repl.messages.units import format_size, parse_duration
 
@@ -32,9 +33,10 @@ def amounts(manifest: Manifest, written_bytes: int) -> str:
     return f"backup {manifest.id}, taken {taken} on {manifest.node}: {written} written"
 
 
-def confirm_loss(volume: str, given: str | None, loss: str) -> None:
+def confirm_loss(session: Session, volume: str, given: str | None, loss: str) -> None:
     command = f"repeat the command with  --confirm {volume}"
-    confirm_by_name(volume, given, command, lambda: f"If you continue, {loss}.", loss)
+    with same_volume(session.client, volume, given):
+        confirm_by_name(volume, given, command, lambda: f"If you continue, {loss}.", loss)
 
 
 def _interval(text: str) -> int:
@@ -90,7 +92,7 @@ def follow(
         source=source,
         line=line,
         every_s=every,
-        confirm=partial(confirm_loss, volume, confirm),
+        confirm=partial(confirm_loss, session, volume, confirm),
     )
     session.done(
         reply,

@@ -21,6 +21,7 @@ from repl.api.commands import UndoDelete, UndoList
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session
+from repl.cli.targets import same_volume, unchanged
 from repl.messages.errors import NoSuchThing, PermissionRefused, Refused, ReplError
 from repl.messages.units import format_size
 
@@ -193,7 +194,15 @@ def delete(session: Session, volume: str, number: int, confirm: str | None) -> N
     chosen = _choose(_listing(session, volume), number)
     command = f"replctl undo delete {volume} {number} --confirm {volume}"
     stake = "\n".join([*_lines(chosen), "This version is deleted for good."])
-    confirm_by_name(volume, confirm, command, lambda: stake, "the version is deleted for good")
+
+    def identify() -> object:
+        return _choose(_listing(session, volume), number)["made_at_s"]
+
+    with (
+        same_volume(session.client, volume, confirm),
+        unchanged(f"undo version {number}", confirm, identify),
+    ):
+        confirm_by_name(volume, confirm, command, lambda: stake, "the version is deleted for good")
     reply = session.client.run(UndoDelete(number=number), volume)
     session.done(reply, f"Undo version {number} of {volume} is deleted.")
 

@@ -25,6 +25,7 @@ from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, report, write_words
 from repl.cli.progress_line import ProgressLine
 from repl.cli.render import verify as render
+from repl.cli.targets import same_volume
 from repl.config import kinds
 from repl.messages import units
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError, TimedOut, UsageError
@@ -177,7 +178,8 @@ def _run(session: Session, name: str, given: dict[str, Any], plain: bool) -> dic
     arguments |= {key: True for key in ("heal", "alone") if f"--{key}" in given}
     if "--repair" in given:
         arguments["source"] = given["--from"]
-        _confirm_repair(session, name, arguments, given)
+        with same_volume(session.client, name, given.get("--confirm")):
+            _confirm_repair(session, name, arguments, given)
         reply = client.run(VerifyRepair(**arguments), name)
     else:
         arguments["resume"] = "--resume" in given

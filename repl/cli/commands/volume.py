@@ -10,6 +10,7 @@ from repl.api.status import read_volume
 from repl.cli import lost, parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
+from repl.cli.targets import same_volume
 from repl.messages.errors import UsageError
 from repl.messages.sanitize import one_line
 
@@ -77,10 +78,12 @@ def adopt(session: Session, name: str, discard: bool, lose_data: bool, confirm: 
     if discard:
         lost.warn_of_only_copy(session.client, name)
         loss = "everything in this node's backing is overwritten"
-        confirm_by_name(name, confirm, command, lambda: _stake(session, name), loss)
+        with same_volume(session.client, name, confirm):
+            confirm_by_name(name, confirm, command, lambda: _stake(session, name), loss)
     elif lose_data:
         loss = "the writes that only another replica has are lost"
-        confirm_by_name(name, confirm, command, lambda: f"{loss.capitalize()}.", loss)
+        with same_volume(session.client, name, confirm):
+            confirm_by_name(name, confirm, command, lambda: f"{loss.capitalize()}.", loss)
     adoption = Adopt(discard=discard, lose_data=True) if lose_data else Adopt(discard=discard)
     reply = session.client.run(adoption, name)
     meaning = "fresh; it will be overwritten" if discard else "the data of the volume"

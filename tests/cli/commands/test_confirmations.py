@@ -17,12 +17,18 @@ REQUESTS = [
 each_request = pytest.mark.parametrize(("verb", "words", "name"), REQUESTS)
 
 
+@pytest.fixture(autouse=True)
+def listed(daemon):
+    daemon.on("GET", "/v1/cluster", (200, {"volumes": [ENTRY | {"name": "db"}]}))
+
+
 def at_stake(preview):
     return 409, {"error": NotConfirmed("No.", preview, code="SNAPSHOTS_AT_STAKE").to_json()}
 
 
 def confirmations(daemon):
-    return [body.get("confirm", False) for _method, _path, body in daemon.requests]
+    posted = [body for method, _path, body in daemon.requests if method == "POST"]
+    return [body.get("confirm", False) for body in posted]
 
 
 @each_request

@@ -20,6 +20,7 @@ KEEP_ALPHA = ("splitbrain", "resolve", "r0", "--keep", "alpha")
 
 def serve(daemon: FakeDaemon, found: dict[str, Any], room_bytes: int | None = 1 << 30) -> None:
     """Serve a split-brain. `room_bytes` is beta's room for an undo; None for an old release."""
+    daemon.serve_status(recorded.status(recorded.split_brain()))
     daemon.on("GET", SHOW, (200, found))
     room = None if room_bytes is None else {"free_bytes": room_bytes, "has_whole": False}
     daemon.on("GET", "/v1/volumes/r0/undo", (200, {"rooms": {"beta": room}}))
