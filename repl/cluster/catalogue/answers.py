@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from repl.api.snapshots import is_only_suspect
 from repl.cluster.catalogue import last_of_three, third_replica
 from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
@@ -124,10 +123,15 @@ def proof_of(
     if not answer.report.is_in_sync or volume.volume_id not in (0, answer.report.volume_id):
         return Trouble("REPLICA_KEPT", "the volume does not have two replicas in sync")
     # The kept replica may have the only good copy of a snapshot that is suspect on the others.
-    held = [each["id"] for each in listing["snapshots"] if not is_only_suspect(each)]
+    held = [each["id"] for each in listing["snapshots"] if not _is_only_suspect(each)]
     ids = [*held, *listing.get("deleted", ())]
     snapshots = frozenset(int(each, 16) for each in ids)
     return HealthProof(answer.report.volume_id, answer.generations, snapshots)
+
+
+def _is_only_suspect(snapshot: Mapping[str, Any]) -> bool:
+    suspect_on = snapshot.get("suspect_on", ())
+    return bool(suspect_on) and set(snapshot["nodes"]) <= set(suspect_on)
 
 
 def final_generation(answers: Answers) -> int:
