@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+import json
 from shlex import quote
 
+from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.messages.settings import change_setting
+from repl.messages.steps import Advice, Step, Steps
 
 
 def mount_stays(volume: str, node: str, directory: str, is_in_catalogue: bool) -> ProblemStatus:
     """Return the blocker for a mount on `node` that no `start` list would make on its peer."""
-    advice = change_setting(
-        volume,
-        "start",
-        [f"mount:{directory}"],
-        is_in_catalogue=is_in_catalogue,
-        before_reload=f"on {node}:  replctl umount {quote(directory)}; "
-        f"then on both, {node} last:  mkdir -p {quote(directory)} && ",
-    )
-    return {
-        "code": "MOUNT_STAYS",
-        "node": node,
-        "why": f"the mount on {directory} will not follow a failover, because {volume} has no "
+    advice = change_setting(volume, "start", [f"mount:{directory}"], is_in_catalogue=True)
+    if not is_in_catalogue:
+        entry = json.dumps([f"mount:{directory}"], ensure_ascii=False)
+        advice = Advice(
+            Step(f"add start = {entry} to [volumes.{volume}] on both nodes", where="both nodes"),
+            Step(command=f"replctl umount {quote(directory)}", node=node),
+            Step(
+                f"then, with {node} last",
+                f"mkdir -p {quote(directory)} && replctl config reload",
+                where="both nodes",
+            ),
+        )
+    return problem_status(
+        "MOUNT_STAYS",
+        f"the mount on {directory} will not follow a failover, because {volume} has no "
         "`start` list",
-        "next": advice,
-    }
+        advice,
+        node,
+    )
 
 
 def blockers_of(volume: VolumeStatus, node: str) -> list[ProblemStatus]:
@@ -33,15 +40,20 @@ def blockers_of(volume: VolumeStatus, node: str) -> list[ProblemStatus]:
     if problem is not None or (failover is None and volume.get("disk_state") == "diskless"):
         # What the worker last said about failover may be out of date.
         why = problem.get("what", "").rstrip(".") if problem else f"{name} is being opened"
-        next_step = f"replctl status {name}"
-        return [{"code": "VOLUME_NOT_OPEN", "node": node, "why": why, "next": next_step}]
+        next_step: Steps = f"replctl status {name}"
+        return [problem_status("VOLUME_NOT_OPEN", why, next_step, node)]
     if failover is None:
         why = f"failover is manual: {node} has no [failover] engine"
-        next_step = (
-            "if the primary dies, bring it back; or power it off, and on its peer give up any "
-            f"write that it acknowledged alone:  replctl promote {name} --peer-dead NODE"
+        next_step = Advice(
+            Step("if the primary dies, bring it back", where="the primary"),
+            Step(
+                "or power it off, and then",
+                f"replctl promote {name} --peer-dead NODE",
+                where="its peer",
+                loses="any write that it acknowledged alone",
+            ),
         )
         if volume.get("peers") == []:
             next_step = f"{name} has no peer; add one to [volumes.{name}] peers"
-        return [{"code": "MANUAL", "node": node, "why": why, "next": next_step}]
+        return [problem_status("MANUAL", why, next_step, node)]
     return failover["blockers"]

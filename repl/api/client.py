@@ -16,6 +16,7 @@ from urllib.parse import quote, urlencode
 from repl import __version__
 from repl.api.unix_http import OK, Connection
 from repl.messages import errors
+from repl.messages.steps import Advice, Step
 
 if TYPE_CHECKING:
     from repl.api.declaration import Command
@@ -32,7 +33,9 @@ FOLLOW_TIMEOUT_S = 30.0
 _UNKNOWN_REQUEST = re.compile(
     r"there is no verb .*|GET /v1/volumes/.*: (Not Found|Method Not Allowed)"
 )
-_START = "start it:  systemctl start repld   (or in the foreground:  repld --config FILE)"
+_START = Advice(
+    Step("start it", "systemctl start repld"), Step("or in the foreground", "repld --config FILE")
+)
 
 
 #: The codes with which a node without a replica reports that the volume's nodes are away.
@@ -213,7 +216,10 @@ class Client:
         return errors.DaemonUnreachable(
             f"repld on {self.socket_path} closed the connection before it responded.",
             f"{str(failure) or type(failure).__name__}{outcome}",
-            "check again:  replctl status   (what happened:  journalctl --unit repld)",
+            Advice(
+                Step("check again", "replctl status"),
+                Step("what happened", "journalctl --unit repld"),
+            ),
         )
 
     def _decode(self, status: int, data: bytes) -> dict[str, Any]:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import functools
-import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from repl.messages.events import INFO
-from repl.messages.wording import NOTHING
-from repl.messages.wording.reasons import Reason, fill
+from repl.messages.wording import NOTHING, Template
+from repl.messages.wording.reasons import Reason, advice_of
 from repl.messages.wording.subjects import CODES
-
-_COMMAND = re.compile(r"(?:^|(?<=: ))(?:replctl|dmesg|iostat|systemctl|ping|ip|getent) [^;,()]*\w")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,13 +40,14 @@ def all_uses() -> tuple[Use, ...]:
     return tuple(use for use in uses if use.meaning)
 
 
-def _as_remedy(text: str) -> str:
-    """Turn a template's next step into a sentence with placeholders. Leave any other text alone."""
-    if "→ " not in text:
-        return text
+def _as_remedy(remedy: str | Template) -> str:
+    """Turn a template's steps into a sentence with placeholders. Leave any other text alone."""
+    if isinstance(remedy, str) and "→ " not in remedy:
+        return remedy
     names: dict[str, object] = {"volume": "VOL", "node": "NODE", "peer": "PEER"}
     names |= {"host": "ADDRESS", "ping_bytes": "BYTES"}
     names |= {"resort": Reason("lose-data", names), "peer_dead": Reason("peer-dead", names)}
-    step = " ".join(fill(text.partition("→ ")[2], names).split())
-    step = _COMMAND.sub(r"`\g<0>`", step)
+    steps = advice_of(Template.of(remedy), names)
+    quoted = (replace(each, command=each.command and f"`{each.command}`") for each in steps)
+    step = "; ".join(" ".join(str(each).split()) for each in quoted)
     return f"Run {step}." if step.startswith("`") else f"{step[0].upper()}{step[1:]}."

@@ -13,6 +13,7 @@ from typing import Annotated, Any, ClassVar, Final
 from repl.api import cluster_commands as cluster_commands  # it declares more commands
 from repl.api.declaration import DECLARED, Command, Names, Process
 from repl.messages.errors import Refused
+from repl.messages.steps import Advice, Step
 
 JsonObject = dict[str, Any]
 
@@ -31,7 +32,7 @@ def caller_gone(verb: str) -> Refused:
     return Refused(
         f"{verb} was not run.",
         "its client disconnected or timed out",
-        "replctl status, then repeat the command if it is still needed",
+        Advice("replctl status", "then repeat the command if it is still needed"),
         code="CALLER_GONE",
     )
 
@@ -42,7 +43,7 @@ def no_replica_here(volume: str, nodes: Sequence[str]) -> Refused:
         f"This node has no replica of {volume}.",
         f"the command concerns the replica of the node where it runs, and {volume} is on "
         f"{' and '.join(nodes)}",
-        f"run it on {' or '.join(nodes)}",
+        Step(f"run it on {' or '.join(nodes)}", where=" or ".join(nodes)),
         code="NO_REPLICA_HERE",
     )
 

@@ -26,6 +26,7 @@ from repl.messages.errors import (
     UsageError,
     from_json,
 )
+from repl.messages.steps import Advice
 from repl.system.files import opened_folder
 
 #: The problems of a new volume that are no reason to take it back.
@@ -74,7 +75,7 @@ def editing(client: Client, volume: str, *, removing: bool = False) -> Iterator[
                 raise Refused(
                     f"Nothing was done with {volume}: the files have changes that are not applied.",
                     f"a reload would also change {', '.join(each['key'] for each in changes)}",
-                    "replctl config reload --dry-run;  then apply or undo them",
+                    Advice("replctl config reload --dry-run", "then apply or undo them"),
                     code="RELOAD_PENDING",
                 )
             yield file, status["node"]

@@ -17,13 +17,14 @@ from repl.api.remarks import Statement
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.api.status import is_stopped, worker_transition
 from repl.api.summaries import Line
+from repl.messages.steps import Advice
 
 #: Stands for the volume's name in a line about several volumes, as in the usage of `replctl`.
 ANY_VOLUME = "VOL"
 #: Volumes learn of one event at slightly different times, up to a peer timeout apart.
 SAME_TIME_S = 30.0
 _ORDER = ("What", "Why", "Note", "Since", "Next", "Also", "Then")
-#: What ends a sentence or a step outside brackets: a full stop, a semicolon or three spaces.
+#: What ends a sentence outside brackets: a full stop, a semicolon or three spaces.
 _BREAK = re.compile(r"(?:(?<=\S\.) +(?![ \[])|; +| {3,})(?![^(]*\))")
 _SECONDS = re.compile(r"\b[\d.]+ ?s\b")
 #: The size that follows a volume's name.
@@ -77,7 +78,7 @@ def merged_for_volumes(findings: Iterable[Finding], node: NodeStatus) -> list[Fi
     groups: dict[tuple[object, ...], list[tuple[str, Finding]]] = {}
     for index, finding in enumerate(findings):
         name, sentence = _volume_in(finding.sentence, node)
-        step = for_any_volume(finding.next_step, name) if name else ""
+        step = advice_for_any_volume(finding.advice, name)
         gist = (finding.level, finding.code, _SIZE.sub("", sentence), step) if name else (index,)
         groups.setdefault(gist, []).append((name, finding))
     merged = []
@@ -89,7 +90,7 @@ def merged_for_volumes(findings: Iterable[Finding], node: NodeStatus) -> list[Fi
             first = replace(
                 first,
                 sentence=f"{names} ({ANY_VOLUME} is each of them): {sentence}",
-                next_step=for_any_volume(first.next_step, name),
+                steps=advice_for_any_volume(first.advice, name),
             )
         merged.append(first)
     return merged
@@ -112,7 +113,7 @@ def _statements(findings: Iterable[Finding]) -> Iterator[Statement]:
             yield from (Statement("Why", line) for line in each.why.splitlines())
         else:
             yield Statement("Note" if each.level is Level.OK else "Why", each.sentence + code)
-        yield Statement("Next", each.next_step)
+        yield from (Statement("Next", line) for line in lines_of(each.advice))
 
 
 # One volume.
@@ -130,7 +131,7 @@ def _told(volume: VolumeStatus, finding: Finding, now_s: float | None) -> list[S
         found += [each._replace(label=label) for each in remarks.remarks(volume, finding, now_s)]
         found += remarks.permits(volume, now_s)
     # A step such as "if it runs, ..." means the same only after the same steps.
-    steps = list(filter(None, _BREAK.split(finding.next_step)))
+    steps = lines_of(finding.advice)
     return found + [
         Statement("Next", step, "; ".join(steps[:count])) for count, step in enumerate(steps, 1)
     ]
@@ -145,10 +146,10 @@ def _further(findings: Sequence[Finding], told: Sequence[Statement]) -> list[Sta
         if finding.cause not in _INDEPENDENT or all(each in said for each in parts):
             continue
         found.append(Statement("Also", f"{finding.sentence.rstrip('.')}."))
-        steps = [each for each in _BREAK.split(finding.next_step) if each not in said]
+        steps = [each for each in lines_of(finding.advice) if each not in said]
         # The step is shared between volumes only together with its finding.
-        event = f"{finding.sentence}: {finding.next_step}"
-        found += [Statement("Then", "; ".join(steps), event)] if steps else []
+        event = f"{finding.sentence}: {finding.advice}"
+        found += [Statement("Then", "\n".join(steps), event)] if steps else []
     return found
 
 
@@ -207,7 +208,7 @@ def _take_matches(
                 told[other].remove(found)
             names, text = [name, *(other for other in same if other != name)], statement.text
             if statement.label == "Next" and matches and matches[-1][:2] == (names, "Next"):
-                text = f"{matches.pop()[2]}; {text}"
+                text = f"{matches.pop()[2]}\n{text}"
             matches.append((names, statement.label, text))
     return matches
 
@@ -233,12 +234,26 @@ def for_any_volume(text: str, name: str) -> str:
     return re.sub(rf"(?<![\w-]){re.escape(name)}(?![\w-])", ANY_VOLUME, text)
 
 
+def advice_for_any_volume(advice: Advice, name: str) -> Advice:
+    """Return advice with `ANY_VOLUME` in place of the volume's name, if there is one."""
+    return advice.mapped(lambda text: for_any_volume(text, name)) if name else advice
+
+
+def lines_of(advice: Advice) -> list[str]:
+    """Return a line for each step. Mere words, such as an older release's, get one a sentence."""
+    lines: list[str] = []
+    for step in advice:
+        lines += [str(step)] if step.command else filter(None, _BREAK.split(str(step)))
+    return lines
+
+
 def _laid_out(statements: Iterable[Statement]) -> list[Line]:
     """Give each sentence and each step a line. A line under the same label has none."""
     lines: list[Line] = []
     last = ""
     for label, text, _event, _at_s in statements:
-        for part in filter(None, [text] if label == "Since" else _BREAK.split(text)):
+        parts = text.splitlines() if label in ("Since", "Next", "Then") else _BREAK.split(text)
+        for part in filter(None, parts):
             lines.append(("" if label == last else label, part))
             last = label
     return lines

@@ -12,6 +12,7 @@ from typing import Final
 
 from repl.api.schema import FindingStatus, HealthStatus, ProblemStatus, VolumeStatus
 from repl.api.status import is_connected, problem_code, worker_transition
+from repl.messages.steps import Advice, Steps
 
 #: Every cause, with its meaning. Within a level, a cause precedes those that may follow from it.
 CAUSES: Final = {
@@ -90,7 +91,7 @@ class Finding:
     cause: str
     #: What is wrong, in one clause.
     sentence: str
-    next_step: str = field(default="", compare=False)
+    steps: Steps = field(default="", compare=False)
     #: The whole explanation, if there is more to say than `sentence`.
     why: str = field(default="", compare=False)
     #: The code for `replctl explain`, if there is one.
@@ -104,6 +105,10 @@ class Finding:
     #: The keys of the parts whose loss is all that causes it.
     follows: tuple[str, ...] = field(default=(), compare=False)
 
+    @property
+    def advice(self) -> Advice:
+        return Advice(self.steps)
+
     def to_json(self) -> HealthStatus:
         """Return the `health` object of the status."""
         return {"level": self.level.name.lower(), "cause": self.cause, "sentence": self.sentence}
@@ -115,7 +120,7 @@ class Finding:
             "cause": self.cause,
             "code": self.code,
             "sentence": self.sentence,
-            "next": self.next_step,
+            **self.advice.to_json(),
         }
 
 
@@ -125,7 +130,7 @@ Findings = Iterator[Finding]
 def from_worker(volume: VolumeStatus, level: Level, cause: str, sentence: str) -> Finding:
     """Return a finding that the worker explains, or else the error for which it cannot."""
     name, problem = volume["name"], volume["problem"]
-    wait = f"wait, and if it lasts:  replctl events {name}"
+    wait = Advice(f"wait, and if it lasts:  replctl events {name}")
     # The `problem` of an absent worker is the error that a command would get. Its advice would
     # lead back to the status.
     if worker_transition(volume):
@@ -133,20 +138,21 @@ def from_worker(volume: VolumeStatus, level: Level, cause: str, sentence: str) -
         return Finding(level, cause, sentence, wait, why)
     if problem is not None:
         is_absent = problem_code(volume) in ("WORKER_SILENT", "SHUTTING_DOWN")
-        leads_back = is_absent and problem["next"] in ("", f"replctl status {name}")
-        step = wait if leads_back else problem["next"] or volume["next"]
+        own = Advice.from_json(problem)
+        leads_back = is_absent and own in (Advice(), Advice(f"replctl status {name}"))
+        step = wait if leads_back else own or Advice.from_json(volume)
         return Finding(
             level, cause, sentence, step, problem["why"], problem["code"], problem["what"]
         )
-    step = volume["next"]
+    step = Advice.from_json(volume)
     if volume["role"] == "secondary" and not all(map(is_connected, volume["peers"])):
-        step = step or volume["promotable"]["next"]
+        step = step or Advice.from_json(volume["promotable"])
     return Finding(level, cause, sentence, step, volume["why"])
 
 
 def from_problem(level: Level, cause: str, problem: ProblemStatus) -> Finding:
     """Return the finding for a problem that the status has worded already."""
-    return Finding(level, cause, problem["why"], problem["next"], code=problem["code"])
+    return Finding(level, cause, problem["why"], Advice.from_json(problem), code=problem["code"])
 
 
 def ranked(findings: Iterable[Finding]) -> list[Finding]:

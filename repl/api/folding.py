@@ -13,11 +13,12 @@ from enum import Enum
 from typing import Final
 
 from repl.api import health
-from repl.api.explanations import ANY_VOLUME, for_any_volume
+from repl.api.explanations import ANY_VOLUME, advice_for_any_volume
 from repl.api.finding import Finding
 from repl.api.remarks import listed, moment
 from repl.api.schema import ClusterFinding, ClusterMessage, ClusterStatus, ListedVolume
 from repl.messages.plurals import counted
+from repl.messages.steps import Advice
 
 _NAMES_MAX: Final = 4
 #: With more outages than this, the headline only names the machines.
@@ -93,9 +94,9 @@ def messages(cluster: ClusterStatus, now_s: float | None = None) -> list[Cluster
 
 def _gist(finding: Finding) -> tuple[object, ...]:
     """Return what the findings have in common that one message can tell."""
-    step = finding.next_step
+    step = finding.advice
     if finding.cause == "volume":
-        step = for_any_volume(step, finding.subject)
+        step = advice_for_any_volume(step, finding.subject)
     return finding.level, finding.cause, finding.part, finding.sentence, step
 
 
@@ -104,16 +105,16 @@ def _of_alike(findings: Sequence[Finding]) -> ClusterMessage:
     first = findings[0]
     subjects = [each.subject for each in findings if each.subject]
     title = listed(subjects, _NAMES_MAX) if subjects else ""
-    step = first.next_step
-    if len({each.next_step for each in findings}) > 1:
+    step = first.advice
+    if len({each.advice for each in findings}) > 1:
         title += f" ({ANY_VOLUME} is each of them)"
-        step = for_any_volume(step, first.subject)
+        step = advice_for_any_volume(step, first.subject)
     is_of_volumes = first.cause in _OF_VOLUMES
     return {
         "level": first.level.name.lower(),
         "sentence": f"{title}: {first.sentence}" if title else first.sentence,
         "why": "",
-        "next": step,
+        **Advice(step).to_json(),
         "machines": [] if is_of_volumes else subjects,
         "volumes": subjects if is_of_volumes else [],
         "is_in_headline": False,
@@ -142,7 +143,7 @@ def _of_outage(
         "level": cause.level.name.lower(),
         "sentence": "; ".join([_what_happened(cluster, cause, now_s), *clauses]),
         "why": cause.why,
-        "next": cause.next_step,
+        **cause.advice.to_json(),
         "machines": [cause.subject],
         "volumes": [each.subject for each in folded if each.cause == "volume"],
         "is_in_headline": False,

@@ -46,7 +46,7 @@ from repl.api.schema import (
     VoterStatus,
 )
 from repl.api.status import is_split_brain, is_stopped, node_of_voter, voter_name
-from repl.messages.steps import on_node
+from repl.messages.steps import Advice, Step, Steps
 
 _FEATURES: Final = (
     serving,
@@ -88,7 +88,7 @@ def judge_volume(volume: VolumeStatus, findings: Sequence[Finding] | None = None
     if found and found[0].level is not Level.OK:
         return found[0]
     sentence = "in sync" if volume["peers"] else "healthy; it has no peer"
-    return Finding(Level.OK, "none", sentence, volume["next"], volume["why"])
+    return Finding(Level.OK, "none", sentence, Advice.from_json(volume), volume["why"])
 
 
 def is_due_to_absence(volume: VolumeStatus, finding: FindingStatus) -> bool:
@@ -123,7 +123,7 @@ def _node(node: NodeStatus) -> Findings:
         yield from_problem(DEGRADED, "stranger", stranger)
     for listener in node["listeners"]:
         if listener["waiting"]:
-            why, step = listener["why"], listener["next"]
+            why, step = listener["why"], Advice.from_json(listener)
             yield Finding(DEGRADED, "node", why, step, code="ADDRESS_WAITING")
     problems = [certificate["problem"] for certificate in node.get("certificates", ())]
     problems += node.get("missing_volumes", ())
@@ -140,11 +140,11 @@ def _node(node: NodeStatus) -> Findings:
         if failure["code"] in _UNUSABLE_FILES:
             level, sentence = DEGRADED, "the last reload found the configuration unusable"
         what = f"The last reload changed nothing. {failure['what']}"
-        step, why, code = failure["next"], failure["why"], failure["code"]
+        step, why, code = Advice.from_json(failure), failure["why"], failure["code"]
         yield Finding(level, "node", sentence, step, why, code, what)
     for change in config["pending"] if config else ():
         what = f"The new value of {change['key']} is not in effect yet."
-        yield Finding(NOTE, "node", what, change["next"])
+        yield Finding(NOTE, "node", what, Advice.from_json(change))
     if (hook := node.get("hook")) and hook["last_failure"]:
         yield Finding(NOTE, "node", hook["last_failure"], code="HOOK_FAILED")
 
@@ -181,12 +181,12 @@ def _voter_part(voter: VoterStatus) -> str:
     return f"voter {voter['endpoint']}"
 
 
-def _step_without_etcd(cluster: ClusterStatus) -> str:
+def _step_without_etcd(cluster: ClusterStatus) -> Steps:
     step = "replctl failover status"
     if len(cluster["nodes"]) > 1 or cluster["volumes"]:
         return step
-    join = "on each machine that has not joined yet:  replctl cluster join BUNDLE"
-    return f"{join}   (if all have:  {step})"
+    join = Step(command="replctl cluster join BUNDLE", where="each machine that has not joined yet")
+    return Advice(join, Step("if all have", step))
 
 
 def _volumes(cluster: ClusterStatus) -> Findings:
@@ -196,45 +196,54 @@ def _volumes(cluster: ClusterStatus) -> Findings:
         if volume["why"] or level is not Level.OK:
             parts = parts_lacking(cluster, volume) if volume.get("is_due_to_lacks") else ()
             yield Finding(
-                level, "volume", volume["why"], volume["next"], subject=name, follows=parts
+                level,
+                "volume",
+                volume["why"],
+                Advice.from_json(volume),
+                subject=name,
+                follows=parts,
             )
         if other := volume.get("other_problem"):
-            yield Finding(DEGRADED, "volume", other["why"], other["next"], subject=name)
+            yield Finding(DEGRADED, "volume", other["why"], Advice.from_json(other), subject=name)
     for stray in cluster.get("strays", ()):
-        why, step = stray["why"], stray["next"]
+        why, step = stray["why"], Advice.from_json(stray)
         yield Finding(DEGRADED, "stray", why, step, code="STRAY_ENTRY", subject=stray["name"])
 
 
 def _nodes(cluster: ClusterStatus) -> Findings:
-    names = [each["name"] for each in cluster["nodes"]]
     for node in cluster["nodes"]:
         name = node["name"]
         part = _node_part(name)
         if not node["up"]:
-            step = _step_for_down(cluster, node)
+            step: Steps = _step_for_down(cluster, node)
             yield Finding(DEGRADED, "node-down", "it is down", step, subject=name, part=part)
         elif not node.get("is_confirmed", True):
             why = "it has not reported lately"
-            step = f"on {name}:  replctl status"
+            step = Step(command="replctl status", node=name)
             yield Finding(DEGRADED, "node-unknown", why, step, subject=name, part=part)
         elif (problem := node.get("problem")) and problem["code"] == "STRANGER":
             yield replace(from_problem(DEGRADED, "stranger", problem), subject=name)
         elif problem:
-            step = on_node(name, problem["next"], names)
-            yield replace(from_problem(DEGRADED, "node", problem), next_step=step, subject=name)
+            step = Advice.from_json(problem).on(name)
+            yield replace(from_problem(DEGRADED, "node", problem), steps=step, subject=name)
         for disk in node.get("disks", ()) if node["up"] else ():
             if disk["why"]:
                 part = _disk_part(name, disk["path"])
-                yield Finding(DEGRADED, "disk", disk["why"], disk["next"], subject=name, part=part)
+                yield Finding(
+                    DEGRADED, "disk", disk["why"], Advice.from_json(disk), subject=name, part=part
+                )
 
 
-def _step_for_down(cluster: ClusterStatus, node: ListedNode) -> str:
+def _step_for_down(cluster: ClusterStatus, node: ListedNode) -> Advice:
     name = node["name"]
-    step = f"on {name}:  systemctl status repld"
+    step = Advice(Step(command="systemctl status repld", node=name))
     if any(_silent_node_of(cluster, each) == name for each in cluster.get("voters", ())):
-        step = f"start {name}; if it runs, {step} repl-voter"
+        step = Advice(
+            Step(f"start {name}", node=name),
+            Step("if it runs", "systemctl status repld repl-voter", node=name),
+        )
     if node["state"] != "removed":
-        step += f"   (if it is lost:  replctl node remove {name})"
+        step += Step("if it is lost", f"replctl node remove {name}", loses=f"what only {name} has")
     return step
 
 
@@ -253,11 +262,11 @@ def _voters(cluster: ClusterStatus) -> Findings:
     members = [each["name"] for each in cluster["nodes"] if each["state"] != "removed"]
     for voter in (each for each in voters if not each["usable"]):
         name = voter_name(voter)
-        step = f"on {name}:  systemctl status repl-voter"
+        step = Advice(Step(command="systemctl status repl-voter", node=name))
         if not voter["name"]:  # etcd lists the name of every voter that has ever started
-            step += "   (if it has not joined yet:  replctl cluster join BUNDLE)"
+            step += Step("if it has not joined yet", "replctl cluster join BUNDLE", node=name)
         if spare:
-            step += f"   (if it is lost, on {min(spare)}:  replctl cluster vote --from {name})"
+            step += Step("if it is lost", f"replctl cluster vote --from {name}", node=min(spare))
         node = _silent_node_of(cluster, voter)
         yield Finding(
             DEGRADED,

@@ -18,6 +18,7 @@ from repl.messages.errors import (
     is_error_code,
 )
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Step
 
 #: How long one request waits, and so how often the progress is shown.
 REQUEST_S = 1
@@ -42,7 +43,7 @@ def request(client: Client, command: commands.OrderCommand | commands.ClusterLis
             raise
         what, why = "The running repld has no catalogue.", "it has no [cluster] table, or is older"
         raise Refused(
-            what, why, "use  replctl volume create  on each node", code="NO_CATALOGUE"
+            what, why, Step(command="replctl volume create", where="each node"), code="NO_CATALOGUE"
         ) from None
 
 
@@ -126,6 +127,7 @@ def _lagging(subject: str, lags: list[Reply], notes: list[str]) -> ReplError:
     return (TimedOut if code == "NODE_LAGS" else Refused)(
         f"The change of {subject} is recorded, but is not in effect everywhere.",
         "\n".join([*lines[:8], *map(one_line, notes)]),
-        one_line(first["next"]) or "it continues by itself; watch it:  replctl list",
+        Advice.from_json(first).mapped(one_line)
+        or "it continues by itself; watch it:  replctl list",
         code=code,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from repl.messages.errors import UsageError
+from repl.messages.steps import Advice, Step
 
 
 def absolute(path: str) -> str:
@@ -16,5 +17,5 @@ def absolute(path: str) -> str:
         raise UsageError(
             f"{path!r} cannot be resolved: the working directory is gone.",
             f"getcwd failed: {error.strerror}",
-            "change to another folder:  cd /   or give a path that begins with /",
+            Advice(Step("change to another folder", "cd /"), "or give a path that begins with /"),
         ) from error

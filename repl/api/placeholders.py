@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import cast
 
+from repl.api.problems import with_advice
 from repl.api.schema import ErrorStatus, PeerStatus, ProblemStatus, PromotableStatus, VolumeStatus
 from repl.messages.errors import ReplError
+from repl.messages.steps import Advice
 
 
 def unknown_volume(name: str, size_bytes: int, peer_names: Iterable[str]) -> VolumeStatus:
@@ -23,13 +25,14 @@ def unknown_volume(name: str, size_bytes: int, peer_names: Iterable[str]) -> Vol
         "serving": False,
         "clients": 0,
         "client_names": [],
-        "promotable": {"ok": False, "reason": "", "next": "", "code": "WORKER_SILENT"},
+        "promotable": {"ok": False, "reason": "", **Advice().to_json(), "code": "WORKER_SILENT"},
         "peers": [_disconnected(peer, 0) for peer in peer_names],
         "export": {"serving": False, "reason": "", "primary": None, "read_only": False},
         "problem": None,
         "worker_pid": None,
         "why": "",
         "next": "",
+        "next_steps": [],
     }
 
 
@@ -42,7 +45,8 @@ def closed_volume(
     volume["promotable"] |= {"reason": "the volume is being opened", "code": ""}
     if problem is not None:
         volume["promotable"] = _not_promotable(problem)
-        volume |= {"problem": error_status(problem), "why": problem.why, "next": problem.next_step}
+        volume |= {"problem": error_status(problem), "why": problem.why}
+        volume = with_advice(volume, problem.advice)
     volume["export"] |= {"pending": False, "reason": volume["promotable"]["reason"]}
     return volume
 
@@ -70,7 +74,7 @@ def unanswered_volume(last: VolumeStatus, problem: ReplError) -> VolumeStatus:
         third = replicas["third"]
         third = third and third | _disconnected(third["name"], third["out_of_sync_bytes"])
         last = last | {"replicas": replicas | {"in_sync": [], "third": third}}
-    return last | {
+    return with_advice(last, problem.advice) | {
         "serving": False,
         "frozen": False,
         "alone": None,
@@ -83,7 +87,6 @@ def unanswered_volume(last: VolumeStatus, problem: ReplError) -> VolumeStatus:
         "problem": error_status(problem),
         "export": last["export"] | {"serving": False, "pending": True, "reason": problem.what},
         "why": problem.what,
-        "next": problem.next_step,
     }
 
 
@@ -108,7 +111,7 @@ def error_status(error: ReplError) -> ErrorStatus:
 
 
 def _not_promotable(problem: ReplError) -> PromotableStatus:
-    return {"ok": False, "reason": problem.what, "next": problem.next_step, "code": problem.code}
+    return {"ok": False, "reason": problem.what, **problem.advice.to_json(), "code": problem.code}
 
 
 def _disconnected(name: str, out_of_sync_bytes: int) -> PeerStatus:

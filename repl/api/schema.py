@@ -21,6 +21,21 @@ UNKNOWN = "unknown"
 Word = Annotated[str, IfMissing(UNKNOWN)]
 
 
+class StepStatus(TypedDict):
+    """One step of the advice. A harmless way comes before a step that loses data."""
+
+    words: Annotated[str, "When or why to take it. Without a command, what to do by hand."]
+    command: Annotated[
+        str, "The command line, or empty. Replace a word in capitals, such as `DIR`."
+    ]
+    node: Annotated[str, "The machine on which to do it; empty for this one, or see `where`."]
+    where: Annotated[str, "Describes the machines if no one name does, such as `both nodes`."]
+    loses: Annotated[str, "The data that it would lose; empty if it is harmless."]
+
+
+_Steps = Annotated[list[StepStatus], "The steps of `next`. Releases before 0.6 leave them out."]
+
+
 class ErrorStatus(TypedDict):
     """An error."""
 
@@ -29,6 +44,7 @@ class ErrorStatus(TypedDict):
     what: Annotated[Word, "What failed."]
     why: Annotated[str, "The cause."]
     next: Annotated[str, "What to run or do next."]
+    next_steps: NotRequired[_Steps]
 
 
 class HealthStatus(TypedDict):
@@ -49,6 +65,7 @@ class FindingStatus(TypedDict):
     code: Annotated[str, "The code for `replctl explain`; may be empty."]
     sentence: Annotated[str, "What is wrong."]
     next: Annotated[str, "What to run or do next; may be empty."]
+    next_steps: NotRequired[_Steps]
 
 
 class GenerationStatus(TypedDict):
@@ -75,6 +92,7 @@ class PromotableStatus(TypedDict):
     ok: Annotated[bool, "True if it would."]
     reason: Annotated[str, "The evidence, or the reason for the refusal."]
     next: Annotated[str, "What would make the promotion possible."]
+    next_steps: NotRequired[_Steps]
     code: Annotated[str, "The error code of the refusal."]
 
 
@@ -164,6 +182,7 @@ class HandshakeStatus(TypedDict):
     action: Annotated[str, "What this node does as a result."]
     sentence: Annotated[str, "The decision in words."]
     next: Annotated[str, "What to run or do next."]
+    next_steps: NotRequired[_Steps]
 
 
 class ProblemStatus(TypedDict):
@@ -173,6 +192,7 @@ class ProblemStatus(TypedDict):
     node: NotRequired[Annotated[str, "In `blockers` and `ailments`: the node that reports it."]]
     why: Annotated[str, "What is wrong."]
     next: Annotated[str, "What to run or do next."]
+    next_steps: NotRequired[_Steps]
 
 
 class StrangerStatus(TypedDict):
@@ -183,7 +203,7 @@ class StrangerStatus(TypedDict):
 
 
 class RecoveryStep(TypedDict):
-    """A command in the advice for a volume. Read `next` for what it may lose."""
+    """A command in the advice for a volume. `next_steps` says what it may lose."""
 
     node: Annotated[str, "The node on which to run it; empty for any."]
     command: Annotated[str, "The command line."]
@@ -197,7 +217,8 @@ class RecoveryStatus(TypedDict):
     ]
     why: Annotated[str, "What is left of each replica."]
     next: Annotated[str, "The possible next steps. The one that loses least is first."]
-    steps: Annotated[list[RecoveryStep], "The commands in `next`, unless it quotes a replica."]
+    next_steps: NotRequired[_Steps]
+    steps: Annotated[list[RecoveryStep], "The commands in `next`."]
 
 
 class CertificateStatus(TypedDict):
@@ -783,6 +804,7 @@ class VolumeStatus(TypedDict):
     peers: Annotated[list[PeerStatus], "The configured peers."]
     why: Annotated[str, "The most important fact about its state; empty if all is well."]
     next: Annotated[str, "What to run or do next."]
+    next_steps: NotRequired[_Steps]
     clients: Annotated[int, "The number of connected NBD clients."]
     client_names: Annotated[list[str], "The names of the first 32 of them."]
     export: Annotated[ExportStatus, "Its NBD export."]
@@ -925,6 +947,7 @@ class ListenerStatus(TypedDict):
     waiting: Annotated[bool, "True while there is none. The node is then degraded."]
     why: Annotated[str, "Why it waits; empty unless it does."]
     next: Annotated[str, "What to run; empty unless it waits."]
+    next_steps: NotRequired[_Steps]
 
 
 class VoterStatus(TypedDict):
@@ -980,6 +1003,7 @@ class ChangeStatus(TypedDict):
     old: Annotated[str, "The running value as text; empty for none."]
     new: Annotated[str, "The value in the files as text; empty for none."]
     next: Annotated[str, "What makes it take effect; empty if the reload does."]
+    next_steps: NotRequired[_Steps]
 
 
 class ConfigStatus(TypedDict):
@@ -1014,6 +1038,7 @@ class ListedDisk(TypedDict):
     replicas: Annotated[int, "The number of its replicas."]
     why: Annotated[str, "Why it needs attention; empty if it does not."]
     next: Annotated[str, "What to run or do next."]
+    next_steps: NotRequired[_Steps]
 
 
 class ListedNode(TypedDict):
@@ -1115,6 +1140,7 @@ class ListedVolume(TypedDict):
     level: Annotated[Word, "`ok`, `degraded` or `critical`."]
     why: Annotated[str, "Why it needs attention; empty if it does not."]
     next: Annotated[str, "What to run or do next, if that is known."]
+    next_steps: NotRequired[_Steps]
     lacks: NotRequired[Annotated[list[ListedLack], "The outages that affect it while it serves."]]
     is_due_to_lacks: NotRequired[Annotated[bool, "True if `why` only follows from `lacks`."]]
     other_problem: NotRequired[
@@ -1154,6 +1180,7 @@ class ListedKept(TypedDict):
     until_s: Annotated[int | None, "When it is erased, at the earliest; null if it stays."]
     why: Annotated[str, "Why it stays; empty if it does not."]
     next: Annotated[str, "What to do about that."]
+    next_steps: NotRequired[_Steps]
 
 
 class ListedStray(TypedDict):
@@ -1164,6 +1191,7 @@ class ListedStray(TypedDict):
     nodes: Annotated[list[str], "The nodes that had its replicas."]
     why: Annotated[str, "What that means."]
     next: Annotated[str, "The commands that take it back, and that delete it."]
+    next_steps: NotRequired[_Steps]
 
 
 class ClusterFinding(FindingStatus):
@@ -1182,6 +1210,7 @@ class ClusterMessage(TypedDict):
     sentence: Annotated[str, "What is wrong, and what follows from that."]
     why: Annotated[str, "More about the cause; may be empty."]
     next: Annotated[str, "What to run or do next; may be empty."]
+    next_steps: NotRequired[_Steps]
     machines: Annotated[list[str], "The machines that it is about."]
     volumes: Annotated[list[str], "The volumes whose findings it stands for."]
     is_in_headline: Annotated[bool, "True if the cluster's verdict already contains `sentence`."]

@@ -50,7 +50,7 @@ def is_only_suspect(entry: Mapping[str, Any]) -> bool:
 def suspect_refusal(what: str, volume: str, name: str, node: str) -> Refused:
     """Return the error for a command that may not read a node's suspect copy."""
     cause = reason("snapshot-suspect", volume=volume, name=name, holder=node)
-    return Refused(what, cause.why, cause.next_step, code="SNAPSHOT_FAILED")
+    return Refused(what, cause.why, cause.advice, code="SNAPSHOT_FAILED")
 
 
 def find_snapshot(listing: JsonObject, volume: str, name: str | None) -> JsonObject:

@@ -14,6 +14,7 @@ from repl.api.schema import (
     VoterStatus,
     conform,
 )
+from repl.messages.steps import Advice
 
 
 def read_node(fields: object) -> NodeStatus:
@@ -166,6 +167,13 @@ def unfinished_verify(volume: VolumeStatus) -> VerifyRunStatus | None:
     """Return the verify or repair that is running or was stopped."""
     run = verify["run"] if (verify := volume.get("verify")) else None
     return run if run and run["state"] in ("running", "stopped") else None
+
+
+def advice_of_blocker(volume: VolumeStatus, blocker: ProblemStatus) -> Advice:
+    """Return a blocker's advice for a reader on this node. That of a peer is for the peer."""
+    advice = Advice.from_json(blocker)
+    node = blocker.get("node", "")
+    return advice.on(node) if any(each["name"] == node for each in volume["peers"]) else advice
 
 
 def failover_blockers(volume: VolumeStatus) -> list[ProblemStatus]:

@@ -12,6 +12,7 @@ from typing import Final
 
 from repl.api.schema import VolumeStatus
 from repl.messages.errors import Refused
+from repl.messages.steps import Advice, Step, Steps
 
 SNAPSHOT_READ: Final = "one of its snapshots is mounted, attached or being read"
 
@@ -56,12 +57,21 @@ def local_use(volume: VolumeStatus) -> Refused | None:
     return None
 
 
-def in_use(name: str, why: str, advice: str) -> Refused:
+def in_use(name: str, why: str, advice: Steps) -> Refused:
     """Return the refusal to remove a volume."""
     what = f"Cannot remove {name}: it is in use."
-    return Refused(what, why, f"keep it configured, or first:  {advice}", code="VOLUME_IN_USE")
+    return Refused(
+        what, why, Advice(advice).after("keep it configured, or first"), code="VOLUME_IN_USE"
+    )
 
 
-def dropping(command: str) -> str:
+def dropping(command: str) -> Step:
     """Return the second choice of a DEMOTE_CLIENTS refusal: `command` with --drop-clients."""
-    return f"(or drop all clients, and lose what they have not synced:  {command} --drop-clients)"
+    return Step(
+        "or drop all clients", f"{command} --drop-clients", loses="what they have not synced"
+    )
+
+
+def forcing(command: str, words: str = "or force it") -> Step:
+    """Return the second choice for a device that cannot be released: `command` with --force."""
+    return Step(words, f"{command} --force", loses="unflushed writes")

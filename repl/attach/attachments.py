@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
+from repl.api.usage import forcing
 from repl.attach.drivers.driver import CLIENTS, FORMER_NAMES, Driver
 from repl.attach.drivers.force_detach import force_detach
 from repl.attach.host import stack, systemd, usage
@@ -39,6 +40,7 @@ from repl.attach.registry import (
     volume_of,
 )
 from repl.messages.errors import PermissionRefused, Refused, ReplError, TimedOut, from_json
+from repl.messages.steps import Advice, Step
 
 #: How long a monitor may take to report its device. The daemon may hold a new client that long.
 ATTACH_TIMEOUT_S: Final = 60.0
@@ -294,7 +296,7 @@ class Attachments:
             self._force(record)
             return
         if record.frozen:
-            raise frozen_refusal(volume, record.frozen, f"replctl detach {volume} --force")
+            raise frozen_refusal(volume, record.frozen, f"replctl detach {volume}")
         self._await_closed(record)
         if not self._attempt_detach(record):
             raise still_open(record, self._holders(record))
@@ -442,8 +444,7 @@ class Attachments:
             f"these processes use {record.device}: {', '.join(holders)}"
             if holders
             else "its monitor did not exit; it may be waiting for the daemon",
-            "wait for the detach to finish   "
-            f"(or discard unflushed writes:  replctl detach {record.volume} --force)",
+            Advice("wait for the detach to finish", forcing(f"replctl detach {record.volume}")),
         )
 
     def _holders(self, record: Record) -> list[str]:
@@ -529,8 +530,9 @@ def still_open(record: Record, holders: list[str]) -> Refused:
     return Refused(
         f"{record.device}, the device of {record.volume}, is in use.",
         why,
-        "stop its users, and run the command again   "
-        f"(or discard unflushed writes:  replctl detach {record.volume} --force)",
+        Advice(
+            "stop its users, and run the command again", forcing(f"replctl detach {record.volume}")
+        ),
         code="DEVICE_IN_USE",
     )
 
@@ -546,18 +548,21 @@ def still_detaching(record: Record, holders: list[str]) -> Refused:
     return Refused(
         f"{volume} is still being detached.",
         why,
-        f"{'stop them' if holders else 'wait'}, then run the command again   "
-        f"(or discard unflushed writes:  replctl detach {volume} --force)",
+        Advice(
+            f"{'stop them' if holders else 'wait'}, then run the command again",
+            forcing(f"replctl detach {volume}"),
+        ),
         code="ATTACH_BUSY",
     )
 
 
-def frozen_refusal(volume: str, reason: str, force: str) -> Refused:
+def frozen_refusal(volume: str, reason: str, command: str) -> Refused:
     """Return the error for a command that would block on a frozen device."""
     return Refused(
         f"{volume} is frozen: its I/O is blocked.",
         reason,
-        f"see how to resume it:  replctl status {volume_of(volume)}   "
-        f"(or discard unflushed writes:  {force})",
+        Advice(
+            Step("see how to resume it", f"replctl status {volume_of(volume)}"), forcing(command)
+        ),
         code="ATTACH_FROZEN",
     )

@@ -74,7 +74,7 @@ class DaemonVolumes:
         raise Refused(
             f"{volume} cannot be attached: the daemon does not say where it serves NBD.",
             "it has neither [nbd] socket nor [nbd] listen, or is of an older version",
-            'set it in the configuration:  [nbd]  socket = "/run/repl/nbd.sock"',
+            "set socket in the [nbd] table of the configuration",
             code="ATTACH_IMPOSSIBLE",
         )
 

@@ -14,9 +14,10 @@ from typing import Final
 
 from repl.attach.registry import Folder, Phase
 from repl.messages.errors import ReplError, from_json
+from repl.messages.steps import Advice, Step, Steps
 
 #: Begins the advice for an ext4 that cannot grow while it is mounted.
-GROW_UNMOUNTED: Final = "grow it unmounted:  "
+GROW_UNMOUNTED: Final = "grow it unmounted"
 #: How long a grow waits to learn whether a detach keeps the device.
 ATTEMPT_TIMEOUT_S: Final = 15.0
 POLL_PAUSE_S: Final = 0.05
@@ -54,11 +55,11 @@ async def grow_attachment(run: Path, volume: str, size_bytes: int) -> str:
     return str(reply["text"])
 
 
-def not_grown(volume: str, size_bytes: int, why: str, remedy: str) -> ReplError:
+def not_grown(volume: str, size_bytes: int, why: str, remedy: Steps) -> ReplError:
     """Return the error for a device or filesystem that keeps its size although the volume grew."""
     return ReplError(
         f"Growing {volume} to {size_bytes} bytes is not finished.",
         why,
-        f"{remedy}; then repeat:  replctl volume grow {volume} {size_bytes}",
+        Advice(remedy, Step("then repeat", f"replctl volume grow {volume} {size_bytes}")),
         code="GROW_INCOMPLETE",
     )

@@ -23,6 +23,7 @@ from repl.attach.monitor.holder_link import Replica
 from repl.attach.registry import Folder, Record
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.fences import FENCED
+from repl.messages.steps import Advice, Step
 from repl.messages.wording.reasons import reason
 from repl.system.tls.files import TlsFiles
 
@@ -191,7 +192,9 @@ def _hold_of(node: str, holders: list[HolderStatus]) -> HolderStatus | None:
 
 def _without_hold(volume: str, me: str, device: str) -> Refused:
     why = f"its device {device} has no hold"
-    advice = f"stop what uses it, then:  replctl detach {volume}, and repeat the command"
+    advice = Advice(
+        Step("stop what uses it, then", f"replctl detach {volume}"), "then repeat the command"
+    )
     return Refused(f"Cannot attach {volume} on {me}.", why, advice, code="VOLUME_HELD")
 
 

@@ -39,6 +39,7 @@ from repl.attach.drivers.kernel_reconnect import (
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host.processes import ignore_habitual_signals
 from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.steps import Step
 
 RUNTIME_DIR: Final = Path("/run/repl/kernel-nbd")
 
@@ -168,7 +169,7 @@ def _begin(kernel: NbdControl, arguments: argparse.Namespace) -> tuple[Reconnect
         raise Refused(
             f"Cannot attach {plan.export}: no server offers it.",
             str(failure),
-            "replctl status shows which node is primary; attach to its address",
+            Step("attach to the address of the primary, which this shows", "replctl status"),
             code="ATTACH_FAILED",
         ) from failure
     except OSError as error:

@@ -38,9 +38,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from repl.api.usage import forcing
 from repl.attach.host.processes import ProcessId
 from repl.config.constants import UNIX_PATH_BYTES_MAX
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError
+from repl.messages.steps import Advice, Step
 
 FOLDER_NAME = "attached"
 LINKS_NAME = "devices"
@@ -183,8 +185,10 @@ class Folder:
         return Refused(
             f"{self.volume} is being attached, detached, mounted or unmounted.",
             "another command is working on it, and only one may at a time",
-            "wait until it has ended, then run the command again   "
-            f"(if it never ends, discard unflushed writes:  replctl detach {self.volume} --force)",
+            Advice(
+                "wait until it has ended, then run the command again",
+                forcing(f"replctl detach {self.volume}", "or, if it never ends, force it"),
+            ),
             code="ATTACH_BUSY",
         )
 
@@ -370,7 +374,10 @@ def _open_lock(attached: Path, name: str, what: str) -> int:
         raise DaemonUnreachable(
             f"There is no folder {attached.parent}.",
             "the daemon keeps its control socket in it; it has not run, or it uses another one",
-            "start it:  systemctl start repld   (or name its socket:  replctl --socket PATH)",
+            Advice(
+                Step("start it", "systemctl start repld"),
+                Step("or name its socket", "replctl --socket PATH"),
+            ),
         ) from error
     except OSError as error:
         raise ReplError(
@@ -387,8 +394,10 @@ def still_unmounting(volume: str, unmount: Unmount) -> Refused:
         f"{volume} is still being unmounted from {unmount.directory}.",
         f"umount (pid {unmount.process.pid}) is flushing the filesystem, and the volume may "
         "be frozen",
-        f"wait, or see why:  replctl status {volume_of(volume)}   (or discard unflushed writes:  "
-        f"replctl umount {shlex.quote(unmount.directory)} --force)",
+        Advice(
+            Step("wait, or see why", f"replctl status {volume_of(volume)}"),
+            forcing(f"replctl umount {shlex.quote(unmount.directory)}"),
+        ),
         code="ATTACH_BUSY",
     )
 

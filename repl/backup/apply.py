@@ -38,6 +38,7 @@ from repl.backup.restore import Salvaging
 from repl.backup.snapshot import connect, listed_damage
 from repl.backup.store import Damaged, Progress, Store, no_progress
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step
 from repl.system.images import filled
 
 #: The most bytes that are sent and not yet acknowledged.
@@ -136,8 +137,15 @@ def has_data(store: Store, volume: str) -> Refused:
     return Refused(
         f"{volume} is not restored.",
         "the cluster has a volume of that name, with other data",
-        "if that is the data to keep, nothing is to do. Only to replace it, on its primary:  "
-        f"replctl backup restore {store.backend.words} ID --volume {volume}",
+        Advice(
+            "if that is the data to keep, there is nothing to do",
+            Step(
+                "only to replace it",
+                f"replctl backup restore {store.backend.words} ID --volume {volume}",
+                where="its primary",
+                loses="its present data",
+            ),
+        ),
         code="VOLUME_EXISTS",
     )
 

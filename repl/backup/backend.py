@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Protocol
 
 from repl.messages.errors import ReplError
+from repl.messages.steps import Step
 
 
 class Backend(Protocol):
@@ -51,7 +52,10 @@ def full(location: str, why: str) -> ReplError:
     return ReplError(
         f"The store {location} is full.",
         why,
-        f"free some space there, or delete old backups:  replctl backup prune {location} --help",
+        Step(
+            "free some space in the store, or delete old backups",
+            f"replctl backup prune {location} --help",
+        ),
         code="STORE_FULL",
     )
 

@@ -11,6 +11,7 @@ from repl.backup import activations, lines
 from repl.backup.manifest import Manifest
 from repl.backup.store import Damaged, Entry, Store
 from repl.messages.errors import NoSuchThing, Refused, UsageError
+from repl.messages.steps import Advice, Steps
 
 LATEST: Final = "latest"
 
@@ -22,11 +23,17 @@ class NoLatest(Refused):
         self, what: str, why: str, choices: Sequence[Manifest], first_step: str = "", *, code: str
     ) -> None:
         ids = " or ".join(each.id for each in choices)
-        steps = filter(None, [first_step, f"name the backup that you mean by its id: {ids}"])
-        super().__init__(what, why, "\n".join(steps), code=code)
         #: The backups that can be named, and what the operator should try before that.
         self.choices = choices
         self.first_step = first_step
+        advice = self.advice_to_take(f"name the backup that you mean by its id: {ids}")
+        super().__init__(what, why, advice, code=code)
+
+    def advice_to_take(self, *ways: Steps) -> Advice:
+        """Return any first step, and then these ways to take one of the choices."""
+        if not self.first_step:
+            return Advice(*ways)
+        return Advice(self.first_step, Advice(*ways).after("only if that site is lost"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +146,7 @@ def only_one(
     if len(found) > 1:
         what = f"Two forks of {volume} compete, so none is the latest."
         error = NoLatest(what, "\n".join(map(describe, found)), found, code="LINES_COMPETE")
-        error.next_step += "\nfor `backup follow`, name its fork with --line"
+        error.advice += "for `backup follow`, name its fork with --line"
         raise error
     if not found:
         raise unreadable[0].damage if unreadable else no_backup(store, volume)
@@ -167,7 +174,7 @@ def require_no_activation(store: Store, backup: Manifest) -> None:
             f"Backup {backup.id} may not have the newest data of {backup.volume}.",
             f"{why}. That backup lacks what was written there",
             [backup],
-            f"{step}. Only if it is lost:",
+            step,
             code="LATEST_SUPERSEDED",
         )
 

@@ -171,7 +171,7 @@ def activate(
             patiently(observer, volume, lambda: _update(client, volume, observer, always=True))
     except ReplError as error:
         step = f"or use the backup that it holds:  replctl backup activate {volume} --as-is"
-        error.next_step += f"\n{step}"
+        error.advice += step
         raise
 
     target = Target.of(client, volume)

@@ -28,6 +28,7 @@ from repl.backup.standby import make_room, present_name
 from repl.backup.store import Store
 from repl.messages.errors import Refused, ReplError
 from repl.messages.fates import Fate
+from repl.messages.steps import Advice
 
 JOIN_RETRIES: Final = 5
 
@@ -36,7 +37,7 @@ def require_not_lost(listed: dict[str, Any] | None) -> None:
     """Raise Refused with the cluster's advice if a listed volume needs a recovery."""
     if listed is not None and (advice := listed.get("recovery")):
         what = f"{listed['name']} is not restored, because the cluster still has that volume."
-        raise Refused(what, advice["why"], advice["next"], code="VOLUME_NOT_SERVED")
+        raise Refused(what, advice["why"], Advice.from_json(advice), code="VOLUME_NOT_SERVED")
 
 
 def choose_in_cluster(client: Client, store: Store, text: str, name: str) -> Manifest:
@@ -94,13 +95,13 @@ def _no_copy(store: Store, name: str, namesakes: list[Manifest]) -> ReplError:
     """Return the error for a volume without a backup. `namesakes` are of deleted volumes."""
     error = choosing.no_backup(store, name)
     error.why = f"so no copy of {name} is known, unless another store or a standby has one"
-    error.next_step = f"if none has, its data is lost:  replctl delete {name} --confirm {name}"
+    error.advice = Advice(f"if none has, its data is lost:  replctl delete {name} --confirm {name}")
     for each in namesakes:
         command = (
             f"replctl backup restore {store.backend.words} {each.id} --volume {name} --if-lost"
         )
         error.why += f"\nbackup {each.id} is of an earlier volume of that name, which was deleted"
-        error.next_step += f"\nor, if you want the data of that earlier volume:  {command}"
+        error.advice += f"or, if you want the data of that earlier volume:  {command}"
     return error
 
 

@@ -22,6 +22,7 @@ from repl.backup.snapshot import line_of
 from repl.backup.standby import tidy
 from repl.backup.store import Store
 from repl.messages.errors import Refused, from_json
+from repl.messages.steps import Advice, Step
 from repl.messages.units import format_size
 
 BUSY_PAUSE_S: Final = 0.5
@@ -36,13 +37,17 @@ def require_primary(client: Client, volume: str) -> VolumeStatus:
     found = read_volume(fields)
     if (advice := found.get("recovery")) is not None:
         code = "VOLUME_NOT_SERVED" if found["role"] == "primary" else "NOT_PRIMARY"
-        raise Refused(f"Nothing is changed on {volume}.", advice["why"], advice["next"], code=code)
+        raise Refused(
+            f"Nothing is changed on {volume}.", advice["why"], Advice.from_json(advice), code=code
+        )
     if found["role"] != "primary":
         primary = found["export"]["primary"]
         raise Refused(
             f"Nothing is changed on {volume}.",
             "this node is not its primary",
-            f"run the command on {primary}" if primary else f"replctl promote {volume}",
+            Step(f"run the command on {primary}", node=primary)
+            if primary
+            else f"replctl promote {volume}",
             code="NOT_PRIMARY",
         )
     return found

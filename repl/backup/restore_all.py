@@ -36,6 +36,7 @@ from repl.backup.standby import make_room
 from repl.backup.store import Damaged, Store
 from repl.backup.volume_restore import VolumeRestore
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.steps import Advice, Step
 
 #: Who may connect. It applies before the data is there.
 _GUARD: Final = "clients"
@@ -93,9 +94,12 @@ class ClusterRestore:
             listing = orders.request(client, commands.ClusterList())
         except ReplError as error:
             if error.code == "NO_CATALOGUE":
-                error.next_step = (
-                    "define each volume in the files, and on its primary:  replctl backup restore "
-                    f"{store.backend.words} VOL@latest --volume VOL"
+                error.advice = Advice(
+                    Step(
+                        "define each volume in the files, then",
+                        f"replctl backup restore {store.backend.words} VOL@latest --volume VOL",
+                        where="its primary",
+                    )
                 )
             raise
         self._node: str = listing["node"]
@@ -151,10 +155,10 @@ class ClusterRestore:
             yield
         except choosing.NoLatest as error:
             steps = [f"to take {it.id}:  {command_for(self._store, it)}" for it in error.choices]
-            error.next_step = "\n".join(filter(None, [error.first_step, *steps]))
+            error.advice = error.advice_to_take(*steps)
             raise
         except Damaged as error:
-            error.next_step += "\nrepeat this command with --salvage, or with an older backup's id"
+            error.advice += "repeat this command with --salvage, or with an older backup's id"
             raise
 
     def _bring_back(self, volume: VolumeRestore) -> None:
@@ -254,7 +258,7 @@ class ClusterRestore:
                 return attempt(self._node)
             except Refused as refusal:
                 if refusal.code != "NO_PLACE" or not self._move_one_away():
-                    refusal.next_step += "\nor repeat this command on another node"
+                    refusal.advice += "or repeat this command on another node"
                     raise
 
     def _move_one_away(self) -> bool:

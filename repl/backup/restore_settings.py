@@ -19,6 +19,7 @@ from repl.backup.volume_restore import VolumeRestore
 from repl.config.diff import EFFECTS, Effect
 from repl.config.redaction import REMOVED
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError
+from repl.messages.steps import Advice, Step, Steps
 
 _NO_SECRET: Final = "a backup carries no password, and no argument of a program"
 _FILL_IN: Final = f"write the missing text in place of each {REMOVED}, and run"
@@ -95,7 +96,7 @@ class SettingsRestore:
         """Record the claim. It follows the data, so that no pod is given a blank volume."""
         if pvc and (error := self._refusal(volume, [], pvc=pvc)):
             what = f"The claim of {volume.name} is not recorded."
-            _fail(volume, [], Refused(what, _cause(error), error.next_step, code=error.code))
+            _fail(volume, [], Refused(what, _cause(error), error.advice, code=error.code))
             return False
         return bool(pvc)
 
@@ -109,7 +110,7 @@ class SettingsRestore:
             holder = next((it["name"] for it in listed if it.get("owner") == backup.owner), "")
             _fail(volume, [], _contested(what, volume.name, backup, rivals, holder))
         elif error := self._refusal(volume, [], owner=backup.owner):
-            _fail(volume, [], Refused(what, _cause(error), error.next_step, code=error.code))
+            _fail(volume, [], Refused(what, _cause(error), error.advice, code=error.code))
 
     def _refusal(self, volume: VolumeRestore, words: list[str], **more: str) -> ReplError | None:
         name = volume.name
@@ -274,13 +275,18 @@ def _leave_for_restart(volume: VolumeRestore, key: str, value: Any) -> None:
     """
     words = [carried.word(key, value)]
     why = f"{volume.name} was created without it, and it takes effect only when the volume starts"
-    step = f"set it, and restart the volume as this command says:  {volume.set_command(words)}"
+    step: Steps = (
+        f"set it, and restart the volume as this command says:  {volume.set_command(words)}"
+    )
     if key == "snapshot_dir":
-        step = f"on each of its nodes, make the directory {value}. Then {step}"
+        step = Advice(
+            Step(f"make the directory {value}", where="each of its nodes"),
+            Advice(step).after("then"),
+        )
     _fail(volume, words, _lack(volume, key, why, step))
 
 
-def _lack(volume: VolumeRestore, subject: str, why: str, step: str) -> Refused:
+def _lack(volume: VolumeRestore, subject: str, why: str, step: Steps) -> Refused:
     return Refused(f"{volume.name} lacks {subject}.", why, step, code="SETTING_NOT_RESTORED")
 
 

@@ -48,6 +48,7 @@ from repl.config.retention import Uptime, advanced, parse_history
 from repl.messages.errors import Refused, ReplError, TimedOut
 from repl.messages.expiry import NAMED_MAX, ExpiryStatus
 from repl.messages.fates import Fate
+from repl.messages.steps import Advice, Step
 from repl.system.boot import boot_id
 
 PROGRESS_PAUSE_S: Final = 1.0
@@ -398,6 +399,9 @@ def _replaced_store(store: Store, volume: str) -> Refused:
     return Refused(
         f"The store {store.location} is not the one that has the backups of {volume}.",
         "it has another id, so its disk is not mounted, or the two nodes have different ones",
-        "see what is mounted:  findmnt --real; only after replacing the store, back up by hand",
+        Advice(
+            Step("see what is mounted", "findmnt --real"),
+            "only after replacing the store, back up by hand",
+        ),
         code="STORE_DIFFERS",
     )

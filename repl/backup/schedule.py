@@ -24,6 +24,7 @@ from repl.config.backups import READ_BACK_PERCENT
 from repl.config.retention import KEPT_EVERYTHING, EarlierKeep, KeepHistory, Uptime, advanced
 from repl.messages.errors import Refused, ReplError
 from repl.messages.expiry import ExpiryStatus
+from repl.messages.steps import Advice, Step
 
 #: The objects that tell when the store was last surveyed, and its chunks collected.
 SURVEY: Final = "upkeep/survey"
@@ -155,9 +156,13 @@ def require_no_blank_rival(store: Store, source: Source) -> None:
     raise Refused(
         f"{name} is not backed up.",
         f"it is blank, and the store has backups of another {name} with data, such as {rival.id}",
-        f"to get that data:  replctl backup restore {words} {name}@latest --volume {name}; "
-        f"for a standby:  replctl backup follow {words} {name} {name}; "
-        "for a new volume, do nothing: its backups begin once it has data",
+        Advice(
+            Step(
+                "to get that data", f"replctl backup restore {words} {name}@latest --volume {name}"
+            ),
+            Step("for a standby", f"replctl backup follow {words} {name} {name}"),
+            "for a new volume, do nothing: its backups begin once it has data",
+        ),
         code="BACKUP_FOREIGN",
     )
 
@@ -214,7 +219,7 @@ class _Turn:
                 self._apply_rules()
                 prune(self._store)
                 if self._expiring:
-                    error.next_step = self._advice_for_full_store()
+                    error.advice = Advice(self._advice_for_full_store())
             raise
         if self._rules.keep:
             self._apply_rules()
@@ -244,10 +249,18 @@ class _Turn:
                 raise Refused(
                     f"{name} is not backed up.",
                     taken_over(name, each),
-                    f"that site has the current data, so stop this one's services. Back it up "
-                    f"there, and then here:  replctl backup follow {words} {source} {name} "
-                    f"--line {each.line}; "
-                    f"only after a rehearsal:  replctl backup create {name} {words} --overrule",
+                    Advice(
+                        "that site has the current data, so stop this one's services",
+                        Step("back it up at that site", where="that site"),
+                        Step(
+                            "then",
+                            f"replctl backup follow {words} {source} {name} --line {each.line}",
+                        ),
+                        Step(
+                            "only after a rehearsal",
+                            f"replctl backup create {name} {words} --overrule",
+                        ),
+                    ),
                     code="BACKUP_FOREIGN",
                 )
 
@@ -381,12 +394,16 @@ class _Turn:
     def _judge(self) -> retention.Verdict:
         return retention.judge(self._backups(), self._history, self._proof.damaged, self._uptime())
 
-    def _advice_for_full_store(self) -> str:
+    def _advice_for_full_store(self) -> Advice:
         options = " ".join(f"--keep-{rule} {count}" for rule, count in self._rules.keep.items())
-        return (
-            "free some space there. The backups that only an earlier keep covers stay for a day. "
-            "To delete them now, check this list, and repeat it without --dry-run:  replctl backup "
-            f"prune {self._store.backend.words} --volume {self._volume.name} {options} --dry-run"
+        return Advice(
+            "free some space in the store",
+            Step(
+                "the backups that only an earlier keep covers stay for a day. To delete them "
+                "now, check this list, and repeat it without --dry-run",
+                f"replctl backup prune {self._store.backend.words} --volume {self._volume.name} "
+                f"{options} --dry-run",
+            ),
         )
 
     def _tell(self) -> None:

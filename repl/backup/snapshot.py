@@ -21,6 +21,7 @@ from repl.attach.client.extents import changed_extents, data_extents
 from repl.backup.create import Ranges
 from repl.backup.manifest import ID_PATTERN, Manifest, new_id
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step
 
 #: How long the daemon may take to serve a new snapshot, or to notice that its client has left.
 SETTLE_S: Final = 10.0
@@ -79,7 +80,10 @@ class SnapshotSource:
                 f"The backup of {self._new.volume} is not published.",
                 f"{self._export} cannot be read: it is damaged, it was deleted to free space, or "
                 "the daemon is unreachable",
-                "see the cause, and then repeat the backup on either node:  replctl events",
+                Advice(
+                    Step("see the cause", "replctl events"),
+                    Step("then repeat the backup on either node", where="either node"),
+                ),
                 code="SNAPSHOT_FAILED",
             ) from error
 
@@ -152,7 +156,9 @@ def snapshot_of(
         raise Refused(
             f"{volume} is not backed up on this node.",
             "its replica is the follower, which cannot know whether it still gets every write",
-            f"repeat the command without --here, once a node serves it:  replctl list {volume}",
+            Step(
+                "repeat the command without --here, once a node serves it", f"replctl list {volume}"
+            ),
             code="BACKUP_ON_FOLLOWER",
         )
     if status.get("standby"):
@@ -204,7 +210,13 @@ def connect(client: Client, address: str, volume: str, name: str) -> SnapshotSou
                 raise Refused(
                     f"{volume} cannot be backed up on this node.",
                     str(error),
-                    f"run the backup on a node that is in sync:  replctl status {volume}",
+                    Advice(
+                        Step(
+                            "run the backup on a node that is in sync",
+                            where="a node that is in sync",
+                        ),
+                        Step("to see which is", f"replctl status {volume}"),
+                    ),
                     code="SNAPSHOT_NOT_HELD",
                 ) from error
         time.sleep(POLL_PAUSE_S)

@@ -22,6 +22,7 @@ from repl.backup.names import NameSet
 from repl.backup.rename_marks import RENAMES, RenameMark
 from repl.backup.store_config import CONFIG, CONFIG_COPY, CONFIGS
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.steps import Advice, Step
 
 #: The formats have the same objects. Release 0.3, which ignores lines, refuses format 2.
 FORMAT: Final = 2
@@ -137,8 +138,13 @@ def read_config(backend: Backend, key: bytes | None) -> bytes:
     raise NoSuchThing(
         f"There is no store in {backend.location}.",
         f"it has no object named {CONFIG}",
-        "check the address, and that its disk is mounted:  findmnt --real\n"
-        f"only if there never was one:  replctl backup init {backend.location} --key-file KEY",
+        Advice(
+            Step("check the address, and that its disk is mounted", "findmnt --real"),
+            Step(
+                "only if there never was one",
+                f"replctl backup init {backend.location} --key-file KEY",
+            ),
+        ),
         code="NO_SUCH_STORE",
     )
 
@@ -178,7 +184,7 @@ def _why_unusable(backend: Backend, configs: list[bytes], key: bytes | None) -> 
     if found.code == "BACKUP_WRONG_KEY" and key and not is_confirmed:
         # A changed id looks just like another key.
         found.why += f". Or else its {CONFIG} is damaged: no copy confirms that object"
-        found.next_step += f"\nif this is that key, put {CONFIG} back from a copy of the store"
+        found.advice += f"if this is that key, put {CONFIG} back from a copy of the store"
     return found
 
 

@@ -129,7 +129,7 @@ def report(error: ReplError, as_json: bool) -> None:
     shown = ReplError(
         error.what,
         error.why.replace("\n", "\n      "),
-        error.next_step.replace("\n", "\n      "),
+        error.advice.mapped(lambda text: text.replace("\n", "\n      ")),
         code=error.code,
     )
     write_words(shown.lines())

@@ -103,7 +103,7 @@ def _directory(path: str) -> str:
         raise UsageError(
             f"{path!r} cannot be a directory.",
             "it is empty or has control characters in it",
-            "replctl mount VOL /srv/data",
+            "replctl mount VOL DIR",
         )
     return os.path.normpath(absolute(path))
 

@@ -68,7 +68,7 @@ def describe_loss(error: ReplError, answered_s: float | None) -> str:
             "   Lost      ", f"the last status came at {moment(answered_s)}, {ago(answered_s)}"
         )
     page.add("   Why       ", error.why)
-    page.add("   Next      ", error.next_step)
+    page.add("   Next      ", str(error.advice))
     return page.text()
 
 

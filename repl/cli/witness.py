@@ -6,6 +6,7 @@ import os
 from typing import TYPE_CHECKING
 
 from repl.messages.errors import DaemonUnreachable
+from repl.messages.steps import Advice, Step
 
 if TYPE_CHECKING:
     from repl.cluster.setup.witness import Witness
@@ -31,5 +32,8 @@ def no_daemon_on(witness: Witness) -> DaemonUnreachable:
     return DaemonUnreachable(
         "This machine is a witness.",
         "it runs only a voter, and has no repld and no volumes",
-        f"run the command on {' or '.join(witness.nodes)}. To check the voter:  replctl status",
+        Advice(
+            Step("run the command", where=" or ".join(witness.nodes)),
+            Step("to check the voter", "replctl status"),
+        ),
     )

@@ -60,7 +60,7 @@ def parse_address(text: str, default_port: int | None = None) -> Address:
     """
     whole = text if default_port is None else _with_port(text, default_port)
     host, colon, port = whole.rpartition(":")
-    form = f'{text!r} is not an address; write it like "10.0.0.2:7790" or "[fd00::2]:7790"'
+    form = f'{text!r} is not an address; write it as "HOST:PORT", or "[IPV6]:PORT"'
     if not colon or not re.fullmatch(r"[0-9]{1,5}", port, re.ASCII):
         raise ValueError(form)
     if host.startswith("[") and host.endswith("]"):

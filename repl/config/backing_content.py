@@ -17,6 +17,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from shlex import quote
 
+from repl.messages.steps import Advice, Step
+
 BLOCK_BYTES = 4096
 SECTOR_BYTES = 512
 #: The headers that `_declared_ends` knows lie in this many bytes.
@@ -49,7 +51,7 @@ class Objection:
 
     code: str
     cause: str
-    advice: str
+    advice: Advice
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,9 +72,23 @@ class Content:
             return Objection(
                 "ADOPT_STALE",
                 f"DRBD's metadata marks {self.path} as {drbd.disk_state}",
-                "Keep the other node's backing: adopt it there, and overwrite this one:  "
-                f"replctl volume adopt {name} --discard   If this is the best replica that is "
-                f"left, erase the mark first:  {self._erase_command()}",
+                Advice(
+                    Step(
+                        "keep the other node's backing, and adopt it",
+                        f"replctl volume adopt {name}",
+                        where="the other node",
+                    ),
+                    Step(
+                        "then overwrite this one",
+                        f"replctl volume adopt {name} --discard",
+                        loses="what it holds",
+                    ),
+                    Step(
+                        "if this is the best replica that is left, erase the mark first",
+                        self._erase_command(),
+                        loses="DRBD's metadata",
+                    ),
+                ),
             )
         if drbd is not None and size_bytes > drbd.start_bytes:
             cause = f"DRBD's metadata begins at byte {drbd.start_bytes} of {self.path}"
@@ -101,12 +117,16 @@ class Content:
 
     def _wrong_size(self, name: str, size_bytes: int, cause: str, data_bytes: int) -> Objection:
         needed_bytes = -(-data_bytes // BLOCK_BYTES) * BLOCK_BYTES
-        advice = (
-            f"For a volume of the files, set volumes.{name}.size to {needed_bytes} on both nodes. "
-            f"Then:  replctl config reload && replctl volume adopt {name}"
+        advice = Advice(
+            Step(
+                f"for a volume of the files, set volumes.{name}.size to {needed_bytes} on both "
+                "nodes",
+                where="both nodes",
+            ),
+            Step("then", f"replctl config reload && replctl volume adopt {name}"),
         )
         if needed_bytes > self.backing_bytes:
-            advice = f"Enlarge the backing to {needed_bytes} bytes. {advice}"
+            advice = Advice(f"enlarge the backing to {needed_bytes} bytes", advice)
         return Objection("ADOPT_SIZE", f"{cause}, and the volume has {size_bytes} bytes", advice)
 
 

@@ -41,7 +41,7 @@ class StoreSettings:
         "Where the store is. For a schedule, a directory must be the same one on both nodes, such "
         "as an NFS mount, or exist on one node only. The daemon's user must be able to write it. "
         "Under `repld.service` it cannot lie in `/usr`, `/boot`, `/efi` or `/etc`.",
-        example='url = "s3://bucket/prefix"',
+        example='url = "s3://BUCKET/PREFIX"',
     )
     key_file: str | None = setting(
         kinds.PATH,
@@ -99,7 +99,7 @@ class BackupSettings:
     store: str = setting(
         Kind("a name", _store_name),
         "The name of a `[stores.NAME]` table.",
-        example='store = "offsite"',
+        example='store = "STORE"',
     )
     every_s: int = setting(
         Kind('text like `"15m"`, `"6h"` or `"1d"`', _every, placeholder=1),

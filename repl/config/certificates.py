@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from nbdserver.admission import TlsMode
 from repl.config.settings import Config
+from repl.messages.steps import Advice, Step, Steps
 from repl.system.tls.inspection import UNUSABLE, Certificate, inspect
 
 CLIENT: Final = "nbd-client"
@@ -21,14 +22,14 @@ _WHAT: Final = {
     "etcd-authority": "etcd's CA in {path}",
     CLIENT: "the certificate of the NBD client {name}",
 }
-_RELOAD: Final = "then: replctl config reload"
-_JOIN: Final = "then on each machine: replctl cluster join --overwrite BUNDLE"
+_RELOAD: Final = Step("then", "replctl config reload")
+_JOIN: Final = Step("then", "replctl cluster join --overwrite BUNDLE", where="each machine")
 
 
 class Problem(NamedTuple):
     code: str
     why: str
-    next_step: str
+    advice: Advice
 
 
 class Used(NamedTuple):
@@ -46,23 +47,29 @@ class Used(NamedTuple):
             return None
         code, why = found
         fix = f"install the right files, or set the clock; {_RELOAD}"
-        return Problem(code, why, fix if code == UNUSABLE else self._renewal())
+        return Problem(code, why, Advice(fix if code == UNUSABLE else self._renewal()))
 
-    def _renewal(self) -> str:
+    def _renewal(self) -> Steps:
         name, is_authority = self.certificate.name, self.use.endswith("authority")
         if self.use == CLIENT:
-            return (
-                f"replctl tls renew DIR {name}, and copy DIR/{name} to that client. If that is "
-                "done, or the client is gone: replctl config reload"
+            return Advice(
+                f"replctl tls renew DIR {name}",
+                f"copy DIR/{name} to that client",
+                Step("if that is done, or the client is gone", "replctl config reload"),
             )
         if self.is_from_cluster:
-            return f"replctl cluster {'rotate' if is_authority else 'renew'} --dir DIR, {_JOIN}"
+            return Advice(
+                f"replctl cluster {'rotate' if is_authority else 'renew'} --dir DIR", _JOIN
+            )
         if self.use.startswith("etcd"):
-            return f"renew it as for etcd's other clients, {_RELOAD}"
+            return Advice("renew it as for etcd's other clients", _RELOAD)
         if is_authority:
-            return "change the CA; this command begins, and lists the steps: replctl tls rotate DIR"
+            return Step(
+                "change the CA with this command, which begins and lists the steps",
+                "replctl tls rotate DIR",
+            )
         only = f" {name}" if name else ""
-        return f"replctl tls renew DIR{only}, copy the new .crt and .key here, {_RELOAD}"
+        return Advice(f"replctl tls renew DIR{only}", "copy the new .crt and .key here", _RELOAD)
 
 
 def read_certificates(config: Config, now: datetime.datetime) -> list[Used]:
@@ -83,7 +90,7 @@ def warnings_of(config: Config) -> list[str]:
     now = datetime.datetime.now(datetime.UTC)
     found = read_certificates(config, now)
     problems = filter(None, (each.problem(now) for each in found))
-    warnings = [f"{each.why}. Next: {each.next_step}" for each in problems]
+    warnings = [f"{each.why}. Next: {each.advice}" for each in problems]
     if config.nbd.tls is not TlsMode.OFF and found[0].certificate.names:
         warnings += _missing_addresses(config, found[0])
     return warnings

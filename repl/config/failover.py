@@ -55,7 +55,7 @@ def _endpoints(value: Any, place: KeyPosition) -> tuple[Endpoint, ...]:
     for text in kinds.NAMES.parse(value, place):
         scheme, _, rest = text.removesuffix("/").partition("://")
         if scheme not in ("http", "https"):
-            raise ValueError(f'{text!r} is not an endpoint; write it like "https://10.0.0.1:7791"')
+            raise ValueError(f'{text!r} is not an endpoint; write it as "https://HOST:PORT"')
         address = parse_address(rest.lower())
         if address.is_wildcard:
             raise ValueError(f"{text!r} names no machine; write the voter's own address")

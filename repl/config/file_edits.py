@@ -15,6 +15,7 @@ from repl.messages.errors import (
     Refused,
     ReplError,
 )
+from repl.messages.steps import Advice, Step
 from repl.system.files import opened_folder, replace_file
 
 #: The new content of each file; None deletes it.
@@ -38,8 +39,10 @@ def without_volume(main: Path, name: str) -> Edits:
             raise Refused(
                 f"Cannot remove {name} from {path}.",
                 str(problem),
-                f"remove it there yourself, then:  replctl volume stop {name}; "
-                "replctl config reload",
+                Advice(
+                    Step("remove it there yourself, then", f"replctl volume stop {name}"),
+                    Step("then", "replctl config reload"),
+                ),
                 code="CONFIG_NOT_EDITED",
             ) from None
     return edits
@@ -54,7 +57,7 @@ def remove_volume(main: Path, name: str) -> list[str]:
             write_all(edits, main)
     except OSError as error:
         what, why = f"Cannot change {error.filename or main}.", str(error.strerror)
-        advice = f"remove [volumes.{name}] there, then:  replctl config reload"
+        advice = Step(f"remove [volumes.{name}] from that file, then", "replctl config reload")
         raise ReplError(what, why, advice, code="CONFIG_NOT_EDITED") from None
     return [str(path) for path in edits]
 

@@ -45,7 +45,7 @@ class HookSettings:
     command: tuple[str, ...] = setting(
         COMMAND,
         "The absolute path of the program, and its arguments. No shell interprets them.",
-        example='command = ["/usr/local/bin/notify"]',
+        example='command = ["PROGRAM"]',
     )
     severity: str = setting(
         kinds.choice(*SEVERITIES, "none"),

@@ -99,7 +99,7 @@ def _timeout(table: Mapping[str, Any], key: str, default_s: float) -> float:
 def _directory(target: str) -> tuple[str, ...]:
     directory = os.path.normpath(target)
     if not os.path.isabs(directory) or not directory.strip("/"):
-        raise ValueError("needs an absolute directory other than /, as in mount:/srv/data")
+        raise ValueError("needs an absolute directory other than /, as in mount:DIR")
     return (directory,)
 
 
@@ -117,13 +117,15 @@ def _unit(target: str) -> tuple[str, ...]:
 def _address(target: str) -> tuple[str, ...]:
     text, *rest = target.split()
     if rest and not (len(rest) == 2 and rest[0] == "dev" and _INTERFACE_NAME.fullmatch(rest[1])):
-        raise ValueError("only an interface may follow the address, as in ip:10.0.0.9/24 dev eth0")
+        raise ValueError(
+            "only an interface may follow the address, as in ip:ADDRESS/PREFIX dev INTERFACE"
+        )
     try:
         address = ipaddress.ip_interface(text)
     except ValueError:
         address = None
     if address is None or "/" not in text or "%" in text:
-        raise ValueError("needs a numeric address and its prefix length, as in ip:10.0.0.9/24")
+        raise ValueError("needs a numeric address and its prefix length, as in ip:ADDRESS/PREFIX")
     host, network = address.ip, address.network
     edges = (network.network_address, network.broadcast_address)
     is_edge = address.version == 4 and network.prefixlen < 31 and host in edges

@@ -51,7 +51,7 @@ class NodeSettings:
         kinds.NAME,
         "The name by which the peers know this node. Leave it out of a file that describes "
         "both nodes.",
-        example='name = "alpha"',
+        example='name = "NAME"',
     )
     state_dir: str = setting(
         kinds.PATH,
@@ -158,17 +158,17 @@ class NbdSettings:
 @dataclass(frozen=True, slots=True)
 class TlsSettings(TlsFiles):
     certificate: str = setting(
-        kinds.PATH, "This node's certificate.", example='certificate = "/etc/repl/alpha.crt"'
+        kinds.PATH, "This node's certificate.", example='certificate = "PATH"'
     )
     key: str = setting(
         kinds.PATH,
         "The certificate's private key, without a password.",
-        example='key = "/etc/repl/alpha.key"',
+        example='key = "PATH"',
     )
     authority: str = setting(
         kinds.PATH,
         "The certificate of the CA that signs the certificates of peers and clients.",
-        example='authority = "/etc/repl/ca.crt"',
+        example='authority = "PATH"',
     )
 
 
@@ -206,13 +206,13 @@ class VolumeSettings:
     backing: str = setting(
         kinds.PATH,
         "The file or block device that holds this node's replica. Each volume needs its own.",
-        example='backing = "/srv/repl/r0.img"',
+        example='backing = "PATH"',
     )
     peers: tuple[str, ...] = setting(
         kinds.NAMES,
         f"The nodes that hold the other replicas, at most {PEERS_PER_VOLUME_MAX}. Each needs a "
         "`[peers.NAME]` table. `[]` makes a volume without replication.",
-        example='peers = ["beta"], or peers = [] for a single replica',
+        example='peers = ["PEER"], or peers = [] for a single replica',
     )
     preallocate: bool = setting(
         kinds.FLAG,
@@ -622,7 +622,7 @@ def _check_peers(config: Config, contents: FileContents) -> None:
         if len(keys) > 1:
             contents.report(path, "has both address and addresses; keep one of them")
         elif not keys:
-            contents.report(path, 'needs  address = "10.0.0.2:7790"')
+            contents.report(path, 'needs  address = "HOST:7790"')
         if peer.name == config.node.name:
             contents.report(path, "is this node's own name; a node is not its own peer")
         if peer.fingerprint and config.tls is None:
@@ -712,9 +712,12 @@ def _check_cluster(config: Config, contents: FileContents) -> None:
         contents.report(("cluster",), "needs a [tls] table, or [node] insecure = true")
     address = config.cluster.address or config.node.listen
     if config.node.listen is None:
-        contents.report(("node", "listen"), 'required by [cluster]; add  listen = "10.0.0.1:7790"')
+        contents.report(("node", "listen"), 'required by [cluster]; add  listen = "HOST:7790"')
     elif address is not None and address.is_wildcard:
-        contents.report(("cluster", "address"), 'required; add  address = "10.0.0.1:7790"')
+        contents.report(
+            ("cluster", "address"),
+            f'required; add  address = "HOST:{address.port}", with this node\'s own address',
+        )
 
 
 def _check_backups(config: Config, contents: FileContents) -> None:

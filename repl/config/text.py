@@ -31,7 +31,7 @@ _CAUSES = (
     (_KEY + r"=\s*(?i:true|false|yes|no|on|off)\s*$", "write true or false, in lower case"),
     (_KEY + r"=\s*$", "the value is missing"),
     (_KEY + r"=\s*[^\s\"'\[{]", 'text needs quotes, as in  size = "10G"'),
-    (_KEY + r"=\s*\[\s*[A-Za-z/]", 'text needs quotes, as in  peers = ["beta"]'),
+    (_KEY + r"=\s*\[\s*[A-Za-z/]", 'text needs quotes, as in  peers = ["PEER"]'),
     (_KEY + r"=[^\"']*(\"[^\"]*|'[^']*)$", "a quote is not closed"),
     (r"\s*[\w.-]+(\s*:|\s+[^\s=])[^=]*$", "write a setting as  key = value"),
 )

@@ -47,7 +47,7 @@ def situation(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
     if failover is not None and failover.is_stranded:
         found[:0] = _unblock_takeover(volume, failover)
     if failover is not None and (outage := failover.outage_blocker()) is not None:
-        found.append(volume.reason("quoted", why=outage.why, next_step=outage.next_step))
+        found.append(volume.reason("quoted", why=outage.why, advice=outage.advice))
     return _with_link(volume, found, link)
 
 
@@ -131,8 +131,8 @@ def _unblock_takeover(volume: VolumeState, failover: Failover) -> list[Reason]:
     arbiter = failover.arbiter
     if not arbiter.is_armed or failover.wanted_claim() is None:
         return []
-    steps = [blocker.next_step for blocker in arbiter.blockers()]
-    steps += [volume.reason("failover-paused").next_step] if arbiter.is_paused else []
+    steps = [blocker.advice for blocker in arbiter.blockers()]
+    steps += [volume.reason("failover-paused").advice] if arbiter.is_paused else []
     return [reason("unblock-takeover", steps=steps)] if steps else []
 
 

@@ -49,7 +49,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
     serving = volume.is_primary and not (
         volume.failed or snapshots.is_rolling_back or snapshots.is_standby
     )
-    why, next_step = several(*situation(parts, cut_by, link or LinkAdvice())).words
+    why, advice = several(*situation(parts, cut_by, link or LinkAdvice())).words
     status = {
         "name": volume.name,
         "role": volume.role_text,
@@ -70,11 +70,11 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "promotable": {
             "ok": promotable.ok,
             "reason": promotable.reason,
-            "next": promotable.next_step,
+            **promotable.advice.to_json(),
             "code": promotable.code,
         },
         "why": why,
-        "next": next_step,
+        **advice.to_json(),
         "resync_order": _resync_order(volume),
         "cut_by": cut_by,
         "alone": _alone(parts),
@@ -169,7 +169,7 @@ def split_brain_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
     peers = list(volume.peers.values())
     for peer in peers:
         if (split := parts.sessions[peer.name].split) is not None:
-            why, next_step = several(*split.situation()).words
+            why, advice = several(*split.situation()).words
             return {
                 "volume": volume.name,
                 "node": volume.node,
@@ -178,7 +178,7 @@ def split_brain_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
                 "split_brain": True,
                 "step": split.step.value,
                 "why": why,
-                "next": next_step,
+                **advice.to_json(),
                 **split.divergence.describe(split.kept, split.agreed),
             }
     refusal = not_split(volume, peers, cut_by)
@@ -190,7 +190,7 @@ def split_brain_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
         "split_brain": False,
         "unresolved": any(map(is_in_split_brain, peers)),
         "why": refusal.reason,
-        "next": refusal.next_step,
+        **refusal.advice.to_json(),
     }
 
 
@@ -275,7 +275,7 @@ def _peer_status(session: Session) -> dict[str, Any]:
             "rule": decision.rule,
             "action": decision.action.value,
             "sentence": decision.cause.why,
-            "next": decision.cause.next_step,
+            **decision.cause.advice.to_json(),
         },
     }
 

@@ -29,6 +29,7 @@ from repl.csi.host import Programs
 from repl.csi.protocol import Fields, Message, Mode, Unit
 from repl.csi.raw_devices import RawDevices
 from repl.messages.errors import ReplError, UsageError
+from repl.messages.steps import Advice
 
 #: The snapshot that exists while an unmounted filesystem grows.
 BEFORE_RESIZE: Final = "csi-before-resize"
@@ -316,7 +317,9 @@ class NodeService:
                 size_bytes = self._grow(name)
             except ReplError as error:
                 if self._may_grow_unmounted(os.path.realpath(request.volume_path), error):
-                    error.next_step = "if this lasts, delete the pod: it grows before the next one"
+                    error.advice = Advice(
+                        "if this lasts, delete the pod: it grows before the next one"
+                    )
                 raise
         if size_bytes < request.capacity_range.required_bytes:
             raise CallFailed(StatusCode.OUT_OF_RANGE, f"{name} has only {size_bytes} bytes.")

@@ -25,6 +25,7 @@ from repl.images import formats, qemu_img, temporary
 from repl.images.links import ADMISSION_S, linked
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Step, Steps
 from repl.system.files import name_new_file, opened, opened_folder
 
 _ADVICE_BY_ERRNO: Final[dict[int | None, str]] = {
@@ -107,12 +108,14 @@ class Export:
                     lambda done: progress(int(size_bytes * done / 100), size_bytes),
                 )
         except NoConnection as error:
-            advice = f"see which nodes have its snapshots:  replctl snapshot list {self.volume}"
+            advice: Steps = (
+                f"see which nodes have its snapshots:  replctl snapshot list {self.volume}"
+            )
             raise self._failure(f"no node serves the snapshot ({error})", advice) from error
         except qemu_img.Failed as failure:
-            advice = (
-                "check the free space there, and the volume; then repeat the command:  "
-                f"replctl events {self.volume}"
+            advice = Advice(
+                Step("check the free space there, and the volume", f"replctl events {self.volume}"),
+                "then repeat the command",
             )
             raise self._failure(str(failure), advice) from None
 
@@ -136,7 +139,7 @@ class Export:
         if require_local_copy(self.client, self.volume, name)["id"] != snapshot["id"]:
             raise self._failure(f"another snapshot is called {name} now", "repeat the command")
 
-    def _failure(self, why: str, advice: str) -> ReplError:
+    def _failure(self, why: str, advice: Steps) -> ReplError:
         what = one_line(f"{self.volume} is not exported to {self.path}.")
         return Refused(what, one_line(why), advice, code="EXPORT_FAILED")
 

@@ -24,6 +24,7 @@ from repl.images.sink import Sink
 from repl.images.source import SourceImage
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice
 from repl.messages.units import format_size
 
 #: Added to a request's own time, so that the daemon's error comes first.
@@ -131,11 +132,11 @@ class Import:
         if is_removed:
             error.what = f"{name} was not created."
             if error.code == "NODE_LAGS":  # its advice is to wait
-                error.next_step = "see the cause, and repeat the command:  replctl list"
+                error.advice = Advice("see the cause, and repeat the command:  replctl list")
             return
         error.what = f"The import of {name} has not been confirmed."
         error.why += (
             f"\nunless it has finished, {name} admits no client, and is removed once all its nodes "
             "are up"
         )
-        error.next_step = f"see its state, and then repeat the command:  replctl list {name}"
+        error.advice = Advice(f"see its state, and then repeat the command:  replctl list {name}")

@@ -10,6 +10,7 @@ from repl.images import formats, unpacking
 from repl.images.reading import SECTOR_BYTES, ImageFile
 from repl.messages.errors import Refused
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Steps
 
 
 def not_imported(path: str) -> str:
@@ -65,7 +66,7 @@ class Source:
             raise self._encrypted()
         if found in IMPORT_FORMATS:
             if promise == "raw":
-                raise self._ambiguous(found, f"Otherwise use  --format {found}")
+                raise self._ambiguous(found, f"otherwise use  --format {found}")
             return found
         if found:
             raise self._foreign(found, may_be_raw=may_be_raw and promise in ("", "raw"))
@@ -87,7 +88,7 @@ class Source:
             return f"{condition}, unpack it, and import the result with  --format raw"
         return f"{condition}, repeat the command with  --format raw"
 
-    def refusal(self, why: str, advice: str, code: str = "IMAGE_UNREADABLE") -> Refused:
+    def refusal(self, why: str, advice: Steps, code: str = "IMAGE_UNREADABLE") -> Refused:
         """Return the error for this source. `why` is about `file`."""
         if self.unpacked_from:
             why = f"unpacked with {self.unpacked_from}, {why}"
@@ -116,14 +117,14 @@ class Source:
 
     def _ambiguous(self, found: str, otherwise: str) -> Refused:
         why = f"it begins with a {found} header, which a guest may have written to a raw disk"
-        advice = f"{self.as_raw('if it is a raw disk')}   {otherwise}"
+        advice = Advice(self.as_raw("if it is a raw disk"), otherwise)
         return self.refusal(why, advice, "IMAGE_AMBIGUOUS")
 
     def _encrypted(self) -> Refused:
         why = "it is encrypted with LUKS, by QEMU or by its guest"
-        advice = (
-            f"{self.as_raw('if the guest unlocks it')}   "
-            "If QEMU does, decrypt it with qemu-img convert, and import the result"
+        advice = Advice(
+            self.as_raw("if the guest unlocks it"),
+            "if QEMU does, decrypt it with qemu-img convert, and import the result",
         )
         return self.refusal(why, advice, "IMAGE_AMBIGUOUS")
 

@@ -24,6 +24,7 @@ from repl.images.recognition import Source, not_imported
 from repl.images.sink import Sink
 from repl.messages.errors import PermissionRefused, Refused, ReplError, UsageError
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Step
 
 _BLKROGET: Final = 0x125E
 #: The exit statuses of `qemu-img check` for leaked clusters, and for a format without a check.
@@ -272,8 +273,9 @@ def _is_read_only(device: str) -> bool:
 def _not_opened(path: str, error: OSError) -> ReplError:
     what = not_imported(path)
     if isinstance(error, FileNotFoundError | NotADirectoryError):
-        advice = (
-            "name a file on this node, or VOL@SNAPSHOT. To copy a volume:  replctl clone --help"
+        advice = Advice(
+            "name a file on this node, or VOL@SNAPSHOT",
+            Step("to copy a volume", "replctl clone --help"),
         )
         return UsageError(what, "there is no such file", advice)
     if isinstance(error, PermissionError):

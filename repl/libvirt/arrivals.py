@@ -21,6 +21,7 @@ from typing import Any, Final
 from repl.libvirt.domain import Domain
 from repl.libvirt.tokens import new_token
 from repl.messages.errors import ReplError
+from repl.messages.steps import Step
 
 #: Both calls belong to one request to libvirt, which at most probes QEMU between them.
 NOTE_LIFETIME_S: Final = 60.0
@@ -62,7 +63,7 @@ class Arrivals:
             raise ReplError(
                 f"The migration of the guest {domain.argument} cannot be noted.",
                 f"{error.filename or self._folder}: {error.strerror}",
-                "check that the daemon runs on the destination:  replctl status",
+                Step("check that the daemon runs", "replctl status", where="the destination"),
                 code="ATTACH_FAILED",
             ) from error
         return token

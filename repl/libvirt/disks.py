@@ -24,6 +24,7 @@ from repl.libvirt.domain import Domain
 from repl.libvirt.tokens import new_token, store_token, token_path
 from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, UsageError
 from repl.messages.fences import describe_hold
+from repl.messages.steps import Advice, Step
 
 #: The file in an attachment's folder that has the UUID of its guest. It goes with the device.
 GUEST_NAME: Final = "guest"
@@ -176,9 +177,15 @@ class GuestDisks:
             raise Refused(
                 f"The guest {guest} cannot start on {node}.",
                 ", and ".join(held),
-                "if the guest runs there, migrate it or shut it down. If that node has failed, "
-                f"take the disks over, which loses the guest's unsynced writes. On {node}:  "
-                f"replctl guest take-over {guest}",
+                Advice(
+                    "if the guest runs there, migrate it or shut it down",
+                    Step(
+                        "if that node has failed, take the disks over",
+                        f"replctl guest take-over {guest}",
+                        node=node,
+                        loses="the guest's unsynced writes",
+                    ),
+                ),
                 code="VOLUME_HELD",
             )
 
@@ -199,8 +206,15 @@ class GuestDisks:
             raise Refused(
                 what,
                 f"its volumes are attached on several nodes: {', '.join(nodes)}",
-                "wait until the other migration has ended. If one of those nodes has failed, run "
-                f"this on the node where the guest runs:  replctl guest take-over {guest}",
+                Advice(
+                    "wait until the other migration has ended",
+                    Step(
+                        "if one of those nodes has failed",
+                        f"replctl guest take-over {guest}",
+                        where="the node where the guest runs",
+                        loses="what the failed node has not synced",
+                    ),
+                ),
                 code="VOLUME_HELD",
             )
         return nodes[0]
@@ -233,7 +247,7 @@ class GuestDisks:
                 what,
                 f"{holder} holds its volumes, and has not confirmed that it is the source. "
                 f"{error.what} {error.why}",
-                error.next_step,
+                error.advice,
                 code="VOLUME_HELD",
             ) from error
         if self._domain.uuid not in answer["guests"]:
@@ -249,9 +263,17 @@ class GuestDisks:
                     what,
                     f"{holder} holds {volume}, and this copy of the guest does not have the token "
                     "of that device. It has lost the disk, or the disk was plugged in later",
-                    f"if the migration's source is not {holder}, end the guest on the source. "
-                    f"Otherwise migrate it again after this, on {holder}:  "
-                    f"replctl guest renew-token {guest}",
+                    Advice(
+                        Step(
+                            f"if the migration's source is not {holder}, end the guest there",
+                            where="the source",
+                        ),
+                        Step(
+                            "otherwise migrate it again after this",
+                            f"replctl guest renew-token {guest}",
+                            node=holder,
+                        ),
+                    ),
                     code="HOLD_LOST",
                 )
 
@@ -269,7 +291,11 @@ class GuestDisks:
         raise Refused(
             f"The guest {guest} does not use a working device of {volume} on this node.",
             "it does not run here, or its device has failed and its memory is out of date",
-            f"if it runs here, end it, and then start it again:  virsh destroy {guest}",
+            Step(
+                "if it runs here, end it, and then start it again",
+                f"virsh destroy {guest}",
+                loses="what the guest has not synced",
+            ),
             code="HOLD_LOST",
         )
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.core.model.states import Ending
+from repl.messages.steps import Advice
 from repl.messages.wording.link import KINDS
 
 _RANKS: Final = {code: rank for rank, code in enumerate(KINDS)}
@@ -76,10 +77,12 @@ class LinkCause:
         """Return the same cause, with `context` before its clause."""
         return LinkCause(self.code, f"{context}: {self.why}", self.refusal)
 
-    def check(self, volume: str, peer: str, host: str = "ADDRESS", ping_bytes: int = 1472) -> str:
-        """Return the next step. `ping_bytes` is the payload that fills a packet to the peer."""
-        template = KINDS[self.code].check
-        return template.format(volume=volume, peer=peer, host=host, ping_bytes=ping_bytes)
+    def check(
+        self, volume: str, peer: str, host: str = "ADDRESS", ping_bytes: int = 1472
+    ) -> Advice:
+        """Return the advice. `ping_bytes` is the payload that fills a packet to the peer."""
+        fields = {"volume": volume, "peer": peer, "host": host, "ping_bytes": ping_bytes}
+        return Advice(KINDS[self.code].check).mapped(lambda text: text.format_map(fields))
 
 
 #: The peer's supervisor has accepted the connection, but no worker has taken it.

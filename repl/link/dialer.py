@@ -218,7 +218,7 @@ class Dialer:
 
     async def _call(self, endpoint: Endpoint) -> socket.socket:
         if endpoint.lacks_zone:
-            example = f"[{endpoint.host}%eth0]:{endpoint.port}"
+            example = f"[{endpoint.host}%INTERFACE]:{endpoint.port}"
             raise OSError(f"a link-local address needs its network interface, as in {example}")
         sock = socket.socket(endpoint.family, socket.SOCK_STREAM)
         with contextlib.ExitStack() as undo:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
+from repl.messages.steps import Advice, Steps
+
 
 def is_error_code(code: str) -> bool:
     """Return whether this release declares `code` for an error.
@@ -34,22 +36,27 @@ class ReplError(Exception):
     default_code: ClassVar[str] = "UNEXPECTED"
 
     def __init__(
-        self, what: str, why: str = "", next_step: str = "", *, code: str | None = None
+        self, what: str, why: str = "", advice: Steps = "", *, code: str | None = None
     ) -> None:
         super().__init__(what)
         self.what = what
         self.why = why
-        self.next_step = next_step
+        self.advice = Advice(advice)
         self.code = code or self.default_code
         assert is_error_code(self.code), f"unregistered error code {self.code}"
+
+    @property
+    def next_step(self) -> str:
+        """The advice as one line of text."""
+        return str(self.advice)
 
     def lines(self) -> str:
         """Format the error: the message with its code, then the `Why` and `Next` lines if set."""
         text = f"{self.what}  [{self.code}]"
         if self.why:
             text += f"\nWhy   {self.why}"
-        if self.next_step:
-            text += f"\nNext  {self.next_step}"
+        if self.advice:
+            text += "\nNext  " + "\n      ".join(map(str, self.advice))
         return text
 
     def to_json(self) -> dict[str, Any]:
@@ -59,7 +66,7 @@ class ReplError(Exception):
             "exit_status": self.exit_status,
             "what": self.what,
             "why": self.why,
-            "next": self.next_step,
+            **self.advice.to_json(),
         }
 
 
@@ -139,6 +146,6 @@ def from_json(fields: dict[str, Any]) -> ReplError:
     return family(
         str(fields.get("what", "unknown failure")),
         str(fields.get("why", "")),
-        str(fields.get("next", "")),
+        Advice.from_json(fields),
         code=code if is_error_code(code) else "UNEXPECTED",
     )

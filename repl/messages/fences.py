@@ -5,6 +5,8 @@ from __future__ import annotations
 import zlib
 from typing import Final
 
+from repl.messages.steps import Advice, Step
+
 #: No node's name has a colon.
 FENCED: Final = "fenced:"
 
@@ -24,9 +26,11 @@ def describe_hold(holder: str) -> str:
     return f"fenced against {node}" if (node := fenced_node(holder)) else f"attached on {holder}"
 
 
-def advice_for_fence(holder: str, volume: str) -> str:
-    """Return how a fence ends. "" if the holder is no fence."""
-    return fenced_node(holder) and (
-        "wait until Kubernetes has deleted that attachment; or:  "
-        f"replctl attach {volume} --take-over && replctl detach {volume}"
+def advice_for_fence(holder: str, volume: str) -> Advice:
+    """Return how a fence ends. There is no advice if the holder is no fence."""
+    if not fenced_node(holder):
+        return Advice()
+    return Advice(
+        "wait until Kubernetes has deleted that attachment",
+        Step("or", f"replctl attach {volume} --take-over && replctl detach {volume}"),
     )

@@ -9,8 +9,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection
+from dataclasses import replace
 from shlex import quote
 from typing import Any, Final
+
+from repl.messages.steps import Advice, Step, Steps
 
 #: Of the keys that advice names, those that a volume of the files reads only at its start.
 READ_AT_START: Final = frozenset({"backing", "digests", "export", "peers", "start"})
@@ -24,40 +27,41 @@ def change_setting(
     value: str | bool | list[str] | None,
     *,
     is_in_catalogue: bool | None = None,
-    on: str = "both nodes",
-    before_reload: str = "then there:  ",
-) -> str:
-    """Return the steps that give a setting a new value, and put it into effect `on` a node.
+    node: str = "",
+    is_local: bool = False,
+) -> Advice:
+    """Return the steps that give a setting a new value, and put it into effect.
 
+    That is done on `node`, on the advising node if `is_local`, and otherwise on both.
     A `value` of None removes the key, and a list of one entry adds that entry. If
     `is_in_catalogue` is None, the caller does not know the kind, and the advice covers both.
-    `before_reload` leads from the edit of the files to their reload.
     """
     table, toml = f"[volumes.{volume}]", json.dumps(value, ensure_ascii=False)
     if value is None:
         change, edit = f"{key}=", f"remove {key} from {table}"
     elif isinstance(value, list):
         (entry,) = value
-        change, edit = f"{key}+={entry}", f"add  {key} = {toml}  to {table}"
+        change, edit = f"{key}+={entry}", f"add {key} = {toml} to {table}"
     else:
         change = f"{key}={value if isinstance(value, str) else toml}"
-        edit = f"set  {key} = {toml}  in {table}"
-    in_catalogue = f"replctl set {volume} {quote(change)}"
-    in_files = f"on {on}, {edit}; {before_reload}replctl config reload"
+        edit = f"set {key} = {toml} in {table}"
+    in_catalogue = Advice(f"replctl set {volume} {quote(change)}")
+    where = "" if node or is_local else "both nodes"
+    reload = Step(f"{edit}, then", "replctl config reload", node, where)
     if key in READ_AT_START:
-        in_files += f" && {restart(volume)}"
+        reload = replace(reload, command=f"{reload.command} && {restart(volume)}")
         if key == "backing":  # the catalogue places the replicas, so `set` refuses this key
-            in_catalogue = f"replctl move {volume} --from NODE"
+            in_catalogue = Advice(f"replctl move {volume} --from NODE")
         elif key != "start":  # the catalogue changes the services while the volume runs
-            in_catalogue += f"; then on {on}:  {restart(volume)}"
+            in_catalogue += replace(reload, words="then", command=restart(volume))
     if is_in_catalogue is None:
-        return for_either_kind(in_catalogue, in_files)
-    return in_catalogue if is_in_catalogue else in_files
+        return for_either_kind(in_catalogue, reload)
+    return in_catalogue if is_in_catalogue else Advice(reload)
 
 
-def for_either_kind(in_catalogue: str, in_files: str) -> str:
+def for_either_kind(in_catalogue: Steps, in_files: Steps) -> Advice:
     """Join the advice for a volume of the catalogue and that for a volume of the files."""
-    return f"{in_catalogue}   (for a volume of the files: {in_files})"
+    return Advice(in_catalogue, Advice(in_files).after("or, for a volume of the files"))
 
 
 def restart(volume: str) -> str:

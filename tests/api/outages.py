@@ -9,6 +9,7 @@ from repl.api.status import read_volume
 from repl.cluster.catalogue import overview
 from repl.cluster.catalogue.entries import Catalogue, NodeEntry, PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, NodeReport
+from repl.messages.steps import Advice, Step
 from repl.node.supervisor.catalogue import reporting
 from tests.cli import recorded
 
@@ -30,8 +31,9 @@ def in_sync(name, **changed):
 
 def without_alpha(name, **changed):
     away = recorded.peer(name="alpha", connection_state="connecting", replication_state="off")
-    step = "start repld on alpha; if it runs:  replctl events " + name
-    fields = in_sync(name, peers=[away], next=step)
+    start = Step("start repld on alpha", node="alpha")
+    advice = Advice(start, f"if it runs:  replctl events {name}")
+    fields = in_sync(name, peers=[away], **advice.to_json())
     return fields | blocked("PEER_NOT_IN_SYNC", "VOTER_DOWN") | changed
 
 

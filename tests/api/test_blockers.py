@@ -10,12 +10,14 @@ BLOCKERS = {code for code, declared in CODES.items() if declared.blocker}
 
 
 def codes_in_the_source():
-    """Yield the first argument of each `Blocker(...)`, and each "code" beside a "node"."""
+    """Yield the first argument of each `Blocker(...)`, and of each problem with a node."""
     for path in (ROOT / "repl").rglob("*.py"):
         text = path.read_text()
         for node in ast.walk(ast.parse(text)) if "locker" in text else ():
             match node:
                 case ast.Call(func=ast.Name("Blocker" | "_blocker"), args=[ast.Constant(code), *_]):
+                    yield code
+                case ast.Call(func=ast.Name("problem_status"), args=[ast.Constant(code), _, _, _]):
                     yield code
                 case ast.Dict(keys, values):
                     pairs = zip(keys, values, strict=True)

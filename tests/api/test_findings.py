@@ -9,6 +9,7 @@ from repl.api.status import read_node, read_volume
 from repl.cluster.catalogue import overview
 from repl.cluster.catalogue.entries import Catalogue, NodeEntry, PlacedReplica, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport
+from repl.messages.steps import Advice
 from tests.cli import recorded
 
 PROBLEM = {"code": "ANY", "why": "W", "next": "N"}
@@ -31,7 +32,7 @@ def test_worse_finding_hides_no_other_and_each_keeps_its_own_step():
         (Level.OK, "bad-sectors"),
     ]
     steps = ["the worker's", "the schedule's", "the backup's"]
-    assert [each.next_step for each in found[1:4]] == steps
+    assert [str(each.advice) for each in found[1:4]] == steps
 
 
 def test_findings_of_a_node_are_ranked_by_level():
@@ -87,7 +88,7 @@ def test_cluster_is_ok_only_if_every_current_report_says_so(changes, found, step
     listed = cluster(**changes)
     findings = health.of_cluster(listed)
     assert [(each.cause, each.subject) for each in findings] == found
-    assert all(step in each.next_step for each in findings)
+    assert all(step in str(each.advice) for each in findings)
     assert cluster_view.level(listed) is (Level.DEGRADED if found else Level.OK)
     assert listed["volumes"][0]["in_sync"] == changes.get("is_in_sync", True)
     assert [cluster_view.witness_row(v)[0] for v in cluster_view.witnesses(listed)] == ["witness"]
@@ -95,6 +96,9 @@ def test_cluster_is_ok_only_if_every_current_report_says_so(changes, found, step
 
 def test_one_cause_with_a_step_for_each_volume_is_told_once():
     listed = cluster(level="degraded", next="replctl verify db")
-    other = listed["volumes"][0] | {"name": "web", "next": "on beta:  replctl verify web"}
+    other = listed["volumes"][0] | {
+        "name": "web",
+        **Advice("replctl verify web").on("beta").to_json(),
+    }
     (message,) = folding.messages(listed | {"volumes": [*listed["volumes"], other]})
     assert message["next"].endswith("replctl verify VOL")

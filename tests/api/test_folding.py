@@ -97,7 +97,7 @@ def test_finding_with_a_cause_of_its_own_keeps_its_message(own):
 def test_finding_of_the_secondary_is_not_lost_under_the_outage():
     scene = Scene(in_sync("db") | blocked("VOTER_DOWN"), off=["witness"])
     scene.change("alpha", "db", level="degraded", sentence="W", next="N")
-    assert folding.messages(scene.cluster())[0]["next"] == "on alpha:  N"
+    assert folding.messages(scene.cluster())[0]["next"] == "on alpha, N"
 
 
 def test_volume_that_no_node_serves_is_not_folded():

@@ -92,7 +92,7 @@ def test_follower_shows_neither_its_own_blockers_nor_its_idle_link():
 @pytest.mark.parametrize(("node", "volume"), TWO_OF_THREE.values(), ids=TWO_OF_THREE)
 def test_two_of_three_is_degraded_and_still_redundant(node, volume):
     assert causes(volume) == ["two-of-three"]
-    assert "replctl " in verdict(volume).next_step
+    assert "replctl " in str(verdict(volume).advice)
     level, line = headline.check_line(node_of(node, volume))
     assert level is Level.DEGRADED and "still redundant" in line
     text = text_of(node, volume)
@@ -104,7 +104,7 @@ def test_two_of_three_is_degraded_and_still_redundant(node, volume):
 @pytest.mark.parametrize(("node", "volume"), ONE_COPY.values(), ids=ONE_COPY)
 def test_one_copy_has_lost_redundancy(node, volume):
     assert verdict(volume).cause == "one-copy"
-    assert "replctl " in verdict(volume).next_step
+    assert "replctl " in str(verdict(volume).advice)
     assert "one copy left, on alpha" in headline.check_line(node_of(node, volume))[1]
     text = text_of(node, volume)
     assert "1 of 3 replicas up-to-date, one copy left" in text
@@ -199,7 +199,7 @@ def test_refusal_by_the_third_node_is_named_with_the_workers_step():
     third = away("gamma", connection_state="refused")
     found = verdict(three.primary(third=third, next="free some space"))
     assert "the connection to gamma is refused" in found.sentence
-    assert found.next_step == "free some space"
+    assert str(found.advice) == "free some space"
 
 
 @pytest.mark.parametrize(
@@ -210,20 +210,20 @@ def test_cause_of_a_broken_link_to_the_third_node_is_explained(code, step):
     problem = {"code": code, "why": "it is so", "next": "check"}
     found = verdict(three.primary(third=away("gamma", link_problem=problem)))
     assert "it is so" in found.why
-    assert found.next_step.startswith(step)
-    assert found.next_step.endswith("replctl move db --from gamma")
+    assert str(found.advice).startswith(step)
+    assert str(found.advice).endswith("replctl move db --from gamma")
 
 
 def test_paused_resync_of_the_third_node_is_not_waited_for():
     found = verdict(three.primary(third=target("gamma", replication_state="paused")))
-    assert found.next_step.endswith("replctl resync db resume")
+    assert str(found.advice).endswith("replctl resync db resume")
 
 
 def test_pair_without_a_primary_is_told_to_promote_one_for_the_missing_replica():
     promotable = {"ok": True, "reason": "", "next": "", "code": ""}
     idle = [connected("alpha", role="secondary")]
     volume = three.secondary(["alpha", "beta"], peers=idle, promotable=promotable)
-    assert verdict(volume).next_step == "replctl promote db"
+    assert str(verdict(volume).advice) == "replctl promote db"
 
 
 def test_follower_without_a_primary_is_critical():

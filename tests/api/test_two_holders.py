@@ -23,7 +23,7 @@ def test_a_second_holder_that_is_left_behind_is_a_finding():
     finding = judge_volume(held_for(2 * MIGRATION_S_MAX))
     assert (finding.level, finding.cause) == (Level.DEGRADED, "two-holders")
     assert "gamma and delta" in finding.sentence
-    assert "replctl detach r0" in finding.next_step
+    assert "replctl detach r0" in str(finding.advice)
 
 
 def test_the_status_says_which_of_the_two_is_not_connected():

@@ -73,7 +73,7 @@ def test_usage_errors_have_our_three_lines(
     assert main(arguments) == 2
     out, err = capsys.readouterr()
     lines = err.splitlines()
-    assert len(lines) == 3
+    assert all(each.startswith("      ") for each in lines[3:]), "only further steps may follow"
     assert lines[0].endswith("  [USAGE]")
     assert lines[1].startswith("Why   ")
     assert lines[2].startswith("Next  ") and next_step in lines[2]

@@ -190,7 +190,7 @@ def test_promotable_is_what_a_plain_promotion_would_be_told() -> None:
     assert snapshot(pair.alpha)["promotable"]["ok"], "it is primary already"
     beside = snapshot(pair.beta)["promotable"]
     assert (beside["ok"], beside["code"]) == (False, "PROMOTE_PEER_REFUSED")
-    assert beside["next"] == "on alpha: replctl demote r0"
+    assert beside["next"] == "on alpha:  replctl demote r0"
 
 
 def cut_off_pair() -> Pair:

@@ -16,3 +16,8 @@ def run_advice(node, text, which=0):
     commands = advised(text)
     assert commands, f"no command is advised: {text}"
     node.ctl_ok(*commands[which])
+
+
+def commands_of(step):
+    """Return the arguments of each `replctl` command in an element of `next_steps`."""
+    return [shlex.split(each)[1:] for each in step["command"].split(" && ") if each]

@@ -16,17 +16,18 @@ from repl.messages.settings import READ_AT_START, change_setting
     [("digests", True), ("export", "any"), ("start", ['mount:/srv/it\'s "né"'])],
 )
 def test_both_kinds_get_the_same_value(key, value):
-    command = change_setting("r0", key, value, is_in_catalogue=True).partition(";")[0]
+    command = change_setting("r0", key, value, is_in_catalogue=True).steps[0].command
     assert edited("r0", {}, shlex.split(command)[3:]) == {key: value}
-    line = re.search("  (.*?)  ", change_setting("r0", key, value, is_in_catalogue=False))[1]
+    (step,) = change_setting("r0", key, value, is_in_catalogue=False)
+    line = re.match(r"\w+ (.*) (?:in|to) \[volumes", step.words)[1]
     assert tomllib.loads(line) == {key: value}
 
 
 @pytest.mark.parametrize("key", [*sorted(READ_AT_START), "snapshot_size"])
 def test_restart_is_advised_only_where_a_reload_is_not_enough(key):
     advice = change_setting("r0", key, None, is_in_catalogue=False)
-    assert ("volume stop" in advice) == (EFFECTS[f"volumes.*.{key}"] is Effect.VOLUME)
+    assert ("volume stop" in str(advice)) == (EFFECTS[f"volumes.*.{key}"] is Effect.VOLUME)
 
 
 def test_backing_in_the_catalogue_is_changed_by_a_move():
-    assert change_setting("r0", "backing", "PATH").startswith("replctl move r0 ")
+    assert str(change_setting("r0", "backing", "PATH")).startswith("replctl move r0 ")

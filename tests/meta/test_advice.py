@@ -1,8 +1,8 @@
 """Advice that drops clients, forces or deletes names the loss, and offers the harmless way first.
 
-The test reads every string of the sources, except docstrings and the help of options, and each
-half of every template. It can check that the words are there. Whether they are true is left to the
-tests that follow the advice.
+The test reads every step and every string of the sources, except docstrings and the help of
+options, and each half of every template. It can check that the words are there. Whether they are
+true is left to the tests that follow the advice.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from pathlib import Path
 import pytest
 
 from repl.api.codes import all_uses
+from repl.messages.steps import Step
 from repl.messages.wording.reasons import TEMPLATES
+from tests.messages.templates import advice_text_of
 
 ROOT = Path(__file__).parents[2]
 AGENTS = ("deploy/pacemaker/repl", "deploy/pacemaker/mount")
@@ -26,12 +28,12 @@ _OTHER_REPLICA = r"start|bring|connect|mount|put .* back|save|copy|wait|let the|
 #: fields `resort` and `peer_dead` of a template are such commands too.
 RISKY = {
     r"--drop-clients|\{dropping\(": r"stop|unmount|umount|detach|free|demoting",
-    r"(?:detach|umount|again\}).{0,45}? --force|`--force`|\{force\}": r"wait|stop|bring|status",
-    r"replctl .{0,60}?--lose-data|\{resort:next\}": _OTHER_REPLICA,
-    r"replctl .{0,60}?--peer-dead|\{peer_dead:next\}|stonith_admin --confirm": (
+    r"(?:detach|umount|again\}).{0,45}? --force|`--force`|\{forcing\(": r"wait|stop|bring|status",
+    r"replctl .{0,60}?--lose-data|\{resort:steps\}": _OTHER_REPLICA,
+    r"replctl .{0,60}?--peer-dead|\{peer_dead:steps\}|stonith_admin --confirm": (
         rf"{_OTHER_REPLICA}|power|switch"
     ),
-    r"replctl .{0,60}?--discard|`--discard`|\{_discard\(|\{_replace_small\(": (
+    r"replctl .{0,60}?--discard|`--discard`|\{_discard\(": (
         rf"{_OTHER_REPLICA}|put the right|keep|holds the|as it is|promote|remove the cause"
     ),
     r"replctl .{0,60}?--(?:full|repair)": r"verify|copy|wait|find out",
@@ -68,7 +70,6 @@ BUILDERS = {
     "lose-data-half-copied",
     "repl/cluster/catalogue/answers.py:_discard",
     "repl/disk/replica/errors.py:_discard",
-    "repl/disk/replica/errors.py:_replace_small",
 }
 #: Other places with such a command → why it needs no warning there.
 EXCUSED = {
@@ -89,10 +90,8 @@ EXCUSED = {
     ),
     **dict.fromkeys(
         (
-            "repl/attach/attachments.py:detach",
             "repl/attach/mount/diagnosis.py:_repair",
             "repl/attach/mount/mount.py:_check_no_other_clients",
-            "repl/attach/mount/mount.py:_check_not_mounted",
             "repl/cli/commands/splitbrain.py:_picture",
         ),
         "The bare command goes into a message that has the loss and the harmless way.",
@@ -104,6 +103,13 @@ EXCUSED = {
             "repl/cluster/catalogue/recovery.py:_undelete",
         ),
         "A `Step` joins it to its words. `tests/cluster/catalogue/test_recovery.py` checks those.",
+    ),
+    **dict.fromkeys(
+        (
+            "repl/api/features/integrity.py:_integrity",
+            "repl/disk/replica/growth.py:check_no_data_is_cut",
+        ),
+        "The harmless step comes first, from a variable.",
     ),
     "repl/attach/mount/mount.py:_undo_mkfs": "The volume was blank before this mkfs.",
     "repl/cluster/setup/voter.py:": "It is a script, and removes its own marker.",
@@ -125,7 +131,7 @@ def faults_of(text: str) -> list[str]:
             before = re.sub(r"replctl [^:;`(&]*$", "", text[: found.start()])
             if not re.search(harmless, before, re.IGNORECASE):
                 faults.append(NO_HARMLESS_WAY)
-            is_explained = found[0] in ("{dropping(", "{peer_dead:next}")
+            is_explained = found[0] in ("{dropping(", "{peer_dead:steps}", "{forcing(")
             # An option's own name, such as --lose-data, does not explain it.
             if not is_explained and not LOSS.search(re.sub(r"--[\w-]+|\{.*?\}", "", text)):
                 faults.append(NO_LOSS)
@@ -142,8 +148,21 @@ def _text_of(node: ast.AST) -> str | None:
         case ast.FormattedValue(value):
             return f"{{{ast.unparse(value)}}}"
         case ast.BinOp(left, ast.Add(), right) if _text_of(left) or _text_of(right):
-            return "".join(_text_of(side) or f"{{{ast.unparse(side)}}}" for side in (left, right))
+            return "".join(map(_text_or_source, (left, right)))
+        case ast.Call(ast.Name("Advice"), parts):
+            return "   ".join(map(_text_or_source, parts))
+        case ast.Call(ast.Name("Step"), _):
+            return str(_step_of(node))
     return None
+
+
+def _text_or_source(node: ast.AST) -> str:
+    return _text_of(node) or f"{{{ast.unparse(node)}}}"
+
+
+def _step_of(call: ast.Call) -> Step:
+    named = {keyword.arg: _text_or_source(keyword.value) for keyword in call.keywords}
+    return Step(*map(_text_or_source, call.args), **named) if None not in named else Step()
 
 
 def _strings(node: ast.AST, function: str = "") -> Iterator[tuple[str, str]]:
@@ -165,7 +184,8 @@ def _strings(node: ast.AST, function: str = "") -> Iterator[tuple[str, str]]:
 def faults() -> list[tuple[str, str, str]]:
     """Each fault as its place, what is lacking, and the text. A place may be a code or a reason."""
     texts = [(use.code, use.remedy) for use in all_uses()]
-    texts += [(name, half) for name, text in TEMPLATES.items() for half in text.split("→")]
+    texts += [(name, each.why) for name, each in TEMPLATES.items()]
+    texts += [(name, advice_text_of(each)) for name, each in TEMPLATES.items()]
     for path in (*(ROOT / "repl").rglob("*.py"), *(ROOT / agent for agent in AGENTS)):
         if path.parent != ROOT / "repl/messages/wording":
             tree, name = ast.parse(path.read_text()), path.relative_to(ROOT)

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from repl.messages.wording import subjects
+from repl.messages.wording import Template, subjects
 from repl.messages.wording.reasons import TEMPLATES
+from tests.messages.templates import text_of
 
 ROOT = Path(__file__).parents[2]
 #: What each way to make a reason adds to the fields of the call.
@@ -45,8 +46,9 @@ def names_of(node: ast.expr) -> list[str]:
     return []
 
 
-def fields_of(template: str) -> set[str]:
-    return {name.partition("[")[0] for _, name, _, _ in string.Formatter().parse(template) if name}
+def fields_of(template: Template) -> set[str]:
+    parts = string.Formatter().parse(text_of(template))
+    return {name.partition("[")[0] for _, name, _, _ in parts if name}
 
 
 @pytest.fixture(scope="module")
@@ -110,13 +112,10 @@ SENTENCE = re.compile(r"(?:^|[.\['])(why|what|reason|next|next_step|sentence|adv
 #: Places that search one → why they have no code to go by.
 EXCUSED = {
     "repl/api/client.py:_request": "A daemon of release 0.2 calls an unknown request only USAGE.",
-    "repl/cli/commands/grow.py:_beside_owner": "The advice may come from the peer, in a frame.",
     "repl/cli/commands/role.py:_held_by_device": "It adds a path that an older daemon leaves out.",
     "repl/link/causes.py:_of_tls_error": "The reason is a constant of OpenSSL.",
     "repl/system/tls/files.py:problem_of": "The reason is a constant of OpenSSL.",
     "repl/node/supervisor/remote_nodes.py:_call": "Release 0.4 calls an unknown argument USAGE.",
-    "repl/node/supervisor/services/reports.py:_own_blockers": "It looks for an option in the "
-    "error of a `replctl mount`, whose JSON has no finer code.",
 }
 
 

@@ -1,8 +1,7 @@
-"""An operator who does only what the product prints: it reads the text, and types its commands."""
+"""An operator who does only what the product advises: it types the commands of the steps."""
 
 import asyncio
 import re
-from dataclasses import dataclass
 
 from repl.api import cluster_commands as orders
 from repl.api.commands import Adopt, Promote
@@ -13,9 +12,8 @@ from tests.orders.actors import SIZE_BYTES, Operator
 from tests.orders.backups import STORE
 
 WAIT_S = 60
-_PLACE = re.compile(r"\bon (n\d):  ")
-#: What an operator does with the hands, and the node that it concerns.
-_BY_HAND = re.compile(r"(?:bring back|mount the disk .*? on) (n\d)")
+#: What an operator does with the hands.
+_BY_HAND = re.compile(r"bring back|mount the disk")
 #: The options that take no value.
 _FLAGS = (
     "--background",
@@ -25,31 +23,6 @@ _FLAGS = (
     "--purge",
     "--accept-half-copied",
 )
-
-
-@dataclass(frozen=True)
-class Step:
-    """One of the ways on that an advice names."""
-
-    words: str
-    #: Empty if the step is done by hand.
-    command: str
-    node: str
-
-    @property
-    def nodes_to_repair(self):
-        return _BY_HAND.findall(self.words)
-
-
-def steps_in(advice):
-    """Split an advice. A node that one step names holds for the following ones."""
-    steps = []
-    node = ""
-    for part in filter(None, advice.split("   ")):
-        node = next(iter(_PLACE.findall(part)), node)
-        words, program, command = part.partition("replctl ")
-        steps.append(Step(words, program + command, node))
-    return steps
 
 
 def _parsed(words):
@@ -75,13 +48,13 @@ class Follower(Operator):
 
     async def take_step(self, advice):
         """Take one step of an advice. Return the refusal that it has met, or None."""
-        commands = [each.command.split()[:3] for each in steps_in(advice) if each.command]
-        self.knows_of_backups |= "backup may" in advice
-        for step in steps_in(advice):
+        commands = [each.command.split()[:3] for each in advice if each.command]
+        self.knows_of_backups |= "backup may" in str(advice)
+        for step in advice:
             if step.words.startswith("wait until"):
                 return None
             if not step.command:
-                if any(self._world.repair(node) for node in step.nodes_to_repair):
+                if _BY_HAND.search(step.words) and step.node and self._world.repair(step.node):
                     return None
             elif self._is_willing(step):
                 verb = step.command.split()[:3]
@@ -93,7 +66,7 @@ class Follower(Operator):
     def _is_willing(self, step):
         """A damaged image and a salvage under another name are no way back to service."""
         is_usable = "--accept-half-copied" not in step.command and " NAME" not in step.command
-        return is_usable and " STORE " not in step.command
+        return is_usable and " STORE " not in step.command and "--deleted" not in step.command
 
     async def type(self, line, node=""):
         """Run a command line. Return its refusal, or None."""

@@ -8,6 +8,7 @@ that serves the newest data that is left, or at a true "no copy is known".
 import asyncio
 import enum
 
+from repl.messages.steps import Advice
 from tests.orders import backups
 from tests.orders.actors import Faults
 from tests.orders.advice import WAIT_S, Follower
@@ -180,13 +181,13 @@ class BadDay(World):
                 return
             advice = await self._advice(refusal)
             self.note(f"advice: {advice}")
-            if advice.startswith(f"all that is known to be left of {NAME} is in "):
+            if str(advice).startswith(f"all that is known to be left of {NAME} is in "):
                 self.seen["saved as another volume"] += 1
                 self._check_served()
                 return
-            if advice.startswith(f"no copy of {NAME} is "):
+            if str(advice).startswith(f"no copy of {NAME} is "):
                 self.seen["no copy"] += 1
-                self._check_nothing_left(advice)
+                self._check_nothing_left(str(advice))
                 return
             if steps < self.steps_max:
                 refusal = await self._operator.take_step(advice)
@@ -210,12 +211,12 @@ class BadDay(World):
     async def _advice(self, refusal):
         """Return what the last command has advised, or else what `list` does on any node."""
         if refusal is not None and refusal.code != "NODE_LAGS":
-            return refusal.next_step
+            return refusal.advice
         for volume in (await self._operator.listing())["volumes"]:
             if volume["name"] == NAME:
-                return volume["next"]
+                return Advice.from_json(volume)
         refusal = await self._operator.type(f"replctl undelete {NAME}")
-        return refusal.next_step if refusal else ""
+        return refusal.advice if refusal else Advice()
 
     def _is_all_lost(self):
         return len(self.replicas()) == 2 and not self._needed

@@ -51,7 +51,7 @@ def undo_trusts_the_flag(_world):
 
 def adoption_asks_no_node(_world):
     """A newcomer advises and takes an adoption, and then ends the move."""
-    yield reporting, "with_advice", lambda status, **_options: status
+    yield reporting, "with_move_advice", lambda status, **_options: status
     yield answers, "require_discardable", lambda *_arguments: None
     yield rebuilding, "has_not_joined", lambda *_arguments: False
     yield rebuilding, "_has_rival", lambda *_arguments: False

@@ -11,6 +11,7 @@ from repl.api.status import is_in_sync
 from repl.config import disk_marks
 from repl.config.settings import load_config
 from repl.messages.errors import NoSuchThing, Refused, TimedOut
+from repl.messages.steps import Advice
 from repl.node.supervisor import commands, removed_volumes
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
@@ -164,7 +165,7 @@ class Node:
             "entry_id": f"{settings.entry_id:016x}",
             "is_creating": settings.is_creating,
             "health": {"level": level, "sentence": level},
-            "findings": [{"level": level, "cause": "none", "next": status["next"]}],
+            "findings": [{"level": level, "cause": "none", **Advice.from_json(status).to_json()}],
         }
         return self.member.with_advice(status)
 

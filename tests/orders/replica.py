@@ -25,6 +25,7 @@ from repl.core.model.record import PeerRecord
 from repl.core.status import is_forced, is_solitary
 from repl.disk.replica.open import adopt_replica, open_replica
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step
 from tests.orders.runtime import require_alive
 
 TAKEOVER_S = 3.0
@@ -357,14 +358,15 @@ class Replica:
     def _own_advice(self, other):
         """Return the step that the core gives, which knows only of the pair."""
         if other is not None or self.is_primary:
-            return ""
+            return Advice()
         if self.record.fresh:
             adopt = f"replctl volume adopt {self.name}"
-            return f"{adopt} --discard, then: {adopt}" if self.record.inconsistent else adopt
+            return Advice(f"{adopt} --discard && {adopt}" if self.record.inconsistent else adopt)
         if self._promotion_refusal != "PROMOTE_NO_EVIDENCE":
-            return ""
+            return Advice()
         peer = self.peer_name
-        return f"bring back {peer}   If it is dead:  replctl promote {self.name} --peer-dead {peer}"
+        promote = f"replctl promote {self.name} --peer-dead {peer}"
+        return Advice(Step(f"bring back {peer}", node=peer), Step("if it is dead", promote))
 
     def last_volume(self):
         settings, record = self.settings, self.record
@@ -394,7 +396,7 @@ class Replica:
             "promotable": status["promotable"] | promotable,
             "generation": {"counter": record.generation.counter if record.lineage else 0, "id": ""},
             "move": {"to": settings.newcomer, "state": state} if settings.newcomer else None,
-            "next": self._own_advice(other),
+            **self._own_advice(other).to_json(),
             "services": {
                 "state": services.state,
                 "entries": [{"service": e.name, "state": services.state} for e in settings.start],

@@ -31,7 +31,8 @@ class ForcedReplica(ThreeReplica):
 
     def _own_advice(self, other):
         advice = super()._own_advice(other)
-        return advice.replace(f"--peer-dead {self.peer_name}", f"--peer-dead {self._other_names}")
+        one = f"--peer-dead {self.peer_name}"
+        return advice.mapped(lambda text: text.replace(one, f"--peer-dead {self._other_names}"))
 
     def _force(self, command):
         if command.peer_dead and command.peer_dead != self._other_names:
@@ -92,7 +93,7 @@ class ThreeBadDay(BadDay):
     async def _advice(self, refusal):
         advice = await super()._advice(refusal)
         # Nothing shows whether a backing without metadata is newer than a replica.
-        is_choice = "replctl promote" in advice and "replctl volume adopt" in advice
+        is_choice = "replctl promote" in str(advice) and "replctl volume adopt" in str(advice)
         self._operator.has_guessed |= is_choice
         return advice
 

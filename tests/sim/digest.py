@@ -27,7 +27,9 @@ from tests.sim.node import Node
 from tests.sim.scenario import run_seed
 
 #: Fields of records, results, events and control frames that hold a sentence.
-WORDING = frozenset({"permit", "reason", "sentence", "next", "next_step", "text", "fields"})
+WORDING = frozenset(
+    {"permit", "reason", "sentence", "next", "next_steps", "advice", "text", "fields"}
+)
 
 
 def plain(value: object, wording: bool) -> object:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from repl.core.model.fitness import Ailment, Probe
+from repl.messages.steps import Advice
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
@@ -12,7 +13,7 @@ if TYPE_CHECKING:
 
 #: What a node may need to notice that a disk is stuck, beyond the timeout and a probe's interval.
 NOTICE_S = 1.0
-SERVICE_FAILED = Ailment("SERVICE_FAILED", "a simulated service has failed", "")
+SERVICE_FAILED = Ailment("SERVICE_FAILED", "a simulated service has failed", Advice())
 
 
 class Health:

@@ -11,6 +11,7 @@ from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings, from_worker
 from repl.api.replicas import is_follower
 from repl.api.schema import VolumeStatus
 from repl.api.status import (
+    advice_of_blocker,
     failover_blockers,
     has_diverged,
     is_connected,
@@ -18,6 +19,7 @@ from repl.api.status import (
     is_worker_silent,
     worker_transition,
 )
+from repl.messages.steps import Advice
 
 #: The causes that a failover blocker gives. Their sentences are these words and its reason.
 OF_FAILOVER = {
@@ -43,7 +45,7 @@ def _failover(volume: VolumeStatus) -> Findings:
         yield told if volume["problem"] else replace(told, why=why)
     if volume["peers"] and blockers and takes_part(volume):
         what, why = explained("no-failover", [blockers[0]["why"]])
-        step = volume["next"] or blockers[0]["next"]
+        step = Advice.from_json(volume) or advice_of_blocker(volume, blockers[0])
         yield Finding(DEGRADED, "no-failover", what, step, why, blockers[0]["code"])
 
 

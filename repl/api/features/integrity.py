@@ -12,23 +12,28 @@ from repl.api.replicas import are_all_in_sync
 from repl.api.schema import VolumeStatus
 from repl.api.status import unfinished_verify
 from repl.messages import units
+from repl.messages.steps import Advice, Step
 
 
 def _integrity(volume: VolumeStatus) -> Findings:
     name, run = volume["name"], unfinished_verify(volume)
     loss, damage = _describe_loss(volume), _describe_damage(volume)
-    step = "; ".join(filter(None, (volume["next"], *_against_damage(volume))))
+    step = Advice(Advice.from_json(volume), *_against_damage(volume))
     for level, cause, what in ((CRITICAL, "data-lost", loss), (DEGRADED, "damaged", damage)):
         if what:
             yield Finding(level, cause, what, step, "; ".join(filter(None, (what, volume["why"]))))
     if differences := describe_differences(volume):
-        step = (
-            f"see the ranges:  replctl verify {name} --show; "
-            "then overwrite them from the node that is right:  "
-            f"replctl verify {name} --repair --from NODE"
+        show = Step("see the ranges", f"replctl verify {name} --show")
+        step = Advice(
+            show,
+            Step(
+                "then overwrite them from the node that is right",
+                f"replctl verify {name} --repair --from NODE",
+                loses="what the other replica has there",
+            ),
         )
         if run and run["state"] == "running":
-            step = f"wait for the {run['kind']} to end; {step.partition(';')[0]}"
+            step = Advice(f"wait for the {run['kind']} to end", show)
         yield Finding(DEGRADED, "replicas-differ", differences, step)
     if run and (run["kind"], run["state"]) == ("verify", "stopped"):
         what = f"To continue the {progress.run_name(run)}:  {progress.resume_command(name, run)}"

@@ -6,7 +6,8 @@ from typing import Final
 
 from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings
 from repl.api.schema import VolumeStatus
-from repl.api.status import primary_services
+from repl.api.status import advice_of_blocker, primary_services
+from repl.messages.steps import Steps
 
 
 def _services(volume: VolumeStatus) -> Findings:
@@ -20,7 +21,7 @@ RULES: Final = (_services,)
 def trouble(volume: VolumeStatus) -> Finding | None:
     """Return why the services do not run, or would not on the other node; None if all is well."""
 
-    def finding(what: str, step: str) -> Finding:
+    def finding(what: str, step: Steps) -> Finding:
         level = CRITICAL if primary_services(volume) == "failed" else DEGRADED
         return Finding(level, "services", what, step, f"{what}. {volume['why']}".strip())
 
@@ -32,7 +33,7 @@ def trouble(volume: VolumeStatus) -> Finding | None:
     peers, is_primary = [peer["name"] for peer in volume["peers"]], volume["role"] == "primary"
     # The primary's reasons come first.
     first = min(blockers, key=lambda each: (each.get("node") in peers) == is_primary, default=None)
-    return None if first is None else finding(first["why"], first["next"])
+    return None if first is None else finding(first["why"], advice_of_blocker(volume, first))
 
 
 def line(volume: VolumeStatus) -> str:

@@ -21,6 +21,7 @@ from repl.api.status import (
 )
 from repl.messages import units
 from repl.messages.fences import FENCED
+from repl.messages.steps import Advice, Step
 
 #: The most clients that are named for one route.
 _NAMES_MAX = 8
@@ -66,10 +67,10 @@ def _recovery(volume: VolumeStatus) -> Findings:
     if (advice := volume.get("recovery")) is None or volume["problem"] is not None:
         return
     if volume.get("is_creating"):
-        yield Finding(CRITICAL, "rollback", advice["why"], advice["next"])
+        yield Finding(CRITICAL, "rollback", advice["why"], Advice.from_json(advice))
     elif volume.get("volume_id") == "" or volume["disk_state"] in ("inconsistent", "failed"):
         # The advice means that no other node serves the volume, and this replica cannot.
-        yield Finding(CRITICAL, "no-replica", advice["why"], advice["next"])
+        yield Finding(CRITICAL, "no-replica", advice["why"], Advice.from_json(advice))
 
 
 def _two_holders(volume: VolumeStatus) -> Findings:
@@ -81,14 +82,19 @@ def _two_holders(volume: VolumeStatus) -> Findings:
         name = volume["name"]
         nodes = " and ".join(each["node"] for each in holders_of(volume))
         what = f"{nodes} have both held it for {units.describe_duration(held_s)}"
-        advice = (
-            f"unless a migration still runs, on the node without the guest:  replctl detach {name}"
+        advice = Step(
+            "unless a migration still runs",
+            f"replctl detach {name}",
+            where="the node without the guest",
         )
-        why = (
-            f"{what}, so each of them can write. If one of them is dead, end its hold on the "
-            f"other:  replctl attach {name} --take-over"
+        take_over = Step(
+            "if one of them is dead, end its hold",
+            f"replctl attach {name} --take-over",
+            where="the other",
+            loses="what the dead node has not synced",
         )
-        yield Finding(DEGRADED, "two-holders", what, advice, why)
+        why = f"{what}, so each of them can write"
+        yield Finding(DEGRADED, "two-holders", what, Advice(advice, take_over), why)
 
 
 RULES: Final = (_worker, _service, _recovery, _two_holders)

@@ -16,6 +16,7 @@ from repl.api.schema import (
 from repl.api.status import is_in_sync, rollback_of
 from repl.messages import units
 from repl.messages.plurals import counted
+from repl.messages.steps import Advice, Step, Steps
 
 
 def _snapshots(volume: VolumeStatus) -> Findings:
@@ -27,7 +28,7 @@ def _snapshots(volume: VolumeStatus) -> Findings:
             yield from_problem(CRITICAL, "rollback", rollback["problem"])
         elif found and not (volume.get("standby") or volume.get("is_creating")):
             what = f"being {work}; clients wait"
-            yield Finding(CRITICAL, "rollback", what, found.next_step, found.sentence)
+            yield Finding(CRITICAL, "rollback", what, found.advice, found.sentence)
     if found:
         yield found
     if problem := volume.get("snapshot_failure"):
@@ -42,8 +43,9 @@ def trouble(volume: VolumeStatus) -> Finding | None:
     if (found := volume.get("snapshots")) is None:
         return None
     listing = f"replctl snapshot list {volume['name']}"
+    step: Steps
     if (rollback := found["rollback"]) is not None and (problem := rollback["problem"]):
-        what, step = problem["why"], problem["next"]
+        what, step = problem["why"], Advice.from_json(problem)
     elif rollback is not None and volume.get("is_creating"):
         what = "it is being created, and admits no client until it has all its data"
         step = f"replctl list {volume['name']}"
@@ -52,9 +54,11 @@ def trouble(volume: VolumeStatus) -> Finding | None:
         step = "wait; if no node is primary, promote one, which finishes it"
     elif found["damaged"]:
         what = "a snapshot is damaged on this node"
-        step = f"replctl verify {volume['name']} --heal; if it stays, delete it:  {listing}"
+        step = Advice(
+            f"replctl verify {volume['name']} --heal", Step("if it stays, delete it", listing)
+        )
     elif (loss := found["loss"]) is not None:
-        what, step = loss["why"], loss["next"]
+        what, step = loss["why"], Advice.from_json(loss)
     elif stay := found.get("not_moved"):
         return from_problem(DEGRADED, "snapshots", stay)
     elif found["low"]:
@@ -77,11 +81,17 @@ def _is_suspect(volume: VolumeStatus, suspect: SuspectSnapshotsStatus) -> Findin
     newest = suspect["newest"]
     which = f"{suspect['count']} snapshots are" if suspect["count"] > 1 else f"{newest} is"
     what = f"{which} suspect on {node}, whose replica has failed or was overwritten"
-    step = (
-        "wait until the nodes have verified each snapshot that two of them hold:  "
-        f"replctl snapshot list {name}   if one stays suspect, copy your files from it, on "
-        f"{node}:  replctl snapshot mount {name}@{newest} DIR   then delete it, which loses its "
-        f"data:  replctl snapshot delete {name} {newest}"
+    step = Advice(
+        Step(
+            "wait until the nodes have verified each snapshot that two of them hold",
+            f"replctl snapshot list {name}",
+        ),
+        Step(
+            "if one stays suspect, copy your files from it",
+            f"replctl snapshot mount {name}@{newest} DIR",
+            node=node,
+        ),
+        Step("then delete it", f"replctl snapshot delete {name} {newest}", loses="its data"),
     )
     return Finding(DEGRADED, "snapshots", what, step)
 
@@ -93,10 +103,17 @@ def _keeps_lacking(volume: VolumeStatus, missing: MissingSnapshotsStatus) -> Fin
     what = f"the snapshot {missing['newest']} has {copies}: {node} has not fetched it"
     if missing["count"] > 1:
         what = f"{missing['count']} snapshots have {copies}: {node} has not fetched them"
-    step = (
-        f"free space for snapshots on {node}, or repair their disk; then have it try again:  "
-        f"replctl snapshot create {name} trial && replctl snapshot delete {name} trial   Or "
-        f"delete the snapshot:  replctl snapshot delete {name} {missing['newest']}"
+    step = Advice(
+        Step(f"free space for snapshots on {node}, or repair their disk", node=node),
+        Step(
+            "then have it try again",
+            f"replctl snapshot create {name} trial && replctl snapshot delete {name} trial",
+        ),
+        Step(
+            "or delete the snapshot",
+            f"replctl snapshot delete {name} {missing['newest']}",
+            loses="that snapshot",
+        ),
     )
     return Finding(DEGRADED, "snapshots", what, step)
 

@@ -12,6 +12,7 @@ from repl.api.finding import DEGRADED, Findings, from_worker
 from repl.api.remarks import listed
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_in_sync, is_peer_in_sync, is_split_brain
+from repl.messages.steps import Advice, Step, Steps
 from repl.messages.wording.link import KINDS
 
 
@@ -22,7 +23,7 @@ def _redundancy(volume: VolumeStatus) -> Findings:
     finding = from_worker(volume, DEGRADED, state.value, describe(volume))
     # The worker explains only what concerns its peer.
     why = finding.why or _why(volume)
-    yield replace(finding, why=why, next_step=finding.next_step or _next_step(volume))
+    yield replace(finding, why=why, steps=finding.advice or _next_step(volume))
 
 
 RULES: Final = (_redundancy,)
@@ -93,7 +94,7 @@ def _why(volume: VolumeStatus) -> str:
     return "; ".join(parts)
 
 
-def _next_step(volume: VolumeStatus) -> str:
+def _next_step(volume: VolumeStatus) -> Steps:
     """Return the step for a missing replica, where the worker has given none."""
     name = volume["name"]
     if volume["role"] != "primary":
@@ -103,36 +104,44 @@ def _next_step(volume: VolumeStatus) -> str:
             return f"replctl promote {name}"
         if not primary:
             return f"replctl list {name}"
-        return f"see the cause on {primary}:  replctl status {name}"
+        return Step("see the cause", f"replctl status {name}", node=primary)
     for peer in _missing(volume):
         if not is_connected(peer):
             return _reconnect(volume, peer)
         if peer["replication_state"] == "paused":
-            return f"on the node that has paused it:  replctl resync {name} resume"
+            return Step(
+                command=f"replctl resync {name} resume", where="the node that has paused it"
+            )
         if peer["resync"] and peer["resync"]["stalled"]:
-            return f"check the disks and the link; on {peer['name']}:  replctl status {name}"
+            return Step("check the disks and the link", f"replctl status {name}", node=peer["name"])
     return f"nothing to do; to wait:  replctl wait {name} --for in-sync"
 
 
-def _reconnect(volume: VolumeStatus, peer: PeerStatus) -> str:
+def _reconnect(volume: VolumeStatus, peer: PeerStatus) -> Steps:
     """Return the steps that bring back a node that is not connected, or replace its replica."""
     name = volume["name"]
     node = peer["name"]
     problem = peer.get("link_problem")
-    step = (problem and problem["next"]) or f"see on {node}:  replctl status {name}"
+    step = (problem and Advice.from_json(problem)) or Step(
+        "see", f"replctl status {name}", node=node
+    )
     kind = KINDS.get(problem["code"]) if problem else None
     if peer["connection_state"] == "refused":
         handshake = peer.get("last_handshake")
-        step = handshake["next"] if handshake and handshake["next"] and not problem else step
+        step = (
+            Advice.from_json(handshake)
+            if handshake and Advice.from_json(handshake) and not problem
+            else step
+        )
     elif kind is None or kind.may_be_down:
-        step = f"start repld on {node}; if it runs, {step}"
+        step = Advice(Step(f"start repld on {node}", node=node), Advice(step).after("if it runs"))
     change = volume.get("replica_change")
     if not change or change["kind"] != "replacing":
         rebuild = f"replctl move {name} --from {node}"
-        return f"{step}; to build that replica on a spare node now:  {rebuild}"
+        return Advice(step, Step("to build that replica on a spare node now", rebuild))
     # A volume has one move at a time.
     if node == change["to"] and node != change["leaving"]:
-        return f"{step}; to cancel the move:  replctl move {name} --cancel"
+        return Advice(step, Step("to cancel the move", f"replctl move {name} --cancel"))
     return step
 
 

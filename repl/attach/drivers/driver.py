@@ -16,6 +16,7 @@ from repl.attach.client.connect import Connect
 from repl.attach.host.bounded import wait_until
 from repl.attach.host.processes import ProcessId
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step
 
 #: The names of all drivers, best first.
 NAMES = ("kernel-nbd", "fuse")
@@ -119,6 +120,8 @@ def choose(drivers: Sequence[Driver], wanted: str = "") -> Driver:
         "; ".join(lacks),
         "leave out --way to use the best available driver"
         if wanted
-        else "load the kernel's modules:  modprobe nbd   or:  modprobe -a fuse loop",
+        else Advice(
+            Step("load the kernel's modules", "modprobe nbd"), Step("or", "modprobe -a fuse loop")
+        ),
         code="ATTACH_IMPOSSIBLE",
     )

@@ -35,6 +35,7 @@ from repl.attach.host.bounded import wait_until
 from repl.attach.host.host import Host
 from repl.attach.host.udev import HIDDEN_PREFIX
 from repl.messages.errors import ReplError
+from repl.messages.steps import Advice, Step
 from repl.system.boot import shared_boot_id
 from repl.system.files import opened, read_attribute
 
@@ -82,7 +83,10 @@ class KernelDriver(Driver):
             raise ReplError(
                 f"{export} could not be attached by the kernel's nbd driver.",
                 str(error),
-                f"check the volume:  replctl status {volume}   (kernel log:  dmesg)",
+                Advice(
+                    Step("check the volume", f"replctl status {volume}"),
+                    Step("and the kernel's log", "dmesg"),
+                ),
                 code="ATTACH_FAILED",
             ) from error
         device = Path(f"/dev/nbd{index}")

@@ -20,6 +20,7 @@ from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import has_capability
 from repl.messages.errors import ReplError
+from repl.messages.steps import Advice, Step
 
 #: The kernel may apply a device's new size a moment after the call.
 SIZE_TIMEOUT_S: Final = 5.0
@@ -74,7 +75,7 @@ class DeviceGrowth:
         volume, device = self._volume, self._device
         if reason := self._why_frozen():
             why = f"{device} is frozen: {reason}"
-            raise not_grown(volume, size_bytes, why, f"see replctl status {volume}")
+            raise not_grown(volume, size_bytes, why, f"replctl status {volume}")
         try:
             if stack.size_bytes(device) < size_bytes:
                 await self._enlarge(size_bytes)
@@ -83,7 +84,7 @@ class DeviceGrowth:
                     await asyncio.sleep(POLL_PAUSE_S)
         except BlockingIOError as error:
             why = f"{device} cannot grow yet: {error.strerror}"
-            raise not_grown(volume, size_bytes, why, f"see replctl status {volume}") from error
+            raise not_grown(volume, size_bytes, why, f"replctl status {volume}") from error
         except OSError as error:
             why = f"the kernel does not enlarge {device}: {error.strerror or 'it kept its size'}"
             remedy = "unmount and detach the volume, and mount it"
@@ -106,7 +107,7 @@ class DeviceGrowth:
             ran = self._host.run(*command)
         except ReplError as missing:
             why = f"{command[0]} is not installed"
-            raise not_grown(self._volume, size_bytes, why, missing.next_step) from missing
+            raise not_grown(self._volume, size_bytes, why, missing.advice) from missing
         if ran.status:
             complaint = _complaint(ran.lines)
             why = f"{device} has the new size, but {command[0]} failed: {complaint}"
@@ -115,10 +116,13 @@ class DeviceGrowth:
                 error.why += (
                     ". Growing a mounted ext4 needs CAP_SYS_RESOURCE, which is missing here"
                 )
-                error.next_step = (
-                    f"{GROW_UNMOUNTED}replctl umount {quote(mount.point)} && "
-                    f"D=$(replctl attach {self._volume}) && e2fsck -f -p $D && resize2fs $D && "
-                    f"replctl mount {self._volume} {quote(mount.point)}"
+                error.advice = Advice(
+                    Step(
+                        GROW_UNMOUNTED,
+                        f"replctl umount {quote(mount.point)} && "
+                        f"D=$(replctl attach {self._volume}) && e2fsck -f -p $D && resize2fs $D && "
+                        f"replctl mount {self._volume} {quote(mount.point)}",
+                    )
                 )
             raise error
         # Make the filesystem's new size durable, so that a failover keeps it.

@@ -20,6 +20,7 @@ from repl.attach.mount.request import Attempt
 from repl.messages import units
 from repl.messages.errors import Refused, ReplError
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Step
 
 #: How many lines of a checker or of the kernel are quoted.
 LINES_MAX: Final = 4
@@ -89,10 +90,16 @@ def holds_data(attempt: Attempt, content: Content) -> Refused:
     why = "it would be overwritten"
     if content.filesystem:
         why += "; it may be incomplete if mkfs was killed or the power failed"
-    advice = (
-        f"{'mount' if content.filesystem else 'see how to mount'} what is there:  "
-        f"{attempt.again()}   or, if nothing on it is needed, erase all of it:  "
-        f"{attempt.clearing()}"
+    advice = Advice(
+        Step(
+            f"{'mount' if content.filesystem else 'see how to mount'} what is there",
+            attempt.again(),
+        ),
+        Step(
+            "or, if nothing on it is needed, erase it",
+            attempt.clearing(),
+            loses="all that it holds",
+        ),
     )
     what = f"No {request.mkfs} is made on {request.volume}: it holds {held}."
     return Refused(what, why, advice, code="HOLDS_DATA")

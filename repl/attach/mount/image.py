@@ -34,6 +34,7 @@ from repl.attach.mount.directories import mount_point, real_path
 from repl.attach.mount.filesystems import Content
 from repl.messages.errors import Refused, ReplError
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Step
 from repl.system.files import read_attribute
 from repl.system.images import Image
 
@@ -249,6 +250,9 @@ def _failed(name: str, directory: str, why: str) -> ReplError:
     return ReplError(
         f"{name} could not be mounted on {directory}.",
         why,
-        "see what the kernel and the daemon say:  dmesg | tail; replctl events",
+        Advice(
+            Step("see what the kernel says", "dmesg | tail"),
+            Step("and the daemon", "replctl events"),
+        ),
         code="MOUNT_FAILED",
     )

@@ -30,6 +30,7 @@ from repl.attach.mount.directories import mount_point, real_path
 from repl.attach.mount.request import Attempt, MountRequest
 from repl.messages import units
 from repl.messages.errors import Refused, ReplError, UsageError
+from repl.messages.steps import Advice, Step, Steps
 
 #: Options with which mount(8) does not mount the device itself, or stacks another device on it that
 #: would keep it in use.
@@ -155,7 +156,7 @@ class Mounting:
             )
         self._attachments.check_unused(found.device, volume)
         if found.frozen:
-            raise frozen_refusal(volume, found.frozen, f"replctl detach {volume} --force")
+            raise frozen_refusal(volume, found.frozen, f"replctl detach {volume}")
 
     def _promote(self, request: MountRequest, role: str, undo: Undo) -> bool:
         if role == "primary":
@@ -216,17 +217,17 @@ class Mounting:
             "" if attempt.promoted else f"replctl demote {volume} --drop-clients",
             attempt.again(promote=True, mkfs=attempt.request.mkfs),
         )
-        step = (
-            "stop them, and run the command again   "
-            f"(or drop them, and lose what they have not synced:  {cutting})"
+        step = Advice(
+            "stop them, and run the command again",
+            Step("or drop them", cutting, loses="what they have not synced"),
         )
         if set(clients) - set(
             self._volumes.other_clients(volume, pid, attachment.clients, demoting=True)
         ):
             # With `export = "any"`, they stay connected through a demotion.
-            step = (
-                "stop them, and run the command again   "
-                f"(each node lists its own:  replctl status {volume})"
+            step = Advice(
+                "stop them, and run the command again",
+                Step("to list them", f"replctl status {volume}", where="each node"),
             )
         raise Refused(
             f"{volume} is not mounted: its export has other clients.",
@@ -350,7 +351,7 @@ class Mounting:
                 raise type(failure)(
                     failure.what,
                     "; ".join([failure.why, "not undone: " + "; ".join(troubles)]),
-                    failure.next_step,
+                    failure.advice,
                     code=failure.code,
                 ) from failure
             for trouble in troubles:
@@ -366,11 +367,11 @@ def check_options(options: str) -> None:
         raise UsageError(
             f"These mount options cannot be used: {options!r}.",
             f"{', '.join(wrong) or 'a control character'} has no meaning for a volume's device",
-            "see which there are:  man 8 mount",
+            Step("see the valid options", "man 8 mount"),
         )
 
 
-def _second_mount_advice(request: MountRequest, device: str, usage: Usage) -> str:
+def _second_mount_advice(request: MountRequest, device: str, usage: Usage) -> Steps:
     """Return the advice for a volume that is mounted: a bind mount, where that would help."""
     whole = next(filter(stack.bottom(device).carries, usage.mounted), None)
     is_there = mounts.at(usage.mounted, real_path(request.directory)) is not None
@@ -378,9 +379,9 @@ def _second_mount_advice(request: MountRequest, device: str, usage: Usage) -> st
         return usage.freeing()
     options = "bind,ro" if "ro" in request.options.split(",") else "bind"
     binding = shell.command("mount", "-o", options, whole.point, request.directory)
-    return (
-        f"show it there too, and unmount that before a switch:  {binding}   "
-        f"(or to move it, first:  {usage.freeing()})"
+    return Advice(
+        Step("show it there too, and unmount that before a switch", binding),
+        Step("or to move it, first", usage.freeing()),
     )
 
 

@@ -11,6 +11,7 @@ import os
 from dataclasses import dataclass
 from functools import partial
 
+from repl.api.usage import forcing
 from repl.attach.attachments import Attachment, Attachments, frozen_refusal
 from repl.attach.host import mounts, shell, stack
 from repl.attach.host.bounded import wait_until
@@ -22,6 +23,7 @@ from repl.attach.mount.directories import real_path
 from repl.attach.registry import is_snapshot, still_unmounting
 from repl.messages.errors import Refused, ReplError
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Step
 
 UNCLAIMED_TIMEOUT_S = 3.0
 POLL_PAUSE_S = 0.05
@@ -205,9 +207,14 @@ class Unmounting:
             raise Refused(
                 f"{volume} cannot be demoted: its export has other clients.",
                 f"attached: {', '.join(clients[:8])}; it is still mounted",
-                f"stop them, then:  {umount} --demote   "
-                "(or drop them, and lose what they have not synced:  "
-                f"{umount} && {detach}replctl demote {volume} --drop-clients)",
+                Advice(
+                    Step("stop them, then", f"{umount} --demote"),
+                    Step(
+                        "or drop them",
+                        f"{umount} && {detach}replctl demote {volume} --drop-clients",
+                        loses="what they have not synced",
+                    ),
+                ),
                 code="DEMOTE_CLIENTS",
             )
 
@@ -218,7 +225,7 @@ class Unmounting:
             raise type(error)(
                 error.what,
                 f"{error.why}; {directory} is unmounted and {volume} is detached already",
-                f"{error.next_step}   (remaining step:  replctl demote {volume})",
+                Advice(error.advice, Step("the remaining step", f"replctl demote {volume}")),
                 code=error.code,
             ) from error
 
@@ -241,11 +248,10 @@ class Unmounting:
         reasons += [f"a file in it is mounted on {listed(images)}"] if images else []
         reasons += [f"in use by {listed(users)}"] if users else []
         again = _command(directory, demote)
-        advice = shell.chain(*usage.steps, again)
+        command = shell.chain(*usage.steps, again)
+        advice = Advice(Step(command=command))
         if holders or not usage.steps:
-            advice = (
-                f"stop its users, then:  {advice}   (or discard unflushed writes:  {again} --force)"
-            )
+            advice = Advice(Step("stop its users, then", command), forcing(again))
         raise Refused(
             f"{volume} could not be unmounted from {one_line(directory)}.",
             "; ".join(reasons) or ran.last_line,

@@ -29,6 +29,7 @@ from repl.config.constants import NAME_PATTERN, SNAPSHOT_NAME_PATTERN
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, NotConfirmed, Refused, UsageError
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice
 from repl.system.lifetime import interruptible
 
 #: A volume that has just got in sync may take this long to show so in its nodes' reports.
@@ -227,7 +228,7 @@ def create(
         return
     has_size = bool(words) and "=" not in words[0]
     if not (has_size or source):
-        raise UsageError(f"{name} needs a size.", "", f"replctl create {name} 10GiB")
+        raise UsageError(f"{name} needs a size.", "", f"replctl create {name} SIZE")
     size_bytes = _SIZE.convert(words[0], None, click.get_current_context()) if has_size else 0
     is_copying = bool(source) or "replicas=3" in words
     waiting["timeout"] = waiting["timeout"] or (None if is_copying else TIMEOUT_S)
@@ -273,7 +274,7 @@ def _create(session: Session, source: str, arguments: dict[str, Any], **waiting:
         return order(session, commands.ClusterCreate, name, **waiting, **arguments, source=source)
     except NoSuchThing as error:
         if os.path.lexists(source):
-            error.next_step = f"to import the file of that name, write:  --from ./{source}"
+            error.advice = Advice(f"to import the file of that name, write:  --from ./{source}")
         raise
 
 

@@ -137,8 +137,8 @@ def init(
         if lease is not None and not described.has_voters:
             raise ValueError("--lease needs a witness")
     except ValueError as failure:
-        example = "init DIR alpha=10.0.0.1 beta=10.0.0.2 witness=10.0.0.3 --volume r0=10GiB"
-        raise _invalid(failure, example) from failure
+        usage = "init DIR NODE=ADDRESS NODE=ADDRESS witness=ADDRESS --volume VOL=SIZE"
+        raise _invalid(failure, usage) from failure
     directory.create(folder, described, hosts)
     _list_bundles(session, folder, described, described.machines)
     session.say("Copy each bundle to its machine, and run there:  replctl cluster join BUNDLE")
@@ -193,7 +193,7 @@ def join(
         raise UsageError(
             f"{file} is not a usable bundle.",
             getattr(failure, "strerror", None) or str(failure),
-            "copy this machine's NAME.tgz from the directory that  replctl cluster init  wrote",
+            ("copy this machine's NAME.tgz from the directory that `replctl cluster init` wrote"),
             code="CLUSTER_BUNDLE",
         ) from failure
     install = join_cloned if cloned else join_plainly
@@ -219,12 +219,12 @@ def join(
     if joined.volumes or (peer := bundle.cluster.peer_of(bundle.machine)) is None:
         return
     if bundle.cluster.has_voters:
-        session.say("To create a volume when all machines have joined:  replctl create r0 10GiB")
+        session.say("To create a volume when all machines have joined:  replctl create VOL SIZE")
     else:
         session.say(
-            f"There is no volume yet. On both nodes, write {root / FRAGMENTS}/r0.toml, then "
+            f"There is no volume yet. On both nodes, write {root / FRAGMENTS}/VOL.toml, then "
             "run  replctl config reload  on each. Here:\n"
-            '  [volumes.r0]\n  size = "10GiB"\n  backing = "/srv/repl/r0.img"\n'
+            '  [volumes.VOL]\n  size = "SIZE"\n  backing = "PATH"\n'
             f'  peers = ["{peer.name}"]'
         )
 
@@ -246,7 +246,7 @@ def add(session: Session, machine: str, zone: str | None, folder: Path) -> None:
     """
     from repl.cluster.setup import directory
 
-    name, address = _named(machine, "add gamma=10.0.0.4")
+    name, address = _named(machine, "add NODE=ADDRESS")
     described = directory.add(folder, name, address, zone)
     _list_bundles(session, folder, described, [described.machine(name)])
     session.say(f"On {name}, run:  replctl cluster join {name}.tgz")
@@ -264,7 +264,7 @@ def replace(session: Session, machine: str, folder: Path) -> None:
     from repl.cluster.setup import directory
     from repl.cluster.setup.files import FRAGMENTS
 
-    name, address = _named(machine, "replace beta=10.0.0.4")
+    name, address = _named(machine, "replace NODE=ADDRESS")
     described, has_moved = directory.replace(folder, name, address)
     new = described.machine(name)
     is_in_files = new.is_voter or new in described.pair
@@ -342,7 +342,7 @@ def rebuild(
     try:
         addresses = _addresses(machines)
     except ValueError as failure:
-        raise _invalid(failure, "rebuild witness=10.0.0.4") from failure
+        raise _invalid(failure, "rebuild NODE=ADDRESS") from failure
     described = directory.rebuild(folder, addresses, voters)
     _list_bundles(session, folder, described, described.machines)
     session.say("On each machine, run:  replctl cluster join --overwrite BUNDLE")
@@ -410,20 +410,20 @@ def _addresses(texts: Sequence[str]) -> dict[str, str]:
     return {name: normal_address(text) for name, text in _pairs(texts, "NAME=IP").items()}
 
 
-def _named(text: str, example: str) -> tuple[str, str | None]:
+def _named(text: str, usage: str) -> tuple[str, str | None]:
     """Split NAME[=IP]."""
     name = text.partition("=")[0]
     try:
         return name, _addresses([text])[name] if "=" in text else None
     except ValueError as failure:
-        raise _invalid(failure, example) from failure
+        raise _invalid(failure, usage) from failure
 
 
-def _invalid(failure: ValueError, example: str) -> UsageError:
+def _invalid(failure: ValueError, usage: str) -> UsageError:
     return UsageError(
         "The arguments do not describe a cluster.",
         str(failure),
-        f"for example:  replctl cluster {example}",
+        f"write it as:  replctl cluster {usage}",
     )
 
 

@@ -112,7 +112,7 @@ def delete(
         reply = order(session, commands.ClusterDelete, name, **waiting, **arguments)
     except ReplError as error:
         if keep_s and error.code == "NODE_LAGS":
-            error.next_step += f"   {way_back}"
+            error.advice += way_back
         raise
     sentence = f"{'Erased' if purge or former_on else 'Deleted'} {what}."
     if not reply["changed"]:

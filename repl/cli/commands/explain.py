@@ -17,6 +17,7 @@ from repl.config.diff import Effect
 from repl.config.key_index import IndexedKey, without_links
 from repl.messages.errors import UsageError
 from repl.messages.settings import similar_keys
+from repl.messages.steps import Advice, Step
 
 _WHEN = {
     Effect.LIVE: "at once",
@@ -76,7 +77,10 @@ def _uses_of(typed: str) -> list[Use]:
         raise UsageError(
             f"{typed!r} is a verdict or an exit status, not a code.",
             "a code stands in brackets behind a message, such as [PEER_SLOW]",
-            "the cause of a verdict:  replctl status;  the exit statuses:  replctl --help",
+            Advice(
+                Step("the cause of a verdict", "replctl status"),
+                Step("the exit statuses", "replctl --help"),
+            ),
         )
     close = [each for each in known if code and code in each][:5]
     close = close or difflib.get_close_matches(code, known)

@@ -18,6 +18,7 @@ from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice
 
 #: After one of these errors, the same command would fail for every other volume too.
 _NODE_WIDE_CODES = frozenset({"FAILOVER_MANUAL", "FAILOVER_MANAGED", "ARBITER_UNREACHABLE"})
@@ -193,12 +194,12 @@ def _set_paused(session: Session, volume: str | None, verb: str) -> None:
         first, left = failures[0], ", ".join(name for name in wanted if name not in done)
         outcome = f"{verb.capitalize()}d: {', '.join(done) or 'none'}. Not {verb}d: {left}."
         what = f"{first.what.rstrip('.')}. {outcome}"
-        raise type(first)(what, first.why, first.next_step, code=first.code)
+        raise type(first)(what, first.why, first.advice, code=first.code)
     if stale:
         raise Refused(
             f"{verb.capitalize()}d: {', '.join(done) or 'none'}. The cluster may have more.",
             f"the catalogue cannot be read: {stale}",
-            "replctl failover status;  then repeat the command",
+            Advice("replctl failover status", "then repeat the command"),
             code="CATALOGUE_UNAVAILABLE",
         )
     sentence = f"The failover of {', '.join(done)} is {verb}d."

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from repl.cli.targets import same_volume
 from repl.messages import units
 from repl.messages.errors import DaemonUnreachable, ReplError, UsageError, from_json
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Step
 
 PROGRESS_INTERVAL_S: Final = 5.0
 CLIENTS: Final = (
@@ -101,7 +103,7 @@ def grow(
             run = Path(session.client.socket_path).absolute().parent
             sentences.append(asyncio.run(grow_attachment(run, name, size_bytes)))
     except ReplError as error:
-        error.next_step = _beside_owner(error.next_step, read_volume(before))
+        error.advice = Advice(*(_beside_owner(each, read_volume(before)) for each in error.advice))
         raise
     reply |= {
         "before_bytes": before_bytes,
@@ -118,18 +120,22 @@ def grow(
         )
 
 
-def _beside_owner(advice: str, volume: VolumeStatus) -> str:
-    """Adapt the monitor's advice to unmount, if the daemon or Pacemaker would mount it again."""
-    where, unmounts, commands = advice.partition(GROW_UNMOUNTED)
+def _beside_owner(step: Step, volume: VolumeStatus) -> Step:
+    """Adapt the monitor's step that unmounts, if the daemon or Pacemaker would mount it again."""
+    # An older peer's step is only words, which begin with its name.
+    place, unmounts, _rest = step.words.partition(GROW_UNMOUNTED)
     if not unmounts:
-        return advice
+        return step
     if (failover := volume.get("failover")) and failover["engine"] == "pacemaker":
-        return f"{where}stop its users with the cluster in maintenance, and {unmounts}{commands}"
+        return replace(
+            step, words=f"stop its users with the cluster in maintenance, and {step.words}"
+        )
     entries = services["entries"] if (services := volume.get("services")) else []
     if not any(entry["service"].startswith("mount:") for entry in entries):
-        return advice
+        return step
     restart = f"replctl services stop {volume['name']} && replctl services start {volume['name']}"
-    return f"{where}let the daemon grow it unmounted, which interrupts the services:  {restart}"
+    words = f"{place}let the daemon grow it unmounted, which interrupts the services"
+    return replace(step, words=words, command=restart)
 
 
 def _confirm(name: str, nodes: tuple[str, ...], given: str | None, start: int, end: int) -> None:
@@ -165,7 +171,7 @@ def _await_grown(session: Session, name: str, request: dict[str, Any]) -> dict[s
         except ReplError as error:
             if isinstance(error, DaemonUnreachable) or error.code in ("WORKER_SILENT", *NODES_AWAY):
                 # With +SIZE, the same command would grow the volume a second time.
-                error.next_step += f"\nthen repeat:  replctl volume grow {name} {size_bytes}"
+                error.advice += f"then repeat:  replctl volume grow {name} {size_bytes}"
             raise
         if reply["done"]:
             return reply

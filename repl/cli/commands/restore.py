@@ -128,9 +128,7 @@ def restore(
         else:
             reply, sentences = _into(session, store, manifest, file)
     except Damaged as damage:
-        damage.next_step += (
-            "\nto restore the rest of this backup, repeat the command with --salvage"
-        )
+        damage.advice += "to restore the rest of this backup, repeat the command with --salvage"
         raise
     ranges = lost_ranges(store, manifest)
     session.done(reply | ({"lost": ranges} if salvage else {}), sentences[0])

@@ -17,6 +17,7 @@ from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
 from repl.cli.terminal import Terminal
 from repl.cluster.catalogue.preview import Preview
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError
+from repl.messages.steps import Advice
 from repl.messages.units import format_size
 
 
@@ -96,7 +97,7 @@ def _tell_deleted(
         taken = format_time(backup.made_at_s)
         session.say(f"{backup.volume} was deleted, and is left out. Its last backup is of {taken}.")
         session.say(f"Next  {step}")
-        found.append(backup.summary() | {"next": step})
+        found.append(backup.summary() | {**Advice(step).to_json()})
     return found
 
 

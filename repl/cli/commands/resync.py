@@ -18,6 +18,7 @@ from repl.cli.targets import same_volume
 from repl.messages import units
 from repl.messages.errors import UsageError
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Step
 
 #: The values of RATE that remove the limit.
 NO_LIMIT = ("none", "off", "0")
@@ -80,7 +81,9 @@ def resync(
 
 
 def _rate(volume: str, text: str | None) -> int:
-    example = f"replctl resync {volume} limit 100MB/s   (or: limit none)"
+    example = Advice(
+        f"replctl resync {volume} limit RATE", Step("or", f"replctl resync {volume} limit none")
+    )
     if text is None:
         raise UsageError("limit needs a rate.", "bytes per second, or none", example)
     if text in NO_LIMIT:
@@ -106,7 +109,11 @@ def _compare(
         raise UsageError(
             "--full and --from NODE must be given together, without an action.",
             "a full resync needs the name of the node whose replica is kept",
-            f"replctl resync {volume} --full --from NODE",
+            Step(
+                "to overwrite this replica",
+                f"replctl resync {volume} --full --from NODE",
+                loses="what only it has",
+            ),
         )
     found = read_volume(session.client.volume_here(volume))
     # Scripts have always run this without a confirmation, unless the replicas are unrelated.

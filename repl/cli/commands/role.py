@@ -21,6 +21,8 @@ from repl.cli.targets import same_volume
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Step
+from repl.messages.wording import HALF_COPIED_LOSS
 
 #: How long to wait for a worker's first status before a warning is worded without it.
 WORKER_STATUS_TIMEOUT_S = 10.0
@@ -66,7 +68,11 @@ def promote(
         raise UsageError(
             "--accept-half-copied needs --lose-data.",
             "an inconsistent replica can only be promoted by accepting data loss",
-            f"replctl promote {volume} --lose-data {volume} --accept-half-copied",
+            Step(
+                "if no complete replica is left",
+                f"replctl promote {volume} --lose-data {volume} --accept-half-copied",
+                loses=HALF_COPIED_LOSS,
+            ),
         )
     if lose_data is not None:
         command = f"replctl promote {volume} --lose-data {volume}"
@@ -132,7 +138,9 @@ def _frozen_for_a_grant(session: Session, volume: str, refusal: Refused) -> Refu
         with contextlib.suppress(ReplError):
             found = read_volume(session.client.volume(volume))
             if found.get("failover") and found.get("alone"):
-                return Refused(refusal.what, found["why"], found["next"], code=refusal.code)
+                return Refused(
+                    refusal.what, found["why"], Advice.from_json(found), code=refusal.code
+                )
     return None
 
 
@@ -207,7 +215,7 @@ def _held_by_device(session: Session, volume: str, refusal: Refused) -> Refused 
     return Refused(
         refusal.what,
         f"{refusal.why}; its device on this node is {device}",
-        f"{device.demoting}   {dropping(f'replctl demote {volume}')}",
+        Advice(Step(command=device.demoting), dropping(f"replctl demote {volume}")),
         code=refusal.code,
     )
 

@@ -20,6 +20,7 @@ from repl.cli.targets import same_volume
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice
 
 #: A description of each generation origin.
 _MADE = {
@@ -84,7 +85,7 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
         raise Refused(
             f"{volume} is not in a split-brain.",
             _text(found, "why"),
-            _text(found, "next"),
+            Advice.from_json(found).mapped(one_line),
             code="NOT_SPLIT",
         )
     command = f"replctl splitbrain resolve {volume} --keep {keep} --confirm {volume}"

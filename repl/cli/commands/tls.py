@@ -62,7 +62,7 @@ def init(
     from repl.system.tls.ca import Authority, authority_days
 
     for node in nodes:
-        _check_name(node, "a node's name", "replctl tls init DIR alpha beta")
+        _check_name(node, "a node's name", "replctl tls init DIR NODE NODE")
         if f"{node}.crt" == AUTHORITY_CERTIFICATE:
             raise UsageError(
                 f"No node called {node} can have a certificate here.",
@@ -223,7 +223,7 @@ def _by_node(
             raise UsageError(
                 f"{text!r} is not a valid --host.",
                 "it must be NODE=HOST, where NODE is in this command and HOST is not another node",
-                "replctl tls init DIR alpha beta --host alpha=10.0.0.1 --host beta=10.0.0.2",
+                f"replctl tls init DIR {' '.join(nodes)} --host NODE=HOST",
             )
         found.setdefault(node, []).append(host)
     return found

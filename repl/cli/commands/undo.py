@@ -23,6 +23,7 @@ from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session
 from repl.cli.targets import same_volume, unchanged
 from repl.messages.errors import NoSuchThing, PermissionRefused, Refused, ReplError
+from repl.messages.steps import Step, Steps
 from repl.messages.units import format_size
 
 if TYPE_CHECKING:
@@ -214,7 +215,7 @@ def _choose(found: dict[str, Any], number: int | None) -> dict[str, Any]:
         raise NoSuchThing(
             f"{found['node']} keeps no {which} of {found['volume']}.",
             "a version is kept on the node whose replica was overwritten",
-            f"on each node: replctl undo list {found['volume']}",
+            Step(command=f"replctl undo list {found['volume']}", where="each node"),
             code="NO_SUCH_VERSION",
         )
     chosen: dict[str, Any] = matches[-1]
@@ -250,7 +251,9 @@ def _explained(volume: str, what: str) -> Iterator[None]:
         listing = f"replctl undo list {volume}"
         raise Refused(what, error.strerror or "", listing, code="UNDO_PARTIAL") from error
     except Damaged as error:
-        next_step = f"to read the blocks that are intact: replctl undo export {volume} SOCKET"
+        next_step: Steps = Step(
+            "to read the blocks that are intact", f"replctl undo export {volume} SOCKET"
+        )
         raise ReplError(what, error.strerror or "", next_step, code="UNDO_FILE") from error
     except PermissionError as error:
         next_step = "run the command as the user of repld, usually root"

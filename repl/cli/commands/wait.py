@@ -24,6 +24,7 @@ from repl.cli.progress_line import ProgressLine
 from repl.cli.witness import witness_at
 from repl.messages import units
 from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, TimedOut
+from repl.messages.steps import Advice, Steps
 
 POLL_INTERVAL_S = 0.25
 UNREACHABLE_GRACE_S = 15.0
@@ -41,7 +42,7 @@ class Outcome:
 
     reached: bool
     why: str = ""
-    next_step: str = ""
+    advice: Steps = ""
 
 
 @click.command()
@@ -105,7 +106,7 @@ def _wait(
                 raise
             line.show(name, f"waiting: {failure.what}", None)
             if outcome is not None or awaits_address:
-                outcome = Outcome(False, failure.what, failure.next_step)
+                outcome = Outcome(False, failure.what, failure.advice)
         else:
             now_s = last_contact_s = time.monotonic()
             volume = read_volume(fields if state in OF_BOTH_NODES else require_here(fields))
@@ -118,7 +119,7 @@ def _wait(
             raise TimedOut(
                 f"{name} is not {_in_words(state)} after {waited}.",
                 outcome.why if outcome else "",
-                (outcome.next_step if outcome else "") or f"replctl status {name}",
+                (outcome.advice if outcome else "") or f"replctl status {name}",
             )
         time.sleep(
             POLL_INTERVAL_S if deadline_s is None else min(POLL_INTERVAL_S, deadline_s - now_s)
@@ -128,19 +129,20 @@ def _wait(
 def judge(volume: VolumeStatus, state: str) -> Outcome:
     """Return whether `volume` is in `state`. Raises ReplError if it never can be."""
     finding = health.judge_volume(volume)
-    why, next_step = volume["why"] or f"{volume['name']}: {finding.sentence}", volume["next"]
+    why = volume["why"] or f"{volume['name']}: {finding.sentence}"
+    next_step: Steps = Advice.from_json(volume)
     if volume["problem"] is not None:
-        return Outcome(False, volume["problem"]["what"], volume["problem"]["next"])
+        return Outcome(False, volume["problem"]["what"], Advice.from_json(volume["problem"]))
     if state == "services":
         return _judge_services(volume)
     promotable = volume["promotable"]
     if state == "primary":
         if not is_resuming(volume):
-            next_step = promotable["next"] or f"replctl promote {volume['name']}"
+            next_step = Advice.from_json(promotable) or f"replctl promote {volume['name']}"
         return Outcome(volume["role"] == "primary", f"its role is {volume['role']}", next_step)
     if state == "promotable":
         why = promotable["reason"] or "the daemon does not say whether it can be promoted"
-        return Outcome(promotable["ok"], why, promotable["next"])
+        return Outcome(promotable["ok"], why, Advice.from_json(promotable))
     if not volume["peers"]:
         raise NoSuchThing(
             f"{volume['name']} has no peer, so it can never be {state}.",
@@ -164,7 +166,7 @@ def _judge_services(volume: VolumeStatus) -> Outcome:
     if services["state"] == "running" and volume["serving"]:
         return Outcome(True)
     if finding := trouble(volume):
-        return Outcome(False, finding.sentence, finding.next_step)
+        return Outcome(False, finding.sentence, finding.advice)
     return Outcome(False, f"they are {services['state']}, and its role is {volume['role']}")
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from repl.api.progress import percent, resume_command, run_name
 from repl.api.schema import DifferenceStatus, VerifyRunStatus
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Step
 from repl.messages.units import describe_duration, format_rate, format_size
 
 #: The most ranges that are listed without --json.
@@ -121,7 +122,7 @@ def _is_proven(each: DifferenceStatus) -> bool:
     return each["lost"] or each["damaged_on"] is not None
 
 
-def _next_steps(found: dict[str, Any]) -> Iterator[str]:
+def _next_steps(found: dict[str, Any]) -> Iterator[Step | str]:
     name, run, ranges = found["volume"], found["run"], found["ranges"]
     if run is not None and run["state"] == "running":
         return
@@ -142,8 +143,11 @@ def _next_steps(found: dict[str, Any]) -> Iterator[str]:
     elif not all(map(_is_proven, ranges)):
         others = "others" if _has_three(found) else "other"
         yield (
-            f"find out which node is right, then overwrite these ranges on the {others}:  "
-            f"replctl verify {name} --repair --from NODE"
+            Step(
+                "find out which node is right, then overwrite these ranges",
+                f"replctl verify {name} --repair --from NODE",
+                loses=f"what the {others} may have there",
+            )
         )
     if found["damaged_snapshots"] and run is not None and run["heals"]:
         yield f"the peer has not replaced these snapshots:  replctl snapshot delete {name} NAME"

@@ -16,6 +16,7 @@ from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.wastebasket import HealthProof, file_suffix
 from repl.messages.errors import Refused
 from repl.messages.fences import advice_for_fence, describe_hold
+from repl.messages.steps import Advice, Step, Steps
 
 #: The states in which no service of a replica runs.
 _IDLE_SERVICES: Final = ("", "stopped", "held", "unformatted")
@@ -50,7 +51,7 @@ class Use:
     """How a volume is in use on one node, and what ends that."""
 
     how: str
-    advice: str
+    advice: Steps
 
 
 #: By node. None for a node that has not answered.
@@ -188,10 +189,10 @@ def use_on(node: str, answer: Answer, name: str, *, with_services: bool = True) 
     if (report := answer.report) is None:
         return None
     if with_services and report.services not in _IDLE_SERVICES:
-        return Use("its services run", f"on {node}:  replctl services stop {name}")
+        return Use("its services run", Step(command=f"replctl services stop {name}", node=node))
     # A service that is a device may be the holder.
     if (holder := report.holder) and (with_services or report.user):
-        advice = f"on {holder}, unmount it, or:  replctl detach {name}"
+        advice = Step("unmount it, or", f"replctl detach {name}", node=holder)
         return Use(f"it is {describe_hold(holder)}", advice_for_fence(holder, name) or advice)
     if report.user:
         return Use(report.user, "unmount or detach it, and disconnect its clients")
@@ -215,7 +216,7 @@ def require_adoptable(
     others: Answers,
     *,
     loses_data: bool,
-    way_on: str = "",
+    way_on: Steps = "",
 ) -> None:
     """Refuse to make the backing on `node` the volume's data beside another replica with data.
 
@@ -223,7 +224,7 @@ def require_adoptable(
     """
     name, what = volume.name, f"Cannot adopt {volume.name} on {node}."
     for primary in serving(others):
-        advice = f"keep that one, and overwrite this one:  {_discard(name, node)}"
+        advice: Steps = f"keep that one, and overwrite this one:  {_discard(name, node)}"
         raise Refused(what, f"{primary} serves it", advice, code="OTHER_REPLICA_HAS_DATA")
     whys = []
     for other, answer in others.items():
@@ -238,15 +239,21 @@ def require_adoptable(
         if kept.entry_id == volume.id and kept.worth.is_usable
     ]
     if whys and not loses_data:
-        advice = (
-            f"{way_on or f'bring that replica into service (replctl list {name})'}   "
-            f"Or lose the writes that only the other replicas have, on {node}:  "
-            f"replctl volume adopt {name} --lose-data --confirm {name}"
+        advice = Advice(
+            way_on or f"bring that replica into service:  replctl list {name}",
+            Step(
+                "or adopt this one",
+                f"replctl volume adopt {name} --lose-data --confirm {name}",
+                node=node,
+                loses="the writes that only the other replicas have",
+            ),
         )
         raise Refused(what, "\n".join(whys), advice, code="OTHER_REPLICA_HAS_DATA")
 
 
-def require_discardable(volume: VolumeEntry, node: str, others: Answers, way_on: str = "") -> None:
+def require_discardable(
+    volume: VolumeEntry, node: str, others: Answers, way_on: Steps = ""
+) -> None:
     """Refuse to discard the replica on `node` unless a current one serves.
 
     way_on: the cluster's advice for the volume, if it has any.
@@ -258,14 +265,26 @@ def require_discardable(volume: VolumeEntry, node: str, others: Answers, way_on:
     raise Refused(
         f"Cannot discard the replica of {name} on {node}.",
         f"{why}, so this replica may be the only one with some of the data",
-        f"{way_on or f'bring another replica into service first:  replctl list {name}'}   "
-        f"Or lose what only this replica has, {_discard(name, node)} --lose-data",
+        Advice(
+            way_on or f"bring another replica into service first:  replctl list {name}",
+            Step(
+                "or discard it",
+                f"replctl volume adopt {name} --discard --confirm {name} --lose-data",
+                node=node,
+                loses="what only this replica has",
+            ),
+        ),
         code="ADOPT_LAST_COPY",
     )
 
 
-def _discard(name: str, node: str) -> str:
-    return f"on {node}:  replctl volume adopt {name} --discard --confirm {name}"
+def _discard(name: str, node: str) -> Step:
+    return Step(
+        "to overwrite it",
+        f"replctl volume adopt {name} --discard --confirm {name}",
+        node=node,
+        loses="what that replica holds",
+    )
 
 
 def require_no_primary(volume: VolumeEntry, node: str, others: Answers) -> None:
@@ -274,7 +293,10 @@ def require_no_primary(volume: VolumeEntry, node: str, others: Answers) -> None:
         raise Refused(
             f"Cannot promote {volume.name} on {node}.",
             f"{primary} has just answered that it is the primary",
-            f"use it there, or first, on {primary}:  replctl demote {volume.name}",
+            Advice(
+                Step(f"use it on {primary}", node=primary),
+                Step("or first", f"replctl demote {volume.name}", node=primary),
+            ),
             code="PRIMARY_ANSWERS",
         )
 

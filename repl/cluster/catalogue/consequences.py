@@ -32,6 +32,7 @@ from repl.config.retention import GRACE_S
 from repl.config.settings import VolumeSettings
 from repl.config.snapshots import surplus
 from repl.messages.errors import NotConfirmed, Refused
+from repl.messages.steps import Advice, Step, Steps
 from repl.messages.units import describe_duration
 
 #: A node's result of the command `snapshots`, and one snapshot in it.
@@ -397,8 +398,13 @@ def require_harmless(change: ChangeSettings, seen: Seen) -> None:
         raise NotConfirmed(
             f"Not done: this change of {name} can delete snapshots.",
             describe(preview),
-            f"check the values and their units:  replctl snapshot list {name}   If you mean "
-            f"it, repeat the command with  --confirm {name}",
+            Advice(
+                Step("check the values and their units", f"replctl snapshot list {name}"),
+                Step(
+                    f"if you mean it, repeat the command with --confirm {name}",
+                    loses="those snapshots",
+                ),
+            ),
             code="SNAPSHOTS_AT_STAKE",
         )
 
@@ -535,8 +541,13 @@ def require_second_copies(preview: Preview, subject: str) -> None:
         raise NotConfirmed(
             "Not done: this would remove the only copy of a snapshot.",
             describe(preview),
-            f"let the other node fetch it first:  replctl status {preview.snapshots[0].volume}   "
-            f"Or, to lose it, repeat the command with  --confirm {subject}",
+            Advice(
+                Step(
+                    "let the other node fetch it first",
+                    f"replctl status {preview.snapshots[0].volume}",
+                ),
+                Step(f"or repeat the command with --confirm {subject}", loses="that snapshot"),
+            ),
             code="SNAPSHOTS_AT_STAKE",
         )
 
@@ -555,15 +566,22 @@ def require_relocatable(view: ClusterView, volume: VolumeEntry, seen: Seen) -> N
     for node in needed:
         if seen.listings.get(node) is None:
             why = f"{node} does not list its snapshots"
-            advice = f"on {node}:  replctl status {name}"
+            advice: Steps = Step(command=f"replctl status {name}", node=node)
             raise Refused(what, why, advice, code="SNAPSHOTS_AT_STAKE")
     for each in of(move, seen).snapshots:
         if each.id not in volume.expendable_snapshots:
             disk = shlex.quote(volume.relocation.newcomer.folder)
-            advice = (
-                f"the move continues once {' or '.join(move.staying)} has fetched it:  replctl "
-                f"status {name}   Or lose it:  replctl move {name} --from {move.leaving} --to "
-                f"{move.leaving} --disk {disk} --confirm {name}"
+            advice = Advice(
+                Step(
+                    f"the move continues once {' or '.join(move.staying)} has fetched it",
+                    f"replctl status {name}",
+                ),
+                Step(
+                    "or move without it",
+                    f"replctl move {name} --from {move.leaving} --to {move.leaving} --disk {disk} "
+                    f"--confirm {name}",
+                    loses="that snapshot",
+                ),
             )
             why = f"it has the only copy of the snapshot {each.name}"
             raise Refused(what, why, advice, code="SNAPSHOTS_AT_STAKE")

@@ -22,6 +22,7 @@ from repl.cluster.catalogue.reports import ClusterView, KeptReport, ReplicaRepor
 from repl.cluster.catalogue.wastebasket import Worth, is_purged
 from repl.config import disk_marks
 from repl.messages.errors import Refused
+from repl.messages.steps import Step, Steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,7 @@ def _held_up(node: str, report: ReplicaReport, otherwise: str) -> Lag:
     return _ended(lag, report) if lag.trouble else lag
 
 
-def _stuck(node: str, why: str, advice: str) -> Lag:
+def _stuck(node: str, why: str, advice: Steps) -> Lag:
     return Lag(node, why, Trouble("NODE_LAGS", why, advice, is_final=True))
 
 
@@ -420,7 +421,7 @@ def _of_filling(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) 
         yield from _of_heartbeat(view, node)
     elif report.is_disconnected:
         why = f"it lacks data of {name}, which an operator has disconnected"
-        yield _stuck(node, why, f"on {node}:  replctl connect {name}")
+        yield _stuck(node, why, Step(command=f"replctl connect {name}", node=node))
     elif report.has_failed:
         yield _stuck(node, f"its disk for {name} has failed", f"replctl list {name}")
     else:
@@ -432,7 +433,7 @@ def _of_running_move(view: ClusterView, volume: VolumeEntry, move: Move) -> Lag:
     reports = {each.node: view.report_of(name, each) for each in volume.placed}
     leaving, staying, newcomer = reports[move.leaving], reports[volume.staying], reports[to]
     if (trouble := rebuilding.stranded(view, volume)) is not None:
-        return _stuck(volume.staying, trouble.why, trouble.next)
+        return _stuck(volume.staying, trouble.why, trouble.advice)
     if not view.is_up(volume.staying):
         return _down(volume.staying, "ends the move" if move.is_cancelled else "continues the move")
     if leaving is not None and leaving.is_serving:

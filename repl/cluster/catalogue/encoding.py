@@ -38,8 +38,13 @@ def encode(record: Any, version: int = FORMAT_VERSION) -> str:
     """Return a dataclass as ASCII text."""
     if isinstance(record, VolumeEntry):
         version = record.format
-    fields = dataclasses.asdict(record) | {"format": version}
+    fields = dataclasses.asdict(record, dict_factory=_without_empty_steps) | {"format": version}
     return json.dumps(fields, default=lambda member: member.value, separators=(",", ":"))
+
+
+def _without_empty_steps(fields: list[tuple[str, Any]]) -> dict[str, Any]:
+    """An entry has no steps, and must be encoded exactly as release 0.5 encodes it."""
+    return {name: value for name, value in fields if value or name != "next_steps"}
 
 
 def decode(kind: type[T], text: str, *versions: int) -> T:

@@ -16,6 +16,7 @@ from functools import cached_property
 from typing import Any, ClassVar, Final, TypeVar
 
 from repl.messages.fates import FormerName
+from repl.messages.steps import Advice, Step, Steps
 
 FORMAT_VERSION: Final = 1
 #: The format of whatever has an entry with three replicas, so that release 0.4 leaves it alone.
@@ -205,7 +206,7 @@ class Trial:
     former: tuple[Any, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Trouble:
     """Why a node does not do what the catalogue says."""
 
@@ -214,6 +215,23 @@ class Trouble:
     next: str = ""
     #: It will not pass by itself.
     is_final: bool = False
+    #: See `Advice.stored_steps`.
+    next_steps: tuple[Step, ...] = ()
+
+    def __init__(
+        self, code: str, why: str, advice: Steps = "", is_final: bool = False, **stored: Any
+    ) -> None:
+        """Take the `advice`, or from a decoder the `stored` fields `next` and `next_steps`."""
+        given = Advice(advice)
+        object.__setattr__(self, "code", code)
+        object.__setattr__(self, "why", why)
+        object.__setattr__(self, "next", stored.get("next", str(given)))
+        object.__setattr__(self, "is_final", is_final)
+        object.__setattr__(self, "next_steps", stored.get("next_steps", given.stored_steps))
+
+    @property
+    def advice(self) -> Advice:
+        return Advice.from_stored(self.next, self.next_steps)
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from repl.cluster.catalogue.entries import (
     VolumeEntry,
 )
 from repl.cluster.catalogue.reports import ClusterView
+from repl.messages.steps import Advice, Step
 
 #: The newest tombstones stay, so that a repeated `delete` succeeds.
 TOMBSTONES_KEPT: Final = 50
@@ -121,8 +122,8 @@ def trouble_of(stray: VolumeEntry) -> Trouble:
         "ago. No node starts or erases it"
     )
     words = f"{stray.name} --id {stray.id:016x}"
-    advice = (
-        f"to take it back:  replctl undelete {words}   "
-        f"To delete it:  replctl delete {words} --confirm {stray.name}"
+    advice = Advice(
+        Step("to take it back", f"replctl undelete {words}"),
+        Step("to delete it", f"replctl delete {words} --confirm {stray.name}", loses="its data"),
     )
     return Trouble("STRAY_ENTRY", why, advice, is_final=True)

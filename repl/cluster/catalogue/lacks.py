@@ -91,16 +91,16 @@ def _has_own_trouble(view: ClusterView, report: ReplicaReport, reports: Reports)
     return report.trouble.code != "NO_PLACE" or bool(spare)
 
 
-def _other_problem(reports: Mapping[str, ReplicaReport]) -> dict[str, str] | None:
+def _other_problem(reports: Mapping[str, ReplicaReport]) -> dict[str, Any] | None:
     """Return a finding of a working replica that the outage does not explain."""
     for node, report in sorted(reports.items(), key=lambda pair: not pair[1].is_serving):
         problem = report.other_problem
         if report.level != "ok" and not report.is_due_to_absence:
-            problem = Trouble("", report.sentence, report.next)
+            problem = Trouble("", report.sentence, report.advice)
         if problem is not None:
             return {
                 "code": problem.code,
                 "why": problem.why if report.is_serving else f"on {node}: {problem.why}",
-                "next": report.step_for_others(node, problem.next),
+                **problem.advice.on(node).to_json(),
             }
     return None

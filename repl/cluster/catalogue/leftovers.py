@@ -7,13 +7,14 @@ from pathlib import PurePosixPath
 
 from repl.cluster.catalogue.entries import NodeState, Trouble
 from repl.cluster.catalogue.reports import ClusterView, UsedPath
+from repl.messages.steps import Advice, Step, Steps
 
 
 def on_node(view: ClusterView, node: str) -> Iterator[Trouble]:
     """Yield a trouble for each volume that has a replica on the node by its files."""
     for name in file_volumes(view, node):
         why = f"it has a replica of {name}, which is defined in its files and does not move"
-        advice = f"replctl import {name};  then repeat the command"
+        advice: Steps = Advice(f"replctl import {name}", "then repeat the command")
         if not view.is_up(node):
             advice = f"give {name} another peer in the files, or remove it:  replctl status {name}"
         elif view.state_of(node) is NodeState.REMOVED:  # an import ignores a removed node
@@ -46,29 +47,32 @@ def on_disk(view: ClusterView, node: str, disk: str) -> Iterator[Trouble]:
     for (name, key), path in sorted(found.items()):
         if key == "backing":
             why = f"{path} is the backing of {name}, which is defined in files and does not move"
-            advice = f"replctl import {name};  then repeat the command"
+            advice: Steps = Advice(f"replctl import {name}", "then repeat the command")
             yield Trouble("NOT_IN_CATALOGUE", why, advice, is_final=True)
         elif name in in_files:
-            advice = (
-                f"change `snapshot_dir` in the files of {node}, then:  replctl config reload   "
-                + _restart_advice(view, name, node)
+            advice = Advice(
+                Step(
+                    "change `snapshot_dir` in the files, then", "replctl config reload", node=node
+                ),
+                _restart_advice(view, name, node),
             )
             yield _snapshots_stay(name, path, advice)
         elif _stays_on_node(view, name, node):
-            advice = (
-                f"replctl move {name} --from {node}   Or give it another `snapshot_dir`.   "
-                + _restart_advice(view, name, node)
+            advice = Advice(
+                f"replctl move {name} --from {node}",
+                "or give it another `snapshot_dir`",
+                _restart_advice(view, name, node),
             )
             yield _snapshots_stay(name, path, advice)
 
 
-def _restart_advice(view: ClusterView, name: str, node: str) -> str:
-    first = f"Upgrade {node}. " if view.lacking_snapshot_moves([node]) else ""
+def _restart_advice(view: ClusterView, name: str, node: str) -> Advice:
+    first = Step(f"upgrade {node}", node=node) if view.lacking_snapshot_moves([node]) else ""
     restart = f"replctl volume stop {name} && replctl volume start {name}"
-    return f"{first}The snapshots then move with a restart, on {node}:  {restart}"
+    return Advice(first, Step("the snapshots then move with a restart", restart, node))
 
 
-def _snapshots_stay(name: str, path: str, advice: str) -> Trouble:
+def _snapshots_stay(name: str, path: str, advice: Steps) -> Trouble:
     why = f"it keeps the snapshots of {name} in {path}, which is on that disk"
     return Trouble("NODE_LAGS", why, advice, is_final=True)
 

@@ -39,6 +39,7 @@ from repl.messages import pvc, units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.fences import advice_for_fence, describe_hold
 from repl.messages.refusals import live_volume_refusal
+from repl.messages.steps import Advice, Step, Steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,9 +216,11 @@ def _place_degraded(
             return list(nodes)
         away = [node for node in nodes if not degraded.is_ready(view, node)]
         start = "two replicas" if len(nodes) - len(away) == 2 else "one replica"
-        refusal.next_step = (
-            f"bring back {' and '.join(away)}; or start on {start}, with --allow-degraded, or with "
-            f'allow_degraded: "true" in a StorageClass; or {refusal.next_step}'
+        refusal.advice = Advice(
+            Step(f"bring back {' and '.join(away)}", where=" and ".join(away)),
+            f'or start on {start}, with --allow-degraded, or with allow_degraded: "true" in '
+            "a StorageClass",
+            refusal.advice.after("or"),
         )
         break
     raise refusal
@@ -233,7 +236,10 @@ def _with_source(view: ClusterView, order: NewVolume, volume: VolumeEntry) -> li
     raise Refused(
         f"Cannot create {order.name}.",
         f"one replica needs free space on {holders}, where {order.creation.source} is",
-        "create it there; it can move afterwards:  replctl list",
+        Advice(
+            "create it there, since it can move afterwards",
+            Step("to see the nodes", "replctl list"),
+        ),
         code="NO_PLACE",
     )
 
@@ -313,7 +319,9 @@ def change(view: ClusterView, volume: VolumeEntry, changes: Sequence[str]) -> Vo
     holder = next((each.holder for each in reports if each.is_serving), "")
     if holder and keys.needs_device(changed):
         what, why = f"The primary of {name} cannot mount it.", f"it is {describe_hold(holder)}"
-        advice = advice_for_fence(holder, name) or f"on {holder}:  replctl detach {name}"
+        advice = advice_for_fence(holder, name) or Step(
+            command=f"replctl detach {name}", node=holder
+        )
         raise Refused(what, why, advice, code="VOLUME_IN_USE")
     old, new = keys.services_of(volume), keys.services_of(changed)
     if new == old:
@@ -377,8 +385,10 @@ def require_uncopied(view: ClusterView, name: str, snapshot: str = "") -> None:
         raise Refused(
             f"Cannot delete {name}@{snapshot}." if snapshot else f"Cannot delete {name}.",
             f"it is being copied to {copy}, which does not have the data yet",
-            f"wait until that has ended:  replctl list {copy}   Or delete the unfinished copy:  "
-            f"replctl delete {copy}",
+            Advice(
+                Step("wait until that has ended", f"replctl list {copy}"),
+                Step("or delete the unfinished copy", f"replctl delete {copy}"),
+            ),
             code="SNAPSHOT_IN_USE" if snapshot else "VOLUME_IN_USE",
         )
 
@@ -462,7 +472,7 @@ def move(
     replica = next(each for each in volume.replicas if each.node == leaving)
     report = _require_source(view, volume, replica)
     if (trouble := rebuilding.left_alone(view, volume, replica, report)) is not None:
-        raise Refused(what, trouble.why, trouble.next, code=trouble.code)
+        raise Refused(what, trouble.why, trouble.advice, code=trouble.code)
     if (refusal := placement.stranded_by(view, volume, leaving)) is not None:
         raise refusal
     if disk:
@@ -540,11 +550,11 @@ def set_state(view: ClusterView, node: str, state: NodeState) -> NodeEntry:
             raise Refused(what, why, f"replctl node drain {node} --replicas", code="NODE_IN_USE")
         for name in leftovers.file_volumes(view, node):
             why = f"it runs, and its files define the volume {name}"
-            advice = f"replctl import {name} && replctl node drain {node} --replicas"
+            advice: Steps = f"replctl import {name} && replctl node drain {node} --replicas"
             raise Refused(what, why, advice, code="NODE_IN_USE")
         for report in (view.reports[each] for each in view.reports if view.is_up(each)):
             for name in (r.name for r in report.replicas.values() if node in r.holders):
-                advice = f"on {node}, unmount {name}, or:  replctl detach {name}"
+                advice = Step(f"unmount {name}, or", f"replctl detach {name}", node=node)
                 raise Refused(what, f"it has {name} attached", advice, code="NODE_IN_USE")
     return replace(entry, state=state)
 
@@ -597,7 +607,7 @@ def take_over(view: ClusterView, name: str, random_id: RandomId) -> VolumeEntry:
     one, other = (each.settings for each in files)
     if odd := sorted(key for key in {*one, *other} if one.get(key) != other.get(key)):
         why = f"{nodes[0]} and {nodes[1]} differ in: {', '.join(odd)}"
-        advice = "give both the same values, then on each:  replctl config reload"
+        advice = Step("give both the same values, then", "replctl config reload", where="each")
         raise Refused(what, why, advice, code="SETTING_REFUSED")
     replicas = tuple(
         PlacedReplica(node, random_id(), each.backing, each.is_device, is_imported=True)

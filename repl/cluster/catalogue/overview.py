@@ -19,6 +19,7 @@ from repl.cluster.catalogue.entries import NodeState, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport, primaries_among
 from repl.cluster.catalogue.wastebasket import with_present_name
 from repl.messages import pvc
+from repl.messages.steps import Advice, Step, Steps
 
 _LEVELS: Final = ("critical", "degraded", "ok")
 
@@ -53,7 +54,7 @@ def _of_stray(entry: VolumeEntry) -> dict[str, Any]:
         "id": f"{entry.id:016x}",
         "nodes": list(entry.nodes),
         "why": trouble.why,
-        "next": trouble.next,
+        **trouble.advice.to_json(),
     }
 
 
@@ -76,7 +77,7 @@ def _of_wastebaskets(view: ClusterView) -> list[dict[str, Any]]:
             "since_s": each.kept.since_s,
             "until_s": None if each.trouble else each.kept.since_s + (report.keep_s or 0),
             "why": each.trouble.why if each.trouble else "",
-            "next": each.trouble.next if each.trouble else "",
+            **Advice(each.trouble.advice if each.trouble else "").to_json(),
         }
         for node, report in ((node, view.reports[node]) for node in view.keepers())
         for each in report.wastebasket
@@ -104,7 +105,8 @@ def of_node(view: ClusterView, node: str, volumes: list[dict[str, Any]]) -> dict
         "keep_deleted_s": report.keep_s if report else None,
         "replicas": sum(node in each["nodes"] for each in volumes),
         "primaries": sum(node == each["primary"] for each in volumes),
-        "problem": problem and {"code": problem.code, "why": problem.why, "next": problem.next},
+        "problem": problem
+        and {"code": problem.code, "why": problem.why, **problem.advice.to_json()},
     }
 
 
@@ -123,7 +125,7 @@ def _of_disks(view: ClusterView, node: str) -> list[dict[str, Any]]:
                 "room_bytes": view.room_on(node, disk),
                 "replicas": folders.count(disk.path),
                 "why": trouble.why if trouble else "",
-                "next": trouble.next if trouble else "",
+                **Advice(trouble.advice if trouble else "").to_json(),
             }
         )
     return found
@@ -144,7 +146,9 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
             found |= {
                 "level": "degraded",
                 "why": "its nodes have not reported all replicas in sync yet",
-                "next": f"on {found['primary']}:  replctl status {entry.name}",
+                **Advice(
+                    Step(command=f"replctl status {entry.name}", node=found["primary"])
+                ).to_json(),
             }
     others = [*entry.placed[len(entry.replicas) :], *(each.replica for each in entry.retired)]
     troubles = [r.trouble for each in others if (r := view.report_of(entry.name, each))]
@@ -157,20 +161,21 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     troubles += [each.trouble for _node, each in kept if each.trouble and each.trouble.is_final]
     for trouble in filter(None, troubles):
         if not found["why"]:
-            found |= {"why": trouble.why, "next": trouble.next}
+            found |= {"why": trouble.why, **trouble.advice.to_json()}
     advice = recovery.advise(view, entry)
     if len(primaries) > 1:
         found |= _two_primaries(entry.name, primaries)
         if entry.has_three:  # a plain demotion would only make that side's secondary serve
-            found["next"] = f"decide which data to keep, then follow:  replctl status {entry.name}"
+            follow = f"decide which data to keep, then follow:  replctl status {entry.name}"
+            found |= Advice(follow).to_json()
         elif choice := _choice_after_swap(view, entry, primaries):
-            found["next"] = choice
+            found |= Advice(choice).to_json()
     elif advice is not None:
-        found |= {"level": "critical", "why": advice.why, "next": advice.next}
+        found |= {"level": "critical", "why": advice.why, **advice.advice.to_json()}
     if entry.awaited_image and len(primaries) <= 1:
         # Its nodes tell only of a restore, or of nothing. No data of a client is at risk.
         waiting = imports.trouble_of(entry)
-        found |= {"level": "degraded", "why": waiting.why, "next": waiting.next}
+        found |= {"level": "degraded", "why": waiting.why, **waiting.advice.to_json()}
     if twins := [
         n for n, each in view.reports.items() if entry.name in each.files and view.is_up(n)
     ]:
@@ -206,12 +211,15 @@ def _two_primaries(name: str, nodes: list[str]) -> dict[str, Any]:
         "level": "critical",
         "in_sync": False,
         "why": f"{' and '.join(nodes)} each serve it, so their data diverges",
-        "next": f"decide which data to keep. Then stop the other, on its node:  replctl demote "
-        f"{name}   Copy what you need from it, then follow:  replctl status {name}",
+        **Advice(
+            "decide which data to keep",
+            Step("then stop the other", f"replctl demote {name}", where="its node"),
+            Step("copy what you need from it, then follow", f"replctl status {name}"),
+        ).to_json(),
     }
 
 
-def _choice_after_swap(view: ClusterView, entry: VolumeEntry, primaries: list[str]) -> str:
+def _choice_after_swap(view: ClusterView, entry: VolumeEntry, primaries: list[str]) -> Steps:
     """Return the advice if a move's old replica serves beside the new pair, or else ""."""
     if entry.move is None or entry.move.leaving not in primaries:
         return ""
@@ -225,12 +233,16 @@ def _choice_after_swap(view: ClusterView, entry: VolumeEntry, primaries: list[st
     if report is None or report.peer == left:
         return ""
     # Without the pause, the rival's secondary would take over from it.
-    return (
-        f"decide which data to keep. To keep the data of {rival.node}, on {left}:  "
-        f"replctl demote {name}   To keep the data of {left}, on {rival.node}:  "
-        f"replctl failover pause {name} && replctl demote {name} && "
-        f"replctl move {name} --cancel && replctl move {name} --from {entry.staying} && "
-        f"replctl failover resume {name}   The other side's writes stay in the wastebasket"
+    return Advice(
+        "decide which data to keep; the other side's writes stay in the wastebasket",
+        Step(f"to keep the data of {rival.node}", f"replctl demote {name}", node=left),
+        Step(
+            f"to keep the data of {left}",
+            f"replctl failover pause {name} && replctl demote {name} && replctl move {name} "
+            f"--cancel && replctl move {name} --from {entry.staying} && replctl failover "
+            f"resume {name}",
+            node=rival.node,
+        ),
     )
 
 
@@ -254,18 +266,18 @@ def _of_files(view: ClusterView) -> list[dict[str, Any]]:
     return found
 
 
-def _step_of(node: str, report: ReplicaReport) -> str:
-    return report.step_for_others(node, report.next)
+def _step_of(node: str, report: ReplicaReport) -> Advice:
+    return report.advice.on(node)
 
 
-def _doubt(view: ClusterView, reports: dict[str, ReplicaReport]) -> tuple[str, str] | None:
+def _doubt(view: ClusterView, reports: dict[str, ReplicaReport]) -> tuple[str, Steps] | None:
     """Return why a primary's "ok" may be untrue, as its last report is, and the next step."""
     for node, report in reports.items():
         if report.level != "ok":
             return f"on {node}: {report.sentence}", _step_of(node, report)
     for node in reports:
         if not view.is_confirmed(node):
-            return f"the report of {node} is out of date", f"on {node}:  replctl status"
+            return f"the report of {node} is out of date", Step(command="replctl status", node=node)
     return None
 
 
@@ -282,7 +294,9 @@ def _summary(
     if primary is None and best is not None and best.is_whole and not best.trouble:
         # The other replica's own step would guess what this one holds.
         trouble = trouble if any(each.is_stopped for each in known.values()) else None
-    level, why, step = "critical", f"no node with a replica is up: {', '.join(reports)}", ""
+    level = "critical"
+    why = f"no node with a replica is up: {', '.join(reports)}"
+    step: Steps = ""
     if best is not None:
         level = best.level if best.level in _LEVELS else "critical"
         why = "" if level == "ok" else best.sentence
@@ -314,7 +328,7 @@ def _summary(
         "replicas": None,
         "level": level,
         "why": trouble.why if trouble else why,
-        "next": trouble.next if trouble else step,
+        **Advice(trouble.advice if trouble else step).to_json(),
         "percent": best.percent if best else None,
         "is_creating": False,
         "recovery": None,

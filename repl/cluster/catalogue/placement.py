@@ -16,6 +16,7 @@ from repl.cluster.catalogue.wastebasket import file_suffix
 from repl.config import disk_marks
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused
+from repl.messages.steps import Advice, Step
 
 RandomId = Callable[[], int]
 #: An error names the obstacles of no more nodes than this.
@@ -79,7 +80,7 @@ def _has_expiring_backups(view: ClusterView, volume: VolumeEntry) -> bool:
 
 def _lack_of_room(view: ClusterView, node: str, disk: DiskReport) -> str:
     if disk.trouble is not None:
-        return f"{disk.trouble.why} ({disk.trouble.next})"
+        return f"{disk.trouble.why} ({disk.trouble.advice})"
     if not view.takes_replicas(node, disk):
         return f"its disk {disk.path} is {'drained' if disk.state == disk_marks.OK else disk.state}"
     return f"it has free space for {units.format_size(view.room_on(node, disk))} in {disk.path}"
@@ -95,7 +96,7 @@ def require_disk(view: ClusterView, node: str, path: str) -> DiskReport:
         why = (
             f"its disks are: {', '.join(each.path for each in view.disks_of(node)) or 'not known'}"
         )
-        advice = f"add it to [cluster] backings, then on {node}:  replctl config reload"
+        advice = Step("add it to [cluster] backings, then", "replctl config reload", node=node)
         raise NoSuchThing(f"{node} has no disk {path}.", why, advice, code="NO_SUCH_DISK")
     return disk
 
@@ -231,7 +232,10 @@ def require_room(view: ClusterView, volume: VolumeEntry, size_bytes: int) -> Non
                 f"Cannot grow {volume.name} to {units.format_size(size_bytes)}.",
                 f"{replica.node} has only enough free space for it to grow to "
                 f"{units.format_size(most_bytes)}",
-                f"free some space there, or:  replctl move {volume.name} --from {replica.node}",
+                Advice(
+                    Step(f"free some space on {replica.node}", node=replica.node),
+                    Step("or", f"replctl move {volume.name} --from {replica.node}"),
+                ),
                 code="NO_PLACE",
             )
 

@@ -27,6 +27,7 @@ from repl.cluster.catalogue.placement import RandomId
 from repl.cluster.catalogue.reports import DOWN_AFTER_S, ClusterView, ReplicaReport
 from repl.cluster.catalogue.stalls import Stall
 from repl.messages.errors import ReplError
+from repl.messages.steps import Advice, Step
 
 #: A node sends, and receives, at most so many replicas at a time for rebuilding and draining.
 MOVES_PER_NODE_MAX: Final = 2
@@ -112,7 +113,8 @@ def with_facts(volume: VolumeEntry, primary: Primary) -> VolumeEntry | None:
         return replace(volume, lacks_second=False)
     if volume.trial is not None and isinstance(primary.trial, Trouble):
         former = keys.with_services(volume, volume.trial.former)
-        return replace(former, trial=None, rejection=primary.trial)
+        # The stored format of an entry has only the text of the advice.
+        return replace(former, trial=None, rejection=replace(primary.trial, next_steps=()))
     if volume.trial is not None and primary.trial:
         return replace(volume, trial=None)
     if primary.report.size_bytes > volume.size_bytes:
@@ -268,10 +270,13 @@ def _patience_s(primary: Primary) -> float:
 def why_blocked(volume: VolumeEntry, move: Move, primary: Primary) -> Trouble | None:
     """Return the trouble of a move that has made no progress for too long."""
     name, why = volume.name, primary.report.move_why or "it makes no progress"
-    cancel = f"end the move:  replctl move {name} --cancel"
-    advice = f"remove that cause, and the move continues; or {cancel}"
+    cancel = Advice(f"end the move:  replctl move {name} --cancel")
+    advice = Advice("remove that cause, and the move continues", cancel.after("or"))
     if primary.is_resync_paused:
-        why, advice = "its resyncs are paused", f"replctl resync {name} resume   Or {cancel}"
+        why, advice = (
+            "its resyncs are paused",
+            Advice(f"replctl resync {name} resume", cancel.after("or")),
+        )
     elif primary.move.still_s < _patience_s(primary):
         return None
     return Trouble("MOVE_BLOCKED", f"{name} does not move to {move.newcomer.node}: {why}", advice)
@@ -299,9 +304,11 @@ def left_alone(
     if theirs is None or not (theirs.is_held_back or own.is_held_back):
         return None
     if theirs.is_stopped:
-        advice = f"on {node}:  replctl volume start {name}"
+        advice = Step(command=f"replctl volume start {name}", node=node)
         return Trouble("HEALING_WAITS", f"an operator has stopped {name} on {node}", advice)
-    advice = f"on {node if theirs.is_disconnected else theirs.peer}:  replctl connect {name}"
+    advice = Step(
+        command=f"replctl connect {name}", node=node if theirs.is_disconnected else theirs.peer
+    )
     return Trouble("HEALING_WAITS", f"an operator has disconnected {name}", advice)
 
 
@@ -422,14 +429,17 @@ def begin_move(
         trouble = _trouble_of(placement.no_place_beside(view, volume, staying))
         if disk and drain is not None:
             rest = "two replicas" if volume.has_three else "one replica"
-            advice = (
-                f"add a node; or build it on another disk of this one, and run on {rest} "
-                f"meanwhile:  replctl disk drain {leaving} {shlex.quote(drain.path)} --in-place"
+            advice = Advice(
+                "add a node",
+                Step(
+                    f"or build it on another disk of this one, and run on {rest} meanwhile",
+                    f"replctl disk drain {leaving} {shlex.quote(drain.path)} --in-place",
+                ),
             )
-            return replace(trouble, next=advice)
+            return Trouble(trouble.code, trouble.why, advice)
         if volume.has_three:
-            fewer = f"Or keep only two replicas:  replctl set {volume.name} replicas=2"
-            return replace(trouble, next=f"{trouble.next}   {fewer}")
+            fewer = f"or keep only two replicas:  replctl set {volume.name} replicas=2"
+            return Trouble(trouble.code, trouble.why, trouble.advice + fewer)
         return trouble
     moving = [each for each in view.catalogue.volumes.values() if each.move and not each.is_deleted]
     # A move that waits for a dead node or an operator must not keep other volumes waiting.
@@ -455,7 +465,7 @@ def _sender_of(view: ClusterView, volume: VolumeEntry, leaving: str = "") -> str
 
 def _trouble_of(error: ReplError) -> Trouble:
     why = f"{error.what.rstrip('.')}: {'; '.join(error.why.splitlines())}"
-    return Trouble(error.code, why[0].lower() + why[1:], error.next_step)
+    return Trouble(error.code, why[0].lower() + why[1:], error.advice)
 
 
 def _count_filling(view: ClusterView, node: str) -> int:
@@ -499,15 +509,25 @@ def stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
     why = f"no node serves {name}: {dead} went down while it moved from {move.leaving} to {to}"
     newcomer = reports[to]
     if newcomer is None or newcomer.is_closed or not view.are_upgraded([to]):
-        advice = f"bring back {dead}; or see whether it has joined, on {to}:  replctl status {name}"
+        advice = Advice(
+            Step(f"bring back {dead}", node=dead),
+            Step("or see whether it has joined", f"replctl status {name}", node=to),
+        )
         return Trouble("MOVE_BLOCKED", why, advice)
     if not newcomer.is_whole and (move.is_replacement or reports[move.leaving] is None):
         return Trouble(
-            "MOVE_BLOCKED", why, f"bring back {dead}, because {to} does not have the data yet"
+            "MOVE_BLOCKED",
+            why,
+            Step(f"bring back {dead}, because {to} does not have the data yet", node=dead),
         )
-    advice = (
-        f"on {to if newcomer.is_whole else move.leaving}:  bring back {dead}; or power it off, and "
-        f"give up any write that it acknowledged alone:  replctl promote {name} --peer-dead {dead}"
+    advice = Advice(
+        Step(f"bring back {dead}", node=dead),
+        Step(
+            "or power it off, and then",
+            f"replctl promote {name} --peer-dead {dead}",
+            node=to if newcomer.is_whole else move.leaving,
+            loses="any write that it acknowledged alone",
+        ),
     )
     return Trouble("MOVE_BLOCKED", why, advice)
 

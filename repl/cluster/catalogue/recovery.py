@@ -20,6 +20,8 @@ from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.survivors import NEEDS_LOSE_DATA, NEEDS_PEER_DEAD, Condition, Survivor
 from repl.cluster.catalogue.wastebasket import Kept, Worth
 from repl.messages.errors import Refused
+from repl.messages.steps import Advice, Step
+from repl.messages.wording import HALF_COPIED_LOSS
 
 #: The errors of a backing that `adopt --discard` replaces.
 _DISCARDABLE: Final = ("BACKING_FOREIGN", "BACKING_SIZE", "METADATA_CORRUPT")
@@ -39,47 +41,31 @@ class State(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
-    """Something to do. With a command, `words` say when to run it, and what it gives up."""
-
-    words: str
-    command: str = ""
-    #: Where to run the command, or "" for any node.
-    node: str = ""
-
-    def __str__(self) -> str:
-        if not self.command:
-            return self.words
-        place = f"on {self.node}" if self.node else ""
-        return f"{', '.join(filter(None, (self.words, place)))}:  {self.command}"
-
-
-@dataclass(frozen=True, slots=True)
-class Advice:
+class Recovery:
     """Why no node serves a volume, and the ways on. The one that loses least is first."""
 
     state: State
     why: str
-    steps: tuple[Step, ...]
-    #: The node of the best replica, if the first step is that replica's own.
+    ways: tuple[Step | Advice, ...]
+    #: The node of the best replica, if the first of `ways` is that replica's own advice.
     quoted_node: str = ""
 
     @property
-    def next(self) -> str:
-        return "   ".join(filter(None, map(str, self.steps)))
+    def advice(self) -> Advice:
+        return Advice(*self.ways)
 
     def to_json(self) -> dict[str, Any]:
         """Return `recovery` of the listing and of the status."""
-        commands = [each for each in self.steps if each.command]
+        commands = [each for each in self.advice if each.command]
         return {
             "state": self.state.value,
             "why": self.why,
-            "next": self.next,
+            **self.advice.to_json(),
             "steps": [{"node": each.node, "command": each.command} for each in commands],
         }
 
 
-def advise(view: ClusterView, volume: VolumeEntry) -> Advice | None:
+def advise(view: ClusterView, volume: VolumeEntry) -> Recovery | None:
     """Return the way to a volume that serves; None if it serves, or needs no recovery."""
     found = survivors.of_volume(view, volume)
     if volume.restored_backup:
@@ -95,21 +81,21 @@ def advise(view: ClusterView, volume: VolumeEntry) -> Advice | None:
     if not left:
         return _without_replicas(view, volume, found, why)
     if idle := _having(left, Condition.STOPPED, Condition.RETURNED):
-        return Advice(State.REPLICA, why, tuple(_start(volume, each) for each in idle))
+        return Recovery(State.REPLICA, why, tuple(_start(volume, each) for each in idle))
     if whole := _having(left, Condition.WHOLE):
         if volume.has_three:
             return _promote_one_of_three(view, volume, found, why)
         return _promote(view, volume, whole[0], found, why)
     if nameless := _having(left, Condition.NO_METADATA):
-        return Advice(State.REPLICA, why, _adopt(view, volume, nameless, found))
+        return Recovery(State.REPLICA, why, _adopt(view, volume, nameless, found))
     awaited = [each for each in left if each.condition is not Condition.HALF_COPIED]
     if len(left) > 1 and awaited and all(map(_has_failed, awaited)):
         repairs = [_repair(volume, each) for each in awaited]
-        return Advice(State.WAITING, why, (*repairs, *_accept_half_copied(view, volume, left)))
+        return Recovery(State.WAITING, why, (*repairs, *_accept_half_copied(view, volume, left)))
     if awaited:
         steps = [step for each in awaited for step in _return_or_give_up(volume, each)]
-        return Advice(State.WAITING, why, (*steps, *_salvage(view, volume)))
-    return Advice(State.REPLICA, why, _accept_half_copied(view, volume, left))
+        return Recovery(State.WAITING, why, (*steps, *_salvage(view, volume)))
+    return Recovery(State.REPLICA, why, _accept_half_copied(view, volume, left))
 
 
 def require_lost(view: ClusterView, volume: VolumeEntry) -> None:
@@ -121,7 +107,7 @@ def require_lost(view: ClusterView, volume: VolumeEntry) -> None:
         raise Refused(what, why, f"replctl status {volume.name}", code="VOLUME_NOT_LOST")
     if advice.state not in (State.BACKUP, State.NO_COPY, State.RESTORING):
         why = f"newer data than the backup's may be left: {advice.why}"
-        raise Refused(what, why, advice.next, code="VOLUME_NOT_LOST")
+        raise Refused(what, why, advice.advice, code="VOLUME_NOT_LOST")
 
 
 def _having(found: list[Survivor], *conditions: Condition) -> list[Survivor]:
@@ -172,45 +158,45 @@ def _repair(volume: VolumeEntry, failed: Survivor) -> Step:
     return replace(_start(volume, failed), words=words)
 
 
-def _own_step(survivor: Survivor) -> Step:
-    """Return the step that the replica's own status gives."""
+def _own_step(survivor: Survivor) -> Advice:
+    """Return the advice that the replica's own status gives."""
     report = survivor.report
     if report.trouble is not None:
-        return Step(report.trouble.next)
-    return Step(report.step_for_others(survivor.node, report.next))
+        return report.trouble.advice
+    return report.advice.on(survivor.node)
 
 
 def _promote(
     view: ClusterView, volume: VolumeEntry, best: Survivor, found: list[Survivor], why: str
-) -> Advice:
+) -> Recovery:
     name = volume.name
     report = best.report
     others = [each for each in found if each is not best]
     other_copies = _other_copies(view, volume)
     if (stranded := _stranded(view, volume)) is not None:
-        return Advice(State.REPLICA, stranded.why, (Step(stranded.next), *other_copies))
+        return Recovery(State.REPLICA, stranded.why, (stranded.advice, *other_copies))
     if report.is_promotable:
-        return Advice(State.REPLICA, why, (Step("", f"replctl promote {name}", best.node),))
+        return Recovery(State.REPLICA, why, (Step("", f"replctl promote {name}", best.node),))
     if not (option := _option_to_force(best, others)):
         why = f"no node serves it: {report.sentence}".rstrip(": ")
-        return Advice(State.REPLICA, why, (_own_step(best), *other_copies), best.node)
+        return Recovery(State.REPLICA, why, (_own_step(best), *other_copies), best.node)
     rivals = [each for each in others if not each.condition.is_gone]
     # Nothing that an operator could do to an inconsistent replica would bring its data back.
     awaited = [each for each in rivals if each.condition is not Condition.HALF_COPIED]
-    force = Step(_giving_up(awaited, others), f"replctl promote {name} {option}", best.node)
+    force = _force(f"replctl promote {name} {option}", best, awaited, others)
     steps = [*map(_bring_back, awaited), force]
     steps += [_adopt_step(view, volume, e, found) for e in _having(rivals, Condition.NO_METADATA)]
-    return Advice(State.REPLICA, why, (*steps, *other_copies))
+    return Recovery(State.REPLICA, why, (*steps, *other_copies))
 
 
 def _promote_one_of_three(
     view: ClusterView, volume: VolumeEntry, found: list[Survivor], why: str
-) -> Advice:
+) -> Recovery:
     name = volume.name
     whole = {each.node: each for each in _having(found, Condition.WHOLE)}
     best = whole[last_of_three.best_of({node: each.report for node, each in whole.items()})]
     if best.report.is_promotable:
-        return Advice(State.REPLICA, why, (Step("", f"replctl promote {name}", best.node),))
+        return Recovery(State.REPLICA, why, (Step("", f"replctl promote {name}", best.node),))
     others = [each for each in found if each is not best]
     lacking = [each for each in others if each.node not in whole]
     awaited = [
@@ -225,27 +211,31 @@ def _promote_one_of_three(
         # The replica's own step names its peer, but cannot tell what has become of the third.
         returns = [_bring_back(each) for each in awaited if each.node != best.report.peer]
         why = f"no node serves it: {best.report.sentence}".rstrip(": ")
-        steps = [*returns, _own_step(best), *other_copies]
-        return Advice(State.REPLICA, why, tuple(steps), "" if returns else best.node)
+        steps: list[Step | Advice] = [*returns, _own_step(best), *other_copies]
+        return Recovery(State.REPLICA, why, tuple(steps), "" if returns else best.node)
     if best.report.is_follower:
         why += f"; {best.node} is the follower, which only an operator can promote"
     if staleness:
         why += f"; {staleness}, so it may lack writes"
-    words = _giving_up_for_three(awaited, lacking or others)
-    steps = [*map(_bring_back, awaited), Step(words, f"replctl promote {name} {option}", best.node)]
+    force = _force_one_of_three(
+        f"replctl promote {name} {option}", best, awaited, lacking or others
+    )
+    steps = [*map(_bring_back, awaited), force]
     steps += [_adopt_step(view, volume, e, found) for e in _having(awaited, Condition.NO_METADATA)]
-    return Advice(State.REPLICA, why, (*steps, *other_copies))
+    return Recovery(State.REPLICA, why, (*steps, *other_copies))
 
 
-def _giving_up_for_three(awaited: list[Survivor], lacking: list[Survivor]) -> str:
-    """Return the words before a command that passes over the `lacking` replicas."""
+def _force_one_of_three(
+    command: str, best: Survivor, awaited: list[Survivor], lacking: list[Survivor]
+) -> Step:
+    """Return the step whose command passes over the `lacking` replicas."""
     if not awaited:
-        return _giving_up([], lacking)
-    words = "if that is not possible, "
+        return _force(command, best, [], lacking)
+    words = "if that is not possible"
     if down := [each.node for each in _having(awaited, Condition.NODE_DOWN)]:
         # Two nodes that are only cut off may be serving.
-        words += f"power off {' and '.join(down)}, and "
-    return f"{words}give up any writes that only {_names(lacking)} has"
+        words += f", power off {' and '.join(down)}, and then"
+    return Step(words, command, best.node, loses=f"any writes that only {_names(lacking)} has")
 
 
 def _stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
@@ -281,11 +271,13 @@ def _other_copies(view: ClusterView, volume: VolumeEntry) -> list[Step]:
     return steps
 
 
-def _giving_up(rivals: list[Survivor], others: list[Survivor]) -> str:
-    """Return the words before a command that passes over the other replicas."""
+def _force(command: str, best: Survivor, rivals: list[Survivor], others: list[Survivor]) -> Step:
+    """Return the step whose command passes over the other replicas."""
     if not rivals:
-        return f"accept the loss of any writes that only {_names(others)} had"
-    return f"if that is not possible, give up any writes that only {_names(rivals)} has"
+        loses = f"any writes that only {_names(others)} had"
+        return Step("serve this replica", command, best.node, loses=loses)
+    loses = f"any writes that only {_names(rivals)} has"
+    return Step("if that is not possible", command, best.node, loses=loses)
 
 
 def _names(found: list[Survivor]) -> str:
@@ -303,10 +295,10 @@ def _adopt(
     ]
     adoptions = [_adopt_step(view, volume, each, found) for each in nameless]
     if volume.standby is not None:
-        words = "to restore the standby from its store, first give up that backing"
-        return (*awaited, *(Step(words, _discard(volume), e.node) for e in nameless), *adoptions)
-    words = "or, to use an older copy or a backup, first give up that backing"
-    discards = [Step(words, _discard(volume), each.node) for each in nameless]
+        words = "to restore the standby from its store, first discard that backing"
+        return (*awaited, *(_discard(volume, words, each.node) for each in nameless), *adoptions)
+    words = "or, to use an older copy or a backup, first discard that backing"
+    discards = [_discard(volume, words, each.node) for each in nameless]
     return (*awaited, *adoptions, *_other_copies(view, volume), *discards)
 
 
@@ -320,14 +312,14 @@ def _adopt_step(
         words += " (a move was still filling it)"
     rivals = [each.node for each in others if not each.condition.is_gone]
     rivals += [node for node, each in _kept(view, volume) if each.worth.is_usable]
-    if rivals:
-        words += f", and give up any writes that only {' or '.join(dict.fromkeys(rivals))} has"
     if volume.standby is not None:
         words += ", as an ordinary volume whose services and backups start beside its source's"
     # `adopt` takes only a blank replica or a removed node as evidence that no data is there.
     needs_force = rivals or _having(others, Condition.ERASED) or volume.retired
     options = f" --lose-data --confirm {name}" if needs_force else ""
-    return Step(words, f"replctl volume adopt {name}{options}", nameless.node)
+    names = " or ".join(dict.fromkeys(rivals)) or "a former replica"
+    loses = f"any writes that only {names} has" if needs_force else ""
+    return Step(words, f"replctl volume adopt {name}{options}", nameless.node, loses=loses)
 
 
 def _accept_half_copied(
@@ -336,16 +328,16 @@ def _accept_half_copied(
     name = volume.name
     best, *others = left
     promote = f"replctl promote {name} --lose-data {name} --accept-half-copied"
-    accept = Step("accept that writes are lost and files may be damaged", promote, best.node)
+    accept = Step("serve it as it is", promote, best.node, loses=HALF_COPIED_LOSS)
     # A replica whose disk has failed keeps no history, so the others count as unrelated to it.
     resync = f"replctl resync {name} --full --from {best.node}"
-    words = "then, unless it resyncs by itself, overwrite the other replica, and lose its writes"
-    overwrites = [Step(words, resync, each.node) for each in others]
-    words = "or, to use an older copy or a backup, first give up this last replica"
+    words = "then, unless it resyncs by itself, overwrite the other replica"
+    overwrites = [Step(words, resync, each.node, loses="its writes") for each in others]
+    words = "or, to use an older copy or a backup, first discard this last replica"
     return (
         accept,
         *overwrites,
-        Step(words, _discard(volume), best.node),
+        _discard(volume, words, best.node),
         *_other_copies(view, volume),
     )
 
@@ -362,38 +354,39 @@ def _bring_back(survivor: Survivor) -> Step:
         Condition.DETACHED: f"connect or mount {replica.backing} on {node}",
         Condition.OPENING: f"wait until {node} has opened its replica",
     }.get(survivor.condition, f"repair the replica on {node}")
-    return Step(f"{action}, which may have the newest data")
+    return Step(f"{action}, which may have the newest data", node=node)
 
 
-def _return_or_give_up(volume: VolumeEntry, survivor: Survivor) -> list[Step]:
+def _return_or_give_up(volume: VolumeEntry, survivor: Survivor) -> list[Step | Advice]:
     node = survivor.node
     back = _bring_back(survivor)
     if survivor.condition is Condition.NODE_DOWN:
         return [back, _remove(node)]
     if survivor.condition is Condition.UNMOUNTED:
-        words = "if that disk is lost for good, mount an empty one there, and give up its data"
+        words = "if that disk is lost for good, mount an empty one there"
         mark = f"replctl disk mark {node} {shlex.quote(survivor.replica.folder)}"
-        return [back, Step(words, mark)]
+        return [back, Step(words, mark, loses="that disk's data")]
     if survivor.condition is Condition.DETACHED:
-        words = "if it is lost for good, put a new disk in its place, and give up its data"
-        return [back, Step(words, _discard(volume), node)]
+        words = "if it is lost for good, put a new disk in its place"
+        return [back, _discard(volume, words, node)]
     if survivor.condition is Condition.OPENING:
         return [back, Step("if that lasts, see why", f"replctl events {volume.name}", node)]
     trouble = survivor.report.trouble
     if trouble is not None and trouble.code in _DISCARDABLE:
-        words = "if that backing has none of the data, give up whatever it holds"
-        return [_own_step(survivor), Step(words, _discard(volume), node)]
+        words = "if that backing has none of the data"
+        return [_own_step(survivor), _discard(volume, words, node)]
     return [_own_step(survivor)]
 
 
 def _remove(node: str) -> Step:
     # The command would wait in vain for the rebuild of a volume that no node serves.
     command = f"replctl node remove {node} --background"
-    return Step(f"if {node} is lost for good, give up its data", command)
+    return Step(f"if {node} is lost for good", command, loses="its data")
 
 
-def _discard(volume: VolumeEntry) -> str:
-    return f"replctl volume adopt {volume.name} --discard --lose-data --confirm {volume.name}"
+def _discard(volume: VolumeEntry, words: str, node: str) -> Step:
+    command = f"replctl volume adopt {volume.name} --discard --lose-data --confirm {volume.name}"
+    return Step(words, command, node, loses="whatever that replica holds")
 
 
 # No replica has data.
@@ -423,17 +416,19 @@ def _is_left_by_undelete(view: ClusterView, volume: VolumeEntry, kept: Kept) -> 
     return not any(volume.origin in (each.id, each.origin) for each in others)
 
 
-def _undelete(kept: Kept, wanted_id: int, new_name: str) -> str:
-    """Return the command that brings back one copy, or with a volume's id its newest copy."""
-    return f"replctl undelete {kept.name} --id {wanted_id:016x} --as {new_name} --lose-data"
+def _undelete(words: str, kept: Kept, wanted_id: int, new_name: str) -> Step:
+    """Return the step that brings back one copy, or with a volume's id its newest copy."""
+    command = f"replctl undelete {kept.name} --id {wanted_id:016x} --as {new_name} --lose-data"
+    until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(kept.since_s))
+    return Step(words, command, loses=f"any write after {until}")
 
 
 def _salvage(view: ClusterView, volume: VolumeEntry) -> list[Step]:
     """Return the step that saves a former replica as another volume, and gives up nothing."""
     for node, kept in _kept(view, volume):
         if view.is_up(node) and kept.worth.is_usable:
-            words = f"or save what the former replica on {node} has, without the later writes"
-            return [Step(words, _undelete(kept, kept.entry_id, "NAME"))]
+            words = f"or save what the former replica on {node} has"
+            return [_undelete(words, kept, kept.entry_id, "NAME")]
     return []
 
 
@@ -443,15 +438,14 @@ def _save(view: ClusterView, volume: VolumeEntry, node: str, kept: Kept) -> Step
     It gets another name. The lost volume would have to be deleted to free its own, and that would
     let this last copy expire.
     """
-    until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(kept.since_s))
-    words = f"save the former replica on {node} as a volume, although it has no write after {until}"
+    words = f"save the former replica on {node} as a volume"
     if kept.entry_id not in (volume.id, volume.origin):
-        words += f" and may be of another volume named {kept.name}"
+        words += f", although it may be of another volume named {kept.name}"
     if _store_of(volume):
         words = f"a backup may be newer, and is restored next, but first {words}"
     names = (f"{_stem_of_saved(volume)}{number}" for number in itertools.count(1))
     new_name = next(each for each in names if view.catalogue.named(each) is None)
-    return Step(words, _undelete(kept, kept.id, new_name))
+    return _undelete(words, kept, kept.id, new_name)
 
 
 def _stem_of_saved(volume: VolumeEntry) -> str:
@@ -482,16 +476,16 @@ def _delete(volume: VolumeEntry) -> str:
 
 def _without_replicas(
     view: ClusterView, volume: VolumeEntry, found: list[Survivor], why: str
-) -> Advice:
+) -> Recovery:
     name = volume.name
     kept = _kept(view, volume)
     if steps := _await_former_replicas(view, volume, kept):
-        return Advice(State.WAITING, why, (*steps, *_salvage(view, volume)))
+        return Recovery(State.WAITING, why, (*steps, *_salvage(view, volume)))
     if kept:
-        return Advice(State.WASTEBASKET, why, (_save(view, volume, *kept[0]),))
+        return Recovery(State.WASTEBASKET, why, (_save(view, volume, *kept[0]),))
     if old := view.older_than_0_5(each.node for each in found if view.is_up(each.node)):
         words = f"upgrade {' and '.join(old)}: only release 0.5 can confirm that a replica is lost"
-        return Advice(State.WAITING, why, (Step(words),))
+        return Recovery(State.WAITING, why, (Step(words),))
     if volume.standby is not None:
         return _restore_standby(view, volume, volume.standby, why)
     saved = " and ".join(_saved(view, volume))
@@ -500,24 +494,26 @@ def _without_replicas(
         if saved:
             words += f" and may be older than {saved}"
         steps = _restore(view, volume, words, shlex.quote(store), f"{name}@latest")
-        return Advice(State.BACKUP, why, tuple(steps))
+        return Recovery(State.BACKUP, why, tuple(steps))
     lack = f"no copy of {name} is known, because it has no backup schedule"
     end = "otherwise its data is lost"
     if saved:
         lack = f"all that is known to be left of {name} is in {saved}"
         end = f"otherwise remove {name}, and use that in its place"
     steps = _restore(view, volume, "if a store has a backup of it", "STORE", f"{name}@latest")
-    return Advice(State.NO_COPY, why, (Step(lack), *steps, Step(end, _delete(volume))))
+    return Recovery(State.NO_COPY, why, (Step(lack), *steps, Step(end, _delete(volume))))
 
 
-def _restore_standby(view: ClusterView, volume: VolumeEntry, standby: Standby, why: str) -> Advice:
+def _restore_standby(
+    view: ClusterView, volume: VolumeEntry, standby: Standby, why: str
+) -> Recovery:
     old = view.lacking_standbys(filter(view.is_up, sorted(view.reports)))
     if old and not restoring.able_nodes(view, volume):
         words = f"upgrade {' and '.join(old)}: release 0.5 would restore it as an ordinary volume"
-        return Advice(State.WAITING, why, (Step(words),))
+        return Recovery(State.WAITING, why, (Step(words),))
     words = "restore the standby from the latest backup that it follows"
     steps = _restore(view, volume, words, standby.store, f"{standby.source}@latest")
-    return Advice(State.BACKUP, why, tuple(steps))
+    return Recovery(State.BACKUP, why, tuple(steps))
 
 
 def _await_former_replicas(
@@ -533,14 +529,19 @@ def _await_former_replicas(
                     Step(f"wait until {node} has moved its former replica to the wastebasket")
                 )
         elif view.state_of(node) is not NodeState.REMOVED:
-            steps += [Step(f"bring back {node}, which has a former replica"), _remove(node)]
+            steps += [
+                Step(f"bring back {node}, which has a former replica", node=node),
+                _remove(node),
+            ]
     for node, each in kept:
         if view.is_up(node) and each.worth is Worth.MISSING:
             name = each.name
             forget = f"replctl delete {name} --purge --id {each.id:016x}"
-            words = "if that disk is lost for good, give up that copy"
-            steps.append(Step(f"mount the disk of the former replica {each.backing} on {node}"))
-            steps.append(Step(words, f"{forget} --confirm {name}"))
+            words = "if that disk is lost for good"
+            steps.append(
+                Step(f"mount the disk of the former replica {each.backing} on {node}", node=node)
+            )
+            steps.append(Step(words, f"{forget} --confirm {name}", loses="that copy"))
     return steps
 
 
@@ -550,19 +551,19 @@ def _restore(
     command = f"replctl backup restore {store} {backup} --volume {volume.name} --if-lost"
     if nodes := restoring.able_nodes(view, volume):
         return [Step(words, command, nodes[0])]
-    return [Step(f"first {restoring.no_place(view, volume).next_step}"), Step(words, command)]
+    return [*restoring.no_place(view, volume).advice.after("first"), Step(words, command)]
 
 
-def _finish_restore(view: ClusterView, volume: VolumeEntry, found: list[Survivor]) -> Advice:
+def _finish_restore(view: ClusterView, volume: VolumeEntry, found: list[Survivor]) -> Recovery:
     assert volume.creation is not None
     why = f"it admits no client until its restore from backup {volume.restored_backup} has finished"
     down = _having(found, Condition.NODE_DOWN)
     if down and not restoring.can_continue(view, volume):
         # Only those nodes can tell that the restore has not finished.
         steps = [step for each in down for step in _return_or_give_up(volume, each)]
-        return Advice(State.WAITING, why, tuple(steps))
+        return Recovery(State.WAITING, why, tuple(steps))
     words = "if the restore no longer runs, repeat it"
     store = volume.creation.store or "STORE"
-    return Advice(
+    return Recovery(
         State.RESTORING, why, tuple(_restore(view, volume, words, store, volume.restored_backup))
     )

@@ -18,6 +18,7 @@ from repl.cluster.catalogue.entries import Catalogue, NodeState, PlacedReplica, 
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.messages.errors import Refused, UsageError
 from repl.messages.fates import FormerName
+from repl.messages.steps import Advice, Step, Steps
 
 #: The names that the CSI driver gives. Such a volume need not have a recorded claim.
 _CSI_NAME: Final = re.compile(r"pvc-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|csi-[0-9a-f]{32}")
@@ -78,7 +79,7 @@ def _with_name(volume: VolumeEntry, new_name: str, now_s: int) -> VolumeEntry:
     return replace(volume, name=new_name, former_names=former_names)
 
 
-def _refusal(volume: VolumeEntry, why: str, advice: str, code: str) -> Refused:
+def _refusal(volume: VolumeEntry, why: str, advice: Steps, code: str) -> Refused:
     return Refused(f"Cannot rename {volume.name}.", why, advice, code=code)
 
 
@@ -107,7 +108,7 @@ def _require_free(view: ClusterView, volume: VolumeEntry, new_name: str) -> None
     for node in volume.nodes:
         if node in view.reports and new_name in view.reports[node].replicas:
             why = f"{node} still has a replica of an earlier volume named {new_name}"
-            advice = f"choose another name, or see why, on {node}:  replctl status"
+            advice = Advice("choose another name", Step("or see why", "replctl status", node=node))
             raise _refusal(volume, why, advice, "VOLUME_BUSY")
 
 
@@ -174,7 +175,7 @@ def _require_restartable(
     name = volume.name
     node = replica.node
     if answer.report.is_stopped:
-        advice = f"on {node}:  replctl volume start {name}"
+        advice: Steps = Step(command=f"replctl volume start {name}", node=node)
         raise _refusal(volume, f"it is stopped on {node}", advice, "VOLUME_STOPPED")
     if not _is_in_sync(volume, answer.report):
         why = f"{node} does not report its replicas in sync"
@@ -186,10 +187,13 @@ def _require_restartable(
         raise _refusal(volume, why, "repeat the command", "VOLUME_BUSY")
     if "snapshot_dir" in report.pending and view.lacking_snapshot_moves([node]):
         why = f"its new snapshot_dir waits for a restart on {node}, which would drop its snapshots"
-        advice = f"upgrade {node}, whose release does not move the snapshots, or change it back"
+        advice = Advice(
+            Step(f"upgrade {node}, whose release does not move the snapshots", node=node),
+            "or change it back",
+        )
         raise _refusal(volume, why, advice, "SNAPSHOTS_AT_STAKE")
     if report.trouble is not None and report.trouble.code == "SETTING_REFUSED":
-        raise _refusal(volume, report.trouble.why, report.trouble.next, report.trouble.code)
+        raise _refusal(volume, report.trouble.why, report.trouble.advice, report.trouble.code)
 
 
 def _is_in_sync(volume: VolumeEntry, report: ReplicaReport) -> bool:

@@ -12,6 +12,7 @@ from repl.cluster.catalogue.entries import NodeState, VolumeEntry
 from repl.cluster.catalogue.placement import RandomId
 from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import Refused
+from repl.messages.steps import Advice, Step, Steps
 
 
 def require_upgraded(view: ClusterView, name: str) -> None:
@@ -46,9 +47,13 @@ def require_compatible(volume: VolumeEntry) -> None:
     else:
         return
     what = f"{volume.name} cannot have both three replicas and {shown}."
-    advice = f"repeat the command with either  replicas=2  or, to remove that setting,  {key}="
+    advice: Steps = (
+        f"repeat the command with either  replicas=2  or, to remove that setting,  {key}="
+    )
     if volume.is_shrinking:
-        advice = f"first:  replctl set {volume.name} replicas=2   Then repeat the command"
+        advice = Advice(
+            Step("first", f"replctl set {volume.name} replicas=2"), "then repeat the command"
+        )
     raise Refused(what, why, advice, code="SETTING_REFUSED")
 
 

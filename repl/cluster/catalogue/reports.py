@@ -17,7 +17,7 @@ from repl.cluster.catalogue.entries import (
 )
 from repl.cluster.catalogue.wastebasket import Kept, with_present_name
 from repl.config import disk_marks
-from repl.messages.steps import on_node
+from repl.messages.steps import Advice, Step
 
 #: A node counts as down when its heartbeat has not changed for this long.
 DOWN_AFTER_S: Final = 10.0
@@ -86,8 +86,9 @@ class ReplicaReport:
     #: The health: `ok`, `degraded` or `critical`, and its reason.
     level: str = "critical"
     sentence: str = ""
-    #: The next step of its worst finding.
+    #: The advice of its worst finding, as text and as `Advice.stored_steps`.
     next: str = ""
+    next_steps: tuple[Step, ...] = ()
     #: The state of its services, or "" without any.
     services: str = ""
     #: What uses it apart from its services, or "".
@@ -146,9 +147,10 @@ class ReplicaReport:
     #: The services that it is starting or stopping.
     changing_services: tuple[str, ...] = ()
 
-    def step_for_others(self, node: str, step: str) -> str:
-        """Return a step of this replica on `node`, for a reader on any machine."""
-        return on_node(node, step, (self.peer, self.third))
+    @property
+    def advice(self) -> Advice:
+        """What its worst finding advises a reader on its own node."""
+        return Advice.from_stored(self.next, self.next_steps)
 
     @property
     def named(self) -> tuple[str, ...]:

@@ -22,6 +22,7 @@ from repl.cluster.catalogue.placement import RandomId
 from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.survivors import Condition
 from repl.messages.errors import Refused
+from repl.messages.steps import Step
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +132,9 @@ def _require_able(view: ClusterView, volume: VolumeEntry, node: str) -> None:
     if not can_continue(view, volume):
         why = _obstacle(view, volume, node, "")
     what = f"{volume.name} cannot be restored on {node}."
-    raise Refused(what, why, f"repeat the command on {able[0]}", code="NO_PLACE")
+    raise Refused(
+        what, why, Step(f"repeat the command on {able[0]}", node=able[0]), code="NO_PLACE"
+    )
 
 
 def _without_replicas(view: ClusterView, volume: VolumeEntry) -> tuple[ClusterView, VolumeEntry]:

@@ -16,6 +16,7 @@ from repl.cluster.catalogue.placement import RandomId
 from repl.cluster.catalogue.rebuilding import Primary
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.stalls import Stall
+from repl.messages.steps import Advice, Step
 
 #: The next entry, or what holds a change up, or None if nothing is due.
 Decision = VolumeEntry | Trouble | None
@@ -313,9 +314,10 @@ def _lacks_pair(volume: VolumeEntry, leaving: str, primary: Primary) -> Trouble 
     for node in volume.nodes_without(leaving):
         if node not in primary.report.in_sync and _toward(primary, node).peer.still_s:
             why = f"{name} keeps three replicas until two are in sync, and that on {node} is not"
-            advice = (
-                f"bring that back; or rebuild it:  replctl move {name} --from {node}   "
-                f"Or take the request back:  replctl set {name} replicas=3"
+            advice = Advice(
+                Step("bring that back", node=node),
+                Step("or rebuild it", f"replctl move {name} --from {node}"),
+                Step("or take the request back", f"replctl set {name} replicas=3"),
             )
             return Trouble("MOVE_BLOCKED", why, advice)
     return None

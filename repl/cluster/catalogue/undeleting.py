@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -31,6 +31,7 @@ from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, file_suffix, spared_for
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
+from repl.messages.steps import Advice, Step, Steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +94,7 @@ def _source_id(view: ClusterView, order: Undelete, named: Sequence[KeptCopy]) ->
     for volume in (view.catalogue.volumes[each] for each in known):
         size = units.format_size(volume.size_bytes)
         lines.append(f"{volume.id:016x} had {size} on {' and '.join(volume.nodes)}")
-    advice = "   Or ".join(f"choose {each:016x}:  {_with_id(order, each)}" for each in known)
+    advice = _as_choices(Step(f"choose {each:016x}", _with_id(order, each)) for each in known)
     raise Refused(f"Cannot undelete {order.name}.", "\n".join(lines), advice, code="KEPT_AMBIGUOUS")
 
 
@@ -171,7 +172,7 @@ def taken_back(view: ClusterView, order: Undelete) -> VolumeEntry:
     elif not (why := _why_displaced(view, stray)):
         return stray
     words = f"{stray.name} --id {stray.id:016x}"
-    advice = f"replctl delete {words};  then:  replctl undelete {words} --as NAME"
+    advice = Advice(f"replctl delete {words}", Step("then", f"replctl undelete {words} --as NAME"))
     raise Refused(f"Cannot undelete {stray.name}.", why, advice, code="STRAY_ENTRY")
 
 
@@ -273,7 +274,7 @@ def _advice_without_copy(
     copies: Sequence[KeptCopy],
     volume: VolumeEntry | None,
     others: Sequence[KeptCopy],
-) -> str:
+) -> Steps:
     """Return the way on if no copy that the request means can be used.
 
     others: the kept copies of the other volumes that had this name.
@@ -284,18 +285,25 @@ def _advice_without_copy(
     namesakes = [each.kept for each in others if each.kept.worth is not Worth.INCOMPLETE]
     if namesakes and not absent:
         last = max(namesakes, key=lambda each: (each.since_s, each.entry_id))
-        return (
-            f"other copies with that name are kept (replctl list {order.name} --deleted). "
-            f"For the last volume that has one:  {_with_id(order, last.entry_id)}"
+        return Advice(
+            Step("other copies with that name are kept", f"replctl list {order.name} --deleted"),
+            Step("for the last volume that has one", _with_id(order, last.entry_id)),
         )
     if not absent:
-        return (
-            f"no copy of {order.name} is kept (replctl list --deleted). If a store has a backup "
-            f"of it:  replctl backup restore --all STORE {order.name}"
+        return Advice(
+            Step(f"no copy of {order.name} is kept", "replctl list --deleted"),
+            Step(
+                "if a store has a backup of it", f"replctl backup restore --all STORE {order.name}"
+            ),
         )
     steps = _steps_to_reach(absent)
     steps += filter(None, map(_step_to_give_up, absent))
-    return "   Or ".join(dict.fromkeys(steps))
+    return _as_choices(dict.fromkeys(steps))
+
+
+def _as_choices(steps: Iterable[Step]) -> Advice:
+    first, *others = steps
+    return Advice(first, *(Advice(each).after("or") for each in others))
 
 
 def _with_id(order: Undelete, wanted_id: int) -> str:
@@ -306,7 +314,7 @@ def _with_id(order: Undelete, wanted_id: int) -> str:
     return command
 
 
-def _steps_to_reach(copies: Sequence[KeptCopy]) -> list[str]:
+def _steps_to_reach(copies: Sequence[KeptCopy]) -> list[Step]:
     """Return what makes each of these copies usable, if it is not."""
     steps = []
     for copy in copies:
@@ -318,22 +326,22 @@ def _steps_to_reach(copies: Sequence[KeptCopy]) -> list[str]:
             Obstacle.UNMOUNTED: f"mount the disk of {copy.kept.backing} on {node}",
         }
         if copy.obstacle is not None:
-            steps.append(f"{action[copy.obstacle]}, and repeat the command")
+            steps.append(Step(f"{action[copy.obstacle]}, and repeat the command", node=node))
     return list(dict.fromkeys(steps))
 
 
-def _step_to_give_up(copy: KeptCopy) -> str:
-    """Return the command which declares that an absent copy is lost; "" if it will return."""
+def _step_to_give_up(copy: KeptCopy) -> Step | None:
+    """Return the step which declares that an absent copy is lost; None if it will return."""
     node = copy.node
     kept = copy.kept
     if copy.obstacle is Obstacle.NODE_DOWN:
-        return f"if {node} is lost for good, give up its data:  replctl node remove {node}"
+        return Step(f"if {node} is lost for good", f"replctl node remove {node}", loses="its data")
     if copy.obstacle is not Obstacle.UNMOUNTED:
-        return ""
+        return None
     command = f"replctl delete {kept.name} --purge --id {kept.id:016x} --confirm {kept.name}"
     if kept.worth is not Worth.MISSING:  # no wastebasket lists it
         command = f"replctl disk mark {node} {shlex.quote(os.path.dirname(kept.backing))}"
-    return f"if that disk of {node} is lost for good, give up its copy:  {command}"
+    return Step(f"if that disk of {node} is lost for good", command, loses="its copy")
 
 
 def _advice_to_choose(
@@ -341,7 +349,7 @@ def _advice_to_choose(
     copies: Sequence[KeptCopy],
     volume: VolumeEntry | None,
     meant: KeptCopy | None = None,
-) -> str:
+) -> Advice:
     """Return a command for each usable copy that no earlier one covers, and for the `meant` one.
 
     A copy that is absent and may be newer is named first.
@@ -355,11 +363,16 @@ def _advice_to_choose(
     for copy in offered:
         command = _with_id(order, copy.kept.id)
         if kept_copies.is_current(copy, copies, volume):
-            steps.append(f"use the copy on {copy.node}:  {command}")
+            steps.append(Step(f"use the copy on {copy.node}", command))
         else:
-            loss = "without the writes that it may lack"
-            steps.append(f"use the copy on {copy.node}, {loss}:  {command} --lose-data")
-    return "   Or ".join(steps)
+            steps.append(
+                Step(
+                    f"use the copy on {copy.node}",
+                    f"{command} --lose-data",
+                    loses="the writes that it may lack",
+                )
+            )
+    return _as_choices(steps)
 
 
 def revive(

@@ -8,6 +8,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Step, Steps
 
 #: After one of these answers the request has had no effect, and a new login may help.
 NEEDS_LOGIN: Final = re.compile("user name is empty|invalid auth token|revision .* is old")
@@ -32,9 +33,9 @@ class EtcdError(Exception):
     `remedy` is empty unless the answer shows a cause that starting a voter would not remove.
     """
 
-    def __init__(self, text: str, remedy: str = "") -> None:
+    def __init__(self, text: str, remedy: Steps = "") -> None:
         super().__init__(text)
-        self.remedy = remedy
+        self.remedy = Advice(remedy)
 
 
 def joined(errors: Mapping[str, EtcdError]) -> EtcdError:
@@ -43,21 +44,25 @@ def joined(errors: Mapping[str, EtcdError]) -> EtcdError:
     for endpoint, error in sorted(errors.items()):
         endpoints.setdefault(str(error).removeprefix(f"{endpoint}: "), []).append(endpoint)
     text = "; ".join(f"{', '.join(group)}: {reason}" for reason, group in endpoints.items())
-    return EtcdError(text, max((error.remedy for error in errors.values()), default=""))
+    return EtcdError(text, max((error.remedy for error in errors.values()), key=str, default=""))
 
 
-def space_remedy(revision: int) -> str:
+def space_remedy(revision: int) -> Advice:
     """Return how to free the space of an etcd that has reached `revision`."""
-    return (
-        f"free etcd's space:  etcdctl compact --physical {revision or 'REVISION'}; "
-        "etcdctl defrag --cluster; etcdctl alarm disarm   "
-        "(then give the voters --auto-compaction-retention=1h)"
+    return Advice(
+        Step(
+            "free etcd's space",
+            f"etcdctl compact --physical {revision or 'REVISION'}; etcdctl defrag "
+            "--cluster; etcdctl alarm disarm",
+        ),
+        Step("then give the voters --auto-compaction-retention=1h", where="the voters"),
     )
 
 
 def refusal(endpoint: str, path: str, message: str, revision: int) -> EtcdError:
     """Return the error for the `message` of a JSON answer. `revision` is etcd's last known one."""
-    reason, remedy = one_line(message[:_REASON_CHARACTERS_MAX]), ""
+    reason = one_line(message[:_REASON_CHARACTERS_MAX])
+    remedy: Steps = ""
     if "database space exceeded" in message:
         remedy = space_remedy(revision)
     elif "corrupt cluster" in message:
@@ -66,7 +71,7 @@ def refusal(endpoint: str, path: str, message: str, revision: int) -> EtcdError:
         # etcd 3.6 has caught up from a voter of 3.5.1 to 3.5.19, whose database lacks the
         # promotion. It repairs that only at its start.
         host = urlsplit(endpoint).hostname
-        remedy = f"on {host}, restart the voter:  systemctl restart repl-voter"
+        remedy = Step("restart the voter", "systemctl restart repl-voter", where=host or endpoint)
     elif "user name is empty" in message or "authentication failed" in message:
         reason, remedy = f"it refuses the login ({reason})", _LOGIN_REMEDY
     elif "permission denied" in message and path.startswith("/v3/kv/"):

@@ -16,6 +16,7 @@ from repl.cluster.etcd.client import EtcdClient
 from repl.cluster.etcd.voter_state import VoterState, read_state
 from repl.config.addresses import Address, numeric_host, parse_address
 from repl.config.constants import VOTER_CLIENT_PORT
+from repl.messages.steps import Step
 
 
 class VoterSearch:
@@ -33,11 +34,12 @@ class VoterSearch:
         self.unverified: list[str] = []
 
     @property
-    def join_advice(self) -> str:
+    def join_advice(self) -> Step:
         """The step that gives this node the present voters, whichever those are."""
-        return (
-            f"on {self._node}, join again with the bundle from the cluster directory DIR:  "
-            f"replctl cluster join --overwrite DIR/{self._node}.tgz"
+        return Step(
+            "join again with the bundle from the cluster directory DIR",
+            f"replctl cluster join --overwrite DIR/{self._node}.tgz",
+            node=self._node,
         )
 
     def on_majority(self, cluster_id: str) -> None:

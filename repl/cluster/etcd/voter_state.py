@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass
 from typing import Any, Final
 
+from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus
 from repl.cluster.etcd.causes import CORRUPT_REMEDY, EtcdError, space_remedy
 from repl.cluster.etcd.client import EtcdClient, number_in
@@ -49,7 +50,7 @@ class VoterState:
             return None
         why = f"etcd refuses writes because of its alarm {', '.join(sorted(self.alarms))}"
         remedy = CORRUPT_REMEDY if "CORRUPT" in self.alarms else space_remedy(self.revision)
-        return {"code": "VOTER_ALARM", "why": why, "next": remedy}
+        return problem_status("VOTER_ALARM", why, remedy)
 
     def filling(self, endpoint: str, quota_bytes: int) -> ProblemStatus | None:
         """Return the problem if the database is nearly full, and has raised no alarm yet."""
@@ -59,7 +60,7 @@ class VoterState:
             f"the database of the voter {endpoint} has {units.format_size(self.database_bytes)}, "
             f"and etcd grants no claim once it has {units.format_size(quota_bytes)}"
         )
-        return {"code": "VOTER_FILLING", "why": why, "next": space_remedy(self.revision)}
+        return problem_status("VOTER_FILLING", why, space_remedy(self.revision))
 
 
 async def read_state(client: EtcdClient, endpoint: str) -> VoterState:

@@ -31,6 +31,7 @@ from repl.cluster.etcd.voter_state import (
 from repl.config.failover import VOTERS_MIN, FailoverSettings
 from repl.core.model.failover import Blocker
 from repl.messages.sanitize import escaped
+from repl.messages.steps import Advice, Step, Steps
 
 POLL_INTERVAL_S: Final = 2.0
 #: The interval for a voter whose last poll failed.
@@ -282,7 +283,7 @@ class VoterWatch:
             found += [self._down_blocker(down)] if down else []
             found += [self._behind_blocker(behind)] if behind else []
         if alarm := next(filter(None, (view.alarm() for view in self._views.values())), None):
-            found.append(Blocker("VOTER_ALARM", alarm["why"], alarm["next"]))
+            found.append(Blocker("VOTER_ALARM", alarm["why"], Advice.from_json(alarm)))
         if (membership := self._membership_blocker()) is not None:
             found.append(membership)
         return found
@@ -309,53 +310,72 @@ class VoterWatch:
                 f"the votes have moved to {', '.join(lost_search.unverified)}, and this node "
                 "cannot verify that those voters are its own"
             )
-            return Blocker("VOTER_DOWN", why, lost_search.join_advice)
+            return Blocker("VOTER_DOWN", why, Advice(lost_search.join_advice))
         silent = [each for each, why in down.items() if not isinstance(why, NoLeaderError)]
         hosts = self._hosts_of(silent or down)
         if remedy := causes.joined(down).remedy:
-            fix = remedy
+            fix: Steps = remedy
         elif not silent:
-            fix = f"on {hosts}, find what cuts the voter off:  journalctl --unit repl-voter"
+            fix = Step("find what cuts the voter off", "journalctl --unit repl-voter", where=hosts)
         else:
-            fix = f"on {hosts}, check the network and start the voter:  systemctl start repl-voter"
+            fix = Step(
+                "check the network and start the voter", "systemctl start repl-voter", where=hosts
+            )
             if self._has_majority and (name := self._names.get(silent[0])):
-                fix += (
-                    f"   (if {name} is lost, on a node without a vote:  replctl cluster vote "
-                    f"--from {name}   Or:  replctl cluster replace {name} --dir DIR,  "
-                    "where DIR is the directory that `cluster init` wrote)"
+                fix = Advice(
+                    fix,
+                    Step(
+                        f"if {name} is lost",
+                        f"replctl cluster vote --from {name}",
+                        where="a node without a vote",
+                    ),
+                    Step(
+                        "or, with the directory DIR that `cluster init` wrote",
+                        f"replctl cluster replace {name} --dir DIR",
+                    ),
                 )
             elif lost_search is not None:
-                fix += f"   (if the voters have changed meanwhile, {lost_search.join_advice})"
-        return Blocker("VOTER_DOWN", self._why(down), fix)
+                fix = Advice(
+                    fix,
+                    Advice(lost_search.join_advice).after("if the voters have changed meanwhile"),
+                )
+        return Blocker("VOTER_DOWN", self._why(down), Advice(fix))
 
     def _behind_blocker(self, behind: Mapping[str, EtcdError]) -> Blocker:
-        fix = (
-            f"on {self._hosts_of(behind)}, check the disk under the voter's data, and its link to "
-            "the other voters:  journalctl --unit repl-voter"
+        fix = Step(
+            "check the disk under the voter's data, and its link to the other voters",
+            "journalctl --unit repl-voter",
+            where=self._hosts_of(behind),
         )
-        return Blocker("VOTER_BEHIND", self._why(behind), fix)
+        return Blocker("VOTER_BEHIND", self._why(behind), Advice(fix))
 
     def _membership_blocker(self) -> Blocker | None:
         views, wanted = self._views, len(self._endpoints)
-        fix = "make [failover] endpoints list each voter of one cluster:  etcdctl member list"
+        fix: Steps = (
+            "make [failover] endpoints list each voter of one cluster:  etcdctl member list"
+        )
         clusters: dict[str, list[str]] = {}
         for endpoint, view in sorted(views.items()):
             clusters.setdefault(view.cluster_id, []).append(endpoint)
         if len(clusters) > 1:
             groups = " and ".join(f"({', '.join(group)})" for group in clusters.values())
-            return Blocker("VOTERS_SPLIT", f"{groups} are different etcd clusters", fix)
+            return Blocker("VOTERS_SPLIT", f"{groups} are different etcd clusters", Advice(fix))
         for endpoint, view in sorted(views.items()):
             count = len(view.voting_ids)
             if count < VOTERS_MIN:
                 why = f"etcd needs {VOTERS_MIN} voters to survive a failure, and has {count}"
-                fix = "repeat an interrupted  replctl cluster vote,  or:  etcdctl member add"
-                return Blocker("VOTERS_TOO_FEW", why, fix)
+                fix = Advice(
+                    "repeat an interrupted `replctl cluster vote`", Step("or", "etcdctl member add")
+                )
+                return Blocker("VOTERS_TOO_FEW", why, Advice(fix))
             if count != wanted:
                 why = f"etcd has {count} voters, but [failover] endpoints lists {wanted}"
-                return Blocker("VOTERS_DIFFER", why, fix)
+                return Blocker("VOTERS_DIFFER", why, Advice(fix))
             if view.member_id not in view.voting_ids:
-                return Blocker("VOTERS_DIFFER", f"{endpoint} is not a voting member", fix)
+                return Blocker("VOTERS_DIFFER", f"{endpoint} is not a voting member", Advice(fix))
             same = sorted(each for each in views if views[each].member_id == view.member_id)
             if len(same) > 1:
-                return Blocker("VOTERS_DIFFER", f"{' and '.join(same)} are the same voter", fix)
+                return Blocker(
+                    "VOTERS_DIFFER", f"{' and '.join(same)} are the same voter", Advice(fix)
+                )
         return None

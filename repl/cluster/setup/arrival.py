@@ -12,6 +12,7 @@ from repl.cluster.setup import files, host
 from repl.cluster.setup.description import VOTER_CLIENT_PORT, VOTER_PEER_PORT, Machine
 from repl.config.settings import load_config
 from repl.messages.errors import ReplError
+from repl.messages.steps import Advice, Step
 from repl.system.tls.files import TlsFiles
 
 if TYPE_CHECKING:
@@ -35,7 +36,9 @@ def wait_for_voter(machine: Machine) -> None:
             raise ReplError(
                 f"{machine.name} is installed, but its voter does not run.",
                 f"nothing listens on port {VOTER_CLIENT_PORT} after {DEADLINE_S:g} s",
-                "find the cause:  journalctl -e -u repl-voter   Then repeat the command",
+                Advice(
+                    Step("find the cause", "journalctl -e -u repl-voter"), "then repeat the command"
+                ),
                 code="CLUSTER_START_FAILED",
             )
         time.sleep(POLL_PAUSE_S)
@@ -100,8 +103,13 @@ async def wait_for_report(etcd: EtcdCatalogue, node: str, others: Collection[str
             raise ReplError(
                 f"{node} is installed and started, but has not reported to the cluster.",
                 why,
-                f"let the voters reach port {VOTER_PEER_PORT} of each other, and read:  replctl "
-                "status   Then repeat the command",
+                Advice(
+                    Step(
+                        f"let the voters reach port {VOTER_PEER_PORT} of each other, and read",
+                        "replctl status",
+                    ),
+                    "then repeat the command",
+                ),
                 code="CLUSTER_START_FAILED",
             )
         await asyncio.sleep(POLL_PAUSE_S)

@@ -28,6 +28,7 @@ from repl.cluster.setup.standing import Standing
 from repl.config import disk_marks
 from repl.config.settings import Config, load_config
 from repl.messages.errors import Refused
+from repl.messages.steps import Advice
 from repl.system import machine as this_machine
 from repl.system.files import opened, opened_folder
 
@@ -138,7 +139,7 @@ def _not_cloned(name: str, why: str, remedy: str = "") -> Refused:
     return Refused(
         f"This machine may be the real {name}.",
         f"{why}; nothing was changed",
-        f"{remedy}, then repeat the command" if remedy else "run the command on the clone",
+        Advice(remedy, "then repeat the command") if remedy else "run the command on the clone",
         code="CLUSTER_NOT_CLONED",
     )
 

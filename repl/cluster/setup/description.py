@@ -40,7 +40,7 @@ def normal_address(text: str) -> str:
     """Return an IP address in its shortest form. Raises ValueError unless a machine can have it."""
     number = numeric_host(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
     if number is None:
-        raise ValueError(f"{text!r} is not an IP address like 10.0.0.1 or fd00::1, without a port")
+        raise ValueError(f"{text!r} is not an IPv4 or IPv6 address without a port")
     if number.is_unspecified or number.is_multicast or str(number) == "255.255.255.255":
         raise ValueError(f"{text} is not the address of one machine")
     if "%" in text or (isinstance(number, ipaddress.IPv6Address) and number.is_link_local):
@@ -109,7 +109,7 @@ class InitialVolume:
         first, *parts = self.mount.split("/")
         is_plain = self.mount.isprintable() and not {"", ".", ".."} & set(parts)
         if first or not is_plain or self.mount.endswith(" "):
-            raise ValueError(f"{self.mount!r} is not a plain absolute path like /srv/data")
+            raise ValueError(f"{self.mount!r} is not a plain absolute path")
 
 
 @dataclass(frozen=True, slots=True)

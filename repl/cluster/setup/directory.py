@@ -24,6 +24,7 @@ from repl.cluster.setup import bundle, description, files, pki, voter
 from repl.cluster.setup.description import Cluster, InitialVolume, Machine, new_id
 from repl.config.addresses import numeric_host
 from repl.messages.errors import Refused, UsageError
+from repl.messages.steps import Advice, Step
 from repl.system.tls.ca import Authority, authority_days, check_issued, names_of_pem
 from repl.system.tls.files import TlsFiles
 
@@ -83,7 +84,7 @@ def add(folder: Path, name: str, address: str | None, zone: str | None) -> Clust
                     f"{name} has the address {known.address}; `cluster replace` gives it another"
                 )
             if known is None and address is None:
-                raise ValueError(f"a new node needs its address, as in {name}=10.0.0.4")
+                raise ValueError(f"a new node needs its address, as in {name}=ADDRESS")
             for each in old.machines:
                 if each.address == address and each != known:
                     raise ValueError(f"the machine at {address} is named {each.name}")
@@ -210,9 +211,9 @@ def rotate(folder: Path, *, finish: bool) -> Cluster:
     with _opened(folder) as old:
         cluster = old.changed()
         places = [folder / _AUTHORITIES[each] for each in bundle.subjects(old, old.machines[0])]
-        renewal = (
-            f"replctl cluster renew --dir {quote(str(folder))},  and for NBD clients:  "
-            f"replctl tls renew {quote(str(places[0]))} CLIENT"
+        renewal = Advice(
+            f"replctl cluster renew --dir {quote(str(folder))}",
+            Step("and for NBD clients", f"replctl tls renew {quote(str(places[0]))} CLIENT"),
         )
         changes = [
             pki.finish_rotation(place, renewal)
@@ -289,7 +290,7 @@ def _unusable(folder: Path, why: str) -> UsageError:
     return UsageError(
         f"{folder.absolute()} is no usable cluster directory.",
         why,
-        "name the directory that  replctl cluster init  wrote, with --dir DIR",
+        "name the directory that `replctl cluster init` wrote, with --dir DIR",
         code="CLUSTER_DIRECTORY",
     )
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from repl.cluster.setup.description import Machine
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step
 
 VERSION_TIMEOUT_S = 20.0
 CONNECT_TIMEOUT_S = 0.5
@@ -105,7 +106,7 @@ def check_address(machine: Machine, free_ports: Sequence[int]) -> None:
                 raise Refused(
                     f"Port {port} of {machine.address} is in use.",
                     f"{machine.name} needs it; nothing was changed",
-                    f"stop the program that listens there:  ss -ltnp 'sport = {port}'",
+                    Step("stop the program that uses that port", f"ss -ltnp 'sport = {port}'"),
                     code="ADDRESS_IN_USE",
                 ) from failure
             raise Refused(
@@ -139,6 +140,9 @@ def run_all(commands: Sequence[Sequence[str]]) -> None:
             raise ReplError(
                 f"{shlex.join(command)} has failed.",
                 done.stderr.strip() or f"it ended with status {done.returncode}",
-                f"find the cause:  journalctl -e -u repld -u repl-voter\nthen:  {left}",
+                Advice(
+                    Step("find the cause", "journalctl -e -u repld -u repl-voter"),
+                    Step("then", left),
+                ),
                 code="CLUSTER_START_FAILED",
             )

@@ -23,6 +23,7 @@ from repl.cluster.setup.description import Cluster, Machine
 from repl.config.failover import FailoverSettings
 from repl.messages.errors import Refused
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Step
 from repl.system.tls.files import TlsFiles
 
 ANSWER_TIMEOUT_S = 2.0
@@ -211,7 +212,7 @@ async def require_no_majority(cluster: Cluster, voters: Sequence[Machine], tls: 
             f"The voters of {' and '.join(alive)} still run.",
             "with more voters, the old ones and the new ones could both have a majority; nothing "
             "was changed",
-            "on each of them first:  systemctl disable --now repl-voter",
+            Step("first", "systemctl disable --now repl-voter", where="each of them"),
             code="CLUSTER_MACHINE_ALIVE",
         )
 
@@ -225,8 +226,11 @@ async def replace_member(
             raise Refused(
                 f"{lost.name} is not lost.",
                 f"its voter answers at {lost.client_url}",
-                f"to replace it all the same, run this on {lost.name} first:  "
-                "systemctl disable --now repl-voter",
+                Step(
+                    "to replace it all the same, first",
+                    "systemctl disable --now repl-voter",
+                    node=lost.name,
+                ),
                 code="CLUSTER_MACHINE_ALIVE",
             )
         deadline_s = time.monotonic() + CHANGE_DEADLINE_S

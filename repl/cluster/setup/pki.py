@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from repl.cluster.setup import files
 from repl.messages.errors import Refused, UsageError
+from repl.messages.steps import Advice, Step, Steps
 from repl.system.tls.ca import Authority, authority_days, is_issued_by, split_pem, validity_of_pem
 
 CERTIFICATE, KEY = "ca.crt", "ca.key"
@@ -60,7 +61,7 @@ def signer(folder: Path, now: datetime.datetime, rotate: str = "") -> Authority:
         raise Refused(
             f"The CA in {folder} expired on {authority.expires:%F}.",
             "no node would accept a certificate that it signs; nothing was changed",
-            f"make a new CA:  {rotate}  and then renew all certificates",
+            Advice(Step("make a new CA", rotate), "then renew all certificates"),
             code="TLS_AUTHORITY_EXPIRED",
         )
     return authority
@@ -114,8 +115,8 @@ def begin_rotation(folder: Path, days: int) -> dict[str, bytes]:
     return _trusting(folder, [certificate, *trusted]) | {KEY: key}
 
 
-def finish_rotation(folder: Path, renew: str = "") -> dict[str, bytes]:
-    """Return the files that drop the old CA. `renew` is the command that renews certificates."""
+def finish_rotation(folder: Path, renew: Steps = "") -> dict[str, bytes]:
+    """Return the files that drop the old CA. `renew` says how to renew certificates."""
     newest = _trusted(folder)[0]
     left = [
         name
@@ -126,7 +127,9 @@ def finish_rotation(folder: Path, renew: str = "") -> dict[str, bytes]:
         raise Refused(
             f"The old CA is still needed for {', '.join(left)}.",
             "the new CA has not signed their certificates; nothing was changed",
-            f"renew and install them first:  {renew or f'replctl tls renew {quote(str(folder))}'}",
+            Advice(renew or f"replctl tls renew {quote(str(folder))}").after(
+                "renew and install them first"
+            ),
             code="TLS_ROTATION_UNFINISHED",
         )
     return _trusting(folder, [newest])

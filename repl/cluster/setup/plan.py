@@ -20,6 +20,7 @@ from repl.config.files import read_files
 from repl.config.settings import Config, load_config
 from repl.config.text import parse
 from repl.messages.errors import ConfigInvalid, ConfigMistake, Refused
+from repl.messages.steps import Step, Steps
 
 if TYPE_CHECKING:
     from repl.cluster.setup.membership import Listing
@@ -137,7 +138,7 @@ def _take_listing(plan: JoinPlan, listing: Listing) -> None:
         raise _conflict(
             "This bundle was made without knowing that a vote has moved.",
             f"the voters are {', '.join(each.name for each in listing.voters)}",
-            "on a machine that reaches them, repeat:  replctl cluster rebuild",
+            Step("repeat", "replctl cluster rebuild", where="a machine that reaches them"),
         )
 
 
@@ -168,7 +169,7 @@ def _has_vote(plan: JoinPlan) -> bool:
     return (plan.root / files.VOTER_SCRIPT).exists() or (machine.is_voter and not has_moved_away)
 
 
-def _conflict(what: str, why: str, next_step: str) -> Refused:
+def _conflict(what: str, why: str, next_step: Steps) -> Refused:
     return Refused(what, f"{why}; nothing was changed", next_step, code="CLUSTER_CONFLICT")
 
 
@@ -314,7 +315,7 @@ def _check_same_pair(path: Path, values: Table, cluster: Cluster, node: Machine)
             f"{path} belongs to another pair.",
             f"it is for {name} with the peer {', '.join(peers or known)}, and the bundle for "
             f"{node.name} with the peer {' or '.join(known)}",
-            "use the existing names in  replctl cluster init,  or move that file away",
+            "use the existing names in `replctl cluster init`, or move that file away",
         )
 
 

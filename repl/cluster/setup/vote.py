@@ -34,6 +34,7 @@ from repl.cluster.setup.plan import JoinPlan, lost_voter, prefix_of
 from repl.config.failover import FailoverSettings
 from repl.config.settings import load_config
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
+from repl.messages.steps import Advice, Step
 from repl.system.tls.files import TlsFiles
 
 #: How long one step may keep failing. The longest is the new voter's copy of the database.
@@ -134,8 +135,13 @@ class _Move:
         return TimedOut(
             what,
             f"the voter of {self._machine.name} has not caught up with the others: {error}",
-            f"let the voters reach port {VOTER_PEER_PORT} of each other, and read:  journalctl "
-            "--unit repl-voter   Then repeat the command, here or on another node",
+            Advice(
+                Step(
+                    f"let the voters reach port {VOTER_PEER_PORT} of each other, and read",
+                    "journalctl --unit repl-voter",
+                ),
+                "then repeat the command, here or on another node",
+            ),
             code="CLUSTER_VOTE_UNFINISHED",
         )
 

@@ -6,10 +6,12 @@ import asyncio
 from dataclasses import dataclass
 from pathlib import Path
 
+from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus
 from repl.cluster.setup import description, files
 from repl.cluster.setup.description import Cluster, Machine
 from repl.config.constants import CONTROL_DEFAULT
+from repl.messages.steps import Advice, Step, Steps
 from repl.system.machine import has_host
 from repl.system.tls.files import TlsFiles
 
@@ -33,12 +35,17 @@ class Witness:
         """Ask the voter. Return what keeps it from voting, or soon will. Raises ReplError."""
         # On a clone, the voter at that address would be the original's.
         if not has_host(self.machine.address):
-            return {
-                "code": "VOTER_DOWN",
-                "why": f"this machine lacks {self.machine.address}, the address of the witness",
-                "next": f"give it that address. If it is a clone of {self.machine.name}:  "
-                "replctl cluster join --cloned BUNDLE",
-            }
+            return problem_status(
+                "VOTER_DOWN",
+                f"this machine lacks {self.machine.address}, the address of the witness",
+                Advice(
+                    "give it that address",
+                    Step(
+                        f"if it is a clone of {self.machine.name}",
+                        "replctl cluster join --cloned BUNDLE",
+                    ),
+                ),
+            )
         names = files.tls_names(str(self.root / files.VOTER_TLS), self.machine.name)
         with files.reported(self.root / files.VOTER_TLS):
             return asyncio.run(_find_problem(self.cluster, self.machine, TlsFiles(*names)))
@@ -74,23 +81,25 @@ async def _find_problem(cluster: Cluster, machine: Machine, tls: TlsFiles) -> Pr
         try:
             state = await voter_state.read_state(client, url)
         except voter_state.NoLeaderError as error:
-            fix = f"start another voter, or find what cuts this one off:  {_LOG}"
-            return {"code": "VOTER_DOWN", "why": f"its voter cannot vote: {error}", "next": fix}
+            fix: Steps = f"start another voter, or find what cuts this one off:  {_LOG}"
+            return problem_status("VOTER_DOWN", f"its voter cannot vote: {error}", fix)
         except EtcdError as error:
             listing = await moved_listing(cluster, tls)
             if listing and listing.is_current and listing.member_at(machine) is None:
                 names = ", ".join(sorted(each.name for each in listing.voters))
                 why = f"its vote has moved, and the voters are {names}"
                 fix = "the cluster no longer needs this witness:  systemctl disable repl-voter"
-                return {"code": "VOTER_DOWN", "why": why, "next": fix}
-            fix = error.remedy or f"systemctl start repl-voter   (if it runs:  {_LOG})"
-            return {"code": "VOTER_DOWN", "why": f"its voter cannot vote: {error}", "next": fix}
+                return problem_status("VOTER_DOWN", why, fix)
+            fix = error.remedy or Advice(
+                Step(command="systemctl start repl-voter"), Step("if it runs", _LOG)
+            )
+            return problem_status("VOTER_DOWN", f"its voter cannot vote: {error}", fix)
         try:
             # A voter answers a linearizable read only once it has every committed entry.
             await client.post(url, "/v3/kv/range", {"key": "AA=="}, ANSWER_TIMEOUT_S)
         except EtcdError as error:
             fix = f"check the disk under /{files.VOTER_DATA}, and the link to the nodes:  {_LOG}"
             why = f"its voter does not keep up with the others: {error}"
-            return {"code": "VOTER_BEHIND", "why": why, "next": fix}
+            return problem_status("VOTER_BEHIND", why, fix)
         quota_bytes = await voter_state.read_quota_bytes(client, url)
     return state.alarm() or state.filling(url, quota_bytes or voter_state.QUOTA_DEFAULT_BYTES)

@@ -27,6 +27,7 @@ from repl.core.model.lineage import Origin, sole_and_answered
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
+from repl.messages.steps import NO_ADVICE
 from repl.messages.wording.reasons import Reason, quoted
 
 READ_INTERVAL_S: Final = 2.0
@@ -120,7 +121,8 @@ class RegisterArbiter:
         #: The value last read or written, and the record in it.
         self._value: str | None = None
         self._record: ArbiterRecord | None = None
-        self._error = self._remedy = ""
+        self._error = ""
+        self._remedy = NO_ADVICE
         #: A full register still answers reads. Until this time, they do not clear the error.
         self._refused_until_s = -math.inf
         self._has_read = False
@@ -688,7 +690,7 @@ class RegisterArbiter:
         record, found = self._record, []
         if self._error:
             fix = self._reason("kill-daemon" if self._error == _NO_RESULT else "start-majority")
-            fix = quoted(next_step=self._remedy) if self._remedy else fix
+            fix = quoted(advice=self._remedy) if self._remedy else fix
             cause = self._reason("arbiter-error", error=self._error, remedy=fix)
             found.append(Blocker("ARBITER_UNREACHABLE", *cause.words))
         elif self._is_shared:

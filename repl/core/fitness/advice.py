@@ -47,4 +47,4 @@ def serve_on_peer(volume: VolumeState) -> list[Reason]:
 
 
 def _ailing(ailment: fitness.Ailment) -> Reason:
-    return reason("quoted", code=ailment.code, why=ailment.why, next_step=ailment.next_step)
+    return reason("quoted", code=ailment.code, why=ailment.why, advice=ailment.advice)

@@ -22,6 +22,7 @@ from repl.core.growth.resizing import Resizing, Then
 from repl.core.growth.state import GrowthState
 from repl.core.handshake.hello import Hello
 from repl.core.membership.connect import Session
+from repl.core.model import advice_frames
 from repl.core.model.growth import NOT_BLANK, GrowOrder, GrowStep
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import AGREED, Phase
@@ -364,10 +365,11 @@ class Growth(Feature):
             self._command.remaining_bytes[peer.name] = fields.number("remaining_bytes")
             return
         code = fields.text("code", 40)
-        why, next_step = (fields.text(key, _TEXT_CHARACTERS_MAX) for key in ("reason", "next"))
+        why = fields.text("reason", _TEXT_CHARACTERS_MAX)
+        advice = advice_frames.from_frame(fields, _TEXT_CHARACTERS_MAX)
         self._command.remaining_bytes.pop(peer.name, None)
         known_code = code if code in _PEER_CODES else _PEER_CODES[0]
-        verdict = refused(known_code, why, next_step) if code else granted(why)
+        verdict = refused(known_code, why, advice) if code else granted(why)
         self._asked.pop(peer.name)(verdict)
 
     def _on_ask(self, peer: Peer, fields: Fields) -> None:
@@ -392,8 +394,8 @@ class Growth(Feature):
                 self._asking.discard(peer.name)
                 if peer.name in self._unchecking:  # its release cannot confirm
                     verdict = self._offer_confirmation(verdict, size_bytes, {volume.node})
-                why, next_step = (text[:_TEXT_CHARACTERS_MAX] for text in verdict.cause.words)
-                body = {"code": verdict.code, "reason": why, "next": next_step}
+                body = {"code": verdict.code, "reason": verdict.reason[:_TEXT_CHARACTERS_MAX]}
+                body |= advice_frames.to_frame(verdict.advice, _TEXT_CHARACTERS_MAX)
                 peer.send_control(Type.GROW_ANSWER, body)
 
         if step is GrowStep.FINISH and not (
@@ -572,7 +574,7 @@ class Growth(Feature):
             "checking": work is not None and work.step is GrowStep.CHECK,
             "waits_for": None if member is None else member.name,
             "problem": problem
-            and {"code": problem.code, "why": problem.reason, "next": problem.next_step},
+            and {"code": problem.code, "why": problem.reason, **problem.advice.to_json()},
         }
 
 

@@ -27,6 +27,8 @@ from typing import Any
 from repl.core.membership import identity
 from repl.core.membership.divergence import Divergence
 from repl.core.membership.rewind import rewind
+from repl.core.model import advice_frames
+from repl.core.model.failover import TEXT_CHARACTERS_MAX
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
@@ -257,7 +259,8 @@ class SplitBrain:
 
     def _send_answer(self, number: int, verdict: Verdict) -> None:
         body: dict[str, Any] = {"number": number, "agree": verdict.ok, "code": verdict.code}
-        body |= {"reason": verdict.reason, "next": verdict.next_step}
+        body["reason"] = verdict.reason
+        body |= advice_frames.to_frame(verdict.advice, TEXT_CHARACTERS_MAX)
         self._peer.send_control(Type.RESOLVE_ANSWER, body)
 
     def _refusal_to_discard(self) -> Verdict | None:
@@ -350,12 +353,14 @@ class SplitBrain:
     def on_answer(self, fields: Fields) -> None:
         """Handle RESOLVE_ANSWER: the peer's agreement to be discarded, or its refusal."""
         number, agree = fields.number("number"), fields.flag("agree")
-        code, why, next_step = fields.text("code", 40), fields.text("reason"), fields.text("next")
+        code = fields.text("code", 40)
+        why = fields.text("reason")
+        advice = advice_frames.from_frame(fields, TEXT_CHARACTERS_MAX)
         if number > self._asks:
             raise PeerError("RESOLVE_ANSWER: nothing was asked")
         if number == self._asks:
             self._peer.live.on_answered()
-        refusal = refused(code if code in _PEER_CODES else "RESOLVE_PEER_REFUSED", why, next_step)
+        refusal = refused(code if code in _PEER_CODES else "RESOLVE_PEER_REFUSED", why, advice)
         if number == 0 and self.step is ResolveStep.TELLING and not agree:
             self._go(ResolveStep.NONE)
             self.discard_refusal = refusal

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
+from repl.core.model import advice_frames
 from repl.core.wire import Fields
+from repl.messages.steps import NO_ADVICE, Advice
 
 #: The engine under which a cluster manager promotes, and fencing is the arbiter.
 PACEMAKER: Final = "pacemaker"
@@ -76,7 +78,7 @@ class RegisterResult(NamedTuple):
     #: after those of all earlier results had ended.
     position: LogPosition | None = None
     #: What an operator should do about the `error`, if the register has named its cause.
-    remedy: str = ""
+    remedy: Advice = NO_ADVICE
 
 
 class PacemakerRequest(NamedTuple):
@@ -145,20 +147,22 @@ class Blocker(NamedTuple):
 
     code: str
     why: str
-    next_step: str
+    advice: Advice
 
-    def to_json(self) -> dict[str, str]:
+    def to_json(self) -> dict[str, Any]:
         """Return the object for the status."""
-        return {"code": self.code, "why": self.why, "next": self.next_step}
+        return {"code": self.code, "why": self.why, **self.advice.to_json()}
 
-    def to_frame(self) -> dict[str, str]:
+    def to_frame(self) -> dict[str, Any]:
         """Return the object for a STATUS frame."""
-        return {key: text[:TEXT_CHARACTERS_MAX] for key, text in self.to_json().items()}
+        advice = advice_frames.to_frame(self.advice, TEXT_CHARACTERS_MAX)
+        return {"code": self.code, "why": self.why[:TEXT_CHARACTERS_MAX], **advice}
 
     @classmethod
     def from_frame(cls, fields: Fields) -> Self:
         """Invert `to_frame`. Raises `PeerError`."""
-        return cls(fields.text("code", 40), fields.text("why"), fields.text("next"))
+        advice = advice_frames.from_frame(fields, TEXT_CHARACTERS_MAX)
+        return cls(fields.text("code", 40), fields.text("why"), advice)
 
 
 FailoverMessage = RegisterRequest | PacemakerRequest | Arming | Notice

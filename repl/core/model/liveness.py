@@ -13,6 +13,7 @@ from typing import NamedTuple
 from repl.core.model.states import Ending
 from repl.core.model.timeouts import Timeouts
 from repl.core.wire import PeerError
+from repl.messages.steps import Steps
 from repl.messages.wording.reasons import Reason, reason
 
 #: Requests that wait for the peer's disk to sync or commit get this multiple of `peer_timeout_s`.
@@ -37,7 +38,7 @@ class Outstanding(NamedTuple):
 class LinkAdvice(NamedTuple):
     """What an operator should check while a peer is away, as far as the worker knows the cause."""
 
-    check: str = ""
+    check: Steps = ""
     #: False if the cause shows that the peer's daemon runs, or that starting it would not help.
     may_be_down: bool = True
     #: The cause, if it says more than the core knows.

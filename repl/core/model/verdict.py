@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from repl.messages.steps import Advice, Steps
 from repl.messages.wording.reasons import Reason, quoted
 
 
@@ -20,8 +21,8 @@ class Verdict:
         return self.cause.why
 
     @property
-    def next_step(self) -> str:
-        return self.cause.next_step
+    def advice(self) -> Advice:
+        return self.cause.advice
 
 
 def granted(cause: Reason | str = "") -> Verdict:
@@ -29,6 +30,6 @@ def granted(cause: Reason | str = "") -> Verdict:
     return Verdict(True, quoted(cause) if isinstance(cause, str) else cause)
 
 
-def refused(code: str, cause: Reason | str, next_step: str = "") -> Verdict:
+def refused(code: str, cause: Reason | str, advice: Steps = "") -> Verdict:
     """Return a refusal. Texts are in the words of the peer or the data path."""
-    return Verdict(False, quoted(cause, next_step) if isinstance(cause, str) else cause, code)
+    return Verdict(False, quoted(cause, advice) if isinstance(cause, str) else cause, code)

@@ -388,11 +388,11 @@ class Rollback:
         self._procedure.advance()
 
 
-def problem_status(cause: Reason | None) -> dict[str, str] | None:
+def problem_status(cause: Reason | None) -> dict[str, Any] | None:
     """Return the `ProblemStatus` for a reason that is named after its event."""
     if cause is None:
         return None
-    return {"code": cause.name, "why": cause.why, "next": cause.next_step}
+    return {"code": cause.name, "why": cause.why, **cause.advice.to_json()}
 
 
 def _standby(record: VolumeRecord) -> str:

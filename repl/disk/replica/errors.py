@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+from dataclasses import replace
 from shlex import quote
 
 from nbdserver.linux.shortage import lacks_resources
@@ -16,6 +17,7 @@ from repl.config.backing_content import Objection
 from repl.disk.replica.stamp import BackingKind
 from repl.messages.errors import PermissionRefused, Refused, ReplError
 from repl.messages.settings import change_setting, restart
+from repl.messages.steps import Advice, Step, Steps
 
 
 class DataGone(OSError):
@@ -31,8 +33,10 @@ def in_use(path: str, name: str, user: str = "") -> Refused:
     return Refused(
         f"Volume {name} cannot be opened: {path} is in use.",
         _sentence(user),
-        "End that use; the volume then opens by itself. To list the processes that use it:  "
-        f"fuser -v {quote(path)}",
+        Step(
+            "end that use, and the volume opens by itself. To list the processes that use it",
+            f"fuser -v {quote(path)}",
+        ),
         code="BACKING_IN_USE",
     )
 
@@ -52,14 +56,17 @@ def open_failure(path: str, name: str, error: OSError) -> ReplError:
         return PermissionRefused(
             what,
             "The user that runs repld may not read and write there.",
-            f"Allow it. Look at:  ls -ld {_with_folder(path)}   Then:  {restart(name)}",
+            Advice(
+                Step("allow it. Look at", f"ls -ld {_with_folder(path)}"),
+                Step("then", restart(name)),
+            ),
         )
     if error.errno == errno.EISDIR:
         return not_a_backing(path, name)
     return Refused(
         what,
         "The system refused to open or make it.",
-        f"Look at:  ls -ld {_with_folder(path)}",
+        Step("look at", f"ls -ld {_with_folder(path)}"),
         code="BACKING_UNREADABLE",
     )
 
@@ -69,28 +76,27 @@ def shortage(name: str, error: OSError, *, is_for_snapshots: bool = False) -> Re
     path = str(error.filename or "")
     if error.errno == errno.EMFILE:
         lack = "open files"
-        advice = "Raise LimitNOFILE:  systemctl edit repld && systemctl restart repld"
+        advice = "raise LimitNOFILE:  systemctl edit repld && systemctl restart repld"
     elif error.errno == errno.ENFILE:
         lack = "open files"
-        advice = "The machine has too many open files. Look at:  sysctl fs.file-nr"
+        advice = "the machine has too many open files, so look at:  sysctl fs.file-nr"
     elif lacks_resources(error):
         lack = "memory or threads"
-        advice = "Free some, and the volume opens by itself. Look at:  systemctl status repld"
+        advice = "free some, and the volume opens by itself; see:  systemctl status repld"
     else:
         lack = "a permission"
-        advice = f"Allow it, and the volume opens by itself. Look at:  ls -ld {_with_folder(path)}"
+        advice = f"allow it, and the volume opens by itself; see:  ls -ld {_with_folder(path)}"
+    without = Advice()
     if is_for_snapshots:
-        without = change_setting(name, "snapshot_size", "0", on="this node")
-        advice += (
-            "   To serve without the snapshots, which deletes them for good on each node that "
-            f"gets this setting:  {without}"
-        )
+        loses = "the snapshots, for good, on each node that gets the setting"
+        steps = change_setting(name, "snapshot_size", "0", is_local=True)
+        without = Advice(*(replace(each, loses=loses) for each in steps))
     cause = f"{path}: {error.strerror}" if path else str(error.strerror)
     return Refused(
         f"Volume {name} waits, because repld lacks {lack}"
         + (" for its snapshots." if is_for_snapshots else "."),
         _sentence(cause),
-        advice,
+        Advice(advice, without.after("to serve without the snapshots")),
         code="RESOURCE_SHORTAGE",
     )
 
@@ -105,7 +111,7 @@ def not_a_backing(path: str, name: str) -> ReplError:
     return Refused(
         f"The backing {path} of volume {name} cannot be used.",
         "It is neither a regular file nor a block device.",
-        f"Use another backing:  {_use_other_backing(name)}",
+        _use_other_backing(name, "use another backing"),
         code="BACKING_UNREADABLE",
     )
 
@@ -115,14 +121,17 @@ def unusable_path(name: str, path: str, problem: PathProblem) -> Refused:
     return Refused(
         f"The backing {path} of volume {name} cannot be used.",
         _sentence(problem.cause),
-        f"Correct what the path names. Then:  {restart(name)}   {problem.advice}".rstrip()
-        + f"   Or use another backing:  {_use_other_backing(name)}",
+        Advice(
+            Step("correct what the path names, then", restart(name)),
+            problem.advice,
+            _use_other_backing(name, "or use another backing"),
+        ),
         code="BACKING_UNREADABLE",
     )
 
 
-def _use_other_backing(name: str) -> str:
-    return change_setting(name, "backing", "PATH", on="this node")
+def _use_other_backing(name: str, words: str) -> Advice:
+    return change_setting(name, "backing", "PATH", is_local=True).after(words)
 
 
 def _discard(name: str) -> str:
@@ -134,7 +143,9 @@ def _move_away(path: str) -> str:
 
 
 #: New metadata names no snapshot area.
-_DROPS = "which drops this node's snapshots"
+_SNAPSHOTS = "this node's snapshots"
+_REPLICA = "this replica and its snapshots"
+_IF_COMPLETE = "if another node has every write"
 
 
 def _keep_replica(name: str, metadata_path: str) -> str:
@@ -161,13 +172,13 @@ def unknown_backing(
 ) -> Refused:
     """Build the error for an existing backing that no metadata describes."""
     why = "It exists already, and the volume has no metadata that says what it holds."
-    advice = (
-        f"If this backing holds the data:  replctl volume adopt {name}   "
-        f"If another node has every write, overwrite this backing:  {_discard(name)}"
+    advice: Steps = Advice(
+        Step("if this backing holds the data", f"replctl volume adopt {name}"),
+        Step(f"{_IF_COMPLETE}, overwrite this backing", _discard(name), loses="what it holds"),
     )
     if found_bytes < size_bytes:
         why += f" It is also too small: {found_bytes} bytes for a volume of {size_bytes}."
-        advice = small_backing(name, path, kind, found_bytes, size_bytes).next_step
+        advice = small_backing(name, path, kind, found_bytes, size_bytes).advice
     what = f"The backing {path} of volume {name} is unknown."
     return Refused(what, why, advice, code="BACKING_UNKNOWN")
 
@@ -182,9 +193,14 @@ def missing_backing(name: str, path: str, problem: PathProblem | None) -> Refuse
     return Refused(
         f"The backing {path} of volume {name} does not exist, and nothing was made in its place.",
         f"An empty file would be a replica without its data. {cause}",
-        f"Mount or connect the disk, then:  {restart(name)}   "
-        f"If it is lost and another node has every write, give up this replica and {replaced}:  "
-        f"{_discard(name)}",
+        Advice(
+            Step("mount or connect the disk, then", restart(name)),
+            Step(
+                f"if it is lost and another node has every write, {replaced}",
+                _discard(name),
+                loses=_REPLICA,
+            ),
+        ),
         code="BACKING_MISSING",
     )
 
@@ -194,21 +210,30 @@ def foreign_backing(name: str, path: str, metadata_path: str, reason: str) -> Re
     return Refused(
         f"The backing {path} of volume {name} is not the one that its metadata describes.",
         _sentence(reason),
-        f"Put the right one in its place, then:  {restart(name)}   "
-        f"If another node has every write, overwrite this backing, {_DROPS}:  {_discard(name)}   "
-        f"If only this backing has the data, keep it as it is, {_DROPS} "
-        "and accepts any damage, and afterwards discard the peer's replica:  "
-        f"{_keep_replica(name, metadata_path)}",
+        Advice(
+            Step("put the right one in its place, then", restart(name)),
+            Step(f"{_IF_COMPLETE}, overwrite this backing", _discard(name), loses=_REPLICA),
+            Step(
+                "if only this backing has the data, keep it with any damage, and afterwards "
+                "discard the peer's replica",
+                _keep_replica(name, metadata_path),
+                loses=_SNAPSHOTS,
+            ),
+        ),
         code="BACKING_FOREIGN",
     )
 
 
-def _replace_small(name: str, path: str, kind: BackingKind) -> str:
+def _replace_small(name: str, path: str, kind: BackingKind) -> Step:
+    command = _discard(name)
     if kind is BackingKind.BLOCK:
-        return f"enlarge or replace the device, then overwrite it:  {_discard(name)}"
-    if os.path.islink(path):
-        return f"enlarge or replace {os.path.realpath(path)}, then overwrite it:  {_discard(name)}"
-    return f"replace the file:  {_move_away(path)} && {_discard(name)}"
+        words = "enlarge or replace the device, then overwrite it"
+    elif os.path.islink(path):
+        words = f"enlarge or replace {os.path.realpath(path)}, then overwrite it"
+    else:
+        words = "replace the file"
+        command = f"{_move_away(path)} && {command}"
+    return Step(f"{_IF_COMPLETE}, {words}", command, loses=_REPLICA)
 
 
 def shrunk_backing(
@@ -218,9 +243,10 @@ def shrunk_backing(
     return Refused(
         f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
         "It was cut short or replaced. Making it longer does not bring the data back.",
-        f"Put the right one in its place, then:  {restart(name)}   "
-        "If another node has every write, give up this replica and "
-        f"{_replace_small(name, path, kind)}",
+        Advice(
+            Step("put the right one in its place, then", restart(name)),
+            _replace_small(name, path, kind),
+        ),
         code="BACKING_SIZE",
     )
 
@@ -229,19 +255,18 @@ def small_backing(
     name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
 ) -> Refused:
     """Build the error for a backing that is too small to be adopted."""
-    keep = (
-        "To keep its data, enlarge it. "
+    keep = Step(
+        "to keep its data, enlarge it. "
         f"For a volume of the files, you may instead set volumes.{name}.size to at most "
-        f"{found_bytes}."
+        f"{found_bytes}"
     )
     if kind is BackingKind.FILE:
         grow = f"truncate --size={size_bytes} {quote(path)}"
-        keep = f"If it holds the data:  {grow} && replctl volume adopt {name}  "
+        keep = Step("if it holds the data", f"{grow} && replctl volume adopt {name}")
     return Refused(
         f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
         "A backing must be at least as large as its volume.",
-        f"{keep} If another node has every write, give up this replica and "
-        f"{_replace_small(name, path, kind)}",
+        Advice(keep, _replace_small(name, path, kind)),
         code="BACKING_SIZE",
     )
 
@@ -262,8 +287,10 @@ def no_size(name: str, path: str, found_bytes: int | None) -> Refused:
         f"Volume {name} has no size.",
         f"volumes.{name}.size is not set, and its backing {path} "
         + ("does not exist." if found_bytes is None else f"has only {found_bytes} bytes."),
-        f'Set volumes.{name}.size, such as  size = "10G",  or name an existing image or device of '
-        "at least 1 MiB as its backing.",
+        (
+            f"set volumes.{name}.size, or name an existing image or device of at least 1 "
+            "MiB as its backing"
+        ),
         code="BACKING_SIZE",
     )
 
@@ -293,8 +320,10 @@ def adopt_not_needed(name: str) -> Refused:
     return Refused(
         f"Volume {name} needs no adoption.",
         "Its metadata exists and already says what its replica holds.",
-        f"To promote this replica:  replctl promote {name}   To overwrite it with another node's:  "
-        f"{_discard(name)}",
+        Advice(
+            Step("to promote this replica", f"replctl promote {name}"),
+            Step("to overwrite it with another node's", _discard(name), loses=_REPLICA),
+        ),
         code="ADOPT_NOT_NEEDED",
     )
 
@@ -304,9 +333,14 @@ def corrupt_metadata(name: str, metadata_path: str, clause: str) -> Refused:
     return Refused(
         f"The metadata of volume {name} cannot be trusted.",
         _sentence(clause),
-        f"If only this replica has the data, keep it, {_DROPS}:  "
-        f"{_keep_replica(name, metadata_path)}   "
-        f"If another node has every write, overwrite this replica, {_DROPS}:  {_discard(name)}",
+        Advice(
+            Step(
+                "if only this replica has the data, keep it",
+                _keep_replica(name, metadata_path),
+                loses=_SNAPSHOTS,
+            ),
+            Step(f"{_IF_COMPLETE}, overwrite this replica", _discard(name), loses=_REPLICA),
+        ),
         code="METADATA_CORRUPT",
     )
 

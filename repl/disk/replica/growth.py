@@ -25,6 +25,7 @@ from repl.disk.replica.metadata.file import RESERVE_BYTES_MAX
 from repl.disk.replica.metadata.format import Layout
 from repl.disk.replica.open import ReplicaFiles
 from repl.disk.replica.stamp import BackingKind
+from repl.messages.steps import Advice, Step, Steps
 
 #: The kernel locks the whole backing while it zeroes a piece, so clients wait for that long. The
 #: pieces double while each takes less than `PIECE_S`, and halve while each takes twice as long.
@@ -42,10 +43,10 @@ Progress = Callable[[int], None]
 class NoRoom(Exception):
     """This node cannot give its replica the size. Both texts are clauses for an operator."""
 
-    def __init__(self, why: str, next_step: str) -> None:
+    def __init__(self, why: str, advice: Steps) -> None:
         super().__init__(why)
         self.why = why
-        self.next_step = next_step
+        self.advice = Advice(advice)
 
 
 class NotBlank(Exception):
@@ -54,8 +55,8 @@ class NotBlank(Exception):
     def __init__(self, backing: Backing, finding: str, found_bytes: int) -> None:
         path, end = backing.path, backing.size_bytes
         self.why = f"the volume ends at byte {end} of {path}, and the new space {finding}"
-        self.next_step = (
-            "use another backing, or save what follows the volume: "
+        self.advice = Advice(
+            "use another backing, or save what follows the volume:  "
             f"dd if={quote(path)} of=FILE bs=1M iflag=skip_bytes skip={end}"
         )
         self.found_bytes = found_bytes
@@ -126,9 +127,11 @@ def check_no_data_is_cut(
     path, end = files.backing.path, files.backing.size_bytes
     if size_bytes >= end or files.metadata.record.fresh:
         return
-    advice = (
-        f"to keep this data, give the peer a backing of {end} bytes, and overwrite that there: "
-        f"replctl volume adopt {name} --discard"
+    advice = Step(
+        f"to keep this data, give the peer a backing of {end} bytes, and overwrite that",
+        f"replctl volume adopt {name} --discard",
+        where="the peer",
+        loses="what the peer's backing holds",
     )
     content = read_content(path)
     if (objection := content.objection(name, size_bytes)) is not None:
@@ -139,7 +142,14 @@ def check_no_data_is_cut(
         if _first_data(files.backing, start, stop, progress) is not None:
             raise NoRoom(
                 f"{path} holds data that may reach beyond the peer's {size_bytes} bytes",
-                f"{advice}; or, to lose this data instead, run that command here",
+                Advice(
+                    advice,
+                    Step(
+                        "or overwrite this backing instead",
+                        f"replctl volume adopt {name} --discard",
+                        loses="this data",
+                    ),
+                ),
             )
 
 

@@ -46,6 +46,7 @@ from repl.disk.undo.file import State as UndoState
 from repl.disk.undo.file import folder_of
 from repl.messages.errors import ReplError
 from repl.messages.settings import for_either_kind
+from repl.messages.steps import Steps
 from repl.system.files import is_taken
 
 RandomId = Callable[[], int]
@@ -453,16 +454,16 @@ def _size_warnings(request: _Request, stored_bytes: int) -> list[tuple[str, str]
         return []
     text = f"{name} has {stored_bytes} bytes, although its configured size is {size_bytes}; "
     if size_bytes < stored_bytes:
-        advice = for_either_kind(
+        advice: Steps = for_either_kind(
             "a volume never shrinks, and the catalogue takes the primary's size by itself",
             f"set volumes.{name}.size to {stored_bytes}",
         )
     else:
         advice = (
             "a replica that has missed a grow follows its primary by itself. "
-            f"Otherwise, to grow it: replctl volume grow {name} {size_bytes}"
+            f"Otherwise, to grow it:  replctl volume grow {name} {size_bytes}"
         )
-    return [("SIZE_DIFFERS", text + advice)]
+    return [("SIZE_DIFFERS", f"{text}{advice}")]
 
 
 def _risks(request: _Request) -> list[tuple[str, str]]:

@@ -1,41 +1,57 @@
 """Automatic failover, etcd and Pacemaker."""
 
-from repl.messages.wording import AGAIN, STATUS, Code
+from repl.messages.steps import Step
+from repl.messages.wording import AGAIN, BRING_PEER, START_PEER, STATUS, Code, StepsOf, Template
 
 _MEETS = "nothing to do once both nodes are in sync and one is primary"
 
-TEMPLATES = {
+TEMPLATES: dict[str, Template | str] = {
     # Blockers.
     "failover-paused": "an operator has paused the failover of {volume} "
     "→ replctl failover resume {volume}",
     # A volume of the catalogue always has a peer.
     "no-peer": "{volume} has no peer → add one to [volumes.{volume}] peers",
     "lacks-writes": "{peer} is not in sync → " + STATUS,
-    "other-arbiter": "{peer} does not use the same {engine}, so failover is manual "
-    "→ give both nodes the same [failover] table, and restart repld on {peer}",
-    "not-promotable": "{node} may not be promoted: {cause} → {cause:next}",
+    "other-arbiter": Template(
+        "{peer} does not use the same {engine}, so failover is manual",
+        Step("give both nodes the same [failover] table", where="both nodes"),
+        Step("restart repld on {peer}", node="{peer}"),
+    ),
+    "not-promotable": Template("{node} may not be promoted: {cause}", StepsOf("cause")),
     "stands-back": "an operator demoted {node}, and no other node has been primary since "
     "→ replctl promote {volume}",
-    "arbiter-error": "{node} cannot use {engine}: {error} → {remedy:next}",
-    "kill-daemon": "→ kill repld on {node}",
-    "start-majority": "→ bring up a majority of {engine}",
-    "record-shared": "another cluster writes the record of {volume} in {engine} "
-    "→ give the clone its own [failover] prefix; then restart this pair's secondary",
+    "arbiter-error": Template("{node} cannot use {engine}: {error}", StepsOf("remedy")),
+    "kill-daemon": Template("", Step("kill repld on {node}", node="{node}")),
+    "start-majority": Template("", Step("bring up a majority of {engine}", where="{engine}")),
+    "record-shared": Template(
+        "another cluster writes the record of {volume} in {engine}",
+        Step("give the clone its own [failover] prefix", where="the clone"),
+        Step("then restart this pair's secondary", where="this pair's secondary"),
+    ),
     "record-missing": "{engine} has no record of {volume} → " + _MEETS,
     "record-garbled": "{engine} has something that is not a record of {volume} → " + _MEETS,
     "record-foreign": "{engine} names generation {counter}, which {node} does not have → " + _MEETS,
     "peer-has-claim": "the peer of {node} has claimed {volume}, and may serve it → " + _MEETS,
-    "arbiter-restored": "{engine} was restored from a backup, or rebuilt, and may have lost a "
-    "claim → if {peer} is away, bring it back: it may have acknowledged writes alone; "
-    f"{_MEETS}",
+    "arbiter-restored": Template(
+        "{engine} was restored from a backup, or rebuilt, and may have lost a claim",
+        Step(
+            "if {peer} is away, bring it back: it may have acknowledged writes alone", node="{peer}"
+        ),
+        _MEETS,
+    ),
     "not-armed": "{node} is not armed: {cause} → " + _MEETS,
     "not-armed-to-fence": "{node} is not armed: {cause} "
     "→ nothing to do once both nodes are in sync",
-    "pacemaker-error": "{node} cannot ask Pacemaker: {error} → on {node}: crm_mon --one-shot",
+    "pacemaker-error": Template(
+        "{node} cannot ask Pacemaker: {error}", Step(command="crm_mon --one-shot", node="{node}")
+    ),
     # After an outage.
-    "unproven": "{node} does not know whether {unknown:, or whether } → {outlook:next}",
-    "unproven-by-record": "{cause}; {engine} shows no claim and no newer generation of {peer} "
-    "→ {cause:next}",
+    "unproven": Template(
+        "{node} does not know whether {unknown:, or whether }", StepsOf("outlook")
+    ),
+    "unproven-by-record": Template(
+        "{cause}; {engine} shows no claim and no newer generation of {peer}", StepsOf("cause")
+    ),
     "maybe-claimed": "{peer} has claimed the volume, because {engine} cannot tell",
     "maybe-forced": "an operator has forced {peer} to serve while it had no {engine}",
     "maybe-lost": "it lost power, and with it writes that were acknowledged but not flushed",
@@ -56,10 +72,18 @@ TEMPLATES = {
     "continues": "{grant}, so {node} continues without {peer}",
     "takes-over": "{grant}, so {node} takes over from {peer}",
     "called-dead": "{by:operator} confirmed that {peer} is stopped",
-    "bring-arbiter": "→ bring {peer} or {engine} back",
-    "repair-arbiter": "→ bring {peer} back, or {remedy}",
-    "fence-peer": "→ bring {peer} back; or fence it:  stonith_admin --reboot {peer}   (or switch "
-    "it off, because writes are lost if it still runs; then:  stonith_admin --confirm {peer})",
+    "bring-arbiter": Template("", Step("bring {peer} or {engine} back", node="{peer}")),
+    "repair-arbiter": Template("", BRING_PEER, StepsOf("remedy", "or")),
+    "fence-peer": Template(
+        "",
+        BRING_PEER,
+        Step("or fence it", "stonith_admin --reboot {peer}"),
+        Step(
+            "or switch it off, and then confirm that",
+            "stonith_admin --confirm {peer}",
+            loses="writes if {peer} still runs",
+        ),
+    ),
     # Refusals.
     "connected-meanwhile": "{peer} has connected while the command waited → " + STATUS,
     "unrecorded": "{engine} has not recorded the promotion, and {peer} would take over if its "
@@ -70,17 +94,25 @@ TEMPLATES = {
     "disk-trouble": "{cause} → try again later",
     "stop-unknown": "{peer} does not answer, and it is not yet known whether it has stopped "
     f"→ {AGAIN}",
-    "never-in-sync": "{node} has not been in sync with {peer} since {volume} was started here, so "
-    "{peer} may hold newer writes → start {peer}; or {peer_dead:next}",
+    "never-in-sync": Template(
+        "{node} has not been in sync with {peer} since {volume} was started here, so {peer} may "
+        "hold newer writes",
+        START_PEER,
+        StepsOf("peer_dead", "or"),
+    ),
     "not-fenced": "{peer} may still serve {volume}: Pacemaker has not fenced or stopped it",
     "manual": 'its [failover] engine is "manual", so it never fails over by itself → nothing to do',
-    "managed": "Pacemaker decides when it fails over "
-    "→ crm_attribute --name maintenance-mode --update {mode}",
+    "managed": Template(
+        "Pacemaker decides when it fails over",
+        Step(command="crm_attribute --name maintenance-mode --update {mode}"),
+    ),
     "pause-pending": f"another pause or resume is in progress → {AGAIN}",
     "pause-failed": "{engine}: {error} → replctl failover status",
-    "pause-unrecorded": "{engine} has no record of this node's generation, and this node cannot "
-    "write one → run it on the primary, once a second replica is in sync; or see:  "
-    "replctl failover status",
+    "pause-unrecorded": Template(
+        "{engine} has no record of this node's generation, and this node cannot write one",
+        Step("run it on the primary, once a second replica is in sync", where="the primary"),
+        Step("or see", "replctl failover status"),
+    ),
     # Events.
     "may-continue": "{node} continues without {peer}, which does not answer",
     "may-take-over": "{node} takes over from {peer}, which does not answer",

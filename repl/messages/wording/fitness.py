@@ -1,22 +1,41 @@
 """A node that is unfit to serve: its disk has failed, is full, hangs or is slow."""
 
 from repl.messages.settings import restart
-from repl.messages.wording import AGAIN, STATUS, Code
+from repl.messages.steps import Step
+from repl.messages.wording import AGAIN, STATUS, Code, StepsOf, Template
 
 _RESTART = restart("{volume}")
-_LOOK = "look at the disks under the backing and state_dir, on {node}:  dmesg | tail"
+_LOOK = Step("look at the disks under the backing and state_dir", "dmesg | tail", node="{node}")
+_IOSTAT = Step("look at the disks", "iostat -x 1", node="{node}")
 _FAILED = "the local replica failed: {reason}"
 _FULL = "no space is left for the local replica: {reason}"
 
-TEMPLATES = {
-    "failed": f"{_FAILED} → let the peer serve; then remove that cause (repair the disk, free its "
-    f"space, or end its other use) and run: {_RESTART}; to overwrite a disk that is new: replctl "
-    "volume adopt {volume} --discard   only if every replica has failed, repair and restart each; "
-    "then accept the loss of writes and damaged files, {resort:next}",
-    "failed-alone": f"{_FAILED} "
-    "→ {lack}: save what can be read of the backing, repair the disk (or free its space), run: "
-    f"{_RESTART}; then accept the loss of damaged blocks, "
-    "{resort:next}",
+TEMPLATES: dict[str, Template | str] = {
+    "failed": Template(
+        _FAILED,
+        Step("let the peer serve", where="the peer"),
+        Step(
+            "then remove that cause (repair the disk, free its space, or end its other "
+            "use) and run",
+            _RESTART,
+        ),
+        Step(
+            "to overwrite a disk that is new",
+            "replctl volume adopt {volume} --discard",
+            loses="what that disk holds",
+        ),
+        Step("only if every replica has failed, repair and restart each", where="every replica"),
+        StepsOf("resort", "then"),
+    ),
+    "failed-alone": Template(
+        _FAILED,
+        Step(
+            "{lack}: save what can be read of the backing, repair the disk (or free its "
+            "space), and run",
+            _RESTART,
+        ),
+        StepsOf("resort", "then serve it as it is", loses="the damaged blocks"),
+    ),
     "peer-lacks-writes": "{peer} lacks what was acknowledged here since",
     "no-other-replica": "there is no other replica",
     "failed-see-status": f"{_FAILED} → {STATUS}",
@@ -25,24 +44,38 @@ TEMPLATES = {
     "→ free space under the backing; the replica then resyncs automatically",
     "full-primary": f"{_FULL}. "
     "{pending} requests wait, and none is failed → free space under the backing, and they continue",
-    "serve-on-peer": "→ or let the other node serve, and lose what the clients have not synced:  "
-    "replctl switch {volume} --drop-clients",
+    "serve-on-peer": Template(
+        "",
+        Step(
+            "or let the other node serve",
+            "replctl switch {volume} --drop-clients",
+            loses="what the clients have not synced",
+        ),
+    ),
     "succeeded": "{peer} has taken over from {node}",
     "gave-up": "{node} has handed {volume} over to {peer}",
     "was-unfit": "its disk was unfit",
-    "promote-heir": "→ if no node serves, on {peer}:  replctl promote {volume}",
+    "promote-heir": Template(
+        "", Step("if no node serves", "replctl promote {volume}", node="{peer}")
+    ),
     "asked-to-withdraw": "{peer} is connected, but its disk is stuck: it is asked to step down "
     f"→ {AGAIN}",
     # Ailments.
-    "disk-stuck": "a disk of {node} has not finished {what} within {limit_s:g} s "
-    f"→ {_LOOK}; thaw a frozen filesystem",
-    "disk-errors": "a disk of {node} has failed its probe: {error} → " + _LOOK,
-    "disk-full": "no space is left for the replica on {node} "
-    "→ free space under the backing on {node}",
-    "disk-slow": "a disk of {node} keeps taking over a second for an operation "
-    "→ look at the disks of {node}:  iostat -x 1",
-    "supervisor-silent": "the main process of repld on {node} has not responded for {limit_s:g} s "
-    "→ on {node}:  systemctl restart repld",
+    "disk-stuck": Template(
+        "a disk of {node} has not finished {what} within {limit_s:g} s",
+        _LOOK,
+        Step("thaw a frozen filesystem", node="{node}"),
+    ),
+    "disk-errors": Template("a disk of {node} has failed its probe: {error}", _LOOK),
+    "disk-full": Template(
+        "no space is left for the replica on {node}",
+        Step("free space under the backing on {node}", node="{node}"),
+    ),
+    "disk-slow": Template("a disk of {node} keeps taking over a second for an operation", _IOSTAT),
+    "supervisor-silent": Template(
+        "the main process of repld on {node} has not responded for {limit_s:g} s",
+        Step(command="systemctl restart repld", node="{node}"),
+    ),
     # Events.
     "DISK_FAILED": _FAILED,
     "DISK_FULL": _FULL,
@@ -79,11 +112,11 @@ CODES = {
     ),
     "DISK_ERRORS": Code(
         blocker="The node's backing or metadata file has failed its last probe.",
-        remedy=TEMPLATES["disk-errors"] + "; repair the disk or its filesystem",
+        remedy=Template("", _LOOK, "repair the disk or its filesystem"),
     ),
     "DISK_SLOW": Code(
         blocker="The node's disk keeps taking over a second for an operation.",
-        remedy=TEMPLATES["disk-slow"] + "; replace one that stays slow",
+        remedy=Template("", _IOSTAT, "replace one that stays slow"),
     ),
     "SUPERVISOR_SILENT": Code(
         blocker="The main process of the node's daemon does not respond.",

@@ -1,40 +1,71 @@
 """`replctl volume grow`."""
 
-from repl.messages.wording import STATUS, WAIT_IN_SYNC, Code
+from repl.messages.steps import Step
+from repl.messages.wording import (
+    RUN_ON_PRIMARY,
+    STATUS,
+    UPGRADE_PEER,
+    WAIT_IN_SYNC,
+    Code,
+    StepsOf,
+    Template,
+)
 
-_ON_PRIMARY = "run the command on the primary, or see what is missing: " + STATUS
+_ON_PRIMARY = (RUN_ON_PRIMARY, Step("or see what is missing", STATUS))
 
-TEMPLATES = {
+TEMPLATES: dict[str, Template | str] = {
     # Refusals.
     "never-shrinks": "it has {size_bytes} bytes, and a volume never shrinks "
     "→ give a larger size, or copy the data to a new, smaller volume",
-    "growing": "it is growing to {size_bytes} bytes → wait until that has ended: " + STATUS,
-    "grow-without-data": "{node} is not primary, and has no data yet → " + _ON_PRIMARY,
-    "grow-apart": "{node} is not primary, and is not connected to its peer → " + _ON_PRIMARY,
+    "growing": "it is growing to {size_bytes} bytes → wait until that has ended:  " + STATUS,
+    "grow-without-data": Template("{node} is not primary, and has no data yet", *_ON_PRIMARY),
+    "grow-apart": Template("{node} is not primary, and is not connected to its peer", *_ON_PRIMARY),
     "no-such-node": "its nodes are {known:, }, not {peer!r}",
-    "cannot-confirm": "{peer} is not connected, and a confirmation is not kept for later "
-    "→ leave out --overwrite {peer}. If {peer} finds data behind the volume's end, it keeps it; "
-    "then see on {peer}: replctl status {volume}",
-    "zeroes-unchecked": "{peer} runs a version of repld that zeroes the new space without a check "
-    "→ upgrade {peer}, then repeat the command; or, if its backing holds nothing of value behind "
-    "byte {end}: {confirm:next}",
-    "cannot-grow": "{peer} runs a version of repld that cannot grow a replica "
-    "→ upgrade {peer}, then repeat the command",
+    "cannot-confirm": Template(
+        "{peer} is not connected, and a confirmation is not kept for later",
+        "leave out --overwrite {peer}",
+        Step(
+            "if {peer} finds data behind the volume's end, it keeps it, so see",
+            STATUS,
+            node="{peer}",
+        ),
+    ),
+    "zeroes-unchecked": Template(
+        "{peer} runs a version of repld that zeroes the new space without a check",
+        *UPGRADE_PEER,
+        StepsOf(
+            "confirm",
+            "or, if its backing holds nothing of value there",
+            loses="what {peer}'s backing holds behind byte {end}",
+        ),
+    ),
+    "cannot-grow": Template(
+        "{peer} runs a version of repld that cannot grow a replica", *UPGRADE_PEER
+    ),
     "just-connected": "{node} and {peer} have just connected, and are not in sync yet "
     f"→ {WAIT_IN_SYNC}",
-    "not-blank": "{found} → {found:next}; to zero it for good, run on {node}: {confirm:next}",
+    "not-blank": Template(
+        "{found}",
+        StepsOf("found"),
+        StepsOf("confirm", "to zero it for good", node="{node}", loses="that data"),
+    ),
     "confirm-grow": "→ replctl volume grow {volume} {size_bytes} --overwrite {nodes: --overwrite } "
     "--confirm {volume}",
-    "failed-there": "the replica on {node} has failed: {error} → on {node}: " + STATUS,
+    "failed-there": Template(
+        "the replica on {node} has failed: {error}", Step(command=STATUS, node="{node}")
+    ),
     "stopping": "{node} is being stopped → repeat the command",
-    "grow-incomplete": "{cause} "
-    "→ see replctl status, then repeat: replctl volume grow {volume} {size_bytes}",
+    "grow-incomplete": Template(
+        "{cause}",
+        Step("see", "replctl status"),
+        Step("then repeat", "replctl volume grow {volume} {size_bytes}"),
+    ),
     "grow-stopped": "an operator has stopped it, and nothing has changed",
     "grow-cut": "the connection to {peer} was lost",
     "grow-disk-failed": "the replica on {node} has failed",
     "size-unreported": "{node} has stored the size, but {peer} has not reported it",
     "past-the-check": "only the check of a command can be stopped, and the grow is past that "
-    f"→ wait until it has ended: {STATUS}",
+    f"→ wait until it has ended:  {STATUS}",
     "not-growing": "{node} is not working on a grow → " + STATUS,
     # Results.
     "grow-stops": "The grow of {volume} stops. Nothing has changed.",
@@ -45,7 +76,7 @@ TEMPLATES = {
     "peer-zeroes": "The release on {peer} zeroes new space without a check.",
     # This node's refusal of a peer of another size.
     "goodbye-growing": "its replica is growing to {size_bytes} bytes, and it returns by itself",
-    "goodbye-small": "{cause}; {cause:next}",
+    "goodbye-small": "{cause}; {cause:advice}",
     # Events.
     "REPLICA_RESIZED": "the replica on {node} has {size_bytes:size} now, not {before_bytes:size}",
     "VOLUME_GROWN": "{volume} has {size_bytes:size} for new clients of {node}",

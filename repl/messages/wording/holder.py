@@ -1,31 +1,61 @@
 """The holder: a node that uses a volume over the network, and alone."""
 
-from repl.messages.wording import STATUS, Code
+from repl.messages.steps import Step
+from repl.messages.wording import STATUS, UPGRADE_PEER, Code, Template
 
-TEMPLATES = {
-    "held": "{holder} holds {volume}, and a volume is attached on one node at a time "
-    "→ unmount and detach it on {holder}; if {holder} is dead, repeat the command with "
-    "--take-over, which loses the writes that {holder} has not synced",
-    "held-by-two": "{holder} and {second} both hold {volume}, for a migration "
-    "→ wait until it has ended; if it has failed, detach {volume} on the node without the guest; "
-    "if that node is dead, on the other one:  replctl attach {volume} --take-over",
-    "no-holder-to-join": "{holder} does not hold {volume}, so no guest can migrate from there "
-    "→ check the name of the source; it must have attached {volume} with --hold: " + STATUS,
-    "keeps-one-holder": "{peer} runs a version of repld that would forget a second holder "
-    "→ upgrade {peer}, then repeat the command",
+TEMPLATES: dict[str, Template | str] = {
+    "held": Template(
+        "{holder} holds {volume}, and a volume is attached on one node at a time",
+        Step("unmount and detach it on {holder}", node="{holder}"),
+        Step(
+            "if {holder} is dead, repeat the command with --take-over",
+            loses="the writes that {holder} has not synced",
+        ),
+    ),
+    "held-by-two": Template(
+        "{holder} and {second} both hold {volume}, for a migration",
+        "wait until it has ended",
+        Step(
+            "if it has failed, detach {volume} on the node without the guest",
+            where="the node without the guest",
+        ),
+        Step(
+            "if that node is dead",
+            "replctl attach {volume} --take-over",
+            where="the other one",
+            loses="what the dead node has not synced",
+        ),
+    ),
+    "no-holder-to-join": Template(
+        "{holder} does not hold {volume}, so no guest can migrate from there",
+        Step("check the name of the source, which must have attached {volume} with --hold", STATUS),
+    ),
+    "keeps-one-holder": Template(
+        "{peer} runs a version of repld that would forget a second holder", *UPGRADE_PEER
+    ),
     "newcomer-forgets-marks": "{peer} runs a version of repld that would forget the holder; "
     "upgrade {peer}",
-    "held-fenced": "{holder} is fenced off {volume}, and the fence holds the volume "
-    "→ wait until Kubernetes has deleted that attachment; or repeat the command with --take-over",
-    "used-by-clients": "{node} serves it to other clients: {names:, } → stop them; or close them "
-    "with --take-over, which loses the writes that they have not synced",
+    "held-fenced": Template(
+        "{holder} is fenced off {volume}, and the fence holds the volume",
+        "wait until Kubernetes has deleted that attachment",
+        "or repeat the command with --take-over",
+    ),
+    "used-by-clients": Template(
+        "{node} serves it to other clients: {names:, }",
+        "stop them",
+        Step("or close them with --take-over", loses="the writes that they have not synced"),
+    ),
     "holder-on-primary": "{node} is not the primary of {volume} → " + STATUS,
-    "holder-interrupted": "the primary of {volume} has changed, or cannot reach its peer "
-    "→ repeat the command; if it fails again: " + STATUS,
-    "keeps-no-holders": "{peer} runs a version of repld that would forget the holder "
-    "→ upgrade {peer}, then repeat the command",
+    "holder-interrupted": Template(
+        "the primary of {volume} has changed, or cannot reach its peer",
+        "repeat the command",
+        Step("if it fails again", STATUS),
+    ),
+    "keeps-no-holders": Template(
+        "{peer} runs a version of repld that would forget the holder", *UPGRADE_PEER
+    ),
     "fence-outdated": "{volume} has another id, or {holder} holds it with another number "
-    "→ decide anew whether {holder} must be fenced: " + STATUS,
+    "→ decide anew whether {holder} must be fenced:  " + STATUS,
     # Why a device fails.
     "hold-taken": "{holder} has taken {volume} over",
     "hold-ended": "the hold on {volume} has ended: it was released, or a power loss, a forced "

@@ -1,8 +1,9 @@
 """Moving and replacing a replica."""
 
-from repl.messages.wording import STATUS, Code
+from repl.messages.steps import Step
+from repl.messages.wording import LOSE_DATA, Code, Template, peer_status
 
-TEMPLATES = {
+TEMPLATES: dict[str, Template | str] = {
     # What a move waits for.
     "move-needs-primary": "only a primary moves its peer's replica, and {node} is not primary",
     "no-move-under-pacemaker": "a replica cannot be moved under Pacemaker",
@@ -22,18 +23,33 @@ TEMPLATES = {
     # The node that leaves, and a newcomer that is refused.
     "retired": "the replica of {volume} on {left} has moved to {peer}",
     "fix-REPLICA_RETIRED": "→ nothing to do; {node} removes this replica",
-    "retired-but-primary": "→ if {peer} does not serve the volume, end the move if there is one "
-    "(replctl move {volume} --cancel), and rebuild its replica: "
-    "replctl move {volume} --from {peer}",
-    "fix-NEWCOMER_REFUSED": "→ see why the move waits, on {peer}: " + STATUS,
+    "retired-but-primary": Template(
+        "",
+        Step(
+            "if {peer} does not serve the volume, end the move if there is one",
+            "replctl move {volume} --cancel",
+        ),
+        Step("then rebuild its replica", "replctl move {volume} --from {peer}"),
+    ),
+    "fix-NEWCOMER_REFUSED": Template("", peer_status("see why the move waits")),
     # The new pair, after a start.
     "record-awaited": "{node} has just started during a move, and has yet to read from etcd "
     "whether another replica was promoted meanwhile → try again in a few seconds",
-    "replaced-node-promoted": "etcd shows that an operator has promoted {left}, whose replica a "
-    "move had already replaced, so {node} does not become primary → to keep the volume on {left}, "
-    "start repld there if it is down, then end the move and rebuild this replica: "
-    "replctl move {volume} --cancel && replctl move {volume} --from {node}; if {left} is gone "
-    "for good, give up its writes, on {node}: replctl promote {volume} --lose-data {volume}",
+    "replaced-node-promoted": Template(
+        "etcd shows that an operator has promoted {left}, whose replica a move had already "
+        "replaced, so {node} does not become primary",
+        Step("to keep the volume on {left}, start repld there if it is down", node="{left}"),
+        Step(
+            "then end the move and rebuild this replica",
+            "replctl move {volume} --cancel && replctl move {volume} --from {node}",
+        ),
+        Step(
+            "if {left} is gone for good",
+            LOSE_DATA,
+            node="{node}",
+            loses="the writes that only {left} has",
+        ),
+    ),
     # Events.
     "REPLICA_MOVED": "{peer} has joined in place of {former}",
     "MOVE_SET_BACK": "{newcomer} has not completed its join, so {peer} is the peer again",

@@ -1,62 +1,130 @@
 """The peer's connection: the rules of the handshake, refusals, and slowness."""
 
-from repl.messages.wording import AGAIN, PEER_STATUS, STATUS, Code
-from repl.messages.wording.link import KINDS
-
-_HALF_COPIED = "replctl promote {volume} --lose-data {volume} --accept-half-copied"
-_ONE_SIZE = (
-    "give the volume one size in both configurations; then, on the node whose size changes, "
-    "copy what you need and overwrite its replica: replctl volume adopt {volume} --discard"
+from repl.messages.steps import Step
+from repl.messages.wording import (
+    AGAIN,
+    DISCARD,
+    HALF_COPIED_LOSS,
+    LOSE_DATA,
+    STATUS,
+    Code,
+    StepsOf,
+    Template,
+    peer_status,
 )
 
-TEMPLATES = {
+_HALF_COPIED = "replctl promote {volume} --lose-data {volume} --accept-half-copied"
+_BRING_CONSISTENT = Step("bring a consistent replica back", where="a consistent replica")
+_OVERWRITE_RESIZED = Step(
+    "then copy what you need, and overwrite a replica",
+    DISCARD,
+    where="the node whose size changes",
+    loses="what only that replica has",
+)
+
+TEMPLATES: dict[str, Template | str] = {
     # The handshake's rules. Their names are public.
     "protocol-version": "The peers speak the protocol versions {mine} and {theirs}. "
     "→ upgrade one node at a time, by one version",
-    "cloned-node": "The peer shows this node's own id: one of the two is a clone of the other "
-    "machine. → on the clone, copy what you need, then overwrite its replica: replctl volume adopt "
-    "{volume} --discard",
-    "size": "The replicas have different sizes: {sizes[0]} bytes on {node}, {sizes[1]} on {peer}. "
-    "→ {advice:next}",
-    "other-volume": "The volume called {volume} on {peer} is another volume. "
-    "→ to keep both, rename one; or, on the node whose replica may be overwritten: replctl volume "
-    "adopt {volume} --discard",
-    "foreign-replica": "The replica on {node} does not belong to the cluster's volume {volume}. "
-    "→ if the wrong disk is mounted there, mount the right one; or, if that replica may be "
-    "overwritten, on {node}: replctl volume adopt {volume} --discard",
-    "may-not-create": "No replica of {volume} holds data, and the volume is not being created. "
-    "→ if a disk with its data is only not mounted, mount it and restart repld there; or, if the "
-    "backing of one node has the data, on that node: replctl volume adopt {volume}",
-    "both-fresh": "Neither replica is known to be the right one. "
-    "→ on the node with the good replica: replctl volume adopt {volume}",
+    "cloned-node": Template(
+        "The peer shows this node's own id: one of the two is a clone of the other machine.",
+        Step("copy what you need from the clone", where="the clone"),
+        Step(
+            "then overwrite its replica",
+            DISCARD,
+            where="the clone",
+            loses="what only that replica has",
+        ),
+    ),
+    "size": Template(
+        "The replicas have different sizes: {sizes[0]} bytes on {node}, {sizes[1]} on {peer}.",
+        StepsOf("advice"),
+    ),
+    "other-volume": Template(
+        "The volume called {volume} on {peer} is another volume.",
+        "to keep both, rename one",
+        Step(
+            "or overwrite one",
+            DISCARD,
+            where="the node whose replica may go",
+            loses="that replica's data",
+        ),
+    ),
+    "foreign-replica": Template(
+        "The replica on {node} does not belong to the cluster's volume {volume}.",
+        Step("if the wrong disk is mounted on {node}, mount the right one", node="{node}"),
+        Step("or, if that replica may be overwritten", DISCARD, node="{node}", loses="its data"),
+    ),
+    "may-not-create": Template(
+        "No replica of {volume} holds data, and the volume is not being created.",
+        Step(
+            "if a disk with its data is only not mounted, mount it and restart repld on that node",
+            where="that node",
+        ),
+        Step(
+            "or, if the backing of one node has the data",
+            "replctl volume adopt {volume}",
+            where="that node",
+        ),
+    ),
+    "both-fresh": Template(
+        "Neither replica is known to be the right one.",
+        Step(command="replctl volume adopt {volume}", where="the node with the good replica"),
+    ),
     "both-zero": "Both replicas are new and all zeroes.",
-    "fresh-meets-inconsistent": "The only replica that holds data, on {node}, is inconsistent. "
-    "→ bring a consistent replica back; if none is left, accept the loss of writes and damaged "
-    "files, on {node}: "
-    f"{_HALF_COPIED}",
+    "fresh-meets-inconsistent": Template(
+        "The only replica that holds data, on {node}, is inconsistent.",
+        _BRING_CONSISTENT,
+        Step("if none is left", _HALF_COPIED, node="{node}", loses=HALF_COPIED_LOSS),
+    ),
     "one-fresh": "One replica is new; {node} has the data.",
     "copy-resumes": "One replica is new, and its copy from {node} continues where it stopped.",
-    "no-common-contact": "The two nodes do not remember the same last contact: one of them was "
-    "restored from a backup, a snapshot or a clone. → {advice:next}",
-    "both-inconsistent": "Both replicas are inconsistent. → bring a consistent replica back; if "
-    f"none is left, choose one, and accept the loss of writes and damaged files: {_HALF_COPIED}",
+    "no-common-contact": Template(
+        "The two nodes do not remember the same last contact: one of them was restored from a "
+        "backup, a snapshot or a clone.",
+        StepsOf("advice"),
+    ),
+    "both-inconsistent": Template(
+        "Both replicas are inconsistent.",
+        _BRING_CONSISTENT,
+        Step(
+            "if none is left",
+            _HALF_COPIED,
+            where="the node that you choose",
+            loses=HALF_COPIED_LOSS,
+        ),
+    ),
     "newer-answered-nothing": "The replica on {node} is inconsistent, and acknowledged no write by "
     "itself. It follows its peer.",
-    "newer-is-inconsistent": "The replica on {node} has newer writes but is inconsistent. "
-    "→ copy both backings first; then on {node}, to keep the newer one with its damage: "
-    f"{_HALF_COPIED}; to go back to the older one and lose the newer writes: replctl volume adopt "
-    "{volume} --discard",
+    "newer-is-inconsistent": Template(
+        "The replica on {node} has newer writes but is inconsistent.",
+        Step("copy both backings first", where="both backings"),
+        Step(
+            "then, to keep the newer one with its damage",
+            _HALF_COPIED,
+            node="{node}",
+            loses=HALF_COPIED_LOSS,
+        ),
+        Step("or, to go back to the older one", DISCARD, node="{node}", loses="the newer writes"),
+    ),
     "inconsistent-equal": "The replica on {node} is inconsistent; the other one is consistent.",
     "forced-beside-a-primary": "{peer} was promoted as it was while {node} was primary, which "
     "continues without it.",
     "ancestor": "{node} missed writes; {peer} knows which blocks they changed.",
     "ancestor-without-base": "{node} missed writes at unknown offsets: every block is compared.",
-    "unrelated": "The two replicas of the volume have no common history, as after the promotion of "
-    "one whose disk had failed. → {advice:next}",
-    "not-a-member": "Both replicas show the same history, but one of them was never in the "
-    "in-sync set. → {advice:next}",
-    "two-primaries": "Both nodes are primary, although their replicas show the same history. "
-    "→ on the node whose clients can be stopped: replctl demote {volume}",
+    "unrelated": Template(
+        "The two replicas of the volume have no common history, as after the promotion of one "
+        "whose disk had failed.",
+        StepsOf("advice"),
+    ),
+    "not-a-member": Template(
+        "Both replicas show the same history, but one of them was never in the in-sync set.",
+        StepsOf("advice"),
+    ),
+    "two-primaries": Template(
+        "Both nodes are primary, although their replicas show the same history.",
+        Step(command="replctl demote {volume}", where="the node whose clients can be stopped"),
+    ),
     "equal-unsettled": "Both replicas have the same writes, except for some that were in flight: "
     "those blocks are compared.",
     "equal": "Both replicas have the same writes.",
@@ -64,38 +132,103 @@ TEMPLATES = {
     "→ replctl splitbrain show {volume}",
     "unanswered-fork": "{node} acknowledged no write by itself, and follows its peer.",
     # The advice of those rules.
-    "overwrite-older": "→ {older}'s replica is the older one; copy what you need of it, then "
-    "overwrite it, on {older}: replctl resync {volume} --full --from {newer}",
-    "overwrite-either": "→ one replica is overwritten, so copy what you need of it; to keep "
-    "{first}'s replica, on {second}: replctl resync {volume} --full --from {first}; to keep "
-    "{second}'s, on {first}: replctl resync {volume} --full --from {second}",
-    "upgrade-smaller": "→ upgrade {node}; its replica then grows by itself",
-    "one-size": f"→ {_ONE_SIZE}",
-    "grow-smaller": "→ on {node}, as primary: replctl volume grow {volume} {size_bytes}; or "
-    f"{_ONE_SIZE}",
+    "overwrite-older": Template(
+        "",
+        Step("{older}'s replica is the older one, so copy what you need of it", node="{older}"),
+        Step(
+            "then overwrite it",
+            "replctl resync {volume} --full --from {newer}",
+            node="{older}",
+            loses="what only that replica has",
+        ),
+    ),
+    "overwrite-either": Template(
+        "",
+        Step("one replica is overwritten, so copy what you need of it", where="one replica"),
+        Step(
+            "to keep {first}'s replica",
+            "replctl resync {volume} --full --from {first}",
+            node="{second}",
+            loses="what only {second} has",
+        ),
+        Step(
+            "to keep {second}'s",
+            "replctl resync {volume} --full --from {second}",
+            node="{first}",
+            loses="what only {first} has",
+        ),
+    ),
+    "upgrade-smaller": Template(
+        "", Step("upgrade {node}, whose replica then grows by itself", node="{node}")
+    ),
+    "one-size": Template(
+        "",
+        Step("give the volume one size in both configurations", where="both configurations"),
+        _OVERWRITE_RESIZED,
+    ),
+    "grow-smaller": Template(
+        "",
+        Step("as primary", "replctl volume grow {volume} {size_bytes}", node="{node}"),
+        Step("or give the volume one size in both configurations", where="both configurations"),
+        _OVERWRITE_RESIZED,
+    ),
     # The peer's refusal, and the fix for each of its codes.
     "peer-refuses": "{peer} refuses the connection: {refusal}",
-    "fix-DISK_FULL": "→ free some space for {volume}'s backing on {peer}; it comes back by itself",
-    "fix-REPLICA_REPLACED": "→ if the former disk of {node} is only not mounted, mount it and "
-    "restart repld; if it is gone for good, accept the loss of those writes on {peer}: replctl "
-    "promote {volume} --lose-data {volume}",
-    "fix-GROW_NO_ROOM": "→ see what the backing of {peer} needs, " + PEER_STATUS,
-    "fix-GROW_NOT_BLANK": "→ save that data, or give {peer} another backing (see on {peer}: "
-    "replctl status {volume}); to zero it for good, run on {peer}: replctl volume grow {volume} "
-    "{size_bytes} --overwrite {peer} --confirm {volume}",
-    "fix-VOLUME_BUSY": f"→ wait; to see the progress, {PEER_STATUS}",
-    "fix-disconnected": "→ " + KINDS["LINK_DISABLED"].check,
-    "fix-stopped": "→ " + KINDS["LINK_PEER_STOPPED"].check,
-    "fix-DISK_STUCK": "→ look at the disks of {peer}; it comes back by itself when they work "
-    f"again. To move the volume off it, see {PEER_STATUS}",
-    "fix-LEFT_BEHIND": "→ look at the disks of {node}; it rejoins by itself when they have "
-    "recovered",
-    "fix-DISK_FAILED": "→ see what to do about the disk of {peer}, " + PEER_STATUS,
+    "fix-DISK_FULL": Template(
+        "",
+        Step(
+            "free some space for {volume}'s backing on {peer}; it comes back by itself",
+            node="{peer}",
+        ),
+    ),
+    "fix-REPLICA_REPLACED": Template(
+        "",
+        Step(
+            "if the former disk of {node} is only not mounted, mount it and restart repld",
+            node="{node}",
+        ),
+        Step("if it is gone for good", LOSE_DATA, node="{peer}", loses="those writes"),
+    ),
+    "fix-GROW_NO_ROOM": Template("", peer_status("see what the backing of {peer} needs")),
+    "fix-GROW_NOT_BLANK": Template(
+        "",
+        peer_status("save that data, or give {peer} another backing; see"),
+        Step(
+            "to zero it for good",
+            "replctl volume grow {volume} {size_bytes} --overwrite {peer} --confirm {volume}",
+            node="{peer}",
+            loses="that data",
+        ),
+    ),
+    "fix-VOLUME_BUSY": Template("", peer_status("wait; to see the progress")),
+    "fix-disconnected": Template("", Step(command="replctl connect {volume}", node="{peer}")),
+    "fix-stopped": Template("", peer_status("see how to start it")),
+    "fix-DISK_STUCK": Template(
+        "",
+        Step(
+            "look at the disks of {peer}; it comes back by itself when they work again",
+            node="{peer}",
+        ),
+        peer_status("to move the volume off it, see"),
+    ),
+    "fix-LEFT_BEHIND": Template(
+        "",
+        Step(
+            "look at the disks of {node}; it rejoins by itself when they have recovered",
+            node="{node}",
+        ),
+    ),
+    "fix-DISK_FAILED": Template("", peer_status("see what to do about the disk of {peer}")),
     "compare-configurations": "→ compare the configurations of {node} and {peer}",
-    "peer-replaced": "{peer} came back with a new replica, and its former one may hold "
-    "acknowledged writes that {node} lacks → if the former disk of {peer} is only not mounted, "
-    "mount it and restart repld there; if it is gone for good, accept the loss of those writes: "
-    "replctl promote {volume} --lose-data {volume}",
+    "peer-replaced": Template(
+        "{peer} came back with a new replica, and its former one may hold acknowledged writes "
+        "that {node} lacks",
+        Step(
+            "if the former disk of {peer} is only not mounted, mount it and restart repld there",
+            node="{peer}",
+        ),
+        Step("if it is gone for good", LOSE_DATA, loses="those writes"),
+    ),
     # This node's refusal. A release that does not know its code shows only the sentence.
     "goodbye-replaced": "{peer} has a new replica, and its former one may hold acknowledged writes "
     "that {node} lacks",
@@ -106,8 +239,10 @@ TEMPLATES = {
     # Commands that need the peer.
     "not-connected": "{peer} is not connected → " + STATUS,
     "handshaking": "the handshake with {peer} is in progress → " + AGAIN,
-    "takes-no-notices": "{peer} speaks version {protocol} of the peer protocol "
-    "→ upgrade {peer}, or use demote and promote",
+    "takes-no-notices": Template(
+        "{peer} speaks version {protocol} of the peer protocol",
+        Step("upgrade {peer}, or use demote and promote", node="{peer}"),
+    ),
     # What the peer has not done in time.
     "owes-write": "a write waits to be applied there",
     "owes-sync": "its disk has not finished a sync",

@@ -1,9 +1,10 @@
-"""A reason is a name with fields. This module turns it into a sentence and a next step.
+"""A reason is a name with fields. This module turns it into a sentence and advice.
 
-A template reads "what happened → the next step", and either half may be missing. It is a format
-string over the fields. Beside Python's own formats it may use these:
+The texts of a `Template` are format strings over the fields. Beside Python's own formats they may
+use these:
 
-- `{cause}` and `{cause:next}`: the sentence and the next step of a nested reason.
+- `{cause}`: the sentence of a nested reason. `StepsOf("cause")` gives its steps.
+- `{cause:advice}`: its advice as text, for a frame that holds only a sentence.
 - `{names:, }`: a list, joined by the text after the colon.
 - `{count:size}`, `{count:rate}` and `{by:operator}`: see `_FORMATS`.
 """
@@ -11,18 +12,20 @@ string over the fields. Beside Python's own formats it may use these:
 from __future__ import annotations
 
 import string
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from repl.messages.steps import Advice, Step, Steps
 from repl.messages.units import format_rate, format_size
+from repl.messages.wording import StepsOf, Template
 from repl.messages.wording.subjects import joined
 
-TEMPLATES: Final[dict[str, str]] = {
-    **joined("TEMPLATES"),
-    "quoted": "{why} → {next_step}",
-    "several": "{parts:sentences} → {parts:steps}",
-    "clauses": "{parts:; } → {parts:steps}",
+TEMPLATES: Final[dict[str, Template]] = {
+    **{name: Template.of(each) for name, each in joined("TEMPLATES").items()},
+    "quoted": Template("{why}", StepsOf("advice")),
+    "several": Template("{parts:sentences}", StepsOf("parts")),
+    "clauses": Template("{parts:; }", StepsOf("parts")),
 }
 
 
@@ -35,21 +38,53 @@ class Reason:
 
     @property
     def why(self) -> str:
-        return fill(TEMPLATES[self.name].partition("→")[0].rstrip(), self.fields)
+        return fill(TEMPLATES[self.name].why, self.fields)
 
     @property
-    def next_step(self) -> str:
-        return fill(TEMPLATES[self.name].partition("→ ")[2], self.fields)
+    def advice(self) -> Advice:
+        return advice_of(TEMPLATES[self.name], self.fields)
 
     @property
-    def words(self) -> tuple[str, str]:
-        """The sentence and the next step."""
-        return self.why, self.next_step
+    def words(self) -> tuple[str, Advice]:
+        """The sentence and the advice."""
+        return self.why, self.advice
 
 
 def fill(text: str, fields: Mapping[str, Any]) -> str:
-    """Put the fields into one half of a template."""
-    return _FORMATTER.vformat(text, (), fields)
+    """Put the fields into one text of a template."""
+    return _FORMATTER.vformat(text, (), fields) if "{" in text else text
+
+
+def advice_of(template: Template, fields: Mapping[str, Any]) -> Advice:
+    """Return the steps of a template, with the fields put in."""
+    parts = (
+        each.mapped(lambda text: fill(text, fields))
+        if isinstance(each, Step)
+        else _nested_steps(each, fields)
+        for each in template.steps
+    )
+    return _with_conditions_joined(Advice(*parts))
+
+
+def _nested_steps(nested: StepsOf, fields: Mapping[str, Any]) -> Advice:
+    value = fields[nested.field]
+    parts = value if isinstance(value, list | tuple) else [value]
+    advice = Advice(*(each.advice if isinstance(each, Reason) else each for each in parts))
+    if advice and nested.loses:
+        first, *others = advice
+        advice = Advice(replace(first, loses=fill(nested.loses, fields)), *others)
+    return advice.after(fill(nested.words, fields)).on(fill(nested.node, fields))
+
+
+def _with_conditions_joined(advice: Advice) -> Advice:
+    """Join each step such as "otherwise:" to the one that follows it."""
+    joined = Advice()
+    for step in reversed(advice.steps):
+        if joined and not step.command and step.words.endswith(":"):
+            joined = joined.after(step.words.removesuffix(":"))
+        else:
+            joined = Advice(step, joined)
+    return joined
 
 
 def reason(name: str, /, **fields: Any) -> Reason:
@@ -57,9 +92,9 @@ def reason(name: str, /, **fields: Any) -> Reason:
     return Reason(name, fields)
 
 
-def quoted(why: str = "", next_step: str = "") -> Reason:
+def quoted(why: str = "", advice: Steps = "") -> Reason:
     """Return a reason that was worded elsewhere: by the peer, the supervisor or the store."""
-    return reason("quoted", why=why, next_step=next_step)
+    return reason("quoted", why=why, advice=advice)
 
 
 def several(*parts: Reason) -> Reason:
@@ -90,18 +125,12 @@ def _has_value(field: object, word: str) -> bool:
     return field == word
 
 
-def _steps(parts: Iterable[Reason]) -> str:
-    """Join the next steps. One that ends with a colon introduces the following one."""
-    return "; ".join(filter(None, (part.next_step for part in parts))).replace(":; ", ": ")
-
-
 _FORMATS: Final[dict[str, Callable[[Any], str]]] = {
     "size": format_size,
     "rate": format_rate,
     "operator": operator,
-    "next": lambda cause: cause.next_step,
+    "advice": lambda cause: str(cause.advice),
     "sentences": lambda parts: " ".join(filter(None, map(_sentence, parts))),
-    "steps": _steps,
 }
 
 

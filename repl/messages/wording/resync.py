@@ -1,13 +1,20 @@
 """Resyncs: their events, stalls and limits, a full resync, and adoption."""
 
-from repl.messages.wording import AGAIN, STATUS, WAIT_IN_SYNC, Code
+from repl.messages.steps import Step
+from repl.messages.wording import AGAIN, LOSE_DATA, STATUS, WAIT_IN_SYNC, Code, StepsOf, Template
 
+_RESYNC_FROM_PEER = "replctl resync {volume} --full --from {peer}"
 _OVERWRITE_PEER = (
-    "copy what you need of {peer}'s replica; to overwrite it, on {peer}:  "
-    "replctl resync {volume} --full --from {node}"
+    Step("copy what you need of {peer}'s replica", node="{peer}"),
+    Step(
+        "to overwrite it",
+        "replctl resync {volume} --full --from {node}",
+        node="{peer}",
+        loses="what only {peer} has",
+    ),
 )
 
-TEMPLATES = {
+TEMPLATES: dict[str, Template | str] = {
     # Events.
     "RESYNC_STARTED": "resync from {source} to {target}: up to {bytes:size} to copy",
     "RESYNC_FINISHED": "the resync between {node} and {peer} is complete: {done_bytes:size} in "
@@ -48,23 +55,40 @@ TEMPLATES = {
     "peer-limits": "{peer} limits them to {limit:rate}",
     # Refusals of a full resync.
     "new-anyway": f"this replica is new: it gets a full resync anyway → {WAIT_IN_SYNC}",
-    "target-would-resume": "{node} was primary when it stopped, and waits to resume "
-    "→ copy what you need of this replica; to overwrite it: replctl demote {volume}, then: replctl "
-    "resync {volume} --full --from {peer}",
-    "target-is-primary": "{node} is primary: its replica is the one in use → a verify shows what "
-    "differs; to overwrite the replica on {peer} from this one, there: replctl resync {volume} "
-    "--full --from {node}   (to overwrite this one, first: replctl demote {volume})",
+    "target-would-resume": Template(
+        "{node} was primary when it stopped, and waits to resume",
+        "copy what you need of this replica",
+        Step("to overwrite it", "replctl demote {volume}"),
+        Step("then", _RESYNC_FROM_PEER, loses="what only this replica has"),
+    ),
+    "target-is-primary": Template(
+        "{node} is primary: its replica is the one in use",
+        "a verify shows what differs",
+        Step(
+            "to overwrite the replica on {peer} from this one",
+            "replctl resync {volume} --full --from {node}",
+            node="{peer}",
+            loses="what only {peer} has",
+        ),
+        Step("or, to overwrite this one, first", "replctl demote {volume}"),
+    ),
     "source-away": "{peer} is not connected: its replica may not be up to date "
     "→ replctl wait {volume} --for connected",
     "source-unfit": "the replica on {peer} is {state}: nothing can be compared with it",
     "source-is-target": "{peer} is being resynced from this replica → " + WAIT_IN_SYNC,
-    "source-older": "this replica holds writes that {peer}'s lacks → " + _OVERWRITE_PEER,
-    "source-lost-cache": "{peer} lost power, or was restored as it was while in use: this replica "
-    f"may hold writes that it lacks → {_OVERWRITE_PEER}   (or, to keep that replica and give up "
-    "those writes, first there:  replctl promote {volume} --lose-data {volume})",
+    "source-older": Template("this replica holds writes that {peer}'s lacks", *_OVERWRITE_PEER),
+    "source-lost-cache": Template(
+        "{peer} lost power, or was restored as it was while in use: this replica may hold writes "
+        "that it lacks",
+        *_OVERWRITE_PEER,
+        Step("or, to keep that replica, first", LOSE_DATA, node="{peer}", loses="those writes"),
+    ),
     "unrecognized": f"the replicas reconnected and did not recognize each other → {AGAIN}",
-    "handover-failed": "{cause} → replctl wait {volume} --for in-sync, then, to overwrite this "
-    "replica: replctl resync {volume} --full --from {peer}",
+    "handover-failed": Template(
+        "{cause}",
+        WAIT_IN_SYNC,
+        Step("then, to overwrite this replica", _RESYNC_FROM_PEER, loses="what only it has"),
+    ),
     "handover-timed-out": "{peer} has not shown in time that it has everything",
     "handover-cut": "the connection to {peer} ended before the replicas were equal",
     "handover-to-leaver": "{peer} is being stopped",
@@ -75,12 +99,14 @@ TEMPLATES = {
     "has-history": f"this replica belongs to the volume already → {STATUS}",
     "peer-holds-data": "{peer} holds the volume's data and this replica is new or inconsistent "
     f"→ {WAIT_IN_SYNC}",
-    "partly-copied": "a peer holds the volume's data and this replica is new or inconsistent "
-    "→ replctl wait {volume} --for in-sync   (if no other replica is left, accept the loss of what "
-    "this one lacks:  {resort:next})",
+    "partly-copied": Template(
+        "a peer holds the volume's data and this replica is new or inconsistent",
+        WAIT_IN_SYNC,
+        StepsOf("resort", "if no other replica is left", loses="what this one lacks"),
+    ),
     "in-use": "a primary's replica is the one in use → replctl demote {volume}",
     "last-replica": "it may be the only complete one: no connected peer has all of its data "
-    f"→ connect the peer and wait: {WAIT_IN_SYNC}",
+    f"→ connect the peer and wait:  {WAIT_IN_SYNC}",
 }
 
 

@@ -1,76 +1,168 @@
 """Promotion, demotion, and the permits to continue degraded."""
 
-from repl.messages.wording import AGAIN, STATUS, Code
+from repl.messages.steps import Step
+from repl.messages.wording import (
+    AGAIN,
+    DISCARD,
+    HALF_COPIED_LOSS,
+    LOSE_DATA,
+    STATUS,
+    WAIT_IN_SYNC,
+    Code,
+    StepsOf,
+    Template,
+)
+
+_KEEP_FAILED = Step(
+    command=f"{LOSE_DATA} --accept-half-copied", node="{kept}", loses=HALF_COPIED_LOSS
+)
 
 _WAIT = "replctl wait {volume} --for promotable"
-_DEMOTE_PEER = "on {peer}: replctl demote {volume}"
+_PEER_DEAD = "replctl promote {volume} --peer-dead {peer}"
+_DEMOTE_PEER = Step(command="replctl demote {volume}", node="{peer}")
 _START_PEER = (
-    f"start the peer, then: {_WAIT}   "
-    "(or give up the writes that only the peer has:  {resort:next})"
+    Step("start the peer", where="the peer"),
+    Step("then", _WAIT),
+    StepsOf("resort", "or serve without it", loses="the writes that only the peer has"),
 )
-_KEEP_FAILED = "on {kept}:  replctl promote {volume} --lose-data {volume} --accept-half-copied"
-_OVERWRITE = "replctl resync {volume} --full --from {kept}"
+_CONNECT_CONSISTENT = (
+    Step(
+        "connect the node with the consistent replica", where="the node with the consistent replica"
+    ),
+    Step("then", _WAIT),
+    StepsOf("resort", "if none is left", loses=HALF_COPIED_LOSS),
+)
 
-TEMPLATES = {
+
+def _overwrite(words: str, node: str) -> Step:
+    command = "replctl resync {volume} --full --from {kept}"
+    return Step(words, command, node, loses="what only that replica has")
+
+
+TEMPLATES: dict[str, Template | str] = {
     # Ways to force a promotion.
-    "peer-dead": "→ if {peer} is stopped and acknowledged nothing after contact was lost (this "
-    "gives up any later write): replctl promote {volume} --peer-dead {peer}",
-    "peer-dead-after-release": "→ if {peer} is stopped and acknowledged nothing after contact was "
-    "lost, and will not be promoted before the two have met again (this gives up any later write): "
-    "replctl promote {volume} --peer-dead {peer}",
+    "peer-dead": Template(
+        "",
+        Step(
+            "if {peer} is stopped and acknowledged nothing after contact was lost",
+            _PEER_DEAD,
+            loses="any later write",
+        ),
+    ),
+    "peer-dead-after-release": Template(
+        "",
+        Step(
+            "if {peer} is stopped and acknowledged nothing after contact was lost, and "
+            "will not be promoted before the two have met again",
+            _PEER_DEAD,
+            loses="any later write",
+        ),
+    ),
     "adopt": "→ replctl volume adopt {volume}",
-    "adopt-anew": "→ replctl volume adopt {volume} --discard, then: replctl volume adopt {volume}",
-    "lose-data": "→ replctl promote {volume} --lose-data {volume}",
-    "lose-data-half-copied": "→ replctl promote {volume} --lose-data {volume} --accept-half-copied",
-    "keep-failed": f"→ {_KEEP_FAILED}   then overwrite the other replica, on {{other}}:  "
-    + _OVERWRITE,
-    "keep-failed-of-three": f"→ {_KEEP_FAILED}   then overwrite the others, on {{other}}:  "
-    f"{_OVERWRITE}   and on {{third}}:  {_OVERWRITE}",
-    "both-failed": "Both replicas are inconsistent, because their disks have failed. → bring a "
-    "consistent replica back; if none is left, accept the loss of writes and damaged files, "
-    "{resort:next}",
+    "adopt-anew": Template(
+        "",
+        Step(command=DISCARD, loses="what this replica holds"),
+        Step("then", "replctl volume adopt {volume}"),
+    ),
+    "keep-failed": Template(
+        "", _KEEP_FAILED, _overwrite("then overwrite the other replica", "{other}")
+    ),
+    "keep-failed-of-three": Template(
+        "",
+        _KEEP_FAILED,
+        _overwrite("then overwrite the others", "{other}"),
+        _overwrite("and", "{third}"),
+    ),
+    "both-failed": Template(
+        "Both replicas are inconsistent, because their disks have failed.",
+        Step("bring a consistent replica back", where="a consistent replica"),
+        StepsOf("resort", "if none is left"),
+    ),
+    "lose-data": Template(
+        "", Step(command=LOSE_DATA, loses="the writes that only another replica has")
+    ),
+    "lose-data-half-copied": Template(
+        "",
+        Step(
+            command="replctl promote {volume} --lose-data {volume} --accept-half-copied",
+            loses=HALF_COPIED_LOSS,
+        ),
+    ),
     # Refusals of a promotion.
     "changing": f"another change of this volume is in progress → {AGAIN}",
     "abandoned-writes": "the local disk still works on writes that were abandoned when this node "
     f"was demoted → {AGAIN}",
-    "fresh": "the volume is new on this node and holds no data yet "
-    "→ wait for the peer:  replctl wait {volume} --for in-sync   (or, if no other node has the "
-    "data, promote this replica, which gives up any other:  {resort:next})",
-    "half-copied": "the replica is inconsistent: files on it may be damaged → connect a node with "
-    "a consistent replica; if none is left, accept the loss of those files: {resort:next}",
-    "inconsistent": "this replica is inconsistent: a resync did not finish, or its disk failed or "
-    "changed → connect the node with the consistent replica, then: replctl wait {volume} --for "
-    "promotable   (if none is left, accept the loss of writes and damaged files:  {resort:next})",
+    "fresh": Template(
+        "the volume is new on this node and holds no data yet",
+        Step("wait for the peer", WAIT_IN_SYNC),
+        StepsOf(
+            "resort",
+            "or, if no other node has the data, promote this replica",
+            loses="the data of any other",
+        ),
+    ),
+    "half-copied": Template(
+        "the replica is inconsistent: files on it may be damaged",
+        Step("connect a node with a consistent replica", where="a node with a consistent replica"),
+        StepsOf("resort", "if none is left", loses="those files"),
+    ),
+    "inconsistent": Template(
+        "this replica is inconsistent: a resync did not finish, or its disk failed or changed",
+        *_CONNECT_CONSISTENT,
+    ),
     "inconsistent-until-resynced": "this replica is inconsistent until the resync from {peer} has "
     f"finished → {_WAIT}",
-    "outdated": "this replica is outdated: its peer has continued without it, it lost a "
-    f"split-brain, or its disks were restored to an earlier time → {_START_PEER}",
-    "cache-lost": "this node lost power: writes that its peer still has may be missing here "
-    f"→ {_START_PEER}",
+    "outdated": Template(
+        "this replica is outdated: its peer has continued without it, it lost a split-brain, or "
+        "its disks were restored to an earlier time",
+        *_START_PEER,
+    ),
+    "cache-lost": Template(
+        "this node lost power: writes that its peer still has may be missing here", *_START_PEER
+    ),
     "being-resynced": "this replica is being resynced from {peer}'s → " + _WAIT,
     "peer-recovering": "{peer} is in a crash-recovery resync → " + _WAIT,
     "handshake-first": "the handshake with {peer} is in progress → " + _WAIT,
-    "peer-has-other-data": "{peer} has data under this name, too, and may be serving it: "
-    "{decision} → {decision:next}   (or, to continue without {peer}:  replctl disconnect {volume})",
-    "peer-is-primary": "{peer} is primary → " + _DEMOTE_PEER,
-    "peer-serves": "{peer} is connected and primary, and its replica is up to date: there "
-    f"would be two primaries, and the replicas would diverge → {_DEMOTE_PEER}; to have two "
-    "primaries anyway, first: replctl disconnect {volume}",
+    "peer-has-other-data": Template(
+        "{peer} has data under this name, too, and may be serving it: {decision}",
+        StepsOf("decision"),
+        Step("or, to continue without {peer}", "replctl disconnect {volume}"),
+    ),
+    "peer-is-primary": Template("{peer} is primary", _DEMOTE_PEER),
+    "peer-serves": Template(
+        "{peer} is connected and primary, and its replica is up to date: there would be two "
+        "primaries, and the replicas would diverge",
+        _DEMOTE_PEER,
+        Step("to have two primaries anyway, first", "replctl disconnect {volume}"),
+    ),
     "no-such-peer": "the volume has no peer {peer} → name one of: {known:, }",
     "peer-not-dead": "{peer} is connected: it is not dead → replctl promote {volume}",
     "lease-runs": "if {peer} is not dead, it may still serve reads under its lease → " + AGAIN,
-    "member-removed": "{removed:, } had every write when this node was last in contact with it, is "
-    "no peer of {volume} in the configuration any more, and may be primary or hold newer writes "
-    "→ put {removed:, } back into the configuration; or {peer_dead:next}",
-    "released": "this node gave its right to be promoted to {peer} when it was stopped "
-    "→ start {peer}, or promote there; {peer_dead:next}",
+    "member-removed": Template(
+        "{removed:, } had every write when this node was last in contact with it, is no peer of "
+        "{volume} in the configuration any more, and may be primary or hold newer writes",
+        "put {removed:, } back into the configuration",
+        StepsOf("peer_dead", "or"),
+    ),
+    "released": Template(
+        "this node gave its right to be promoted to {peer} when it was stopped",
+        Step("start {peer}, or promote there", node="{peer}"),
+        StepsOf("peer_dead"),
+    ),
     "just-started": "this node has just started, or was paused, and {peer} may still report a "
     f"newer generation → {AGAIN}",
-    "releaser-alive": "{peer} runs, refuses the connection ({refusal}), and may have accepted "
-    "writes since it released the volume → let {peer} connect; or {peer_dead:next}",
-    "no-evidence": "{peer} is not connected and may be primary, or may hold newer writes "
-    "→ connect {peer}; or {peer_dead:next}",
-    "not-agreed": "{objection} → {advice:next}",
+    "releaser-alive": Template(
+        "{peer} runs, refuses the connection ({refusal}), and may have accepted writes since it "
+        "released the volume",
+        Step("let {peer} connect", node="{peer}"),
+        StepsOf("peer_dead", "or"),
+    ),
+    "no-evidence": Template(
+        "{peer} is not connected and may be primary, or may hold newer writes",
+        Step("connect {peer}", node="{peer}"),
+        StepsOf("peer_dead", "or"),
+    ),
+    "not-agreed": Template("{objection}", StepsOf("advice")),
     "promote": "→ replctl promote {volume}",
     "lost-the-race": "{peer} asked at the same time and has the lower node id",
     "broke-while-asked": "the connection to {peer} broke while it was asked",
@@ -150,8 +242,11 @@ CODES = {
     ),
     "PROMOTE_INCONSISTENT": Code(
         error="This replica is inconsistent: a resync to it has not finished.",
-        remedy=TEMPLATES["inconsistent"]
-        + ". That also needs `--accept-half-copied`, and a check of the filesystem",
+        remedy=Template(
+            "",
+            *_CONNECT_CONSISTENT,
+            "that also needs `--accept-half-copied`, and a check of the filesystem",
+        ),
     ),
     "PROMOTE_CACHE_LOST": Code(
         error="This replica may have lost unsynced writes in a power failure.",

@@ -1,77 +1,126 @@
 """`replctl snapshot`."""
 
 from repl.messages.settings import change_setting
-from repl.messages.wording import AGAIN, NOTHING, STATUS, WAIT_IN_SYNC, Code
+from repl.messages.steps import Step
+from repl.messages.wording import (
+    AGAIN,
+    NOTHING,
+    RUN_ON_PRIMARY,
+    STATUS,
+    UPGRADE_PEER,
+    WAIT_IN_SYNC,
+    Code,
+    Template,
+)
 
 _LIST = "replctl snapshot list {volume}"
-_MAKE_ROOM = "delete snapshots, free space in snapshot_dir, or raise snapshot_size: " + _LIST
-_LOOK_AT_DISK = "look at the disk of snapshot_dir: df -h; dmesg | tail"
+_MAKE_ROOM = "delete snapshots, free space in snapshot_dir, or raise snapshot_size:  " + _LIST
+_LOOK_AT_DISK = Step("look at the disk of snapshot_dir", "df -h; dmesg | tail")
 _ROOM_REMEDY = "Delete snapshots, free space in `snapshot_dir`, or raise `snapshot_size`."
 _FETCHED = "The node fetches what its peer still has."
 
-TEMPLATES = {
+TEMPLATES: dict[str, Template | str] = {
     # Refusals.
     "bad-snapshot-name": "a name has 1 to 64 letters, digits or any of . _ : + -, and begins with "
-    "a letter or a digit → choose a name such as before-upgrade",
-    "snapshot-exists": "{volume} has a snapshot named {name} → choose another name, or delete it: "
-    "replctl snapshot delete {volume} {name}",
+    "a letter or a digit → choose another name",
+    "snapshot-exists": Template(
+        "{volume} has a snapshot named {name}",
+        "choose another name",
+        Step("or delete it", "replctl snapshot delete {volume} {name}", loses="that snapshot"),
+    ),
     "no-such-snapshot": "{volume} has no snapshot named {name!r} → " + _LIST,
-    "too-many-snapshots": "{volume} has {count} snapshots, which is the limit → delete some: "
+    "too-many-snapshots": "{volume} has {count} snapshots, which is the limit → delete some:  "
     + _LIST,
-    "keeps-no-snapshots": "{peer} runs a version of repld without snapshots "
-    "→ upgrade {peer}, then repeat the command",
-    "snapshots-off": "snapshot_size is 0 on {node} → "
-    + change_setting("{volume}", "snapshot_size", None),
-    "area-stuck": "the disk of snapshot_dir on {node} does not answer → " + _LOOK_AT_DISK,
-    "deletion-not-stored": "{node} could not store the deletion, so {peer} may keep the snapshot "
-    "→ run the command on {peer}",
-    "snapshot-on-primary": "{peer} is primary → run the command on {peer}",
-    "snapshot-not-current": "{node} is not primary, and cannot tell that its replica is current "
-    f"→ run the command on the primary, or: {WAIT_IN_SYNC}",
+    "keeps-no-snapshots": Template(
+        "{peer} runs a version of repld without snapshots", *UPGRADE_PEER
+    ),
+    "snapshots-off": Template(
+        "snapshot_size is 0 on {node}", *change_setting("{volume}", "snapshot_size", None)
+    ),
+    "area-stuck": Template("the disk of snapshot_dir on {node} does not answer", _LOOK_AT_DISK),
+    "deletion-not-stored": Template(
+        "{node} could not store the deletion, so {peer} may keep the snapshot",
+        Step("run the command on {peer}", node="{peer}"),
+    ),
+    "snapshot-on-primary": Template(
+        "{peer} is primary", Step("run the command on {peer}", node="{peer}")
+    ),
+    "snapshot-not-current": Template(
+        "{node} is not primary, and cannot tell that its replica is current",
+        RUN_ON_PRIMARY,
+        Step("or", WAIT_IN_SYNC),
+    ),
     "snapshot-open": "NBD clients on {nodes: and } have {name} open "
     "→ unmount it there, or end those clients",
     "snapshot-not-there": "{lacking} does not hold {name} yet "
-    "→ wait until both nodes have it: " + _LIST,
-    "member-lacks-target": "{lacking} does not hold {name} → wait until it has fetched it: "
-    + _LIST
-    + "; if it has no space for it, roll back on its peer while {volume} is stopped on {lacking}",
+    "→ wait until both nodes have it:  " + _LIST,
+    "member-lacks-target": Template(
+        "{lacking} does not hold {name}",
+        Step("wait until it has fetched it", _LIST),
+        Step(
+            "if it has no space for it, roll back on its peer while {volume} is stopped on "
+            "{lacking}",
+            where="its peer",
+        ),
+    ),
     "other-rollback": "a rollback or a restore of {volume} is running, so nothing was begun → "
     + STATUS,
     "not-taken": "it was not taken, because {cause} → " + STATUS,
     "snapshot-too-slow": "the writes in flight, the peer or another volume took too long → "
     + AGAIN,
     "role-has-changed": "the role or the replica of {node} has changed meanwhile → " + STATUS,
-    "snapshot-not-stored": "{node} cannot store it: {error} → see that snapshot_dir exists and "
-    "has free space; or " + _MAKE_ROOM,
+    "snapshot-not-stored": Template(
+        "{node} cannot store it: {error}",
+        "see that snapshot_dir exists and has free space",
+        Step("or delete snapshots, free space in snapshot_dir, or raise snapshot_size", _LIST),
+    ),
     "snapshot-not-sent": "{peer} cannot read it",
     "copies-differ": "it differs from the copy on {peer}, and neither node could verify its data "
     "after a crash or a failure. Read both copies, save the right one, and delete the snapshot",
-    "snapshot-suspect": "the copy of {name} on {holder} is suspect, because it shares its blocks "
-    "with a replica that has failed or was overwritten → wait until it is verified against another "
-    "node's copy:  replctl snapshot list {volume}   if there is none, copy your files from it, on "
-    "{holder}:  replctl snapshot mount {volume}@{name} DIR",
+    "snapshot-suspect": Template(
+        "the copy of {name} on {holder} is suspect, because it shares its blocks "
+        "with a replica that has failed or was overwritten",
+        Step("wait until it is verified against another node's copy", _LIST),
+        Step(
+            "if there is none, copy your files from it",
+            "replctl snapshot mount {volume}@{name} DIR",
+            node="{holder}",
+        ),
+    ),
     "target-suspect": "the copy on {node} is suspect, because its replica has failed",
     "cut-missed": "it is not in sync",
-    "rollback-on-primary": "{node} is not primary → run the command on the primary, or first: "
-    "replctl promote {volume}",
-    "rolling-back": "{volume} is being rolled back → see how far it is, or why it is stuck: "
+    "rollback-on-primary": Template(
+        "{node} is not primary", RUN_ON_PRIMARY, Step("or first", "replctl promote {volume}")
+    ),
+    "rolling-back": "{volume} is being rolled back → see how far it is, or why it is stuck:  "
     + STATUS,
     "snapshot-of-backup": "{name} belongs to a backup, and would not outlast a restart → restore "
-    "that backup, or choose another snapshot: " + _LIST,
+    "that backup, or choose another snapshot:  " + _LIST,
     "not-rolling-back": "{volume} is not being rolled back → " + STATUS,
-    "no-room-for-rollback": "{lacking} needs {needed_bytes:size} to keep the present data for an "
-    "undo, and has only {room_bytes:size} free → on {lacking}, " + _MAKE_ROOM,
+    "no-room-for-rollback": Template(
+        "{lacking} needs {needed_bytes:size} to keep the present data for an undo, and has only "
+        "{room_bytes:size} free",
+        Step(
+            "delete snapshots, free space in snapshot_dir, or raise snapshot_size",
+            _LIST,
+            node="{lacking}",
+        ),
+    ),
     "target-unreadable": "{node} cannot read the snapshot: {error} → " + _LIST,
     "rollback-interrupted": "{node} has ceased to be primary. The next primary finishes the "
     "rollback before it serves a client → " + STATUS,
     "is-standby": "{volume} is a standby, which only takes the backups that it follows → to make "
-    "it an ordinary volume: replctl backup activate {volume}",
-    "standby-is-mixture": "an update of {volume} was interrupted and cannot be undone, so it holds "
-    "parts of two backups → make it whole from its store: replctl backup update {volume}; only if "
-    "the store is lost for good, see --abandon: replctl snapshot rollback --help",
+    "it an ordinary volume:  replctl backup activate {volume}",
+    "standby-is-mixture": Template(
+        "an update of {volume} was interrupted and cannot be undone, so it holds parts of two "
+        "backups",
+        Step("make it whole from its store", "replctl backup update {volume}"),
+        Step(
+            "only if the store is lost for good, see --abandon", "replctl snapshot rollback --help"
+        ),
+    ),
     "not-standby": "{volume} is not a standby → " + STATUS,
-    "keeps-no-standbys": "{peer} runs a version of repld without standbys "
-    "→ upgrade {peer}, then repeat the command",
+    "keeps-no-standbys": Template("{peer} runs a version of repld without standbys", *UPGRADE_PEER),
     "restore-interrupted": "it was interrupted, because {cause}. Unless it had ended, {volume} "
     "gets its former data back → " + STATUS,
     "restore-writer-left": "the command was ended",
@@ -103,8 +152,10 @@ TEMPLATES = {
     "At the limit, the oldest is deleted → " + _MAKE_ROOM,
     "SNAPSHOT_GIVEN_UP": "{node} had to delete snapshot {name}: {why} → " + _MAKE_ROOM,
     "SNAPSHOT_GONE": "snapshot {name} is lost: only the replica that was replaced had it → take a "
-    "new one: replctl snapshot create {volume} NAME",
-    "SNAPSHOTS_LOST": "{node} had to delete all snapshots of {volume}: {why} → " + _LOOK_AT_DISK,
+    "new one:  replctl snapshot create {volume} NAME",
+    "SNAPSHOTS_LOST": Template(
+        "{node} had to delete all snapshots of {volume}: {why}", _LOOK_AT_DISK
+    ),
     "SNAPSHOTS_SUSPECT": "{node} keeps its snapshots of {volume}, but they are suspect until they "
     "are verified against another node's → " + _LIST,
     "RESYNC_IMAGE_LOST": "{node} has no whole image until its resync ends: {why}",
@@ -117,11 +168,12 @@ TEMPLATES = {
     "ROLLBACK_FINISHED": "{volume} is rolled back to {name}",
     "ROLLBACK_ABANDONED": "an operator has abandoned the rollback of {volume}, which now holds "
     "parts of two states",
-    "ROLLBACK_UNFINISHED": "the rollback of {volume} cannot finish, so no client is served: "
-    "{why} → if a peer holds the snapshot, wait until {node} has fetched it; otherwise roll back "
-    "to another one: "
-    + _LIST
-    + "; if none is left, see --abandon: replctl snapshot rollback --help",
+    "ROLLBACK_UNFINISHED": Template(
+        "the rollback of {volume} cannot finish, so no client is served: {why}",
+        "if a peer holds the snapshot, wait until {node} has fetched it",
+        Step("otherwise roll back to another one", _LIST),
+        Step("if none is left, see --abandon", "replctl snapshot rollback --help"),
+    ),
 }
 
 

@@ -1,44 +1,61 @@
 """Split-brains and their resolution."""
 
-from repl.messages.wording import STATUS, WAIT_IN_SYNC, Code
+from repl.messages.steps import Step
+from repl.messages.wording import STATUS, WAIT_IN_SYNC, Code, StepsOf, Template
 
 _SHOW = "replctl splitbrain show {volume}"
 _KEEP_PEER = "replctl splitbrain resolve {volume} --keep {peer}"
 _KEPT = "{node} is kept; {peer} is to discard its changes"
 
-TEMPLATES = {
+TEMPLATES: dict[str, Template | str] = {
     # The status.
     "diverged": "this replica and {peer}'s have diverged (split-brain) "
     f"→ choose the replica to keep:  {_SHOW}",
     "both-primary": "Both are primary: their clients see different data.",
     "peer-discarding": "{node} is kept, and {peer} is discarding its changes",
-    "peer-not-discarding": "{node} is kept, but {peer} does not discard its changes: {refusal} "
-    "→ {refusal:next}",
-    "choice-unstored": "{node} and {peer} have diverged, and {node} is outdated: either it agreed "
-    "to discard its changes for an interrupted `splitbrain resolve`, or {peer} became primary "
-    "without it → compare the two replicas first. To give up the changes on {node}: " + _KEEP_PEER,
+    "peer-not-discarding": Template(
+        "{node} is kept, but {peer} does not discard its changes: {refusal}", StepsOf("refusal")
+    ),
+    "choice-unstored": Template(
+        "{node} and {peer} have diverged, and {node} is outdated: either it agreed to discard "
+        "its changes for an interrupted `splitbrain resolve`, or {peer} became primary without it",
+        "compare the two replicas first",
+        Step("then, to keep {peer}", _KEEP_PEER, loses="the changes on {node}"),
+    ),
     # Refusals.
-    "cannot-resolve": "{peer} runs a version that cannot resolve a split-brain "
-    "→ upgrade repld on {peer}",
-    "kept-already": "{node} was chosen to be kept already, and {peer} to be discarded "
-    "→ replctl splitbrain resolve {volume} --keep {node}",
-    "loser-is-primary": "{volume} is primary on {node}{clients}; a replica in use cannot be "
-    "discarded → on {node}: replctl demote {volume}   (then, to overwrite it: "
-    f"{_KEEP_PEER})",
+    "cannot-resolve": Template(
+        "{peer} runs a version that cannot resolve a split-brain",
+        Step("upgrade repld on {peer}", node="{peer}"),
+    ),
+    "kept-already": Template(
+        "{node} was chosen to be kept already, and {peer} to be discarded",
+        Step(
+            "to finish that",
+            "replctl splitbrain resolve {volume} --keep {node}",
+            loses="the changes on {peer}",
+        ),
+    ),
+    "loser-is-primary": Template(
+        "{volume} is primary on {node}{clients}; a replica in use cannot be discarded",
+        Step(command="replctl demote {volume}", node="{node}"),
+        Step("then, to overwrite it", _KEEP_PEER, loses="the changes on {node}"),
+    ),
     "one-client": " and 1 client holds it",
     "clients": " and {count} clients hold it",
     "loser-is-busy": "another change of {volume} is in progress",
     "being-discarded": "{node} is already being discarded",
     "raced": "the opposite was requested on {winner} at the same time, and that request is "
     f"carried out → {_SHOW}",
-    "agreement-forgotten": "{node} does not remember that it agreed to discard its changes "
-    f"→ {_KEEP_PEER}",
+    "agreement-forgotten": Template(
+        "{node} does not remember that it agreed to discard its changes",
+        Step("to confirm it again", _KEEP_PEER, loses="the changes on {node}"),
+    ),
     "cut-before-choice": "the connection to {peer} broke before the choice was stored → " + _SHOW,
     "cut-after-agreement": "the connection to {peer} broke; if {peer} has stored the choice, the "
     f"resolution continues → {_SHOW}",
     "no-such-replica": "the volume has no replica on {keep} → name one of: {known:, }",
     "split-unknown": "only a handshake shows whether the replicas diverged, and both sides take "
-    f"part in choosing → then: {STATUS}",
+    f"part in choosing → then:  {STATUS}",
     "same-writes": "both replicas hold the same writes ({peer}) → " + STATUS,
     "resyncing-already": "the replicas here and on {peer} are already being resynced "
     f"→ {WAIT_IN_SYNC}",

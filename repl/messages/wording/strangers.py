@@ -1,11 +1,12 @@
 """A stranger: a machine that has the identity of a node and is not that node, such as a clone."""
 
+from repl.messages.steps import Step
 from repl.messages.wording import Code
 
 #: The next step on a stranger.
-ON_A_CLONE = (
-    "stop repld, or make the machine a new node with a bundle from `cluster add`:  "
-    "replctl cluster join --cloned BUNDLE"
+ON_A_CLONE = Step(
+    "stop repld, or make the machine a new node with a bundle from `cluster add`",
+    "replctl cluster join --cloned BUNDLE",
 )
 
 CODES = {

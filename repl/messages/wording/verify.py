@@ -1,25 +1,35 @@
 """`replctl verify`."""
 
 from repl.messages.settings import change_setting
-from repl.messages.wording import AGAIN, NOTHING, WAIT_IN_SYNC, Code
+from repl.messages.steps import Step
+from repl.messages.wording import AGAIN, NOTHING, WAIT_IN_SYNC, Code, Template
 
 _VERIFY = "replctl verify {volume}"
 
-TEMPLATES = {
+TEMPLATES: dict[str, Template | str] = {
     # Refusals.
-    "cannot-verify": "{peer} runs a release that cannot verify → upgrade {peer}, then: " + _VERIFY,
+    "cannot-verify": Template(
+        "{peer} runs a release that cannot verify",
+        Step("upgrade {peer}", node="{peer}"),
+        Step("then", _VERIFY),
+    ),
     "not-in-sync": "{peer} is connected, but the replicas are not in sync → " + WAIT_IN_SYNC,
     "source-left-out": "the replica on {peer} is not in sync with a primary, so it cannot be read "
-    "→ see what it lacks: replctl status {volume}",
+    "→ see what it lacks:  replctl status {volume}",
     "findings-awaited": "{peer} has not answered yet → " + AGAIN,
     "out-of-range": "the range does not lie within the {size_bytes} bytes of {volume} → " + _VERIFY,
     "no-difference": f"no difference is known → {_VERIFY}",
     "other-run": "another {kind} of {volume} is running "
-    f"→ wait for its end, or: {_VERIFY} --stop",
-    "no-digests": "{volume} keeps no digests on {node}, so that replica cannot be checked by "
-    "itself → " + change_setting("{volume}", "digests", True, on="{node}"),
-    "knows-no-digests": "{peer} runs a release that knows no self-check "
-    "→ upgrade {peer}, or compare both replicas: " + _VERIFY,
+    f"→ wait for its end, or:  {_VERIFY} --stop",
+    "no-digests": Template(
+        "{volume} keeps no digests on {node}, so that replica cannot be checked by itself",
+        *change_setting("{volume}", "digests", True, node="{node}"),
+    ),
+    "knows-no-digests": Template(
+        "{peer} runs a release that knows no self-check",
+        Step("upgrade {peer}", node="{peer}"),
+        Step("or compare both replicas", _VERIFY),
+    ),
     "nothing-to-check": "the replica on {node} is new or incomplete → " + WAIT_IN_SYNC,
     # Results.
     "verified-lately": "the last verify ended {age_s} s ago",

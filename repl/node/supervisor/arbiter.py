@@ -25,6 +25,7 @@ from repl.config.failover import FailoverSettings, Login
 from repl.config.settings import Config
 from repl.core.model.failover import Blocker, LogPosition, RegisterRequest, RegisterResult
 from repl.messages.errors import ConfigMistake
+from repl.messages.steps import Steps
 from repl.node.supervisor import file_work
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.reload_steps import Commit
@@ -185,9 +186,9 @@ class EtcdArbiter:
         """Return `voters` of the node's status."""
         return self._watch.voters()
 
-    def remedy(self) -> str:
+    def remedy(self) -> Steps:
         """Return the next step for a node that cannot use etcd, or "" if the voters show none."""
-        return next((each.next_step for each in self._watch.blockers()), "")
+        return next((each.advice for each in self._watch.blockers()), "")
 
     def blockers(self, _volume: str) -> Iterable[Blocker]:
         """Return the failover blockers that concern the voters."""

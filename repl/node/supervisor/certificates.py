@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from nbdserver.admission import Credentials
+from repl.api.problems import problem_status
 from repl.api.schema import CertificateStatus
 from repl.config.settings import Config
 from repl.node.supervisor import file_work
@@ -106,7 +107,7 @@ class CertificateWatch:
             code, at = before.get((use, name), ("", now))
             if code != problem.code or now - at >= REMINDER:
                 code, at = problem.code, now
-                text = f"{problem.why[0].upper()}{problem.why[1:]}. Next: {problem.next_step}"
+                text = f"{problem.why[0].upper()}{problem.why[1:]}. Next: {problem.advice}"
                 self._emit(code, text, use=use, name=name, path=path)
             self._reported[use, name] = code, at
 
@@ -134,7 +135,7 @@ def _status(used: Used, now: datetime.datetime) -> CertificateStatus:
         "expires_time_s": None if expires is None else expires.timestamp(),
         "problem": None
         if problem is None
-        else {"code": problem.code, "why": problem.why, "next": problem.next_step},
+        else problem_status(problem.code, problem.why, problem.advice),
     }
 
 

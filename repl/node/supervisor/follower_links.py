@@ -15,10 +15,12 @@ from typing import Final, NamedTuple
 
 from repl.api.commands import Ping
 from repl.api.declaration import Command
+from repl.api.problems import problem_status
 from repl.api.replicas import are_all_in_sync
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.messages.errors import ReplError
 from repl.messages.sanitize import escaped
+from repl.messages.steps import Step
 from repl.node.ipc import Message
 from repl.node.tasks import Tasks
 
@@ -78,13 +80,16 @@ class FollowerLinks:
         if link is None or tests is None or tests.failures < FAILURES_MIN:
             return []
         secondary, follower = link
-        blocker: ProblemStatus = {
-            "node": secondary,
-            "code": "FOLLOWER_UNREACHABLE",
-            "why": f"{secondary} cannot reach {follower}, so it would serve on one replica after a "
+        blocker: ProblemStatus = problem_status(
+            "FOLLOWER_UNREACHABLE",
+            f"{secondary} cannot reach {follower}, so it would serve on one replica after a "
             f"failover: {tests.problem}",
-            "next": f"check the network and the firewalls between {secondary} and {follower}",
-        }
+            Step(
+                f"check the network and the firewalls between {secondary} and {follower}",
+                node=secondary,
+            ),
+            secondary,
+        )
         return [blocker]
 
     async def look(self, now_s: float) -> None:

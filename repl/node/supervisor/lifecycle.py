@@ -18,6 +18,7 @@ from repl.api.usage import dropping
 from repl.config.settings import Config
 from repl.messages import errors
 from repl.messages.errors import Refused, ReplError, TimedOut
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.worker_process import WorkerProcess
 
@@ -141,7 +142,9 @@ class Lifecycle:
             raise Refused(
                 f"Cannot stop {name} on {self._node}: clients hold it.",
                 why,
-                f"stop them, and run the command again   {dropping(f'replctl volume stop {name}')}",
+                Advice(
+                    "stop them, and run the command again", dropping(f"replctl volume stop {name}")
+                ),
                 code="DEMOTE_CLIENTS",
             )
         warnings = await self.services.sync_device()
@@ -155,17 +158,20 @@ class Lifecycle:
     def _mark_failed(self, by: str, problem: ReplError) -> None:
         """Keep the reason why the volume was not open. Pacemaker stops it after a failed start."""
         why = f"{by} stopped it after {problem.code}: {problem.what} {problem.why}"
-        advice = f"replctl volume start {self._worker.name}, and follow its advice"
+        advice = Advice(f"replctl volume start {self._worker.name}", "follow its advice")
         if self._is_managed:
-            advice += "; then:  crm_resource --cleanup"
+            advice += "then:  crm_resource --cleanup"
         self.mark_stopped(why, advice)
 
-    def mark_stopped(self, why: str, advice: str = "") -> None:
+    def mark_stopped(self, why: str, advice: Steps = "") -> None:
         """Show the volume, which has no worker, as stopped for that reason."""
         name = self._worker.name
         if not advice:
             advice = f"replctl volume start {name}"
             if self._is_managed:
-                advice = f"see why Pacemaker does not run it:  crm_mon -1rf   (by hand:  {advice})"
+                advice = Advice(
+                    Step("see why Pacemaker does not run it", "crm_mon -1rf"),
+                    Step("by hand", f"replctl volume start {name}"),
+                )
         what = f"{name} is stopped on {self._node}."
         self._worker.mark_stopped(Refused(what, why, advice, code="VOLUME_STOPPED"))

@@ -9,9 +9,11 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
+from repl.api.problems import problem_status
 from repl.api.remarks import listed
 from repl.api.schema import ProblemStatus
 from repl.config.constants import NAME_PATTERN
+from repl.messages.steps import Advice, Step
 
 #: A refused peer dials again every few seconds.
 SHOWN_S: Final = 15.0
@@ -47,11 +49,16 @@ class MissingVolumes:
             if is_recent and name not in self._ever_present and not is_in_catalogue(name):
                 by_peer.setdefault(peer, []).append(name)
         return [
-            {
-                "code": "LINK_UNKNOWN_VOLUME",
-                "why": f"{peer} has {listed(names, _NAMES_TOLD_MAX)}, which this node lacks",
-                "next": f"create each here as it is on {peer}:  replctl volume create {names[0]} "
-                f"--size SIZE --peer {peer}; or remove it on {peer}",
-            }
+            problem_status(
+                "LINK_UNKNOWN_VOLUME",
+                f"{peer} has {listed(names, _NAMES_TOLD_MAX)}, which this node lacks",
+                Advice(
+                    Step(
+                        f"create each here as it is on {peer}",
+                        f"replctl volume create {names[0]} --size SIZE --peer {peer}",
+                    ),
+                    Step(f"or remove it on {peer}", node=peer),
+                ),
+            )
             for peer, names in by_peer.items()
         ]

@@ -247,7 +247,7 @@ class NbdListener:
             elif (stopped := worker.why_stopped) is not None:
                 # A device must not wait for the volume: its users could not be stopped meanwhile.
                 if is_device or not self._hold_secondary or worker.name not in self._workers:
-                    advice = stopped.next_step
+                    advice = stopped.advice
                     return Refusal(Reply.ERR_UNKNOWN, f"{stopped.what.rstrip('.')}; {advice}")
                 await worker.changed(HOLD_RECHECK_S)
             else:

@@ -41,6 +41,8 @@ PING_PAUSE_S: Final = 1.0
 TASKS_MAX: Final = 64
 ID_CHARACTERS_MAX: Final = 32
 TEXT_CHARACTERS_MAX: Final = 600
+#: What a notice has left beside the four texts of an error.
+_ERROR_STEPS_MAX: Final = NOTICE_CHARACTERS_MAX - 4 * TEXT_CHARACTERS_MAX - 400
 #: The texts among a call's arguments share this much of a notice equally.
 ARGUMENT_CHARACTERS_MAX: Final = NOTICE_CHARACTERS_MAX - 400
 
@@ -139,7 +141,7 @@ class PeerCalls:
             try:
                 reply: Message = {"result": await self._run_here(verb, args, clock_s)}
             except ReplError as error:
-                reply = {"error": shortened(error.to_json())}
+                reply = {"error": shortened(error.to_json(), for_steps=_ERROR_STEPS_MAX)}
             await self._send_if_possible({"reply": name, **reply})
         finally:
             self._running.discard(name)
@@ -171,8 +173,14 @@ class PeerCalls:
             await self._send(notice)
 
 
-def shortened(fields: Mapping[str, Any], characters: int = TEXT_CHARACTERS_MAX) -> Message:
-    """Return `fields` with each text escaped, and cut to at most `characters` in JSON."""
+def shortened(
+    fields: Mapping[str, Any], characters: int = TEXT_CHARACTERS_MAX, for_steps: int = 0
+) -> Message:
+    """Return `fields` with each text escaped, and cut to at most `characters` in JSON.
+
+    The steps of advice get what its text leaves of that, and `for_steps` more. If they need more
+    still, they are left out.
+    """
 
     def cut(text: str) -> str:
         text = text[:characters]
@@ -180,10 +188,14 @@ def shortened(fields: Mapping[str, Any], characters: int = TEXT_CHARACTERS_MAX) 
             text = text[: len(text) * 3 // 4]
         return text
 
-    return {
+    found = {
         key: cut(value) if isinstance(value, str) else value
         for key, value in escaped_strings(dict(fields)).items()
     }
+    advice = [found.get("next"), found.get("next_steps")]
+    if len(json.dumps(advice, ensure_ascii=False)) > characters + for_steps:
+        found.pop("next_steps", None)
+    return found
 
 
 def _fitted(args: Message) -> Message:
@@ -197,4 +209,6 @@ def _result_of(reply: Message) -> Message:
         # The clock reading is sent back, so it must be a number and not a long text.
         is_usable = isinstance(result.get("clock_s", 0.0), float)
         return result if is_usable else {}
-    raise errors.from_json(shortened(conform(ErrorStatus, reply.get("error"))))
+    raise errors.from_json(
+        shortened(conform(ErrorStatus, reply.get("error")), for_steps=_ERROR_STEPS_MAX)
+    )

@@ -20,6 +20,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from repl.api.problems import problem_status, with_advice
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected
 from repl.config.addresses import Address
@@ -29,6 +30,7 @@ from repl.link.causes import LinkCause, LinkFailure, code_of_refusal
 from repl.link.origin import address_of
 from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
 from repl.link.recognition import Arrival, Verdict
+from repl.messages.steps import Advice
 from repl.messages.wording.link import KINDS
 from repl.messages.wording.reasons import quoted, several
 from repl.node.logs import RepeatLimit, logger
@@ -125,12 +127,11 @@ class PeerListener:
         ):
             return volume
         # Keep the worker's own text, which may report a disk problem or a needed operator action.
-        before, otherwise = volume["why"], volume["next"]
+        before, otherwise = volume["why"], Advice.from_json(volume)
         told, fix = several(quoted(cause.why)).why, cause.check(volume["name"], peer["name"])
-        return volume | {
+        return with_advice(volume, fix + otherwise.after("otherwise")) | {
             "why": f"{before.rstrip('.')}. {told}" if before else told,
-            "next": f"{fix}; otherwise: {otherwise}" if otherwise else fix,
-            "peers": [peer | {"link_problem": {"code": cause.code, "why": cause.why, "next": fix}}],
+            "peers": [peer | {"link_problem": problem_status(cause.code, cause.why, fix)}],
         }
 
     def _note(self, volumes: Iterable[str], code: str, sentence: str) -> None:

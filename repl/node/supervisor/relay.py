@@ -84,6 +84,6 @@ class Relay:
         raise Refused(
             f"No node that has {self._name} answers.",
             "\n".join(f"{each.what.rstrip('.')}: {each.why}".rstrip(": ") for each in failures),
-            failures[0].next_step or "replctl list",
+            failures[0].advice or "replctl list",
             code="NODE_UNREACHABLE",
         )

@@ -29,6 +29,7 @@ from repl.link.preamble import NO_VOLUME, Preamble
 from repl.messages import errors
 from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut, UsageError
 from repl.messages.sanitize import escaped
+from repl.messages.steps import Step
 from repl.node.caller import Caller
 from repl.node.supervisor.remote_callers import NODE_STATUS, VOLUME_STATUS, CallTls
 
@@ -128,7 +129,7 @@ class RemoteNodes:
             raise TimedOut(
                 f"{node} has not answered.",
                 f"{why}; it is not known whether it has run the command",
-                f"check the outcome on {node}:  replctl status",
+                Step("check the outcome", "replctl status", node=node),
                 code="NODE_SILENT",
             ) from None
 
@@ -183,14 +184,18 @@ def _not_reached(node: str, cause: LinkCause) -> ReplError:
     why = escaped(cause.why).rstrip(".")
     if cause.code == "LINK_CLOSED":
         why = "it closed the connection without an answer, as release 0.2 and earlier do"
-        advice = f"on {node}, check that repld runs, and upgrade it:  replctl version"
+        advice = Step("check that repld runs, and upgrade it", "replctl version", node=node)
     elif cause.refusal is not None or cause.code.startswith(("LINK_TLS", "LINK_PLAINTEXT")):
         return Refused(
             f"{node} takes no call from this node.",
             why,
-            "compare [cluster] and [tls] in both nodes' files, and on each:  replctl config check",
+            Step(
+                "compare [cluster] and [tls] in both nodes' files, and run",
+                "replctl config check",
+                where="each",
+            ),
             code="NODE_REFUSES",
         )
     else:
-        advice = f"check the network, and on {node}:  systemctl status repld"
+        advice = Step("check the network, and see", "systemctl status repld", node=node)
     return Refused(f"Cannot reach {node}.", why, advice, code="NODE_UNREACHABLE")

@@ -48,7 +48,7 @@ def listen_failure(error: OSError, endpoint: Endpoint, setting: str) -> ReplErro
         return ConfigInvalid(
             f"cannot listen on {endpoint}",
             f"{setting}: a link-local address needs the name of its network interface",
-            f'write it like "[{endpoint.host}%eth0]:{endpoint.port}" in {setting}',
+            f'write it like "[{endpoint.host}%INTERFACE]:{endpoint.port}" in {setting}',
         )
     return _failure(error, str(endpoint), setting, f"ss -ltnp 'sport = :{endpoint.port}'")
 

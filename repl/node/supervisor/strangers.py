@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from typing import Final
 
+from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, StrangerStatus
 from repl.messages.wording.strangers import ON_A_CLONE
 
@@ -44,7 +46,7 @@ class Strangers:
         """Return `strangers` of the node's status."""
         self._forget_old()
         return [
-            {"code": "STRANGER", "why": _sentence(node, host), "next": f"on {host}, {ON_A_CLONE}"}
+            problem_status("STRANGER", _sentence(node, host), replace(ON_A_CLONE, where=host))
             for node, host in sorted(self._seen_s)
         ]
 

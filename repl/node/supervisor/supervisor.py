@@ -29,6 +29,7 @@ from repl.api.client import holder_socket_path
 from repl.api.declaration import Command
 from repl.api.finding import Level
 from repl.api.headline import judge_node
+from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
 from repl.cluster.catalogue.entries import NodeState, Trouble
 from repl.cluster.etcd import moved_votes
@@ -407,7 +408,7 @@ class Supervisor:
         except ReplError as error:
             if self._member is not None and advising.is_guess(error):
                 advice = await self._member.advice(name)
-                error.next_step = advice.next if advice else error.next_step
+                error.advice = advice.advice if advice else error.advice
             raise
 
     def _relay(self, name: str, *, unless_joined: bool = False) -> Relay | None:
@@ -463,7 +464,7 @@ class Supervisor:
         worst = next(iter(health.of_node(self._own_status())), None)
         if worst is None or worst.level is Level.OK:
             return None
-        return Trouble(worst.code, worst.sentence, worst.next_step)
+        return Trouble(worst.code, worst.sentence, worst.advice)
 
     def _own_status(self) -> NodeStatus:
         """Return the status without the volumes and the catalogue."""
@@ -513,7 +514,7 @@ class Supervisor:
         }
         if (arbiter := self._volumes.arbiter) and (failover := volume.get("failover")):
             found: list[ProblemStatus] = [
-                {"node": node, "code": each.code, "why": each.why, "next": each.next_step}
+                problem_status(each.code, each.why, each.advice, node)
                 for each in arbiter.blockers(name)
             ]
             found += self._volumes.follower_links.blockers(volume)

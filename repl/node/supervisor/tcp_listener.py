@@ -21,6 +21,7 @@ from repl.api.schema import ListenerStatus
 from repl.config.addresses import Address, numeric_host
 from repl.config.resolver import Endpoint, Resolver
 from repl.messages.errors import ReplError
+from repl.messages.steps import Advice, Step
 from repl.node.supervisor.sockets import listen_failure, listen_tcp
 from repl.node.tasks import Tasks
 from repl.system.background import spawn
@@ -52,7 +53,8 @@ class TcpListener:
         self._usable: list[Endpoint] = []
         #: Why no socket is listening: the bare cause, the sentence, and the command to run. All are
         #: empty while one listens.
-        self.obstacle = self._why = self._next = ""
+        self.obstacle = self._why = ""
+        self._next = Advice()
         self._watching = Tasks()
 
     async def open(self) -> None:
@@ -79,7 +81,7 @@ class TcpListener:
             "listening": [str(endpoint) for endpoint in self._usable],
             "waiting": bool(self._why),
             "why": self._why,
-            "next": self._next,
+            **self._next.to_json(),
         }
 
     async def _watch(self, serve: Serve) -> None:
@@ -134,13 +136,17 @@ class TcpListener:
 
     def _note(self, reason: str, command: str) -> None:
         """If no socket is listening, record the reason and the command to run. Else clear them."""
-        self.obstacle = self._why = self._next = ""
+        self.obstacle = self._why = ""
+        self._next = Advice()
         if not self._usable:
             self.obstacle = reason
             self._why = f"{self._setting} waits for {self.address}: {reason}"
-            self._next = (
-                f"{command}   (repld keeps trying; if the address is wrong, correct "
-                f"{self._setting}, then:  replctl config reload)"
+            self._next = Advice(
+                Step(command=command),
+                Step(
+                    f"repld keeps trying; if the address is wrong, correct {self._setting}, then",
+                    "replctl config reload",
+                ),
             )
 
     def _bind(self, endpoint: Endpoint) -> ReplError | None:

@@ -11,9 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from repl.api.problems import with_advice
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_forwarding
 from repl.attach.registry import Record
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.attachment_status import current_record
 
 #: A client counts as retrying after `RETRIES_MIN` refusals that span at least `RETRIES_SPAN_S`.
@@ -93,11 +95,12 @@ def with_waiting_clients(
     if not who:
         return volume | {"waiting_clients": None}
 
+    step: Steps
     if unrouted and primary is not None:
         cause, step = _not_forwarded(volume, primary)
     elif is_forwarding(volume) and stalled and not device:
         cause = f"{primary} has completed no forwarded request for several seconds"
-        step = f"on {primary}:  replctl status {name}"
+        step = Step(command=f"replctl status {name}", node=primary or "")
     elif not serving:
         cause, step = _not_served(volume, primary)
     elif device:
@@ -108,12 +111,16 @@ def with_waiting_clients(
         step = "disconnect a client, or raise `clients` in [nbd.limits] and reload"
     else:
         cause = "no request has completed for several seconds"
-        step = volume["next"] or f"check the disk under the backing of {name}:  dmesg | tail"
+        step = (
+            Advice.from_json(volume) or f"check the disk under the backing of {name}:  dmesg | tail"
+        )
     if device:
-        give_up = f"to give up {device} and its unwritten data:  replctl detach {name} --force"
-        step = f"{step}; or, {give_up}" if step else give_up
+        give_up = Step(
+            f"to give up {device}", f"replctl detach {name} --force", loses="its unwritten data"
+        )
+        step = Advice(step, Advice(give_up).after("or")) if step else give_up
     why = f"{cause}; waiting here: {', '.join(who)}"
-    return volume | {
+    return with_advice(volume, step) | {
         "waiting_clients": {
             "device": device or None,
             "held": held,
@@ -124,40 +131,47 @@ def with_waiting_clients(
             "why": why,
         },
         "why": f"{why}. {volume['why']}" if volume["why"] else why,
-        "next": step,
     }
 
 
-def _not_forwarded(volume: VolumeStatus, primary: str) -> tuple[str, str]:
+def _not_forwarded(volume: VolumeStatus, primary: str) -> tuple[str, Steps]:
     """Return why requests do not reach a node that is known to be primary, and what to run."""
     forwarding = volume["forwarding"]
     assert forwarding is not None
     if not volume["serving"] and (refusal := forwarding["refusal"]) is not None:
-        return refusal["why"], refusal["next"]
-    step = volume["next"] or f"on both nodes:  replctl events {volume['name']}"
+        return refusal["why"], Advice.from_json(refusal)
+    step = Advice.from_json(volume) or Step(
+        command=f"replctl events {volume['name']}", where="both nodes"
+    )
     return f"{primary} is primary, but {forwarding['waits_for'] or 'not ready'}", step
 
 
-def _not_served(volume: VolumeStatus, primary: str | None) -> tuple[str, str]:
+def _not_served(volume: VolumeStatus, primary: str | None) -> tuple[str, Steps]:
     """Return why the volume is not served here, and what to run."""
     name, promotable = volume["name"], volume.get("promotable")
     replicas = volume.get("replicas")
     if replicas and replicas["is_follower"] and primary is not None:
         # After a demotion the secondary would take over, and only a switch promotes a follower.
         here = replicas["follower"] or "NODE"
-        step = f"use {name} on {primary}; or:  replctl switch {name} --to {here}"
+        step = Advice(
+            Step(f"use {name} on {primary}", node=primary),
+            Step("or", f"replctl switch {name} --to {here}"),
+        )
         return f"{primary} is primary", step
     if primary in [peer["name"] for peer in volume["peers"]]:
         return f"{primary} is primary", (
-            f"use {name} on {primary}; or run  replctl demote {name}  there, then here:  "
-            f"replctl promote {name}"
+            Advice(
+                Step(f"use {name} on {primary}", node=primary),
+                Step("or", f"replctl demote {name}", node=primary),
+                Step("then here", f"replctl promote {name}"),
+            )
         )
     cause = "no node is known to be primary" if primary is None else "it is not served yet"
     is_promotable = promotable is not None and promotable["ok"]
-    if is_promotable and not volume["export"].get("pending") and not volume["next"]:
+    if is_promotable and not volume["export"].get("pending") and not Advice.from_json(volume):
         return cause, f"replctl promote {name}"
-    to_promote = "" if promotable is None else promotable["next"]
-    return cause, volume["next"] or to_promote or f"replctl events {name}"
+    to_promote = "" if promotable is None else Advice.from_json(promotable)
+    return cause, Advice.from_json(volume) or to_promote or f"replctl events {name}"
 
 
 def _device_waits(record: Record, volume: VolumeStatus) -> bool:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, VolumeStatus, WatchdogStatus
 from repl.config.settings import Config
 from repl.config.watchdog import NO_WAY_OUT, WatchdogSettings
@@ -174,9 +175,9 @@ class Watchdog:
     def _problem(self, settings: WatchdogSettings) -> ProblemStatus | None:
         if self._overdue:
             step = f"end what is left, which this shows:  replctl status {self._overdue[0]}"
-            return {"code": "WATCHDOG_STARVED", "why": self._why_starved(), "next": step}
+            return problem_status("WATCHDOG_STARVED", self._why_starved(), step)
         if self._why_unusable:
             why = f"the watchdog {settings.device} is unusable: {self._why_unusable}"
             step = "replctl explain WATCHDOG_UNUSABLE"
-            return {"code": "WATCHDOG_UNUSABLE", "why": why, "next": step}
+            return problem_status("WATCHDOG_UNUSABLE", why, step)
         return None

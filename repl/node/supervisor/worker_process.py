@@ -34,6 +34,7 @@ from repl.api.placeholders import (
     unanswered_volume,
     unknown_volume,
 )
+from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, ThrottleStatus, VolumeStatus
 from repl.core.model.failover import (
     PacemakerRequest,
@@ -47,6 +48,7 @@ from repl.messages import errors
 from repl.messages.errors import Refused, ReplError, TimedOut
 from repl.messages.events import event
 from repl.messages.sanitize import escaped_strings
+from repl.messages.steps import Advice, Step
 from repl.node import arming_memory
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Channel, Message, channel_pair
@@ -750,17 +752,20 @@ class WorkerProcess:
     def _mark_stuck(self) -> None:
         node = self._settings.node
         why = f"SIGKILL does not end the worker on {node}: it most likely waits for a disk"
-        advice = f"thaw a frozen filesystem, or look at the disks of {node}:  dmesg | tail"
+        advice = Advice(
+            Step("thaw a frozen filesystem, or look at the disks", "dmesg | tail", node)
+        )
         # The peer of a degraded primary lacks acknowledged writes, and may not know it.
         last = self._last_volume
         has_heir = last["role"] == "primary" and any(peer.get("member") for peer in last["peers"])
         if has_heir and self.serve_pacemaker is None:
-            advice += (
-                f"; if the status on its peer shows that no node serves, power {node} off, and on "
-                f"the peer (this gives up any write that {node} acknowledged alone):  "
-                f"replctl promote {self.name} --peer-dead {node}"
+            advice += Step(
+                f"if the status on its peer shows that no node serves, power {node} off, and then",
+                f"replctl promote {self.name} --peer-dead {node}",
+                where="the peer",
+                loses=f"any write that {node} acknowledged alone",
             )
-        ailment: ProblemStatus = {"node": node, "code": DISK_STUCK, "why": why, "next": advice}
+        ailment: ProblemStatus = problem_status(DISK_STUCK, why, advice, node)
         self._last_volume = stuck_volume(self._last_volume, ailment)
         what = f"{self.name}: its worker process does not respond"
         self._problem = TimedOut(what, why, advice, code="WORKER_SILENT")

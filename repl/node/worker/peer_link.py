@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from repl.api.problems import problem_status
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.core import queries
 from repl.core.model.liveness import LinkAdvice
@@ -19,6 +20,7 @@ from repl.link.connection import PeerConnection
 from repl.link.diagnosis import INCOMING, Diagnosis
 from repl.link.origin import address_of
 from repl.messages.events import Note, event
+from repl.messages.steps import Advice, Steps
 from repl.messages.wording.link import KINDS
 from repl.node.worker.connector import Connector
 from repl.node.worker.datapath.loop import DataPath
@@ -209,7 +211,7 @@ class PeerLink:
         status = of_core(LinkAdvice())
         if cut_by:
             cause: LinkCause | None = LinkCause("LINK_DISABLED", f"{cut_by} disconnected it")
-            check = f"replctl connect {status['name']}"
+            check: Steps = f"replctl connect {status['name']}"
         elif cause := self._cause(status["peers"][0]):
             check = self._check(cause)
             # The core says more about a refusal that has no check.
@@ -227,8 +229,8 @@ class PeerLink:
         if cause is None:
             return status
         is_plain = check and not KINDS[cause.code].may_be_down
-        next_step = check if is_plain else status["next"]
-        peer["link_problem"] = {"code": cause.code, "why": cause.why, "next": next_step}
+        next_step = check if is_plain else Advice.from_json(status)
+        peer["link_problem"] = problem_status(cause.code, cause.why, next_step)
         return status
 
     def describe_third(self, third: PeerStatus, cut_by: str) -> None:
@@ -240,11 +242,7 @@ class PeerLink:
             third["last_failure"] = "" if cause is None else cause.why
             third["enabled"] = not cut_by
         if cause is not None:
-            third["link_problem"] = {
-                "code": cause.code,
-                "why": cause.why,
-                "next": self._check(cause),
-            }
+            third["link_problem"] = problem_status(cause.code, cause.why, self._check(cause))
 
     def why_apart(self) -> str:
         """Return why there is no connection; "" if that is not known."""
@@ -269,7 +267,7 @@ class PeerLink:
             return self._diagnosis.while_connected(now_s)
         return self._diagnosis.while_apart(now_s)
 
-    def _check(self, cause: LinkCause) -> str:
+    def _check(self, cause: LinkCause) -> Steps:
         volume, name, tcp = self._settings.volume.name, self._peer.name, self._tcp
         if tcp is not None and cause.code in ("LINK_STALLS", "LINK_SILENT"):
             return cause.check(volume, name, tcp.host, tcp.ping_bytes)

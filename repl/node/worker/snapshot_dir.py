@@ -7,6 +7,7 @@ from collections.abc import Callable
 from threading import Thread
 
 from nbdserver.linux.shortage import is_shortage
+from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus
 from repl.disk.replica.errors import shortage
 from repl.disk.replica.open import ReplicaFiles
@@ -14,6 +15,7 @@ from repl.disk.replica.snapshots.moving import AreaMove
 from repl.disk.replica.snapshots.patience import describe
 from repl.disk.replica.snapshots.place import DiskPlace, snapshot_dir_of
 from repl.messages.errors import Refused
+from repl.messages.steps import Step
 from repl.messages.units import format_size
 from repl.node.worker_settings import WorkerSettings
 
@@ -76,11 +78,13 @@ class SnapshotDir:
         if self.move.error is None:
             return None
         cause = describe(self.move.error)
-        return {
-            "code": "SNAPSHOTS_NOT_MOVED",
-            "why": f"its snapshots stay in {self.path}, and not in {self._wanted}: {cause}",
-            "next": f"correct that, or snapshot_dir. Then, on {self._node}:  {self._restart}",
-        }
+        return problem_status(
+            "SNAPSHOTS_NOT_MOVED",
+            f"its snapshots stay in {self.path}, and not in {self._wanted}: {cause}",
+            Step(
+                "correct that, or snapshot_dir, and restart the volume", self._restart, self._node
+            ),
+        )
 
     def finish(self, emit: Callable[[str, str], None]) -> None:
         """Report the result, and begin to delete the other copies. Their disk may hang."""

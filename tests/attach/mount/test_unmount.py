@@ -173,7 +173,7 @@ def test_demotion_that_other_clients_refuse_unmounts_nothing(stage: Stage) -> No
     assert refused.value.code == "DEMOTE_CLIENTS" and "unix pid 4711" in refused.value.why
     umount = f"replctl umount '{stage.directory}'"
     assert f"  {umount} --demote " in refused.value.next_step
-    assert f"  {umount} && replctl demote r0 --drop-clients)" in refused.value.next_step
+    assert f"  {umount} && replctl demote r0 --drop-clients" in refused.value.next_step
     assert stage.diary == []
     stage.mounted("attach")
     with pytest.raises(Refused) as refused:

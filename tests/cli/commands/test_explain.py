@@ -32,6 +32,7 @@ def test_every_code_that_the_source_puts_into_a_status_is_known() -> None:
     found = set()
     for path in (ROOT / "repl").rglob("*.py"):
         text = path.read_text()
+        found.update(re.findall(r'problem_status\(\s*"(\w+)"', text))
         for node in ast.walk(ast.parse(text)) if '"code":' in text else ():
             pairs = zip(node.keys, node.values, strict=True) if isinstance(node, ast.Dict) else ()
             found |= {

@@ -134,7 +134,8 @@ def test_demotion_that_a_mount_bars_names_it_and_its_umount(
     mounted = mount_on(monkeypatch, "/srv/my data")
     lines = replctl("demote", "r0").err.splitlines()
     assert "/dev/loop9" in lines[1] and lines[1].endswith("/srv/my data")
-    assert lines[2].startswith("Next  replctl umount '/srv/my data' --demote   (or ")
+    assert lines[2] == "Next  replctl umount '/srv/my data' --demote"
+    assert lines[3].endswith("--drop-clients")
     mounted.clear()
     assert "Next  replctl detach r0 && replctl demote r0" in replctl("demote", "r0").err
 

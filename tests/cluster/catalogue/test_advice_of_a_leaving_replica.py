@@ -8,7 +8,7 @@ from tests.api import three
 def test_a_replica_that_is_moving_away_advises_no_promotion():
     status = three.cut_off() | {"disk_state": "outdated"}
     status["promotable"] = status["promotable"] | {"ok": False}
-    advised = reporting.with_advice(
+    advised = reporting.with_move_advice(
         read_volume(status), node="gamma", is_newcomer=False, successor="delta"
     )
     assert "moving to delta" in advised["why"]

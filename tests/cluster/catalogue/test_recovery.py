@@ -34,7 +34,6 @@ from repl.cluster.catalogue.reports import (
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
 from repl.messages.errors import Refused
 from repl.messages.fates import FormerName
-from tests.meta.test_advice import LOSS
 
 SCHEDULE = {"backup": {"store": "far", "every": "1h"}, "start": ["mount:/srv/v"]}
 RESTORE = ("a", "replctl backup restore far v@latest --volume v --if-lost")
@@ -122,12 +121,12 @@ class Scene:
         return ClusterView(Catalogue(nodes, {9: self.volume}), reports, silent_s)
 
     @property
-    def advice(self):
+    def recovery(self):
         return recovery.advise(self.view, self.volume)
 
     @property
     def commands(self):
-        return [(each.node, each.command) for each in self.advice.steps if each.command]
+        return [(each.node, each.command) for each in self.recovery.advice.steps if each.command]
 
     def restore(self, node="a", backup_id="one"):
         recovery.require_lost(self.view, self.volume)
@@ -149,7 +148,7 @@ def test_a_restore_is_advised_and_permitted_only_if_both_replicas_are_gone():
     for a, b in itertools.product(REPORTS, repeat=2):
         scene = Scene(a, b)
         is_lost = a in GONE and b in GONE
-        assert ("backup restore" in scene.advice.next) == is_lost, (a, b)
+        assert ("backup restore" in str(scene.recovery.advice)) == is_lost, (a, b)
         if not is_lost:
             assert code_of(scene.restore) == "VOLUME_NOT_LOST", (a, b)
 
@@ -157,15 +156,18 @@ def test_a_restore_is_advised_and_permitted_only_if_both_replicas_are_gone():
 def test_each_step_that_forces_or_gives_up_a_replica_names_the_loss():
     risky = ("--lose-data", "--peer-dead", "node remove", "disk mark")
     for a, b in itertools.product(REPORTS, repeat=2):
-        for step in Scene(a, b).advice.steps:
+        for step in Scene(a, b).recovery.advice.steps:
             if any(each in step.command for each in risky):
-                assert LOSS.search(step.words) or "outdated" in step.words, step
+                assert step.loses, step
 
 
 def test_the_advice_is_never_empty_and_adopts_only_a_backing_without_metadata():
     for a, b in itertools.product(REPORTS, repeat=2):
         scene = Scene(a, b)
-        assert scene.advice.next and "replctl list" not in scene.advice.next, (a, b)
+        assert str(scene.recovery.advice) and "replctl list" not in str(scene.recovery.advice), (
+            a,
+            b,
+        )
         for node, command in scene.commands:
             if "adopt" in command and "--discard" not in command:
                 assert scene.situations[node] == "no metadata", (a, b)
@@ -195,13 +197,13 @@ def test_the_advice_is_never_empty_and_adopts_only_a_backing_without_metadata():
 def test_the_first_command_is_that_of_the_best_replica(a, b, first):
     scene = Scene(a, b)
     assert scene.commands[0] == first
-    assert overview.of_volume(scene.view, scene.volume)["next"] == scene.advice.next
+    assert overview.of_volume(scene.view, scene.volume)["next"] == str(scene.recovery.advice)
 
 
 @pytest.mark.parametrize("absent", ["down", "unmounted", "unmounted and blank"])
 @pytest.mark.parametrize("other", ["erased", "lost power", "no metadata", "half copied"])
 def test_a_replica_that_may_return_is_named_before_any_command(absent, other):
-    first = Scene(other, absent).advice.steps[0]
+    first = Scene(other, absent).recovery.advice.steps[0]
     assert not first.command and " b," in first.words
 
 
@@ -216,13 +218,13 @@ def test_the_way_back_of_two_failed_replicas_has_all_its_steps():
 
 
 def test_nobody_is_told_to_repair_an_inconsistent_replica():
-    first = Scene("unsure", "half copied").advice.steps[0]
+    first = Scene("unsure", "half copied").recovery.advice.steps[0]
     assert (first.node, first.command) == ("a", LOSE_DATA)
 
 
 def test_a_replica_whose_peer_is_down_keeps_its_own_advice_about_the_takeover():
-    advice = Scene("down", "unsure", settings={}).advice
-    assert (advice.quoted_node, advice.next) == ("b", "on b:  own step")
+    advice = Scene("down", "unsure", settings={}).recovery
+    assert (advice.quoted_node, str(advice.advice)) == ("b", "on b, own step")
 
 
 @pytest.mark.parametrize("forced", ["outdated", "unsure", "no metadata", "half copied"])
@@ -238,14 +240,14 @@ def test_a_volume_in_files_is_listed_with_the_step_of_its_whole_replica():
         if report.replicas
     }
     view = replace(scene.view, catalogue=Catalogue(scene.view.catalogue.nodes), reports=reports)
-    assert overview.of_cluster(view)["volumes"][0]["next"] == "on b:  own step"
+    assert overview.of_cluster(view)["volumes"][0]["next"] == "on b, own step"
 
 
 def test_a_missing_device_is_not_taken_for_lost():
     scene = Scene("erased", "erased")
     device = PlacedReplica("b", 2, "/dev/sdb", is_device=True)
     scene.volume = replace(scene.volume, replicas=(scene.volume.replicas[0], device))
-    assert scene.advice.state is State.WAITING
+    assert scene.recovery.state is State.WAITING
     scene.situations["b"] = "blank"
     assert scene.restore().replicas[1] == device
 
@@ -258,7 +260,7 @@ def test_a_newcomer_that_has_joined_is_promoted_in_place_of_the_leaving_replica(
 
 
 def test_without_a_schedule_no_copy_is_known():
-    assert Scene("erased", "blank", settings={}).advice.state is State.NO_COPY
+    assert Scene("erased", "blank", settings={}).recovery.state is State.NO_COPY
 
 
 def test_a_node_of_an_older_release_cannot_confirm_a_loss():
@@ -280,7 +282,7 @@ def test_a_node_of_an_older_release_cannot_confirm_a_loss():
     ids=["older", "no metadata", "unmounted", "erased", "incomplete", "another volume"],
 )
 def test_a_wastebasket_that_may_have_a_copy_precedes_the_backup(fields, state):
-    assert Scene("erased", "erased").keep(**fields).advice.state is state
+    assert Scene("erased", "erased").keep(**fields).recovery.state is state
 
 
 def test_a_former_replica_on_a_node_that_is_down_is_waited_for():
@@ -297,7 +299,9 @@ def test_a_former_replica_does_not_take_the_place_of_a_backup_that_may_be_newer(
 
 
 def test_no_step_deletes_a_volume_whose_last_copy_could_then_expire():
-    assert "replctl delete" not in Scene("erased", "erased", settings={}).keep().advice.next
+    assert "replctl delete" not in str(
+        Scene("erased", "erased", settings={}).keep().recovery.advice
+    )
 
 
 def test_the_volume_that_a_former_replica_was_saved_as_is_named_as_the_last_copy():
@@ -305,7 +309,7 @@ def test_the_volume_that_a_former_replica_was_saved_as_is_named_as_the_last_copy
     saved = VolumeEntry(8, "saved", 1 << 20, (), origin=9)
     catalogue = replace(scene.view.catalogue, volumes={8: saved, 9: scene.volume})
     advice = recovery.advise(replace(scene.view, catalogue=catalogue), scene.volume)
-    assert "saved" in advice.steps[0].words
+    assert "saved" in advice.advice.steps[0].words
 
 
 def test_a_restore_keeps_the_entry_and_the_old_files_but_not_the_volume_id():
@@ -443,4 +447,4 @@ def test_the_saved_replica_of_a_deleted_namesake_is_not_named_as_a_copy():
 def test_a_file_without_metadata_is_saved_although_it_has_a_former_name_of_the_volume():
     scene = Scene("erased", "erased").keep(entry_id=5, name="old", cause=DiscardCause.FOUND)
     scene.volume = replace(scene.volume, former_names=(FormerName("old", 1),))
-    assert scene.advice.state is State.WASTEBASKET
+    assert scene.recovery.state is State.WASTEBASKET

@@ -27,6 +27,7 @@ from repl.cluster.catalogue.reports import (
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord
 from repl.core.status import is_forced
+from repl.messages.steps import Step
 from tests.cluster.catalogue.test_recovery import REPORTS, SCHEDULE, code_of
 from tests.meta.test_advice import faults_of
 
@@ -84,12 +85,12 @@ class Scene:
         return ClusterView(Catalogue(nodes, {9: VOLUME}), reports, silent_s)
 
     @property
-    def advice(self):
+    def recovery(self):
         return recovery.advise(self.view, VOLUME)
 
     @property
     def promotions(self):
-        return [(s.node, s.command) for s in self.advice.steps if " promote " in s.command]
+        return [(s.node, s.command) for s in self.recovery.advice.steps if " promote " in s.command]
 
     def restored(self, volume=VOLUME):
         recovery.require_lost(self.view, volume)
@@ -104,23 +105,23 @@ class Scene:
 def test_a_follower_that_is_left_alone_is_promoted_with_both_members_named(a, b):
     scene = Scene(a, b, "unsure")
     assert scene.promotions == [("c", PEER_DEAD)]
-    assert "only an operator can promote" in scene.advice.why
+    assert "only an operator can promote" in scene.recovery.why
 
 
 def test_members_that_are_down_are_to_be_brought_back_first_or_else_powered_off():
-    advice = Scene("down", "down", "unsure").advice
-    assert [each.words.split(",")[0] for each in advice.steps[:2]] == [
+    advice = Scene("down", "down", "unsure").recovery
+    assert [each.words.split(",")[0] for each in advice.advice.steps[:2]] == [
         "bring back a",
         "bring back b",
     ]
-    assert "power off a and b" in advice.steps[2].words
-    assert not faults_of(advice.next)
+    assert "power off a and b" in advice.advice.steps[2].words
+    assert not faults_of(str(advice.advice))
 
 
 def test_a_follower_that_the_primary_last_reported_out_of_sync_is_called_stale():
     scene = Scene("down", "down", "unsure").change("a", is_serving=True, in_sync=("a", "b"))
     assert scene.promotions == [("c", LOSE_DATA)]
-    assert "c was not in sync when a last reported" in scene.advice.why
+    assert "c was not in sync when a last reported" in scene.recovery.why
 
 
 def test_a_follower_that_the_primary_last_reported_in_sync_is_not_called_stale():
@@ -161,7 +162,7 @@ def test_a_stale_member_is_not_promoted_beside_the_newer_third():
 
 
 def test_the_follower_is_not_promoted_while_both_members_have_their_data():
-    assert Scene("lost power", "lost power", "unsure").advice.quoted_node == "a"
+    assert Scene("lost power", "lost power", "unsure").recovery.quoted_node == "a"
     assert Scene("lost power", "lost power", "unsure").promotions == []
 
 
@@ -174,9 +175,9 @@ def test_a_member_names_both_other_nodes():
 
 
 def test_a_members_own_step_comes_after_the_third_node_that_may_be_newer():
-    steps = Scene("down", "unsure", "unmounted").advice.steps
+    steps = Scene("down", "unsure", "unmounted").recovery.advice.steps
     assert steps[0].words == "mount the disk /srv on c, which may have the newest data"
-    assert steps[1].words == "on b:  own step"
+    assert steps[1] == Step("own step", node="b")
 
 
 def test_a_split_brain_with_a_node_that_is_down_does_not_end_the_advice():
@@ -188,11 +189,11 @@ def test_every_forced_promotion_names_each_replica_that_may_return():
     situations = (*LOSSES, "unsure", "outdated", "half copied", "no metadata")
     for three in itertools.product(situations, repeat=3):
         scene = Scene(*three)
-        for step in (each for each in scene.advice.steps if " promote " in each.command):
+        for step in (each for each in scene.recovery.advice.steps if " promote " in each.command):
             if "--accept-half-copied" not in step.command:
                 for node, situation in zip("abc", three, strict=True):
                     if situation in ("down", "failed", "unmounted", "no metadata"):
-                        assert node in step.words.rpartition("only")[2].split(), three
+                        assert node in step.loses.split(), three
 
 
 # No replica is left.
@@ -204,7 +205,7 @@ def test_a_backup_is_not_restored_while_the_third_replica_may_return():
 
 def test_a_lost_volume_is_restored_with_three_replicas():
     scene = Scene("erased", "blank", "removed")
-    assert scene.advice.state is State.BACKUP
+    assert scene.recovery.state is State.BACKUP
     assert scene.restored().nodes == ("a", "b", "d")
 
 

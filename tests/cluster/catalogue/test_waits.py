@@ -100,9 +100,9 @@ def test_the_advice_after_a_death_in_a_move_depends_on_the_newcomer(newcomer, pr
     scene = in_sync()
     scene.order_move()
     scene.states, scene.down = {"b": {}, "c": newcomer}, "a"
-    advice = rebuilding.stranded(scene.view, scene.volume).next
-    assert ("--peer-dead a" in advice) is bool(promoted)
-    assert advice.startswith(f"on {promoted}:") is bool(promoted)
+    advice = rebuilding.stranded(scene.view, scene.volume).advice
+    forced = [step.node for step in advice if "--peer-dead a" in step.command]
+    assert forced == ([promoted] if promoted else [])
 
 
 @pytest.mark.parametrize("is_drained", [False, True])

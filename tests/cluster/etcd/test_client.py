@@ -190,7 +190,7 @@ def test_refused_login_is_not_repeated_at_once_unless_the_password_is_new():
                 client.use_login(Login("repl", password))
                 with pytest.raises(EtcdError) as failure:
                     await client.read("k")
-                assert "password_file" in failure.value.remedy
+                assert "password_file" in str(failure.value.remedy)
             assert voter.asked.count(LOGIN) == 2
 
     uvloop.run(scenario())

@@ -77,7 +77,7 @@ def test_register_and_watch_work_with_three_voters():
                 voters.kill(number)
         assert await eventually(lambda: client.read("k")) == winner
         await eventually(blockers, lambda codes: codes == ["VOTER_DOWN"])
-        assert "cluster replace" in watch.blockers()[0].next_step
+        assert "cluster replace" in str(watch.blockers()[0].advice)
         await client.close()
 
     with Voters.make() as voters:

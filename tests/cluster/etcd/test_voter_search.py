@@ -73,7 +73,7 @@ def watched(monkeypatch):
             await asyncio.sleep(0)
         assert running.cancel()
         await client.close()
-        advice = next((each.next_step for each in watch.blockers()), "")
+        advice = next((str(each.advice) for each in watch.blockers()), "")
         return Outcome([each["endpoint"] for each in watch.voters()], kept_ids, advice)
 
     return lambda *clusters, last_id="7": uvloop.run(scenario(clusters, last_id))

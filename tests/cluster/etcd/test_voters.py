@@ -80,8 +80,8 @@ def test_advice_for_lost_voters_fits_their_state(statuses, name, commands):
             (blocker,) = watch.blockers()
             assert all(voter.endpoint in blocker.why for voter in voters[: len(statuses)])
             known = ("systemctl start", "replace", "journalctl")
-            assert {each for each in known if each in blocker.next_step} == commands
-            assert (f"replace {name} --dir" in blocker.next_step) == ("replace" in commands)
+            assert {each for each in known if each in str(blocker.advice)} == commands
+            assert (f"replace {name} --dir" in str(blocker.advice)) == ("replace" in commands)
 
     uvloop.run(scenario())
 
@@ -95,7 +95,7 @@ def test_voter_that_takes_itself_for_a_learner_is_to_be_restarted():
             watch = VoterWatch(client, settings, lambda *_, **__: None)
             await poll(watch, voters)
             (blocker,) = watch.blockers()
-            assert blocker.next_step.endswith("systemctl restart repl-voter")
+            assert str(blocker.advice).endswith("systemctl restart repl-voter")
 
     uvloop.run(scenario())
 

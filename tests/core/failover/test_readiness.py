@@ -54,7 +54,7 @@ def test_status_names_each_blocker_and_its_node(ready, lines, node, expected):
         (
             "etcd down beta; crash alpha",
             Level.CRITICAL,
-            reason("start-majority", engine="etcd").next_step,
+            str(reason("start-majority", engine="etcd").advice),
         ),
         ("beta pause; run 1s; crash alpha", Level.CRITICAL, "replctl failover resume r0"),
     ],

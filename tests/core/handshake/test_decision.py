@@ -232,7 +232,7 @@ def test_every_decision_says_a_sentence_and_a_refusal_says_what_to_do() -> None:
         decision = decide(low, high)
         assert decision.cause.why.endswith("."), decision
         if decision.action in (Action.REFUSE, Action.WAIT, Action.SPLIT_BRAIN):
-            assert decision.cause.next_step, decision
+            assert str(decision.cause.advice), decision
 
 
 @pytest.mark.covers("drbd/unstable-retry")
@@ -384,7 +384,7 @@ def test_two_new_copies_of_unknown_content_wait_for_adopt(zeroes: tuple[bool, bo
     high = replace(hello(HIGH, 0), known_zeroes=zeroes[1])
     decision = decide(low, high)
     assert decision.action is Action.WAIT
-    assert "volume adopt r0" in decision.cause.next_step
+    assert "volume adopt r0" in str(decision.cause.advice)
 
 
 @pytest.mark.covers("drbd/day0-uuid-diskful-primary")

@@ -12,8 +12,8 @@ def test_the_newer_copy_being_inconsistent_is_refused() -> None:
     low = replace(hello(LOW, HIGH, newer(MINE_ID, True, LOW)), inconsistent=True)
     decision = decide(low, hello(HIGH, LOW, COMMON))
     assert decision.rule == "newer-is-inconsistent"
-    assert decision.cause.fields["node"] == low.node and "--lose-data" in decision.cause.next_step
-    assert decision.cause.next_step.endswith("replctl volume adopt r0 --discard")
+    assert decision.cause.fields["node"] == low.node and "--lose-data" in str(decision.cause.advice)
+    assert str(decision.cause.advice).endswith("replctl volume adopt r0 --discard")
 
 
 def test_the_newer_copy_being_inconsistent_gives_way_if_it_answered_nobody() -> None:

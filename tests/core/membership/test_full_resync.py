@@ -415,7 +415,7 @@ def test_a_restored_backup_becomes_a_new_copy_of_the_same_blocks() -> None:
     assert judged(pair.beta) is FullResyncMethod.RESET
     decision = pair.beta.peer_state.decision
     assert decision is not None
-    assert "on beta: replctl resync r0 --full --from alpha" in decision.cause.next_step
+    assert "on beta:  replctl resync r0 --full --from alpha" in str(decision.cause.advice)
 
 
 def test_the_newer_of_two_strangers_is_never_the_target() -> None:
@@ -439,7 +439,7 @@ def test_of_two_strangers_the_one_that_lost_power_is_never_the_source() -> None:
     assert refused(pair.beta) == "RESYNC_NEWER"
     for node in pair.nodes:
         assert node.peer_state.decision is not None
-        advice = node.peer_state.decision.cause.next_step
+        advice = str(node.peer_state.decision.cause.advice)
         assert advice.index("--from beta") < advice.index("--from alpha")
     verdict = judged(pair.alpha)
     assert isinstance(verdict, Verdict) and verdict.code == "RESYNC_PRIMARY"
@@ -462,4 +462,4 @@ def test_a_refusal_that_no_comparison_mends_keeps_its_own_words() -> None:
     verdict = judged(pair.beta)
     assert isinstance(verdict, Verdict) and verdict.code == "RESYNC_SOURCE"
     assert verdict.cause.name == "other-volume"
-    assert verdict.next_step
+    assert str(verdict.advice)

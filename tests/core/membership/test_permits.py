@@ -229,7 +229,7 @@ def test_nothing_is_continued_where_nothing_waits() -> None:
     for node in refused:
         verdict = node.answers[go_on(node)]
         assert verdict.code == "CONTINUE_NOT_NEEDED" and is_error_code(verdict.code)
-        assert verdict.next_step
+        assert str(verdict.advice)
     assert refused[2].answers[max(refused[2].answers)].cause.name == "never-asks"
 
 

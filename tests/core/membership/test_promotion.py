@@ -227,7 +227,7 @@ def test_a_refusal_has_its_code_its_reason_and_a_next_step(
         node.pair.run()
     verdict = node.answers.get(number) or dict(node.volume.state.outbox.answers)[number]
     assert (verdict.ok, verdict.code) == (False, code)
-    assert verdict.reason and verdict.next_step
+    assert verdict.reason and str(verdict.advice)
     assert not node.volume.is_primary
     assert node.metadata.record.lineage == stored, "a refused promotion leaves nothing behind"
 
@@ -351,7 +351,7 @@ def test_a_release_does_not_count_against_a_peer_that_runs_and_refuses_to_connec
     assert promote(pair.beta) == "PROMOTE_PEER_REFUSED"
     # That may be old news: on the side that does not dial, nothing tells that the peer is gone.
     verdict = judge(pair.beta.volume.state, PromoteRequest()).verdict
-    assert verdict.next_step.endswith("replctl promote r0 --peer-dead alpha")
+    assert str(verdict.advice).endswith("replctl promote r0 --peer-dead alpha")
 
 
 def test_a_release_is_void_once_its_giver_shows_a_history_that_was_cut() -> None:

@@ -120,7 +120,7 @@ def test_a_primary_is_not_given_up(ordered_on: str) -> None:
     verdict = named(pair, ordered_on).answers[number]
     clients = reason("clients", count=2)  # the refusal may have come over the wire, as words
     assert verdict.reason == pair.beta.peer_state.reason("loser-is-primary", clients=clients).why
-    assert "on beta: replctl demote r0 " in verdict.next_step
+    assert "on beta:  replctl demote r0 " in str(verdict.advice)
     for node in pair.nodes:
         assert node.volume.is_primary
         record = node.volume.record
@@ -208,7 +208,7 @@ def test_a_volume_that_is_not_split_refuses_with_the_way_on(stage: str, keep: st
     node.step()
     verdict = node.answers[number]
     assert verdict.code in ("NOT_SPLIT", "VOLUME_BUSY"), verdict
-    assert verdict.reason and verdict.next_step
+    assert verdict.reason and str(verdict.advice)
     assert (verdict.code == "VOLUME_BUSY") == (node.peer_state.phase is Phase.HANDSHAKE)
     shown = node.volume.query(queries.split_brain)
     assert not shown["split_brain"] and shown["why"] == verdict.reason

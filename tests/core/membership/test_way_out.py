@@ -125,12 +125,12 @@ def test_a_new_copy_that_lost_its_source_half_way_can_be_made_the_one() -> None:
     pair.run()
     pair.restart(beta)
     pair.run()
-    commands = "replctl volume adopt r0 --discard, then: replctl volume adopt r0"
+    commands = "replctl volume adopt r0 --discard   then:  replctl volume adopt r0"
     assert commands in next_step(beta)
     number = beta.adopt()
     pair.run()
     assert beta.answers[number].code == "ADOPT_NOT_NEEDED"
-    assert commands in beta.answers[number].next_step
+    assert commands in str(beta.answers[number].advice)
     with_a_new_disk(pair, beta, 34)
     number = beta.adopt()
     pair.run()
@@ -145,7 +145,7 @@ def test_a_half_copied_copy_beside_a_new_one_is_taken_as_it_is() -> None:
     pair.connect()
     pair.run()
     for node in pair.nodes:
-        assert "on beta: replctl promote r0 --lose-data r0 --accept-half-copied" in next_step(node)
+        assert "on beta:  replctl promote r0 --lose-data r0 --accept-half-copied" in next_step(node)
     assert promote(beta, HALF_COPIED) == ""
     pair.connect()
     pair.run()

@@ -145,7 +145,7 @@ def test_a_pause_on_either_side_holds_the_copy_back_over_reconnects(side: str) -
             assert shown["peers"][0]["replication_state"] == "paused"
             stalled = shown["peers"][0]["resync"]["stalled"]
             assert stalled == reason("paused-by", by="uid 7", where=side).why
-            assert f"on {side}: replctl resync r0 resume" in shown["next"]
+            assert f"on {side}:  replctl resync r0 resume" in shown["next"]
         pair.cut()
     pair.connect()
     pair.run()

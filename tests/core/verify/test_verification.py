@@ -158,7 +158,7 @@ def test_holes_on_both_nodes_do_not_count_against_the_rate(rig: Rig) -> None:
 )
 def test_refused_order_changes_nothing(rig: Rig, order: VerifyOrder, code: str) -> None:
     verdict = rig.order(rig.beta, order)
-    assert (verdict.code, bool(verdict.next_step)) == (code, True)
+    assert (verdict.code, bool(str(verdict.advice))) == (code, True)
     assert rig.beta.core.verification.status() is None
 
 

@@ -151,7 +151,7 @@ def test_a_limit_on_file_sizes_is_named(site, monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (SIZE_BYTES, SIZE_BYTES))
     with pytest.raises(growth.NoRoom) as caught:
         growth.check_room(files, GROWN_BYTES)
-    assert "LimitFSIZE" in caught.value.next_step
+    assert "LimitFSIZE" in str(caught.value.advice)
 
 
 def test_a_file_has_its_former_length_after_a_failure(site, monkeypatch):

@@ -52,7 +52,7 @@ def test_a_drain_names_a_volume_in_files_and_ends_once_that_is_imported():
         drain = ("disk", "drain", "beta", str(beta.backings))
         error = error_of(gamma, *drain)
         assert error["code"] == "NOT_IN_CATALOGUE"
-        follow(nodes, error["next"].partition(";")[0])
+        follow(nodes, error["next"])
         ctl(gamma, *drain)
         assert wait_healthy(gamma, "r0")["nodes"] == ["alpha", "gamma"]
 

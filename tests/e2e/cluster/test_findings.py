@@ -30,8 +30,9 @@ def start(nodes, kind, **keys):
 
 
 def follow(node, advice):
-    """Run each `replctl` command of the advice, apart from those in brackets."""
-    commands = re.findall(r"replctl (.+?)(?: &&|;|   |$)", re.sub(r"\(.*?\)", "", advice))
+    """Run each `replctl` command of the advice, apart from those for a volume of the files."""
+    advice = advice.partition("for a volume of the files")[0]
+    commands = re.findall(r"replctl (.+?)(?: &&|   |$)", advice)
     assert commands, advice
     for command in commands:
         ctl(node, *command.split())

@@ -1,9 +1,8 @@
 """An operator promotes the node that a move has replaced, before etcd has learnt the outcome."""
 
-import re
-
 import pytest
 
+from tests.e2e.advice import commands_of
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.cluster.test_wastebasket import create
 from tests.support.daemon import wait_for
@@ -47,7 +46,7 @@ def wait_advice(alpha):
     """Return the words of each command that alpha advises once it has found the promotion."""
     wait_for(lambda: alpha.status()["volumes"])
     barred = alpha.wait_volume(lambda it: "--cancel" in it["next"], "advises", "db")
-    return [each.split() for each in re.findall(r"replctl ([^;&]+)", barred["next"])]
+    return [each for step in barred["next_steps"] for each in commands_of(step)]
 
 
 def give_up_old_replica(nodes):

@@ -87,7 +87,7 @@ def test_the_follower_of_two_empty_disks_is_promoted_and_fills_them(lose):
         lose(primary)
         lose(secondary)
         nodes.start()
-        wait_listed(follower, "db", lambda it: "accept the loss" in it["next"])
+        wait_listed(follower, "db", lambda it: any(step["loses"] for step in it["next_steps"]))
         run_first_step(nodes, wait_advice(follower, "promote db --peer-dead"))
         assert_three_replicas_have(nodes, content)
 

@@ -31,7 +31,9 @@ def test_the_advice_ends_a_split_brain_whose_losing_pair_is_serving():
 
         shown = primary.ctl_ok("splitbrain", "show", "db")
         assert "db is in a split-brain" in shown
-        pause, demote, discard, _promote, resume = re.findall(r"replctl ([^;&\n]+)", shown)
+        pause, demote, discard, _promote, resume = re.findall(
+            r"replctl (.+?)(?:   |$)", shown, re.M
+        )
         ctl(primary, *pause.split())
         ctl(primary, *demote.split())
         for loser in (secondary, primary):

@@ -61,7 +61,7 @@ def test_stop_does_not_drop_the_clients_of_a_silent_worker_unasked():
         assert error["code"] == "DEMOTE_CLIENTS"
         alpha.signal_worker(signal.SIGCONT)
         client.pwrite(b"still served", 0)
-        alpha.ctl_ok(*error["next"].rstrip(")").rpartition("replctl ")[2].split())
+        alpha.ctl_ok(*error["next"].rpartition("replctl ")[2].split())
         assert alpha.volume()["worker_state"] == "stopped"
 
 

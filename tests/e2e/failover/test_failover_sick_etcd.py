@@ -92,7 +92,7 @@ def test_full_etcd_is_announced_and_named_and_the_advice_ends_the_freeze(
             lambda v: v["alone"] and "etcdctl compact" in v["next"], "names the remedy"
         )
         assert frozen["health"]["level"] == "critical"
-        follow(voters, frozen["next"].partition("; or, ")[0])
+        follow(voters, frozen["next"])
         primary.wait_volume(lambda v: v["health"]["level"] == "degraded", "continues")
         client.wait_acknowledged(20)
     assert_no_error_reached(client)

@@ -30,12 +30,13 @@ def test_mount_by_hand_is_a_blocker_on_both_nodes_until_the_advice_is_followed(l
         (blocker,) = node.wait_blocker("MOUNT_STAYS")["failover"]["blockers"]
         assert blocker["node"] == "alpha" and failover_status(node) == (10, {"MOUNT_STAYS"})
 
-    line, unmount, restart = re.findall(r"  (.*?)(?:  |; then|$)", blocker["next"])
-    shell(lab.alpha, unmount)
+    edit, unmount, restart = blocker["next_steps"]
+    line = re.search(r"start = \[.*?\]", edit["words"])[0]
+    shell(lab.alpha, unmount["command"])
     lab.beta.wait_volume(lambda v: not blockers(v), "learns of the unmount")
     for node in (lab.beta, lab.alpha):
         node.write_config(f"{node.config_text()}{line}\n")
-        shell(node, restart)
+        shell(node, restart["command"])
     primary = lab.wait_ready()
     lab.power_off(primary)
     lab.other(primary).ctl_ok("wait", "r0", "--for", "services", "--timeout", "50")

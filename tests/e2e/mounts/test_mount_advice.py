@@ -120,10 +120,9 @@ CASES = [
 # fmt: on
 
 
-def advised(line):
-    """Return the commands of a `Next` line: `[words:  ]COMMAND[   (or words:  COMMAND)]...`."""
-    parts = [part[1:-1] if part.startswith("(") else part for part in line.split("   ")]
-    return [part.rpartition(":  ")[2] for part in parts]
+def advised(advice):
+    """Return the command on each line of `Next`: `[words:  ]COMMAND`."""
+    return [line.strip().rpartition(":  ")[2] for line in advice.splitlines()]
 
 
 def check(node, case):
@@ -138,12 +137,13 @@ def check(node, case):
         run(f"mkdir a b; {case.before or 'true'}")
         done = run(case.refused, check=False)
         assert done.returncode, done.stderr
-        *_, what, why, advice = done.stderr.splitlines()
+        cause, _, advice = done.stderr.partition("\nNext  ")
+        *_, what, why = cause.splitlines()
         assert what.endswith(f"[{case.code}]") and why.startswith("Why"), done.stderr
         assert re.search(case.cause, f"{what} {why}"), done.stderr
         assert done.stderr.replace("\n", "").isprintable()
         if case.helped is not None:
-            done = run(advised(advice.removeprefix("Next  "))[case.choice], check=False)
+            done = run(advised(advice)[case.choice], check=False)
             assert done.returncode == 0, f"{advice}\n{done.stdout}{done.stderr}"
             run(case.helped)
     finally:

@@ -66,7 +66,7 @@ def test_a_disconnected_node_says_so_before_any_tls(pair: Pair) -> None:
     pair.start_in_sync()
     pair.beta.ctl_ok("disconnect", "r0")
     wait_for(lambda: pair.alpha.link_code() == "LINK_DISABLED", what="alpha knows the cause")
-    assert pair.alpha.volume()["next"].startswith("on beta: replctl connect r0")
+    assert pair.alpha.volume()["next"].startswith("on beta:  replctl connect r0")
     pair.beta.ctl_ok("connect", "r0")
     pair.wait_in_sync()
 

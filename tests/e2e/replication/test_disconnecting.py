@@ -62,9 +62,9 @@ def test_what_an_operator_disconnected_stays_so_without_its_worker_and_says_so(p
     assert beta.link_code() == "LINK_DISABLED"
     assert shown["next"].startswith("replctl connect r0")
     told = pair.alpha.wait_volume(lambda v: shown["cut_by"] in v["why"].lower(), "knows who did it")
-    assert told["next"].startswith("on beta: replctl connect r0")
+    assert told["next"].startswith("on beta:  replctl connect r0")
     shown_there = pair.alpha.ctl_ok("splitbrain", "show", "r0")
-    assert shown["cut_by"] in shown_there and "on beta: replctl connect r0" in shown_there
+    assert shown["cut_by"] in shown_there and "on beta:  replctl connect r0" in shown_there
     for status, command in (
         (6, "wait r0 --for connected --timeout 0"),
         (5, "splitbrain resolve r0 --keep beta --confirm r0"),

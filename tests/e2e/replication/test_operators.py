@@ -203,7 +203,7 @@ def test_a_restored_backup_is_taken_up_again_by_name(pair: Pair) -> None:
         lambda v: v["peers"][0]["connection_state"] == "refused", "is refused"
     )
     assert refused["peers"][0]["last_handshake"]["rule"] == "no-common-contact"
-    assert "on beta: replctl resync r0 --full --from alpha" in refused["next"]
+    assert "on beta:  replctl resync r0 --full --from alpha" in refused["next"]
     command = ("resync", "r0", "--full", "--from", "alpha")
     assert beta.ctl(*command).returncode == 7, "these copies do not know each other"
     beta.ctl_ok(*command, "--confirm", "r0")

@@ -53,7 +53,7 @@ def test_held_client_is_critical_without_a_primary_and_degraded_beside_one(pair)
             client = pool.submit(connected, alpha)
             volume = wait_check(alpha, CRITICAL)
             assert volume["waiting_clients"]["held"] == 1
-            assert volume["next"].partition(";")[0] in alpha.ctl_ok("status")
+            assert volume["next_steps"][0]["command"] in alpha.ctl_ok("status")
             direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             with direct.open(f"http://127.0.0.1:{port}/metrics") as page:
                 assert b'repl_volume_waiting_clients{kind="held",volume="r0"} 1.0' in page.read()
@@ -88,7 +88,7 @@ def test_mount_of_a_demoted_volume_is_critical_until_the_advice_is_followed():
         alpha.ctl_ok("demote", "r0", "--drop-clients")
         volume = wait_check(alpha, CRITICAL)
         assert volume["waiting_clients"]["device"] == traces_of(alpha).record.device
-        run_advice(alpha, volume["next"].partition(";")[0])
+        run_advice(alpha, volume["next_steps"][0]["command"])
         wait_for(lambda: level(alpha) == OK)
 
 

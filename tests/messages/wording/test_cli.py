@@ -69,7 +69,7 @@ def test_usage_error_says_what_is_wrong(capsys, arguments: list[str], what: str)
     ("command", "words"),
     [
         ("status a/b", "a name is 1 to 63 letters"),
-        ("resync r0 limit 0B/s", "(or: limit none)"),
+        ("resync r0 limit 0B/s", "or: replctl resync r0 limit none"),
         ("--help", "7 not confirmed"),
         ("--help", "10 degraded"),
         ("version", "No repld responds"),
@@ -305,7 +305,7 @@ def test_mistakes_are_listed_with_their_remedies(replctl, tmp_path) -> None:
     result = replctl("config", "check", str(file))
     assert result.err.splitlines() == [
         f"Cannot use the configuration {file}: 3 problems.  [CONFIG_INVALID]",
-        f'Why   {file}: node.name: required; add  name = "alpha"',
+        f'Why   {file}: node.name: required; add  name = "NAME"',
         f"      {file}: node.nam: unknown key; did you mean 'name'?",
         f"      {file}: nbd: required; add  a [nbd] table with socket or listen",
         f"Next  correct it, then:  replctl config check {file}",

@@ -10,6 +10,7 @@ import pytest
 
 from repl.messages.wording.reasons import TEMPLATES, Reason, quoted, reason, several
 from tests.core.every_phase import STAGES, at
+from tests.messages.templates import text_of
 from tests.sim.geometry import Geometry, applied
 from tests.sim.node import Node
 from tests.sim.script import Script
@@ -55,7 +56,7 @@ GRANT = said("claim-granted", engine="etcd")
         ),
         (
             several(said("told", cause="it hangs."), said("equal")),
-            "It hangs. " + TEMPLATES["equal"],
+            "It hangs. " + TEMPLATES["equal"].why,
         ),
     ],
 )
@@ -69,7 +70,7 @@ def test_reason_says(cause: Reason, why: str) -> None:
         (
             said("no-evidence", peer_dead=said("peer-dead")),
             "connect beta; or if beta is stopped and acknowledged nothing after contact was lost "
-            "(this gives up any later write): replctl promote r0 --peer-dead beta",
+            "(this loses any later write):  replctl promote r0 --peer-dead beta",
         ),
         (
             said("confirm-grow", size_bytes=4096, nodes=["alpha", "beta"]),
@@ -77,18 +78,18 @@ def test_reason_says(cause: Reason, why: str) -> None:
         ),
         (
             several(said("link-check", check="ping"), reason("otherwise"), said("cut", by="root")),
-            "ping; otherwise: replctl connect r0",
+            "ping; otherwise:  replctl connect r0",
         ),
     ],
 )
 def test_reason_advises(cause: Reason, next_step: str) -> None:
-    assert cause.next_step == next_step
+    assert str(cause.advice) == next_step
 
 
-class Anything:
+class Anything(str):
     """A field that fits every format but those for sizes and rates."""
 
-    next_step = "STEP"
+    advice = "STEP"
 
     def __format__(self, spec: str) -> str:
         assert re.fullmatch(r"|g|\.\df|[,;]? .*", spec), f"unknown format {spec}"
@@ -96,11 +97,11 @@ class Anything:
 
 
 def test_every_template_can_be_filled() -> None:
-    numbers = re.findall(r"\{(\w+):(?:size|rate)\}", " ".join(TEMPLATES.values()))
+    numbers = re.findall(r"\{(\w+):(?:size|rate)\}", " ".join(map(text_of, TEMPLATES.values())))
     fields = defaultdict(Anything, dict.fromkeys(numbers, 1), sizes=(1, 2), parts=[])
-    for name, template in TEMPLATES.items():
-        assert template.count("→") <= 1, name
-        assert "{" not in "".join(Reason(name, fields).words), name
+    for name in TEMPLATES:
+        cause = Reason(name, fields)
+        assert not {"{", "→"} & set(f"{cause.why} {cause.advice}"), name
 
 
 @pytest.mark.parametrize("stage", STAGES)
@@ -130,4 +131,4 @@ def test_events_of_a_failover_speak_of_no_generation_and_no_claim(monkeypatch) -
 
 @pytest.mark.parametrize("rule", ["split-brain", "not-a-member", "two-primaries"])
 def test_fruitless_handshake_speaks_of_no_generation_and_no_claim(rule: str) -> None:
-    assert not re.search("generation|claim", TEMPLATES[rule])
+    assert not re.search("generation|claim", text_of(TEMPLATES[rule]))

@@ -31,7 +31,7 @@ def test_machine_that_is_off_is_told_once(prose):
     assert prose(Scene(without_alpha("db"), without_alpha("web"), off=["alpha"])) == [
         "DEGRADED  alpha is down since 09:06; 2 volumes have one copy.",
         "Next  start alpha; if it runs, on alpha:  systemctl status repld repl-voter   "
-        "(if it is lost:  replctl node remove alpha)",
+        "if it is lost (this loses what only alpha has):  replctl node remove alpha",
     ]
 
 
@@ -47,7 +47,7 @@ def test_other_cause_follows_the_tables(prose):
     failing = without_alpha("db", backup={"failure": PROBLEM})
     lines = prose(Scene(failing, without_alpha("web"), off=["alpha"]))
     assert lines[0].endswith("2 volumes have one copy. db also needs attention.")
-    assert lines[2:] == ["db: the cause", "Next  on beta:  the step"]
+    assert lines[2:] == ["db: the cause", "Next  on beta, the step"]
 
 
 def test_step_of_one_volume_names_the_machine_of_each_command(prose):

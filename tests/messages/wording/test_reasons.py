@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from repl.messages.wording.reasons import TEMPLATES
+from tests.messages.templates import advice_text_of
 
 
 @pytest.mark.parametrize(
@@ -17,5 +18,4 @@ from repl.messages.wording.reasons import TEMPLATES
     ],
 )
 def test_reason_names_its_cause_and_the_harmless_way(name: str, why: str, next_step: str) -> None:
-    first, _, second = TEMPLATES[name].partition("→")
-    assert why in first and next_step in second
+    assert why in TEMPLATES[name].why and next_step in advice_text_of(TEMPLATES[name])

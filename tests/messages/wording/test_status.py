@@ -365,9 +365,10 @@ TEXTS = {
     ),
     "differences": (
         status(volume(verify=DIFFERS)),
-        "Verified the replicas differ in 8 KiB, in 2 ranges; the last full verify ended at "
-        "2026-11-21 12:00:00\nNext see the ranges: replctl verify r0 --show\n"
-        "then overwrite them from the node that is right: replctl verify r0 --repair --from NODE",
+        (
+            "then overwrite them from the node that is right (this loses what the other replica "
+            "has there): replctl verify r0 --repair --from NODE"
+        ),
     ),
     # The rest.
     "one snapshot": (

@@ -84,7 +84,7 @@ def _read(path: str, name: str) -> Loaded:
         raise NoSuchThing(
             f"Volume {name} has no metadata.",
             f"There is no file {path}.",
-            "See which volumes there are: replctl status",
+            "see which volumes there are:  replctl status",
         ) from error
     except OSError as error:
         raise errors.open_failure(path, name, error) from error

@@ -77,7 +77,7 @@ def _finding(finding: Finding) -> JsonObject:
         "code": finding.code,
         "sentence": finding.sentence,
         "why": finding.why,
-        "next": finding.next_step,
+        **finding.advice.to_json(),
     }
 
 

@@ -20,6 +20,7 @@ from repl.api import health
 from repl.api.commands import JsonObject, Reload
 from repl.api.declaration import Command
 from repl.api.headline import judge_node
+from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeStatus, ReloadResult, VolumeStatus, conform
 from repl.cluster.catalogue.encoding import Unreadable
 from repl.cluster.setup import home as homes
@@ -28,6 +29,7 @@ from repl.config.addresses import Address, parse_address
 from repl.config.settings import load_config
 from repl.messages.errors import Refused
 from repl.messages.events import event
+from repl.messages.steps import Advice, Step
 from repl.messages.wording.strangers import ON_A_CLONE
 from repl.node.http.event_ring import EVENTS_MAX, EventRing
 from repl.node.http.events import EventStreams
@@ -132,7 +134,7 @@ class HeldDaemon:
             return Refused(
                 f"This machine waits for {address}, the address of {name}",
                 "it runs nothing until then, because it may be a clone",
-                "ip address",
+                Step(command="ip address"),
                 code="ADDRESS_WAITING",
             )
         why = f"it has the files of {name}, and is not the machine at {address}"
@@ -141,8 +143,11 @@ class HeldDaemon:
         return Refused(
             f"This machine is not {name}, and runs nothing",
             why,
-            f"if it is a clone, {ON_A_CLONE}   If it is the only {name}, give it that address, or "
-            f"confirm it as it is by removing {homes.path_of(self._config)}",
+            Advice(
+                Advice(ON_A_CLONE).after("if it is a clone"),
+                f"if it is the only {name}, give it that address, or confirm it as it is by "
+                f"removing {homes.path_of(self._config)}",
+            ),
             code="STRANGER",
         )
 
@@ -151,7 +156,7 @@ class HeldDaemon:
         if refusal.code == self._told_code:
             return
         self._told_code = refusal.code
-        text = f"{refusal.what}: {refusal.why}. Next: {refusal.next_step}"
+        text = f"{refusal.what}: {refusal.why}. Next: {refusal.advice}"
         fields = {"address": str(self._examiner.known_address or "")}
         note = event(refusal.code, text, fields)
         self._events.add(note.code, note.level, note.text, note.fields)
@@ -171,7 +176,7 @@ class HeldDaemon:
             "uptime_s": round(time.monotonic() - self._started_s, 1),
             "events": conform(EventCounts, {"last_number": self._events.last_number}),
             "volumes": [],
-            "held_back": {"code": refusal.code, "why": why, "next": refusal.next_step},
+            "held_back": problem_status(refusal.code, why, refusal.advice),
         }
         findings = [each.to_entry() for each in health.of_node(status)]
         return status | {"health": judge_node(status).to_json(), "findings": findings}

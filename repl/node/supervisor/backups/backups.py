@@ -25,6 +25,7 @@ from repl.api.jobs import (
     ForecastExpiry,
     MakeBackup,
 )
+from repl.api.problems import problem_status
 from repl.api.replicas import is_follower
 from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
 from repl.api.status import is_connected, is_in_sync, is_resuming
@@ -33,6 +34,7 @@ from repl.config.retention import Keep, adds_backups
 from repl.config.settings import Config
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from repl.messages.expiry import ExpiryStatus, describe_expiry
+from repl.messages.steps import Advice, Step
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.backups import child, reports
@@ -366,10 +368,10 @@ class Backups:
         except ReplError as error:
             why = f"the scheduled backup has failed on {self._node}: {_told(error)}"
             again = f"replctl backup create {self._volume} {schedule.store}"
-            step = f"{error.next_step}; it is tried again later, or now:  {again}"
+            step = Advice(error.advice, Step("it is tried again later, or now", again))
             if error.code == "BACKUP_FOREIGN":
-                step = error.next_step
-            problem = {"code": error.code, "why": why, "next": step.removeprefix("; ")}
+                step = error.advice
+            problem = problem_status(error.code, why, step)
             self.tracker.set_failure(conform(ProblemStatus, shortened(problem)))
             self._emit("BACKUP_FAILED", why, error=error.code, store=schedule.store)
             self._retry.start()

@@ -91,7 +91,9 @@ class Memory:
     async def save(self) -> None:
         findings = self._tracker.findings()
         fields = {"format": FORMAT_VERSION, "entry_id": self._entry_id, "saved_at_s": time.time()}
-        text = json.dumps(fields | {"findings": findings, "keep": self._keep_log.to_json()})
+        text = json.dumps(
+            fields | {"findings": _as_stored(findings), "keep": self._keep_log.to_json()}
+        )
         changes = self._keep_log.changes
         with contextlib.suppress(OSError):
             await file_work.run(self._write, text)
@@ -106,3 +108,12 @@ class Memory:
         with contextlib.suppress(OSError, TimeoutError):
             async with asyncio.timeout(WAIT_S):
                 await file_work.run(self._path.unlink)
+
+
+def _as_stored(findings: Findings) -> Findings:
+    """Return the findings in the file's format, which has only the text of a failure's advice."""
+    if (failure := findings["failure"]) is None:
+        return findings
+    failure = failure.copy()
+    failure.pop("next_steps", None)
+    return findings | {"failure": failure}

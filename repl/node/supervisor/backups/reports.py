@@ -6,8 +6,10 @@ reads the annotations at run time, so this module must not use `from __future__ 
 
 from typing import Final, TypedDict
 
+from repl.api.problems import problem_status
 from repl.api.schema import BackupRunStatus, BackupStatus, ProblemStatus, conform
 from repl.messages.expiry import ExpiryStatus
+from repl.messages.steps import Advice, Step
 from repl.messages.units import describe_duration
 
 #: A backup is overdue when the last one is older than this many periods, and than a minute.
@@ -124,13 +126,21 @@ def damage_of(findings: Findings) -> ProblemStatus | None:
     if not (proof := findings["proof"]) or not proof["damaged"]:
         return None
     store, first = findings["store"], proof["examples"].partition(",")[0]
-    return {
-        "code": "BACKUP_DAMAGED",
-        "why": f"{proof['damaged']} of its backups cannot be restored whole: {proof['examples']}",
-        "next": f"the schedule heals what the volume still has. For the rest, see the damage:  "
-        f"replctl backup check {store}; then give each up:  replctl backup prune {store} --delete "
-        f"{first}",
-    }
+    return problem_status(
+        "BACKUP_DAMAGED",
+        f"{proof['damaged']} of its backups cannot be restored whole: {proof['examples']}",
+        Advice(
+            Step(
+                "the schedule heals what the volume still has. For the rest, see the damage",
+                f"replctl backup check {store}",
+            ),
+            Step(
+                "then delete each",
+                f"replctl backup prune {store} --delete {first}",
+                loses="that backup",
+            ),
+        ),
+    )
 
 
 def is_news(theirs: Findings, ours: Findings) -> bool:
@@ -160,11 +170,11 @@ def status_of(
         step = (
             f"see what keeps it from running:  replctl backup create {volume} {findings['store']}"
         )
-        overdue = {
-            "code": "BACKUP_OVERDUE",
-            "why": f"it has had no backup for more than {describe_duration(limit_s)}",
-            "next": "wait for the backup that is running" if running else step,
-        }
+        overdue = problem_status(
+            "BACKUP_OVERDUE",
+            f"it has had no backup for more than {describe_duration(limit_s)}",
+            "wait for the backup that is running" if running else step,
+        )
     has_one, proof = bool(findings["id"]), findings["proof"] or conform(ProofReport, {})
     checked_s, proven_s = proof["checked_age_s"], proof["proven_age_s"]
     return {

@@ -16,6 +16,7 @@ from repl.api.jobs import (
     MarkActivation,
     UpdateStandby,
 )
+from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, StandbyStatus, VolumeStatus
 from repl.api.standby import EVERY_S
 from repl.messages.errors import ReplError
@@ -125,5 +126,5 @@ class Standbys:
         why = f"the standby is not updated. {error.what} Why: {error.why}"
         if follower.problem is None or follower.problem["code"] != error.code:
             self._emit(name, "STANDBY_FAILED", why, error=error.code)
-        follower.problem = {"code": error.code, "why": why, "next": error.next_step}
+        follower.problem = problem_status(error.code, why, error.advice)
         follower.failures, follower.failed_at = follower.failures + 1, held

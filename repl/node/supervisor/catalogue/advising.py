@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from typing import Final, cast
 
+from repl.api.problems import with_advice
 from repl.api.schema import RecoveryStatus, VolumeStatus
-from repl.cluster.catalogue.recovery import Advice
+from repl.cluster.catalogue.recovery import Recovery
 from repl.messages.errors import ReplError
+from repl.messages.steps import Advice
 
 #: The errors whose own next step is a guess about the other replica.
 _GUESSES: Final = (
@@ -21,20 +23,21 @@ _GUESSES: Final = (
 )
 
 
-def in_status(status: VolumeStatus, advice: Advice, node: str) -> VolumeStatus:
-    """Return the status of the replica on `node`, with the advice as its next step."""
-    status = status | {"recovery": cast(RecoveryStatus, advice.to_json())}
-    step = advice.next
-    if advice.quoted_node == node:  # its report has only a short form of its own step
-        own = status["next"] or status["promotable"]["next"]
-        return status | {"next": "   ".join(filter(None, [own, *map(str, advice.steps[1:])]))}
+def in_status(status: VolumeStatus, recovery: Recovery, node: str) -> VolumeStatus:
+    """Return the status of the replica on `node`, with the cluster's advice as its own."""
+    status = status | {"recovery": cast(RecoveryStatus, recovery.to_json())}
+    advice = recovery.advice
+    if recovery.quoted_node == node:  # its report may have only a short form of its own advice
+        own = Advice.from_json(status) or Advice.from_json(status["promotable"])
+        return with_advice(status, Advice(own, *recovery.ways[1:]))
     if (problem := status["problem"]) is not None:
         if problem["code"] == "VOLUME_STOPPED":
             return status
-        if problem["code"] not in _GUESSES and problem["next"] not in step:
-            step += f"   For the replica on {node}: {problem['next']}"
-        status = status | {"problem": problem | {"next": step}}
-    return status | {"next": step, "promotable": status["promotable"] | {"next": step}}
+        own = Advice.from_json(problem)
+        if problem["code"] not in _GUESSES and not set(own.on(node)) <= set(advice):
+            advice += own.after(f"for the replica on {node}")
+        status = status | {"problem": with_advice(problem, advice)}
+    return with_advice(status, advice) | {"promotable": with_advice(status["promotable"], advice)}
 
 
 def is_guess(error: ReplError) -> bool:

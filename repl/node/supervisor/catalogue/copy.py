@@ -18,6 +18,7 @@ from repl.cluster.catalogue.reports import DOWN_AFTER_S, ClusterView, NodeReport
 from repl.cluster.etcd.catalogue import WRITES_MAX, EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
 from repl.messages.errors import Refused, TimedOut, UsageError
+from repl.messages.steps import Advice
 
 #: How long a change is tried while other nodes keep writing first.
 CHANGE_TIMEOUT_S: Final = 10.0
@@ -167,7 +168,7 @@ class Copy:
             raise TimedOut(
                 f"The change of {entry.name} may have been recorded.",
                 f"etcd has not confirmed it: {error}",
-                "replctl list;  then repeat the command",
+                Advice("replctl list", "then repeat the command"),
                 code="ORDER_UNCERTAIN",
             ) from None
         self._take(self.catalogue.merged([new]))
@@ -201,6 +202,6 @@ class Copy:
             raise Refused(
                 "The cluster's catalogue cannot be used. The volumes do not need it.",
                 f"etcd: {error}",
-                error.remedy or "replctl failover status;  then repeat the command",
+                error.remedy or Advice("replctl failover status", "then repeat the command"),
                 code="CATALOGUE_UNAVAILABLE",
             ) from None

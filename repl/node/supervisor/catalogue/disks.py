@@ -18,6 +18,7 @@ from repl.config.settings import Config
 from repl.disk.replica.metadata.file import metadata_path
 from repl.disk.replica.snapshots.place import MARGIN_BYTES, reserve_bytes_of
 from repl.messages.errors import Refused
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor import file_work
 from repl.node.tasks import Tasks
 
@@ -141,10 +142,13 @@ def usable_space(folder: str, state_dir: str) -> tuple[int, int]:
 
 def _unusable(node: str, folder: str, state: str, why: str) -> DiskReport:
     words = f"{node} {shlex.quote(folder)}"
-    advice = f"repair and mount it; or empty it for its replacement:  replctl disk drain {words}"
+    advice: Steps = (
+        f"repair and mount it; or empty it for its replacement:  replctl disk drain {words}"
+    )
     if state in (disk_marks.UNMARKED, disk_marks.FOREIGN):
-        advice = (
-            f"mount the right disk there; or, if this is the one to use:  replctl disk mark {words}"
+        advice = Advice(
+            Step("mount the right disk there", node=node),
+            Step("or, if this is the one to use", f"replctl disk mark {words}"),
         )
     why = f"the disk {folder} on {node} gets no replica: {why}"
     return DiskReport(folder, state, trouble=Trouble("DISK_UNUSABLE", why, advice))
@@ -171,4 +175,4 @@ async def require_place(config: Config, name: str, replica: PlacedReplica) -> No
     if state != disk_marks.OK:
         trouble = _unusable(node, folder, state, why).trouble
         assert trouble is not None
-        raise Refused(f"{name} is not made.", trouble.why, trouble.next, code=trouble.code)
+        raise Refused(f"{name} is not made.", trouble.why, trouble.advice, code=trouble.code)

@@ -36,6 +36,7 @@ from repl.cluster.catalogue.handovers import Exchange, Handover
 from repl.cluster.catalogue.homing import Homing, Sight, may_take
 from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue import duty_decision, imports
 from repl.node.supervisor.catalogue.duty_decision import Facts, State
@@ -264,7 +265,7 @@ class Duties:
             except ReplError as error:
                 why = f"{error.what.rstrip('.')}: {error.why}"
                 is_stuck = duty in _FINAL and error.code not in _PASSING
-                advice = error.next_step
+                advice: Steps = error.advice
                 if duty is Duty.HAND_OVER and not isinstance(error, Refused):  # it had begun
                     self.failed_switches.add(name)
                     advice = f"remove that cause, then:  replctl switch {name}"
@@ -420,8 +421,13 @@ def _require_blank(device: str, node: str) -> None:
             what, str(error.strerror), f"ls -l {device}", code="BACKING_UNKNOWN"
         ) from None
     if any(head):
-        advice = (
-            "choose another device; or copy what you need, and erase all data on it for good, "
-            f"on {node}:  blkdiscard --zeroout {device}"
+        advice = Advice(
+            "choose another device",
+            Step(
+                "or copy what you need, and erase it for good",
+                f"blkdiscard --zeroout {device}",
+                node=node,
+                loses="all data on it",
+            ),
         )
         raise Refused(what, "it holds data", advice, code="BACKING_UNKNOWN")

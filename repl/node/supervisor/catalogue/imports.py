@@ -10,6 +10,7 @@ from repl.cluster.catalogue import orders
 from repl.cluster.catalogue.entries import Deletion, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import Refused
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.catalogue.copy import Copy
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 
@@ -46,7 +47,14 @@ async def remove(copy: Copy, inquiry: Inquiry, entry: VolumeEntry, *, is_own: bo
     if silent := [node for node, each in answers.items() if each is None]:
         why = f"{silent[0]} does not answer, so it is not certain that its import has failed"
         command = f"replctl delete {entry.name} --purge --confirm {entry.name}"
-        raise _busy(entry, why, f"bring back {silent[0]}; or erase the volume:  {command}")
+        raise _busy(
+            entry,
+            why,
+            Advice(
+                Step(f"bring back {silent[0]}", node=silent[0]),
+                Step("or erase the volume", command, loses="its data"),
+            ),
+        )
     if not is_own and await _may_have_writer(inquiry, entry, answers):
         why = f"the import of {entry.awaited_image} is still running"
         raise _busy(entry, why, "wait for that command, or end it")
@@ -73,5 +81,5 @@ async def _may_have_writer(inquiry: Inquiry, entry: VolumeEntry, answers: live.A
     return not made_on
 
 
-def _busy(entry: VolumeEntry, why: str, advice: str) -> Refused:
+def _busy(entry: VolumeEntry, why: str, advice: Steps) -> Refused:
     return Refused(f"A volume named {entry.name} exists.", why, advice, code="VOLUME_BUSY")

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from repl.api.problems import problem_status
 from repl.api.progress_file import ProgressFile
 from repl.api.schema import MemberStatus, ReplicaChange, VolumeStatus, VoterStatus, conform
 from repl.api.status import problem_code
@@ -49,7 +50,7 @@ from repl.cluster.etcd.causes import EtcdError
 from repl.cluster.etcd.client import EtcdClient
 from repl.config import disk_marks
 from repl.messages.errors import NoSuchThing, Refused, ReplError
-from repl.messages.steps import on_node
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import holds_on
 from repl.node.supervisor.backups.deletion_marks import DeletionMarker
@@ -101,7 +102,7 @@ class Member:
         self.own_problem: Callable[[], Trouble | None] = lambda: None
         self.voters: Callable[[], list[VoterStatus]] = list
         #: The supervisor sets this too: what to do if etcd cannot be used, or "".
-        self.etcd_remedy: Callable[[], str] = str
+        self.etcd_remedy: Callable[[], Steps] = str
         #: Takes the catalogue's address of this node. Returns whether this machine is the node.
         self.check_listing: Callable[[str], Awaitable[bool]] = _accept_listing
         self._has_looked = asyncio.Event()
@@ -215,7 +216,7 @@ class Member:
             wastebasket=tuple(kept),
         )
 
-    def known_advice(self, name: str) -> recovery.Advice | None:
+    def known_advice(self, name: str) -> recovery.Recovery | None:
         """Return the cluster's advice for a replica of this node, by the reports at hand."""
         held = self._reconciler.held.get(name)
         if held is None or not self._may_need_recovery(name):
@@ -225,7 +226,7 @@ class Member:
         view = self.copy.view()
         return recovery.advise(view, view.catalogue.current(held))
 
-    async def advice(self, name: str) -> recovery.Advice | None:
+    async def advice(self, name: str) -> recovery.Recovery | None:
         """Read the cluster, and return its advice for a volume; None without etcd."""
         if await self.try_refresh():
             return None
@@ -274,7 +275,7 @@ class Member:
         successor = move.newcomer.node if move and move.leaving == self.node else ""
         if entry is not None and (change := redundancy.change_of(entry)):
             status = status | {"replica_change": conform(ReplicaChange, change)}
-        return reporting.with_advice(
+        return reporting.with_move_advice(
             status, node=self.node, is_newcomer=self.is_newcomer(name), successor=successor
         )
 
@@ -309,9 +310,7 @@ class Member:
         ]
         return {
             "state": self.copy.view().state_of(self.node).value,
-            "problems": [
-                {"code": each.code, "why": each.why, "next": each.next} for each in troubles
-            ],
+            "problems": [problem_status(each.code, each.why, each.advice) for each in troubles],
             "holds": holds,
         }
 
@@ -394,7 +393,7 @@ class Member:
         config, what = self._reloader.config, f"{path} on {self.node} is not registered."
         assert config.cluster is not None
         if path not in config.cluster.disks:
-            advice = f"add it, then on {self.node}:  replctl config reload"
+            advice: Steps = Step("add it, then", "replctl config reload", node=self.node)
             raise NoSuchThing(what, "it is not in [cluster] backings", advice, code="NO_SUCH_DISK")
         place = config.node.state_dir, self.node, path
         try:
@@ -750,5 +749,6 @@ async def _accept_listing(_address: str) -> bool:
 
 
 def _trouble_of(error: ReplError, node: str) -> Trouble:
-    advice = on_node(node, error.next_step)
-    return Trouble(error.code, f"{error.what.rstrip('.')}: {error.why}"[:1000], advice[:1000])
+    why = f"{error.what.rstrip('.')}: {error.why}"[:1000]
+    advice = error.advice if len(str(error.advice)) <= 1000 else Advice("replctl status")
+    return Trouble(error.code, why, advice.on(node))

@@ -13,6 +13,7 @@ from repl.api.usage import local_use
 from repl.cluster.catalogue.entries import Trouble
 from repl.messages.errors import Refused, ReplError
 from repl.messages.fences import describe_hold
+from repl.messages.steps import Step, Steps
 from repl.node.supervisor.volumes import SupervisedVolumes
 
 #: In a rename, a primary waits this long for its peer to stop first.
@@ -73,7 +74,7 @@ async def stop_for_rename(volumes: SupervisedVolumes, name: str, by: str) -> Non
     what = f"{name} cannot get its new name yet."
     # A holder's device that is away for a moment would never find the volume again.
     for holder in holders_of(status):
-        advice = f"on {holder['node']}, unmount it, or:  replctl detach {name}"
+        advice: Steps = Step("unmount it, or", f"replctl detach {name}", node=holder["node"])
         raise Refused(what, f"it is {describe_hold(holder['node'])}", advice, code="VOLUME_IN_USE")
     try:
         await stop(volumes, name, by, is_retired=False)
@@ -88,4 +89,4 @@ def trouble_of(name: str, error: ReplError | OSError) -> Trouble:
         why = f"the files of {name} cannot be moved: {error.strerror or 'the disk hangs'}"
         return Trouble("NODE_LAGS", why, "check that disk")
     is_final = error.code == "VOLUME_IN_USE"
-    return Trouble(error.code, f"{error.what.rstrip('.')}: {error.why}", error.next_step, is_final)
+    return Trouble(error.code, f"{error.what.rstrip('.')}: {error.why}", error.advice, is_final)

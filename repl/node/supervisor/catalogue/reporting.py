@@ -11,6 +11,7 @@ from typing import Final
 
 import repl
 from repl.api import copies, health, progress
+from repl.api.problems import with_advice
 from repl.api.schema import FindingStatus, HolderStatus, UsageStatus, VolumeStatus, conform
 from repl.api.status import (
     failover_blockers,
@@ -40,7 +41,7 @@ from repl.config.settings import Config
 from repl.disk.replica.snapshots import directories
 from repl.disk.replica.snapshots.place import snapshot_dir_of
 from repl.messages.fences import describe_hold
-from repl.messages.steps import on_node
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.lifecycle import is_opening
 
 STEP_CHARACTERS_MAX: Final = 300
@@ -141,6 +142,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
     work = work or (third and third["resync"])
     findings = [each for each in status.get("findings", ()) if each["level"] != "ok"]
     is_due_to_absence = bool(findings) and health.is_due_to_absence(status, findings[0])
+    advice = _advice_of(status)
     return ReplicaReport(
         name=status["name"],
         size_bytes=status["size_bytes"],
@@ -159,7 +161,8 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         is_failover_paused=bool(failover and failover["paused"]),
         level=status["health"]["level"],
         sentence=status["health"]["sentence"],
-        next=_next_step(status),
+        next=str(advice),
+        next_steps=advice.stored_steps,
         services=services["state"] if services and services["state"] != "none" else "",
         user=_user_of(status),
         holder=_node_of(status.get("holder")),
@@ -205,7 +208,9 @@ def _other_problem(status: VolumeStatus, findings: list[FindingStatus]) -> Troub
     """Return the worst finding that would remain if all replicas and voters were back."""
     for each in findings:
         if not health.is_due_to_absence(status, each):
-            return Trouble(each["code"], each["sentence"], _short_step(status, each["next"]))
+            return Trouble(
+                each["code"], each["sentence"], _shortened(status, Advice.from_json(each))
+            )
     return None
 
 
@@ -267,8 +272,8 @@ def generations_of(status: VolumeStatus) -> tuple[int, ...]:
     return tuple(int(each, 16) for each in status.get("lineage", ()))
 
 
-def with_advice(
-    status: VolumeStatus, *, node: str, is_newcomer: bool, successor: str = ""
+def with_move_advice(
+    status: VolumeStatus, *, node: Steps, is_newcomer: bool, successor: str = ""
 ) -> VolumeStatus:
     """Replace the advice for a pair where a catalogue's volume has replicas on other nodes.
 
@@ -276,21 +281,31 @@ def with_advice(
     """
     name, problem = status["name"], status["problem"]
     if problem is not None and problem["code"] == "BACKING_UNKNOWN":
-        advice = (
-            f"wait until another node serves it, and then overwrite this backing:  replctl volume "
-            f"adopt {name} --discard --confirm {name}   If no other node has the data, keep this "
-            f"backing:  replctl volume adopt {name}"
+        advice: Steps = Advice(
+            Step(
+                "wait until another node serves it, and then overwrite this backing",
+                f"replctl volume adopt {name} --discard --confirm {name}",
+                loses="what it holds",
+            ),
+            Step(
+                "if no other node has the data, keep this backing", f"replctl volume adopt {name}"
+            ),
         )
-        status = status | {"problem": problem | {"next": advice}}
+        status = status | {"problem": with_advice(problem, advice)}
     elif problem is not None and problem["code"] == "BACKING_UNREADABLE":
-        advice = (
-            f"repair that path or its disk, then:  replctl volume stop {name} && replctl volume "
-            f"start {name}   Or give this replica up:  replctl move {name} "
-            + ("--cancel" if is_newcomer else f"--from {node}")
+        option = "--cancel" if is_newcomer else f"--from {node}"
+        advice = Advice(
+            Step(
+                "repair that path or its disk, then",
+                f"replctl volume stop {name} && replctl volume start {name}",
+            ),
+            Step("or give this replica up", f"replctl move {name} {option}"),
         )
-        status = status | {"problem": problem | {"next": advice}}
+        status = status | {"problem": with_advice(problem, advice)}
     elif is_newcomer and problem is None and not status.get("volume_id"):
-        advice = f"a move brings it here; its replicas are elsewhere:  replctl list {name}"
+        advice = Step(
+            "a move brings it to this node, and its replicas are elsewhere", f"replctl list {name}"
+        )
     elif successor and problem is None and _is_left_behind(status) and status.get("replicas"):
         advice = f"see the move and the other replicas:  replctl list {name}"
         if status["disk_state"] == "outdated":  # the link's last error would only mislead
@@ -303,7 +318,7 @@ def with_advice(
         )
     else:
         return status
-    return status | {"next": advice, "promotable": status["promotable"] | {"next": advice}}
+    return with_advice(status, advice) | {"promotable": with_advice(status["promotable"], advice)}
 
 
 def _is_left_behind(status: VolumeStatus) -> bool:
@@ -330,15 +345,16 @@ def _has_damage(status: VolumeStatus, node: str) -> bool:
     return is_listed or bool(found["lost_bytes"] or (own and own["damaged_bytes"]))
 
 
-def _next_step(status: VolumeStatus) -> str:
-    """Return the step of the worst finding."""
-    step = next((each["next"] for each in status.get("findings", ()) if each["level"] != "ok"), "")
-    return _short_step(status, step)
+def _advice_of(status: VolumeStatus) -> Advice:
+    """Return the advice of the worst finding."""
+    worst = next((each for each in status.get("findings", ()) if each["level"] != "ok"), None)
+    return Advice() if worst is None else _shortened(status, Advice.from_json(worst))
 
 
-def _short_step(status: VolumeStatus, step: str) -> str:
-    """Replace a long step, which would swell the report of a large node."""
-    return step if len(step) <= STEP_CHARACTERS_MAX else f"replctl status {status['name']}"
+def _shortened(status: VolumeStatus, advice: Advice) -> Advice:
+    """Replace long advice, which would swell the report of a large node."""
+    is_short = len(str(advice)) <= STEP_CHARACTERS_MAX
+    return advice if is_short else Advice(f"replctl status {status['name']}")
 
 
 def _node_of(holder: HolderStatus | None) -> str:
@@ -373,5 +389,4 @@ def _trouble_of(status: VolumeStatus, node: str) -> Trouble | None:
         return None
     why = f"{error['what'].rstrip('.')}: {error['why']}"
     # The cluster's listing is read on any node.
-    step = on_node(node, error["next"], (each["name"] for each in copies.links(status)))
-    return Trouble(error["code"], why, step, True)
+    return Trouble(error["code"], why, Advice.from_json(error).on(node), True)

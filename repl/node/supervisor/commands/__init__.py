@@ -35,7 +35,7 @@ async def run(call: Call, command: Command) -> JsonObject:
             raise arbiter.resources[call.name].with_advice(refusal) from None
         if call.member is not None and advising.is_guess(refusal):
             advice = call.member.known_advice(call.name)
-            refusal.next_step = advice.next if advice else refusal.next_step
+            refusal.advice = advice.advice if advice else refusal.advice
         raise
 
 

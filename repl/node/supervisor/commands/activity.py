@@ -7,11 +7,13 @@ from collections.abc import Iterable
 from typing import Final
 
 from repl.api.commands import Activity, ActivityHere, JsonObject
+from repl.api.problems import problem_status
 from repl.api.samples import ClusterSample, ReplicaSample, VolumeSample
 from repl.api.schema import ProblemStatus, conform
 from repl.api.status import is_connected, read_node
 from repl.cluster.catalogue.entries import NodeState
 from repl.messages.errors import ReplError
+from repl.messages.steps import Step
 from repl.node.supervisor import sampling
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.volumes import SupervisedVolume
@@ -117,4 +119,4 @@ async def _ask_peer(volume: SupervisedVolume, own: VolumeSample) -> Answer:
 
 
 def _problem(node: str, code: str, why: str) -> ProblemStatus:
-    return {"node": node, "code": code, "why": why, "next": f"on {node}:  replctl status"}
+    return problem_status(code, why, Step(command="replctl status", node=node), node)

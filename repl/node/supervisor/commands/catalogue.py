@@ -37,6 +37,7 @@ from repl.cluster.etcd.voters import leaving_notes
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
 from repl.messages.errors import NoSuchThing, Refused, UsageError
+from repl.messages.steps import Advice, Step
 from repl.messages.units import format_size
 from repl.node.supervisor.catalogue import imports as unfinished
 from repl.node.supervisor.catalogue.copy import random_id
@@ -277,11 +278,11 @@ async def _undo_creation(member: Member, entry: VolumeEntry, lag: Lag) -> None:
     await ordering.wait(member, UNDO_S, lambda view: effects.of_deletion(view, gone))
     assert lag.trouble is not None
     why = f"{lag.node}: {'it is down' if lag.trouble.code == 'NODE_LAGS' else lag.why}"
-    advice = lag.trouble.next if lag.trouble.code == "BACKING_UNKNOWN" else "correct that"
+    advice = lag.trouble.advice if lag.trouble.code == "BACKING_UNKNOWN" else "correct that"
     raise Refused(
         f"{entry.name} was not created.",
         why,
-        f"{advice};  then repeat the command",
+        Advice(advice, "then repeat the command"),
         code=lag.trouble.code,
     )
 
@@ -290,7 +291,9 @@ async def _undo_creation(member: Member, entry: VolumeEntry, lag: Lag) -> None:
 async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
     changes = command.settings.splitlines()
     _require_catalogue_for_three(call, command.name, changes)
-    member = ordering.member_of(call, "edit the volume's table, then  replctl config reload")
+    member = ordering.member_of(
+        call, Step("edit the volume's table, then", "replctl config reload")
+    )
     old = await ordering.target_of(member, command)
     default_replicas = _default_replicas(call)
     count = keys.replicas_in(old.name, changes, default_replicas)
@@ -376,7 +379,7 @@ async def _settle(
         raise Refused(
             f"{entry.name} keeps its former services. {rest}",
             current.rejection.why,
-            f"{current.rejection.next or 'correct that'};  then repeat the command",
+            Advice(current.rejection.advice or "correct that", "then repeat the command"),
             code="SERVICE_REJECTED",
         )
     return ordering.result(view, entry, lags, is_changed, notes)
@@ -385,7 +388,10 @@ async def _settle(
 @handles(commands.ClusterMove)
 async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
     member = ordering.member_of(
-        call, "replctl volume create  on the new node, and change `peers` here"
+        call,
+        Advice(
+            Step(command="replctl volume create", where="the new node"), "then change `peers` here"
+        ),
     )
     name, leaving = command.name, command.leaving
     disk = command.disk and os.path.normpath(command.disk)

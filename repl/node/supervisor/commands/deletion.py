@@ -21,6 +21,7 @@ from repl.cluster.catalogue.entries import Deletion, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.wastebasket import Kept
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
+from repl.messages.steps import Advice, Step
 from repl.node.supervisor.catalogue import removal
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
@@ -121,7 +122,10 @@ async def _delete_on(
     except TimedOut as error:
         if error.code != "NODE_SILENT":
             raise
-        what, advice = f"{entry.name} may have been deleted.", "replctl list;  then repeat it"
+        what, advice = (
+            f"{entry.name} may have been deleted.",
+            Advice("replctl list", "then repeat it"),
+        )
         raise TimedOut(what, f"{primary}: {error.why}", advice, code="ORDER_UNCERTAIN") from None
 
 
@@ -169,7 +173,9 @@ async def _vacated(
             raise Refused(
                 f"Cannot delete {entry.name}: its services do not stop. They run on as before.",
                 f"{primary}: {error.what.rstrip('.')}: {error.why}",
-                f"end what uses it on {primary}, then repeat the command",
+                Advice(
+                    Step(f"end what uses it on {primary}", node=primary), "then repeat the command"
+                ),
                 code="VOLUME_BUSY" if error.code == "VOLUME_BUSY" else "VOLUME_IN_USE",
             ) from None
         yield

@@ -25,6 +25,7 @@ from repl.libvirt.departures import STATUS_FOLDER, departing_guests
 from repl.libvirt.tokens import device_tokens
 from repl.link import preamble
 from repl.messages.errors import NoSuchThing, Refused, UsageError
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import current_record, failed_but_open
 from repl.node.supervisor.commands.call import Call, handles
@@ -41,7 +42,8 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
         why = f"the nodes are: {', '.join(sorted([me, *config.peers]))}"
         raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
     if call.member and call.member.copy.view().state_of(command.node) is NodeState.REMOVED:
-        why, advice = f"{command.node} is removed", f"replctl node resume {command.node}"
+        why = f"{command.node} is removed"
+        advice: Steps = f"replctl node resume {command.node}"
         raise Refused(what, why, advice, code="ATTACH_IMPOSSIBLE")
     if command.beside:
         _check_migration(call, command, what)
@@ -61,12 +63,20 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
     record = current_record(Path(config.node.control).parent, name)
     if record is not None and command.beside:
         why = f"{me} has it attached without a hold, as {record.device}, and no node can join that"
-        advice = f"stop the guest, then on {me}:  replctl detach {name}"
-        advice += f" && replctl attach {name} --hold"
+        advice = Step(
+            "stop the guest, then",
+            f"replctl detach {name} && replctl attach {name} --hold",
+            node=me,
+        )
         raise Refused(what, why, advice, code="VOLUME_HELD")
     if record is not None and not command.force:
-        advice = f"unmount and detach it on {me}; or repeat the command with --take-over, which "
-        advice += f"loses the writes that {me} has not synced"
+        advice = Advice(
+            Step(f"unmount and detach it on {me}", node=me),
+            Step(
+                "or repeat the command with --take-over",
+                loses=f"the writes that {me} has not synced",
+            ),
+        )
         raise Refused(what, f"{me} has it attached, as {record.device}", advice, code="VOLUME_HELD")
     if not command.force:
         return await call.forward(command)
@@ -206,6 +216,9 @@ def _require_cluster(config: Config) -> None:
         raise Refused(
             f"{config.node.name} cannot lend or borrow a volume.",
             "it has no [cluster] table",
-            "attach the volume on its primary:  replctl status",
+            Advice(
+                Step("attach the volume on its primary", where="its primary"),
+                Step("to see which node that is", "replctl status"),
+            ),
             code="ATTACH_IMPOSSIBLE",
         )

@@ -8,6 +8,7 @@ import math
 import re
 import time
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
 
@@ -20,6 +21,7 @@ from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
 from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands.call import Call
 
@@ -32,13 +34,17 @@ TRY_AGAIN_S: Final = 5.0
 _Entry = TypeVar("_Entry", NodeEntry, VolumeEntry)
 
 
-def member_of(call: Call, instead: str) -> Member:
+def member_of(call: Call, instead: Steps) -> Member:
     """Return this node as a member. Without a catalogue, refuse and advise `instead`."""
     if call.member is not None:
         return call.member
-    advice = f"run on each node:  {instead}"
+    advice = Advice(
+        *(each if each.place else replace(each, where="each node") for each in Advice(instead))
+    )
     if call.config.failover.engine == "etcd":
-        advice += "   (or add a [cluster] table on each node, and restart repld)"
+        advice += Step(
+            "or add a [cluster] table on each node, and restart repld", where="each node"
+        )
     why = 'that needs a [cluster] table, and [failover] engine = "etcd"'
     raise Refused(f"{call.config.node.name} has no catalogue.", why, advice, code="NO_CATALOGUE")
 
@@ -126,7 +132,7 @@ async def wait(
             await member.copy.refresh(with_reports=True)
         except Refused as refusal:
             why = f"it cannot read the catalogue: {member.copy.error}"
-            trouble = Trouble(refusal.code, why, refusal.next_step)
+            trouble = Trouble(refusal.code, why, refusal.advice)
             return member.copy.view(), [Lag(member.node, why, trouble)]
         lags = list(lags_of(member.copy.view(since_s)))
         limit_s = until_s
@@ -163,7 +169,7 @@ def progress(lags: list[Lag], is_changed: bool) -> JsonObject:
             "node": lag.node,
             "why": lag.why,
             "code": lag.trouble.code if lag.trouble else "",
-            "next": lag.trouble.next if lag.trouble else "",
+            **Advice(lag.trouble.advice if lag.trouble else "").to_json(),
             "is_stuck": is_stuck(lag),
             "percent": lag.percent,
         }

@@ -18,6 +18,7 @@ from repl.cluster.catalogue.entries import VolumeEntry
 from repl.cluster.catalogue.renaming import Rename
 from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import NoSuchThing, Refused, TimedOut
+from repl.messages.steps import Advice, Step
 from repl.node.supervisor.catalogue import removal
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands import ordering
@@ -31,7 +32,9 @@ _RETRY_PAUSE_S: Final = 0.25
 
 @handles(ClusterRename)
 async def rename(call: Call, command: ClusterRename) -> JsonObject:
-    member = ordering.member_of(call, "rename the volume's table, then  replctl config reload")
+    member = ordering.member_of(
+        call, Step("rename the volume's table, then", "replctl config reload")
+    )
     request = Rename(command.name, command.new_name, ordering.id_in(command))
     ordering.require_name(request.new_name)
     entry = renaming.target(await member.copy.settled(), request)
@@ -87,7 +90,7 @@ async def _rename_on(
         if error.code != "NODE_SILENT":
             raise
         what = f"{entry.name} may have been renamed."
-        advice = "replctl list;  then repeat the command"
+        advice = Advice("replctl list", "then repeat the command")
         raise TimedOut(what, f"{primary}: {error.why}", advice, code="ORDER_UNCERTAIN") from None
 
 

@@ -54,7 +54,7 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
     view, entry, others, warnings = found
     node = call.config.node.name
     advice = recovery.advise(view, entry) if call.member and call.member.copy.is_fresh else None
-    way_on = advice.next if advice else ""
+    way_on = advice.advice if advice else ""
     if not command.discard:
         loses_data = command.lose_data
         live.require_adoptable(view, entry, node, others, loses_data=loses_data, way_on=way_on)

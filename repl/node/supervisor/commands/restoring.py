@@ -19,6 +19,7 @@ from repl.cluster.catalogue.reports import ClusterView, NodeReport
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
 from repl.messages.errors import Refused, ReplError, UsageError
+from repl.messages.steps import Advice, Step
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands import ordering, previews
@@ -26,7 +27,9 @@ from repl.node.supervisor.commands.call import Call, handles
 
 #: A node looks at its disks before it reports, and one of them may hang.
 REPORT_TIMEOUT_S: Final = 20.0
-_IN_FILES: Final = "replctl volume adopt VOL on one node;  then restore without --if-lost"
+_IN_FILES: Final = Advice(
+    Step(command="replctl volume adopt VOL", where="one node"), "then restore without --if-lost"
+)
 
 
 @handles(commands.ReportHere)
@@ -65,7 +68,7 @@ async def _target_of(member: Member, command: commands.VolumeOrder) -> VolumeEnt
         return await ordering.target_of(member, command)
     except Refused as refusal:
         if refusal.code == "NOT_IN_CATALOGUE":
-            refusal.next_step = _IN_FILES
+            refusal.advice = _IN_FILES
         raise
 
 

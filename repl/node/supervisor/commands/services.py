@@ -22,6 +22,7 @@ from repl.api.replicas import is_outside_pair, third_of
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.commands.primary import pass_on
 from repl.node.supervisor.pacemaker.resource import move_advice
@@ -95,8 +96,10 @@ def _no_primary(volume: VolumeStatus, node: str) -> Refused:
     return Refused(
         f"Cannot switch {name} to {node}.",
         f"{node} is neither its primary nor its secondary, and is not connected to a primary",
-        f"first:  replctl switch {name} --to {replicas['members'][0]}   "
-        f"(if that fails:  replctl list {name})",
+        Advice(
+            Step("first", f"replctl switch {name} --to {replicas['members'][0]}"),
+            Step("if that fails", f"replctl list {name}"),
+        ),
         code="NOT_PRIMARY",
     )
 

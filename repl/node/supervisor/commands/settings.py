@@ -11,6 +11,7 @@ from repl.api.replicas import third_of
 from repl.api.volume_settings import SettingsResult, describe_replicas, describe_settings
 from repl.cluster.catalogue import orders
 from repl.messages.errors import UsageError
+from repl.messages.steps import Step
 from repl.node.supervisor import file_work
 from repl.node.supervisor.commands.call import Call, handles
 
@@ -77,7 +78,7 @@ async def keep_disconnect(
         raise UsageError(
             f"Cannot {command.verb} only the link to {command.peer}.",
             f"{call.name} has three replicas, and a node {command.verb}s both its links together",
-            f"for both links of {command.peer}, run there:  {whole}",
+            Step(f"for both links of {command.peer}", whole, node=command.peer),
         )
     result = await call.forward(command)
     worker.remember_disconnect(result["volume"]["cut_by"])

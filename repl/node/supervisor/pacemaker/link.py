@@ -16,6 +16,7 @@ from typing import Final
 
 from repl.config.settings import Config
 from repl.core.model.failover import Blocker, PacemakerRequest, PacemakerView
+from repl.messages.steps import Advice
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.pacemaker import tools
 from repl.node.supervisor.pacemaker.fencer import Fencer
@@ -207,21 +208,21 @@ class PacemakerLink:
         if not resource.name:
             why = f"{volume} was started by hand on {node}, and no resource has taken it over"
             advice = "configure an ocf:repl:repl resource, or let it probe:  crm_resource --refresh"
-            yield Blocker("NOT_MANAGED", why, advice)
+            yield Blocker("NOT_MANAGED", why, Advice(advice))
         elif summary is not None and not self._is_managed(volume, summary):
             why = f"Pacemaker does not manage {resource.name} on {node} now"
-            yield Blocker("NOT_MANAGED", why, "end the maintenance; see:  crm_mon -1r")
+            yield Blocker("NOT_MANAGED", why, Advice("end the maintenance; see:  crm_mon -1r"))
         if summary is None or not peer:
             return
         if not summary.is_fencing_enabled:
-            advice = f"crm_attribute --name {summary.fencing_option} --update true"
-            yield Blocker("FENCING_OFF", "Pacemaker's fencing is switched off", advice)
+            advice = f"switch it on:  crm_attribute --name {summary.fencing_option} --update true"
+            yield Blocker("FENCING_OFF", "Pacemaker's fencing is switched off", Advice(advice))
         elif not summary.has_fence_device:
             advice = "configure one; the agents are listed by:  stonith_admin --list-installed"
-            yield Blocker("NO_FENCE_DEVICE", "Pacemaker has no fence device", advice)
+            yield Blocker("NO_FENCE_DEVICE", "Pacemaker has no fence device", Advice(advice))
         if peer not in summary.nodes:
             advice = "use Pacemaker's node names in the configuration of repld:  crm_node --list"
-            yield Blocker("PEER_NOT_IN_CLUSTER", f"Pacemaker has no node {peer}", advice)
+            yield Blocker("PEER_NOT_IN_CLUSTER", f"Pacemaker has no node {peer}", Advice(advice))
         if self._peers[peer].is_pending:
             advice = f"wait for its end; see:  stonith_admin --history {peer} --verbose"
-            yield Blocker("FENCING_PENDING", f"a fencing of {peer} has not ended", advice)
+            yield Blocker("FENCING_PENDING", f"a fencing of {peer} has not ended", Advice(advice))

@@ -19,6 +19,7 @@ from repl.api.commands import (
 from repl.api.schema import VolumeStatus
 from repl.config.settings import Config
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
+from repl.messages.steps import Advice, Step
 from repl.node.ipc import Message
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.pacemaker import tools
@@ -39,11 +40,11 @@ CIB_PAUSE_S: Final = 0.1
 _RESOURCE_NAME: Final = re.compile(r"\w[\w.-]{0,200}")
 
 
-def move_advice(node: str) -> str:
+def move_advice(node: str) -> Advice:
     """Return the commands with which Pacemaker makes `node` the primary."""
-    return (
-        f"crm_resource --resource CLONE --move --promoted --node {node}   "
-        "(afterwards:  crm_resource --resource CLONE --clear)"
+    return Advice(
+        Step(command=f"crm_resource --resource CLONE --move --promoted --node {node}"),
+        Step("afterwards", "crm_resource --resource CLONE --clear"),
     )
 
 
@@ -149,7 +150,7 @@ class Resource:
             return Refused(refusal.what, why, move_advice(self._node), code=refusal.code)
         if refusal.code == "DEMOTE_CLIENTS":
             why = f"{refusal.why}; outside of maintenance mode, Pacemaker would undo this command"
-            return Refused(refusal.what, why, refusal.next_step, code=refusal.code)
+            return Refused(refusal.what, why, refusal.advice, code=refusal.code)
         return refusal
 
     def _promote_if_unable_to_resume(self) -> None:

@@ -11,6 +11,7 @@ from repl.config import backing_checks, diff
 from repl.config.diff import Change, Effect
 from repl.config.settings import Config, VolumeSettings
 from repl.messages.errors import ConfigInvalid, Refused
+from repl.messages.steps import Advice
 from repl.node.supervisor.lifecycle import is_opening
 
 
@@ -117,7 +118,7 @@ def to_status(change: Change, advice: str = "") -> ChangeStatus:
         "effect": change.effect.value,
         "old": change.old,
         "new": change.new,
-        "next": advice,
+        **Advice(advice).to_json(),
     }
 
 

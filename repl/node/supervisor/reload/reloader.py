@@ -24,6 +24,7 @@ from repl.config.diff import Change, Effect
 from repl.config.settings import Config, PeerSettings, VolumeSettings, load_config
 from repl.messages.errors import ConfigMistake, Refused, ReplError, TimedOut, UsageError
 from repl.messages.sanitize import escaped_strings
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor import file_work
 from repl.node.supervisor.reload import expiry, losses, reading
 from repl.node.supervisor.reload import plan as plans
@@ -145,7 +146,7 @@ class Reloader:
                 if not order.dry_run:
                     if isinstance(error, ConfigMistake):
                         # Only a reload takes the failure out of the status.
-                        error.next_step = "correct it, then:  replctl config reload"
+                        error.advice = Advice("correct it, then:  replctl config reload")
                     self._failure = error
                     text = f"The reload by {by} failed: {error.what} {error.why}. {_UNCHANGED}"
                     self._emit("RELOAD_FAILED", text, error=error.code, by=by)
@@ -161,13 +162,17 @@ class Reloader:
         plan = plans.make_plan(self.config, wanted, self._last_volumes())
         for name in {order.create, order.remove} & self._catalogue[0].keys():
             what, why = f"{name} is a volume of the catalogue.", "it is not in this node's files"
-            advice = f"replctl delete {name}" if order.remove else "choose another name"
+            advice: Steps = f"replctl delete {name}" if order.remove else "choose another name"
             raise Refused(what, why, advice, code="NAME_IN_BOTH")
         if delete_data and delete_data not in plan.removed:
             why = "its data can be deleted only by the reload that removes it"
-            advice = (
-                "leave that out to keep the data; this deletes the backing file for good:  "
-                f"replctl volume remove {delete_data} --delete-data"
+            advice = Advice(
+                "leave that out to keep the data",
+                Step(
+                    "or delete the backing file for good",
+                    f"replctl volume remove {delete_data} --delete-data",
+                    loses="the replica's data",
+                ),
             )
             raise UsageError(f"This reload does not remove {delete_data}.", why, advice)
         for name in plan.removed:
@@ -267,8 +272,12 @@ class Reloader:
             raise TimedOut(
                 f"Cannot read the configuration {self.config.file}.",
                 f"a file that it consists of or names did not respond in {FILES_TIMEOUT_S:g} s",
-                f"look for the file that hangs:  replctl config check {self.config.file}; "
-                "then:  replctl config reload",
+                Advice(
+                    Step(
+                        "look for the file that hangs", f"replctl config check {self.config.file}"
+                    ),
+                    Step("then", "replctl config reload"),
+                ),
             ) from None
         finally:
             self._deadline = None

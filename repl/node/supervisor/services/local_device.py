@@ -21,6 +21,7 @@ from repl.attach.host import shell, stack, thawing
 from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services import host_jobs, programs
@@ -80,11 +81,9 @@ async def naming_device(site: Site, refusal: Refused, verb: str, *, is_service: 
     why = f"{refusal.why}; its device on this node is {device}"
     why += f", {usage.words}" if usage.words else ""
     stop = f"replctl volume stop {volume}" if verb == "stop" else ""
-    advice = f"{shell.chain(usage.demoting(volume), stop)}   "
+    advice = Advice(Step(command=shell.chain(usage.demoting(volume), stop)))
     advice += dropping(stop or f"replctl demote {volume}")
-    return Refused(
-        refusal.what, why, refusal.next_step if is_service else advice, code=refusal.code
-    )
+    return Refused(refusal.what, why, refusal.advice if is_service else advice, code=refusal.code)
 
 
 async def sync_device(site: Site, status: VolumeStatus) -> list[str]:

@@ -6,16 +6,19 @@ import hashlib
 import json
 import shlex
 import time
+from collections.abc import Mapping
 from pathlib import PurePath
-from typing import Final, TypedDict, cast
+from typing import Any, Final, TypedDict, cast
 
 from repl.api.blockers import mount_stays
 from repl.api.placeholders import error_status
+from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, ServicesStatus
 from repl.attach.registry import Folder
 from repl.core.model.fitness import Ailment
 from repl.messages.errors import ReplError
 from repl.messages.sanitize import escaped_strings
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.peer_calls import shortened
@@ -64,7 +67,9 @@ def ailments_of(runner: Runner, site: Site) -> list[Ailment]:
     if StopReason.CLOSING in runner.holds or (runner.duty is Duty.RUN and not runner.is_down):
         return []
     found = [each for each in _own_blockers(runner, site) if each["code"] != "UNFORMATTED"]
-    return [Ailment(each["code"], each["why"], each["next"]) for each in found[:BLOCKERS_MAX]]
+    return [
+        Ailment(each["code"], each["why"], Advice.from_json(each)) for each in found[:BLOCKERS_MAX]
+    ]
 
 
 def read_report(fields: Message) -> ServicesReport:
@@ -73,8 +78,8 @@ def read_report(fields: Message) -> ServicesReport:
     blockers = []
     for each in listed[:BLOCKERS_MAX] if isinstance(listed, list) else ():
         match each:
-            case {"code": str(code), "why": str(why), "next": str(step)} if code in _CODES:
-                blockers.append({"code": code, "why": why, "next": step})
+            case {"code": str(code), "why": str(why), "next": str()} if code in _CODES:
+                blockers.append(dict(problem_status(code, why, Advice.from_json(each))))
     start = None
     match fields.get("start"):
         case {"digest": str(digest), "names": str(names)}:
@@ -117,7 +122,9 @@ def status_of(
     has_state = bool(runner.services) or runner.state is State.STOPPING
     if not has_state and peer_state in (None, NONE):
         return None
-    blockers = [{"node": site.node, **each} for each in _own_blockers(runner, site)]
+    blockers: list[Mapping[str, Any]] = [
+        {"node": site.node, **each} for each in _own_blockers(runner, site)
+    ]
     blockers += [{"node": peer, **each} for each in (theirs["blockers"] if theirs else ())]
     start = theirs["start"] if theirs else None
     # The catalogue has one list for both, so a node lags or has refused it.
@@ -126,24 +133,28 @@ def status_of(
     if lacks_list:
         lacking = peer if runner.services else site.node
         blockers.append(
-            {
-                "node": lacking,
-                "code": "SERVICES_MISSING",
-                "why": f"{lacking} has no `start` list for {site.volume}, and would run no service",
-                "next": of_catalogue
-                or f"add it to [volumes.{site.volume}] on {lacking}, and reload there",
-            }
+            problem_status(
+                "SERVICES_MISSING",
+                f"{lacking} has no `start` list for {site.volume}, and would run no service",
+                of_catalogue
+                or Step(
+                    f"add it to [volumes.{site.volume}], then",
+                    "replctl config reload",
+                    node=lacking,
+                ),
+                lacking,
+            )
         )
     elif start and start["digest"] != _start_list(runner)["digest"]:
         blockers.append(
-            {
-                "node": peer,
-                "code": "SERVICES_DIFFER",
-                "why": f"{peer} has another `start` list than {site.node}: {start['names']}",
-                "next": of_catalogue
+            problem_status(
+                "SERVICES_DIFFER",
+                f"{peer} has another `start` list than {site.node}: {start['names']}",
+                of_catalogue
                 or f"make `start` in [volumes.{site.volume}] the same on both nodes, "
                 "and reload where it has changed",
-            }
+                peer,
+            )
         )
     status: ServicesStatus = {
         "state": runner.state.value if has_state else NONE,
@@ -186,30 +197,32 @@ def _without_directories(word: str) -> str:
     return word.rstrip("/").rpartition("/")[2] if word.startswith("/") else word
 
 
-def _own_blockers(runner: Runner, site: Site) -> list[Message]:
+def _own_blockers(runner: Runner, site: Site) -> list[ProblemStatus]:
     """Return the last failure and the obstacles, each with the command that helps."""
     found, error = [], runner.error
     if error is not None and error.code == "UNFORMATTED":
         command = f"replctl mount {site.volume} {shlex.quote(site.directory)} --mkfs ext4"
-        is_blank = "--mkfs" in error.next_step
+        is_blank = any("--mkfs" in each.command for each in error.advice)
         step = command if is_blank else 'use "command:PROGRAM" for it in place of "mount:DIR"'
-        found.append(_blocker("UNFORMATTED", error, f"on {site.node}:  {step}"))
+        found.append(_blocker("UNFORMATTED", error, Advice(step).on(site.node)))
     elif error is not None:
-        step = f"on {site.node}:  {error.next_step}" if error.next_step else "remove the cause"
-        retry = f"{step}; it is tried again later, or now:  replctl services start {site.volume}"
+        cure = error.advice.on(site.node) or "remove the cause"
+        retry = Advice(
+            cure, Step("it is tried again later, or now", f"replctl services start {site.volume}")
+        )
         when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(runner.error_time_s))
         why = f"{error.what.rstrip('.')} at {when}; the cause then was: {error.why}"
-        found.append({"code": "SERVICE_FAILED", "why": why, "next": retry})
+        found.append(problem_status("SERVICE_FAILED", why, retry))
     if StopReason.CLOSING in runner.holds and runner.services:
         why = f"{site.node} starts no service, because its daemon is about to stop"
         step = f"if it keeps running:  replctl services start {site.volume}"
-        found.append({"code": "SERVICE_UNAVAILABLE", "why": why, "next": step})
+        found.append(problem_status("SERVICE_UNAVAILABLE", why, step))
     return found + [
-        _blocker("SERVICE_UNAVAILABLE", each, f"on {site.node}:  {each.next_step}")
+        _blocker("SERVICE_UNAVAILABLE", each, each.advice.on(site.node))
         for each in runner.obstacles
         if error is None or each.why != error.why
     ]
 
 
-def _blocker(code: str, error: ReplError, next_step: str) -> Message:
-    return {"code": code, "why": f"{error.what.rstrip('.')}: {error.why}", "next": next_step}
+def _blocker(code: str, error: ReplError, next_step: Steps) -> ProblemStatus:
+    return problem_status(code, f"{error.what.rstrip('.')}: {error.why}", next_step)

@@ -486,13 +486,13 @@ class Runner:
     def _give_up(self, service: Service, error: ReplError) -> None:
         if error.code == "SERVICE_UNAVAILABLE":  # it is remembered after the obstacle has gone
             what = service.failure("start", error.why).what
-            error = type(error)(what, error.why, error.next_step, code=error.code)
+            error = type(error)(what, error.why, error.advice, code=error.code)
         self.error, self.error_time_s, self._is_stop_failure = error, time.time(), False
         self._has_given_up, self._must_restart, self._kept = True, True, []
         self._is_attended = False
         if error.code == "UNFORMATTED":
             self._is_repeating = False
-            text = f"{service.name} waits for a filesystem: {error.why}; {error.next_step}"
+            text = f"{service.name} waits for a filesystem: {error.why}; {error.advice}"
             self._emit("SERVICES_UNFORMATTED", text, service=service.name)
         else:
             self._next_start.start()

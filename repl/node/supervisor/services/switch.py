@@ -36,6 +36,7 @@ from repl.attach.drivers.driver import CLIENTS
 from repl.core.model.fitness import DISK_FULL, DISK_STUCK, DISK_UNFIT
 from repl.messages import errors
 from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.peer_calls import PeerCalls, PeerHandlers
@@ -181,7 +182,7 @@ class Switch:
             why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"
             self._emit("SWITCH_FAILED", f"{why}; {outcome}", peer=peer, error=error.code)
             what = f"The switch of {volume} to {peer} failed; {outcome}."
-            advice = error.next_step or f"replctl status {volume}"
+            advice = error.advice or f"replctl status {volume}"
             if error.code == "SERVICE_FAILED":
                 advice = then_repeat(error, command)
             raise ReplError(what, why, advice, code="SWITCH_FAILED") from None
@@ -234,7 +235,7 @@ class Switch:
             raise TimedOut(
                 f"{self.peer} has not taken {self._volume} over within {SUCCESSION_S:g} s.",
                 f"{self._site.node} has stepped down without its disk",
-                f"on {self.peer}:  replctl status {self._volume}",
+                Step(command=f"replctl status {self._volume}", node=self.peer),
             )
         return {"unsynced": True}
 
@@ -269,7 +270,8 @@ class Switch:
 
     async def _check_movable(self, to: str, drop_clients: bool, command: str) -> None:
         volume, node, status = self._volume, self._site.node, await self._status()
-        what, advice = f"Cannot switch {volume} to {to}.", f"replctl status {volume}"
+        what = f"Cannot switch {volume} to {to}."
+        advice: Steps = f"replctl status {volume}"
         if status["role"] != "primary":
             raise Refused(what, f"{node} is no longer primary", advice, code="NOT_PRIMARY")
         _refuse_unfit(status, to)
@@ -277,7 +279,8 @@ class Switch:
             advice = f"replctl wait {volume} --for in-sync"
             why = f"{self.peer} is not in sync"
             if (sick := self._own_sickness(status)) is not None:
-                why, advice = f"{why}, and {sick['why']}", sick["next"]
+                why += f", and {sick['why']}"
+                advice = Advice.from_json(sick)
             raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
         record = self._site.attachment()
         is_useless = self._runner.is_down or self._own_sickness(status) is not None
@@ -288,20 +291,24 @@ class Switch:
             raise Refused(
                 what,
                 f"NBD clients hold it on {node}: {', '.join(clients[:8])}",
-                f"stop them, and run the command again   {dropping(command)}",
+                Advice("stop them, and run the command again", dropping(command)),
                 code="DEMOTE_CLIENTS",
             )
 
     def _device_in_use(self, to: str, device: str, command: str = "") -> Refused:
         """Return the refusal. `command` is given if `--drop-clients` would let it go on."""
         volume, node = self._volume, self._site.node
-        advice = (
-            f"on {node}:  replctl umount DIR   (if it is not mounted:  replctl detach {volume})"
+        advice: Steps = Advice(
+            Step(command="replctl umount DIR", node=node),
+            Step("if it is not mounted", f"replctl detach {volume}", node=node),
         )
         if command:
-            advice = (
-                f"unmount and detach it on {node} once its disk works, and switch again   "
-                f"{dropping(command)}"
+            advice = Advice(
+                Step(
+                    f"unmount and detach it on {node} once its disk works, and switch again",
+                    node=node,
+                ),
+                dropping(command),
             )
         return Refused(
             f"Cannot switch {volume} to {to}.",
@@ -406,7 +413,7 @@ class Switch:
         _refuse_replaced(status, self._site.node)
         if obstacles := await self._runner.check():
             error = obstacles[0]
-            advice = f"on {self._site.node}:  {error.next_step}"
+            advice = error.advice.on(self._site.node)
             raise Refused(error.what, error.why, advice, code="SERVICE_UNAVAILABLE")
 
     async def _ask_for_volume(self, command: GiveVolume) -> Message:
@@ -462,9 +469,12 @@ class Switch:
     def _check_idle(self) -> None:
         what, node = f"Cannot change the role of {self._volume} now.", self._site.node
         if StopReason.CLOSING in self._runner.holds:
-            why, advice = f"the daemon on {node} is stopping", "start it again"
+            why = f"the daemon on {node} is stopping"
+            advice = Advice(Step("start it again", node=node))
             if self._runner.services:
-                advice += f"; if it still runs, on {node}:  replctl services start {self._volume}"
+                advice += Step(
+                    "if it still runs", f"replctl services start {self._volume}", node=node
+                )
             raise Refused(what, why, advice, code="SHUTTING_DOWN")
         if self.is_busy:
             why = f"a switch or a demotion is in progress on {node}"
@@ -510,7 +520,7 @@ def _ailment(status: VolumeStatus, node: str, codes: frozenset[str]) -> ProblemS
 def _refuse_unfit(status: VolumeStatus, node: str) -> None:
     if (ailment := _ailment(status, node, DISK_UNFIT)) is not None:
         what = f"Cannot switch {status['name']} to {node}."
-        raise Refused(what, ailment["why"], ailment["next"], code="PEER_UNFIT")
+        raise Refused(what, ailment["why"], Advice.from_json(ailment), code="PEER_UNFIT")
 
 
 def _refuse_replaced(status: VolumeStatus, node: str) -> None:

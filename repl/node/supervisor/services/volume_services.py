@@ -24,6 +24,7 @@ from repl.config.settings import Config, VolumeSettings
 from repl.core.failover.controller import HEAD_START_S
 from repl.messages.errors import Refused, ReplError
 from repl.messages.settings import change_setting
+from repl.messages.steps import Advice, Step
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.peer_calls import PeerCalls, PeerHandlers
@@ -309,7 +310,10 @@ class VolumeServices:
         return Refused(
             f"The services of {volume} are not started. Only {node} has forgotten their failures.",
             f"{node} is not primary, and is not connected to {peer}",
-            f"repeat the command on the primary:  replctl status {volume}",
+            Advice(
+                Step("repeat the command on the primary", where="the primary"),
+                Step("to see which node that is", f"replctl status {volume}"),
+            ),
             code="PEER_NOT_IN_SYNC",
         )
 

@@ -19,11 +19,13 @@ from repl.api.commands import (
     SnapshotRollback,
 )
 from repl.api.declaration import PeerCommand
+from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.config.settings import VolumeSettings
 from repl.config.snapshots import surplus
 from repl.core.model.snapshot_index import BACKUP, NAME, OPERATOR
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.steps import Advice
 from repl.messages.wording.reasons import reason
 from repl.node.ipc import Message
 from repl.node.supervisor import file_work, grace
@@ -113,11 +115,7 @@ class NodeSnapshots:
         if volume not in self._failed_after:
             return None
         step = f"check the application, and correct the program; then:  {_trial(volume)}"
-        return {
-            "code": "SNAPSHOT_PROGRAM_FAILED",
-            "why": self._failed_after[volume][1],
-            "next": step,
-        }
+        return problem_status("SNAPSHOT_PROGRAM_FAILED", self._failed_after[volume][1], step)
 
     def peer_handlers(self, volume: str) -> PeerHandlers:
         """Return the handlers of the peer's calls about a volume."""
@@ -288,14 +286,12 @@ class NodeSnapshots:
     def _on_failure(self, subject: Subject, error: ReplError, *, is_first: bool) -> None:
         volume, pause_s = subject.settings.name, FIRST_RETRY_S if is_first else RETRY_S
         # A program's failure has no better advice than to read the event that repeats it.
-        is_advised = error.next_step and error.next_step != taking.advice_for(volume)
-        problem: ProblemStatus = {
-            "code": "SCHEDULE_FAILED",
-            "why": f"its schedule of snapshots keeps failing: {error.why or error.what}",
-            "next": error.next_step
-            if is_advised
-            else f"remove that cause; then:  {_trial(volume)}",
-        }
+        is_advised = error.advice and error.advice != Advice(taking.advice_for(volume))
+        problem: ProblemStatus = problem_status(
+            "SCHEDULE_FAILED",
+            f"its schedule of snapshots keeps failing: {error.why or error.what}",
+            error.advice if is_advised else f"remove that cause; then:  {_trial(volume)}",
+        )
         retry_at_s = time.monotonic() + pause_s
         self._failures[volume] = _Failure(
             subject.settings, retry_at_s, None if is_first else problem
@@ -356,7 +352,7 @@ async def _require_unused(subject: Subject, what: str) -> None:
         advice = f"replctl umount {quote(points[0])}" if points else f"replctl detach {site.volume}"
     # A device that has outlived a primary waits for the end of that one's rollback.
     if why and (await subject.worker.await_volume())["serving"]:
-        raise Refused(what, why, f"on {site.node}:  {advice}", code="ROLLBACK_CLIENTS")
+        raise Refused(what, why, Advice(advice).on(site.node), code="ROLLBACK_CLIENTS")
 
 
 @contextlib.contextmanager

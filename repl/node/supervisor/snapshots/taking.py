@@ -18,6 +18,7 @@ from repl.api.status import holders_of
 from repl.config.settings import VolumeSettings
 from repl.messages.errors import Refused, ReplError
 from repl.messages.fences import fenced_node
+from repl.messages.steps import Step
 from repl.node.ipc import Message
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.volume_services import VolumeServices
@@ -161,9 +162,9 @@ async def _run_after(subject: Subject, name: str, remarks: list[str], on_after: 
     on_after(subject.settings, remarks[-1] if error else "")
 
 
-def advice_for(volume: str) -> str:
+def advice_for(volume: str) -> Step:
     """Return the next step after a failure of a program or a freeze."""
-    return f"remove that cause; see: replctl events {volume}"
+    return Step("remove that cause, which this shows", f"replctl events {volume}")
 
 
 def _failure(subject: Subject, why: str) -> Refused:

@@ -342,7 +342,7 @@ class Wastebasket:
         except (ReplError, OSError) as error:
             cause = error.why if isinstance(error, ReplError) else error.strerror
             why = f"{item.kept.backing} cannot be erased on {self._name}: {cause}"
-            advice = error.next_step if isinstance(error, ReplError) else "check that disk"
+            advice = error.advice if isinstance(error, ReplError) else "check that disk"
             self._troubles[item.kept.id] = Trouble("NODE_LAGS", why, advice, is_final=True)
             return False
         return True

@@ -107,6 +107,6 @@ def require_granted(what: str, verdict: Verdict) -> JsonObject:
     if not verdict.ok:
         family = NoSuchThing if verdict.code.startswith("NO_SUCH_") else Refused
         # The reason goes only in the "Why" line. It can be long, and is hard to read if repeated.
-        next_step = verdict.next_step or "replctl status"
+        next_step = verdict.advice or "replctl status"
         raise family(f"{what}.", verdict.reason, next_step, code=verdict.code)
     return {"reason": verdict.reason}

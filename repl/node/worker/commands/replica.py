@@ -18,6 +18,7 @@ from repl.api.status import has_diverged, is_connected
 from repl.core import actions, queries
 from repl.core.model.verdict import refused
 from repl.disk.replica.backing import write_out
+from repl.messages.steps import Advice
 from repl.messages.wording.reasons import operator
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
 
@@ -44,7 +45,11 @@ async def show_split_brain(call: Call, _command: SplitBrainShow) -> JsonObject:
         found["third"] = third["name"]
         if has_diverged(volume) and not found["split_brain"]:
             # The core describes only a split-brain with a peer that is connected.
-            found |= {"unresolved": True, "why": volume["why"], "next": volume["next"]}
+            found |= {
+                "unresolved": True,
+                "why": volume["why"],
+                **Advice(Advice.from_json(volume)).to_json(),
+            }
     return found
 
 

@@ -37,7 +37,7 @@ async def limit(call: Call, command: ResyncLimit) -> JsonObject:
         raise UsageError(
             f"{rate} bytes/s cannot be a rate limit.",
             f"it must be 0 (none) to {RATE_BYTES_PER_S_MAX}",
-            f"replctl resync {call.served.name} limit 100MB/s",
+            f"replctl resync {call.served.name} limit RATE",
         )
     by = settings.by if settings.paused else command.by
     return await _set_throttle(call, replace(settings, rate_bytes_per_s=rate, by=by))

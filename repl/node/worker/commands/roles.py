@@ -21,6 +21,7 @@ from repl.core import actions, queries
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict, granted
 from repl.messages.errors import Refused
+from repl.messages.steps import Advice
 from repl.node.worker.commands.call import (
     TRANSIENT_CODES,
     TRANSIENT_STEP_S,
@@ -129,7 +130,9 @@ def _held(call: Call, problem: str, why: str) -> Refused:
     return Refused(
         f"Cannot demote {call.here}: {problem}.",
         why,
-        f"stop them, and run the command again   {dropping(f'replctl demote {call.served.name}')}",
+        Advice(
+            "stop them, and run the command again", dropping(f"replctl demote {call.served.name}")
+        ),
         code="DEMOTE_CLIENTS",
     )
 

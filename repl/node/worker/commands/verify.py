@@ -19,6 +19,7 @@ from repl.core import actions, queries
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX
 from repl.core.model.verify_jobs import VerifyOrder
 from repl.messages.errors import UsageError
+from repl.messages.steps import Step
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
 
 #: The largest offset, length, rate and duration.
@@ -40,8 +41,11 @@ async def repair(call: Call, command: VerifyRepair) -> JsonObject:
         raise UsageError(
             "A repair needs a source.",
             "it is the node whose replica is kept",
-            "find out which node is right, then overwrite the differences on the other:  "
-            f"replctl verify {call.served.name} --repair --from NODE",
+            Step(
+                "find out which node is right, then overwrite the differences",
+                f"replctl verify {call.served.name} --repair --from NODE",
+                loses="what the other node has there",
+            ),
         )
     return await _begin(call, command, VerifyOrder(source=command.source, is_trial=command.dry_run))
 

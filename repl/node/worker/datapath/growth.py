@@ -82,11 +82,11 @@ class Grower:
             return
         node, verdict = self._volume.node, granted("")
         if isinstance(error, growth.NoRoom):
-            why, next_step = f"on {node}, {error.why}", f"on {node}, {error.next_step}"
+            why, next_step = f"on {node}, {error.why}", error.advice.on(node)
             verdict = refused("GROW_NO_ROOM", why, next_step)
         elif isinstance(error, growth.NotBlank):
             self._found_bytes = error.found_bytes
-            verdict = refused(NOT_BLANK, f"on {node}, {error.why}", f"on {node}, {error.next_step}")
+            verdict = refused(NOT_BLANK, f"on {node}, {error.why}", error.advice.on(node))
         elif isinstance(error, _Stopped):
             why = f"on {node}, the check was stopped, and nothing has changed"
             repeat = f"replctl volume grow {self._volume.name} {job.size_bytes}"
@@ -108,7 +108,7 @@ class Grower:
             if self.run_dir:
                 text = await grow_attachment(Path(self.run_dir), name, job.size_bytes)
         except ReplError as error:
-            why, next_step = f"on {node}, {error.why}", f"on {node}, {error.next_step}"
+            why, next_step = f"on {node}, {error.why}", error.advice.on(node)
             self._report(job, refused(error.code, why, next_step))
         else:
             self._report(job, granted(text and f"On {node}, {text}"))

@@ -7,12 +7,14 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from repl.api.problems import problem_status
 from repl.api.schema import ClientStatus, ClosedClientsStatus, ForwardingStatus, ProblemStatus
 from repl.core.forwarding.effects import CloseReason
 from repl.core.forwarding.gateway import GatewayRoute
 from repl.core.model.timeouts import Timeouts
 from repl.messages.events import Note, event
 from repl.messages.settings import change_setting, for_either_kind, restart
+from repl.messages.steps import Advice, Step
 from repl.node.clock import volume_now_s
 from repl.node.worker.forwarding.backend import ForwardingBackend
 from repl.node.worker_settings import WorkerSettings
@@ -108,30 +110,29 @@ class GatewayReport:
         peer, name, data_path = self._peer, self._name, self._backend.data_path
         hello = None if data_path is None else data_path.volume.peer_hello
         if hello is not None and hello.forwards is None:
-            return {
-                "code": "PEER_TOO_OLD",
-                "why": (
-                    f"{peer} runs an older repld (version {hello.protocol} of the peer protocol, "
-                    "without forwarding)"
+            return problem_status(
+                "PEER_TOO_OLD",
+                f"{peer} runs an older repld (version {hello.protocol} of the peer protocol, "
+                "without forwarding)",
+                Advice(
+                    Step(f"upgrade {peer}", node=peer), "until then, connect clients to the primary"
                 ),
-                "next": f"upgrade {peer}; until then, connect clients to the primary",
-            }
+            )
         if hello is not None and not hello.forwards:
-            return {
-                "code": "EXPORT_DIFFERS",
-                "why": f'{name} has export = "any" on {self._node}, but not on {peer}',
-                # The catalogue has one value for both nodes, so there only the restart is missing.
-                "next": for_either_kind(
-                    f"on {peer}: {restart(name)}",
-                    change_setting(name, "export", "any", is_in_catalogue=False, on=peer),
+            return problem_status(
+                "EXPORT_DIFFERS",
+                f'{name} has export = "any" on {self._node}, but not on {peer}',
+                for_either_kind(
+                    Step(command=restart(name), node=peer),
+                    change_setting(name, "export", "any", is_in_catalogue=False, node=peer),
                 ),
-            }
+            )
         if self._backend.gateway.has_declined:
-            return {
-                "code": "EXPORT_DIFFERS",
-                "why": f"{name} on {peer} is another volume: its id or its size differs",
-                "next": f"on both nodes:  replctl status {name}",
-            }
+            return problem_status(
+                "EXPORT_DIFFERS",
+                f"{name} on {peer} is another volume: its id or its size differs",
+                Step(command=f"replctl status {name}", where="both nodes"),
+            )
         return None
 
     def status(self, is_stopping: bool) -> ForwardingStatus:

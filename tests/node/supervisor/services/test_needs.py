@@ -42,7 +42,7 @@ def _surroundings(stage, monkeypatch):
 
 async def obstacles(stage, *entries):
     found = await stage.open(*entries).check()
-    assert all(each.code == "SERVICE_UNAVAILABLE" and each.next_step for each in found)
+    assert all(each.code == "SERVICE_UNAVAILABLE" and str(each.advice) for each in found)
     return [each.why for each in found]
 
 

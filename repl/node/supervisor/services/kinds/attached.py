@@ -91,4 +91,4 @@ class AttachedService(Service):
 
     def _failed(self, verb: str, error: ReplError, next_step: str = "") -> ReplError:
         why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"
-        return self.failure(verb, why, next_step or error.next_step)
+        return self.failure(verb, why, next_step or error.advice)

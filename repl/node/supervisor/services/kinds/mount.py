@@ -109,7 +109,7 @@ class MountService(AttachedService):
         host = Host()
         for tool in _TOOLS:
             if not host.has(tool):
-                return Lack(f"{tool} is not installed", tool_missing(tool).next_step)
+                return Lack(f"{tool} is not installed", tool_missing(tool).advice)
         # A secondary has no block device, but its backing has the same content.
         content = filesystems.probe(host, str(self._site.backing))
         if content is None or not content.filesystem:

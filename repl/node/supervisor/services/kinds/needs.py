@@ -17,6 +17,7 @@ from typing import Final
 
 from repl.attach.host.host import SEARCH_PATH
 from repl.config.services import ServiceSettings
+from repl.messages.steps import Steps
 from repl.system.files import read_attribute
 
 #: No service installs programs there.
@@ -36,7 +37,7 @@ class Lack:
     """What is missing, and the command that helps."""
 
     why: str
-    next_step: str
+    advice: Steps
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from typing import Final
 
 from repl.config.services import ServiceSettings
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.services.kinds.needs import Lack, Prelude
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
@@ -58,7 +59,7 @@ class Service(ABC):
             lack = None
         if lack is not None:
             self._needs_due_s = 0.0
-            raise self._unavailable(lack.why, lack.next_step)
+            raise self._unavailable(lack.why, lack.advice)
         self._needs_due_s = time.monotonic() + NEEDS_PAUSE_S
 
     async def _find_lack(self, prelude: Prelude) -> Lack | None:
@@ -101,7 +102,7 @@ class Service(ABC):
         """Return whether the process, an NBD client, belongs to this service."""
         return False
 
-    def failure(self, verb: str, why: str, next_step: str = "") -> ReplError:
+    def failure(self, verb: str, why: str, next_step: Steps = "") -> ReplError:
         """Return the error for a failure to "start", "stop" or "keep running"."""
         what = f"{self.name} did not {verb} on {self._site.node}."
         return ReplError(what, why, next_step, code="SERVICE_FAILED")
@@ -116,11 +117,11 @@ class Service(ABC):
         if (obstacle := await asyncio.shield(self._inspection)) is not None:
             raise obstacle
 
-    def _unavailable(self, why: str, next_step: str) -> Refused:
+    def _unavailable(self, why: str, next_step: Steps) -> Refused:
         what = f"{self.name} cannot start on {self._site.node}."
         return Refused(what, why, next_step, code="SERVICE_UNAVAILABLE")
 
 
-def then_repeat(error: ReplError, command: str) -> str:
+def then_repeat(error: ReplError, command: str) -> Advice:
     """Return the advice for a command that has failed because a service did."""
-    return f"{error.next_step or 'remove the cause'}; then:  {command}"
+    return Advice(error.advice or "remove the cause", Step("then", command))
