@@ -11,7 +11,6 @@ from typing import Any, Final
 from repl.api.client import Client
 from repl.api.commands import JsonObject
 from repl.messages.errors import NoSuchThing, Refused, ReplError
-from repl.messages.wording.reasons import reason
 
 _TICKET: Final = re.compile(r"snapshot (?P<id>[0-9a-f]{16}) (?P<name>\S+)")
 
@@ -49,6 +48,9 @@ def is_only_suspect(entry: Mapping[str, Any]) -> bool:
 
 def suspect_refusal(what: str, volume: str, name: str, node: str) -> Refused:
     """Return the error for a command that may not read a node's suspect copy."""
+    # Loading the templates would slow down the start of every `replctl snapshot`.
+    from repl.messages.wording.reasons import reason
+
     cause = reason("snapshot-suspect", volume=volume, name=name, holder=node)
     return Refused(what, cause.why, cause.advice, code="SNAPSHOT_FAILED")
 
