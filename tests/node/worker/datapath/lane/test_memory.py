@@ -6,6 +6,7 @@ import pytest
 
 from nbdserver.buffers import CHUNK_BYTES, ChunkPool
 from repl.core.model.lane import Decline
+from repl.core.replication.pinning import Pinning
 from repl.node.worker.datapath.lane import handover, share
 from tests.fuzz.lane.client import Client, read, write
 from tests.fuzz.lane.pair import Pair, Setup, run_pair
@@ -87,12 +88,20 @@ def test_writes_that_python_takes_over_stay_within_the_limit(
     run_pair(Setup(has_tls=has_tls), scenario)
 
 
-def test_the_write_of_a_client_that_has_left_counts_until_it_ends() -> None:
+def test_the_write_of_a_client_that_has_left_counts_until_it_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(handover, "AGE_S_MAX", 1000.0)
+    monkeypatch.setattr(Pinning, "is_round_due", lambda _pinning: False)
+
     async def scenario(pair: Pair) -> None:
         client, *_others = await warm_clients(pair)
         pair.alpha_tap.end.pause_reading()
         client.ask(write(0, b"p" * 8192), cuts=False)
-        await pair.until(lambda: pair.alpha.share.declined[Decline.RECALLED], "the recall")
+        lane = pair.alpha.volume.state.lane
+        await pair.until(lane.spans, "the lane has begun the write")
+        pair.alpha.engine.lane.is_enabled = False
+        await pair.until(lambda: not lane.spans(), "the recall")
         client.connection.abandon()
         assert pair.budget.used_bytes == 8192
         pair.alpha_tap.end.resume_reading()
