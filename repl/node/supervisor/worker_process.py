@@ -784,4 +784,10 @@ def _escaped_status(volume: Message) -> VolumeStatus:
 
 
 def _send_result(run: _Run, kind: str, core: int, result: RegisterResult | PacemakerView) -> None:
-    run.channel.send({"kind": kind, "core": core, "result": result._asdict()})
+    fields = result._asdict()
+    message: Message = {"kind": kind, "core": core, "result": fields}
+    if isinstance(result, RegisterResult):
+        # A worker of an earlier release takes `result` as it is, and knows the remedy as text.
+        fields["remedy"] = str(result.remedy)
+        message["remedy_steps"] = result.remedy.to_json()["next_steps"]
+    run.channel.send(message)

@@ -14,6 +14,7 @@ from repl.core.model.failover import (
     RegisterRequest,
     RegisterResult,
 )
+from repl.messages.steps import Advice
 from repl.node import arming_memory
 from repl.node.ipc import Message
 from repl.node.worker.datapath.loop import DataPath
@@ -66,7 +67,9 @@ class FailoverLink:
         if data_path is None or message["core"] != self._core:
             return
         if message["kind"] == "register":
-            result = RegisterResult(**message["result"])
+            fields = message["result"]
+            remedy = {"next": fields.get("remedy"), "next_steps": message.get("remedy_steps")}
+            result = RegisterResult(**{**fields, "remedy": Advice.from_json(remedy)})
             if result.position is not None:  # JSON has made a list of it
                 result = result._replace(position=LogPosition(*result.position))
             data_path.register_done(result)

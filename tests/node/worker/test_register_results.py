@@ -1,0 +1,27 @@
+"""The register's result reaches the core as the supervisor has made it."""
+
+import json
+from unittest.mock import Mock
+
+import pytest
+
+from repl.core.model.failover import LogPosition, RegisterResult
+from repl.messages.steps import Advice, Step
+from repl.node.supervisor.worker_process import _send_result
+from repl.node.worker.failover_link import FailoverLink
+
+REMEDY = Advice(Step("restart the voter", "systemctl restart repl-voter", node="gamma"))
+POSITION = LogPosition(*range(len(LogPosition._fields)))
+
+
+@pytest.mark.parametrize(
+    "result",
+    [RegisterResult(1, "value", position=POSITION), RegisterResult(2, error="no", remedy=REMEDY)],
+)
+def test_a_result_survives_the_channel(result):
+    run = Mock()
+    data_path = Mock()
+    _send_result(run, "register", 0, result)
+    message = json.loads(json.dumps(run.channel.send.call_args.args[0]))
+    FailoverLink(Mock(), None).on_result(data_path, message)
+    data_path.register_done.assert_called_once_with(result)
