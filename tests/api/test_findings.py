@@ -74,9 +74,9 @@ def cluster(*, silent_s=0.0, problem=None, down="", **of_beta):
         (
             {"level": "degraded", "is_in_sync": False, "next": "N"},
             [("volume", "db")],
-            "on beta:  N",
+            "on beta, N",
         ),
-        ({"problem": Trouble("ANY", "W", "N")}, [("node", "gamma")], "on gamma:  N"),
+        ({"problem": Trouble("ANY", "W", "N")}, [("node", "gamma")], "on gamma, N"),
         (
             {"down": "witness"},
             [("voter-down", "witness")],

@@ -39,8 +39,8 @@ def test_released_verbs_exist() -> None:
         (["statsu"], "replctl status --help"),
         (["resync", "r0"], "replctl resync r0 pause"),
         (["resync", "r0", "stop"], "resync --help"),
-        (["resync", "r0", "limit"], "resync r0 limit 100MB/s"),
-        (["resync", "r0", "limit", "9"], "limit 100MB/s"),
+        (["resync", "r0", "limit"], "resync r0 limit RATE"),
+        (["resync", "r0", "limit", "9"], "limit RATE"),
         (["resync", "r0", "limit", "0B/s"], "none"),
         (["resync", "r0", "pause", "9MB/s"], "replctl resync r0 pause"),
         (["resync", "r0", "--full"], "--full --from NODE"),
@@ -76,7 +76,7 @@ def test_usage_errors_have_our_three_lines(
     assert all(each.startswith("      ") for each in lines[3:]), "only further steps may follow"
     assert lines[0].endswith("  [USAGE]")
     assert lines[1].startswith("Why   ")
-    assert lines[2].startswith("Next  ") and next_step in lines[2]
+    assert lines[2].startswith("Next  ") and next_step in "".join(lines[2:])
     assert out == ""
     assert main(["--json", *arguments]) == 2
     out, err = capsys.readouterr()

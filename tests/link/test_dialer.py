@@ -334,7 +334,7 @@ def test_slow_or_failing_name_service_does_not_keep_the_peers_apart(monkeypatch)
     play(script)
 
 
-@pytest.mark.parametrize(("host", "hint"), [("a..b", "name"), ("fe80::1", "%eth0")])
+@pytest.mark.parametrize(("host", "hint"), [("a..b", "name"), ("fe80::1", "%INTERFACE")])
 def test_address_that_can_never_work_is_reported(host, hint):
     async def script():
         caller = Caller((host, 7790))

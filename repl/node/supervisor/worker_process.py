@@ -314,12 +314,14 @@ class WorkerProcess:
 
     def _send_ailments(self, run: _Run) -> None:
         run.told_s = volume_now_s()
-        listed = [list(ailment.to_frame().values()) for ailment in self._ailments]
+        frames = [ailment.to_frame() for ailment in self._ailments]
+        # A worker of an earlier release takes exactly these three texts.
+        listed = [[each["code"], each["why"], each["next"]] for each in frames]
         # Each check for silence must find a message.
         quiet_s = min(QUIET_S, 0.75 * self._times.silent_s / WATCH_STEPS)
         is_followed = self.serve_pacemaker is not None or self.is_followed()
         message = {"kind": "ailments", "ailments": listed, "quiet_s": 0 if is_followed else quiet_s}
-        run.channel.send(message)
+        run.channel.send(message | {"next_steps": [each.get("next_steps") for each in frames]})
 
     # Rest. Only a worker that has named its group takes these messages.
 

@@ -14,6 +14,7 @@ from repl.core.model.failover import (
     RegisterRequest,
     RegisterResult,
 )
+from repl.core.model.fitness import Ailment
 from repl.messages.steps import Advice
 from repl.node import arming_memory
 from repl.node.ipc import Message
@@ -75,3 +76,13 @@ class FailoverLink:
             data_path.register_done(result)
         else:
             data_path.pacemaker_done(PacemakerView(**message["result"]))
+
+
+def ailments_in(message: Message) -> list[Ailment]:
+    """Return the ailments that the supervisor reports. One of an earlier release sends no steps."""
+    listed = message["ailments"]
+    steps = message.get("next_steps") or [None] * len(listed)
+    return [
+        Ailment(code, why, Advice.from_json({"next": text, "next_steps": own}))
+        for (code, why, text), own in zip(listed, steps, strict=True)
+    ]

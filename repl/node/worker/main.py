@@ -31,7 +31,6 @@ from nbdserver.linux.process import become_io_flusher, die_with_parent
 from repl.api.commands import COMMANDS, caller_gone
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected, is_in_sync
-from repl.core.model.fitness import Ailment
 from repl.core.rest import ROUND_S
 from repl.messages.errors import Refused, ReplError
 from repl.messages.events import ERROR, INFO, WARNING, Note
@@ -43,7 +42,7 @@ from repl.node.tasks import Tasks
 from repl.node.worker import commands, forker
 from repl.node.worker.clients import NegotiatedClient
 from repl.node.worker.datapath.lane.event_loop import new_watched_loop
-from repl.node.worker.failover_link import FailoverLink
+from repl.node.worker.failover_link import FailoverLink, ailments_in
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
 
@@ -114,7 +113,7 @@ class Worker:
             volume.take_register_result(message)
         elif kind == "ailments":
             self._quiet_s = max(HEARTBEAT_S, message.get("quiet_s", 0))
-            volume.take_ailments([Ailment(*each) for each in message["ailments"]])
+            volume.take_ailments(ailments_in(message))
         elif kind == "rest":
             volume.take_rest(message)
         elif kind == "reconfigure":

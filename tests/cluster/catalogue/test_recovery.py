@@ -441,7 +441,7 @@ def test_the_saved_replica_of_a_deleted_namesake_is_not_named_as_a_copy():
     earlier = replace(scene.volume, id=3, replicas=(), is_deleted=True)
     saved = VolumeEntry(4, "v-former-1", 1 << 20, (), origin=earlier.id)
     view = replace(scene.view, catalogue=scene.view.catalogue.merged([earlier, saved]))
-    assert saved.name not in recovery.advise(view, scene.volume).next
+    assert saved.name not in str(recovery.advise(view, scene.volume).advice)
 
 
 def test_a_file_without_metadata_is_saved_although_it_has_a_former_name_of_the_volume():

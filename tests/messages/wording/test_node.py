@@ -51,7 +51,7 @@ def test_refusal_of_a_preamble_says_what_is_wrong(place: int, value: int, words:
 
 @pytest.mark.parametrize("code", ["LINK_SILENT", "LINK_PEER_SLOW"])
 def test_peer_that_does_not_answer_points_to_its_disk(code: str) -> None:
-    assert "disk" in KINDS[code].check
+    assert "disk" in str(KINDS[code].check)
 
 
 @pytest.mark.parametrize(
