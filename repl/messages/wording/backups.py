@@ -107,7 +107,8 @@ CODES = {
         remedy="Run `replctl verify VOL`. The earlier backups have different data in those places.",
     ),
     "LINES_COMPETE": Code(
-        error="The volume's backups have forked, and each fork has data that the other lacks.",
+        error="The volume's backups have forked, and each fork has data that the other lacks. "
+        "Or the store has only backups of another cluster's volume of that name.",
         remedy="Name a backup by its id. `replctl backup list STORE` shows each backup's fork as "
         "`LINE`.",
     ),

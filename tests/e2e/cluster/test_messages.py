@@ -1,10 +1,12 @@
 """What real daemons tell of an outage, of a cluster that is not complete, and of a long copy."""
 
+import json
 import time
 
 import pytest
 
 from repl.api.progress_file import ProgressFile
+from repl.messages.steps import Advice, Step
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import cluster_of, code_of, ctl, listed, wait_all_up, wait_listed
@@ -37,6 +39,38 @@ def test_node_that_dies_is_one_message_and_the_json_keeps_each_finding():
         print(text, beta.ctl_ok("list", "db"), beta.ctl_ok("status"), sep="\n")
         assert text.count("Next") == 1 and message["next"] in text
         assert beta.ctl("list", "--check").returncode == 10
+
+
+def advice_in(value):
+    """Yield each object of a JSON value that gives advice."""
+    if isinstance(value, dict):
+        if value.get("next"):
+            yield value
+        value = list(value.values())
+    for each in value if isinstance(value, list) else ():
+        yield from advice_in(each)
+
+
+def test_all_advice_of_an_outage_has_the_steps_of_its_text():
+    with Nodes.make(3) as nodes:
+        alpha, beta, gamma = nodes
+        nodes.start()
+        wait_all_up(nodes.all)
+        assert "alpha" in ctl(alpha, "create", "db", "4MiB")["entry"]["nodes"]
+        alpha.kill()
+        wait_for(lambda: not cluster_of(gamma)["nodes"][0]["up"], deadline_s=60)
+        commands = (
+            ["list"],
+            ["status"],
+            ["status", "db"],
+            ["failover", "status"],
+            ["verify", "db"],
+        )
+        outputs = [node.ctl("--json", *each).stdout for node in (beta, gamma) for each in commands]
+        found = [each for text in outputs for each in advice_in(json.loads(text))]
+        assert len(found) > len(commands)
+        for each in found:
+            assert str(Advice(*(Step(**step) for step in each["next_steps"]))) == each["next"]
 
 
 def test_first_node_lists_itself_before_etcd_has_a_majority():
