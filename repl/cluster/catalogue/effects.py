@@ -124,6 +124,9 @@ def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterato
             yield _not_started(view, volume.name, replica)
         elif report.counter < counter:
             yield Lag(replica.node, f"it has not applied the settings of {volume.name} yet")
+        elif report.trouble is not None and report.trouble.code == "RESOURCE_SHORTAGE":
+            # It has the settings, and they may end its wait at its next attempt to open.
+            yield from _of_heartbeat(view, replica.node)
         elif report.trouble is not None and (
             report.trouble.is_final or report.trouble.code == "NAME_IN_BOTH"
         ):

@@ -10,7 +10,8 @@ import contextlib
 import errno
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Final
 
 from nbdserver.linux.shortage import is_shortage, require_descriptors
@@ -34,11 +35,36 @@ def require_state(state_dir: str, name: str, node_id: int, *, keeps_digests: boo
 
 def require_area(snapshot_dir: str, area_id: int) -> None:
     """Raise a shortage that keeps a snapshot area from being loaded."""
+    _run_briefly(partial(_try_area, snapshot_dir, area_id))
+
+
+def is_area_missing(snapshot_dirs: Iterable[str], area_id: int) -> bool:
+    """Return whether each directory surely lacks the area. Raises a shortage."""
+    missing = threading.Event()
+
+    def look() -> None:
+        with _shortages_only():
+            if not any(_has_area(each, area_id) for each in snapshot_dirs):
+                missing.set()
+
+    _run_briefly(look)
+    return missing.is_set()
+
+
+def _has_area(snapshot_dir: str, area_id: int) -> bool:
+    try:
+        return any(each.endswith(f"@{area_id:016x}") for each in os.listdir(snapshot_dir))
+    except FileNotFoundError:
+        return False
+
+
+def _run_briefly(call: Callable[[], None]) -> None:
+    """Raise the OSError of a call, unless it hangs."""
     errors: list[OSError] = []
 
     def check() -> None:
         try:
-            _try_area(snapshot_dir, area_id)
+            call()
         except OSError as error:
             errors.append(error)
 

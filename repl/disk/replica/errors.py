@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import os
-from dataclasses import replace
 from shlex import quote
 
 from nbdserver.linux.shortage import lacks_resources
@@ -16,7 +15,7 @@ from repl.config.backing_checks import PathProblem
 from repl.config.backing_content import Objection
 from repl.disk.replica.stamp import BackingKind
 from repl.messages.errors import PermissionRefused, Refused, ReplError
-from repl.messages.settings import change_setting, restart
+from repl.messages.settings import change_setting, for_either_kind, restart
 from repl.messages.steps import Advice, Step, Steps
 
 
@@ -86,17 +85,51 @@ def shortage(name: str, error: OSError, *, is_for_snapshots: bool = False) -> Re
     else:
         lack = "a permission"
         advice = f"allow it, and the volume opens by itself; see:  ls -ld {_with_folder(path)}"
-    without = Advice()
-    if is_for_snapshots:
-        loses = "the snapshots, for good, on each node that gets the setting"
-        steps = change_setting(name, "snapshot_size", "0", is_local=True)
-        without = Advice(*(replace(each, loses=loses) for each in steps))
+    without = _without_snapshots(name) if is_for_snapshots else Advice()
     cause = f"{path}: {error.strerror}" if path else str(error.strerror)
     return Refused(
         f"Volume {name} waits, because repld lacks {lack}"
         + (" for its snapshots." if is_for_snapshots else "."),
         _sentence(cause),
         Advice(advice, without.after("to serve without the snapshots")),
+        code="RESOURCE_SHORTAGE",
+    )
+
+
+def _without_snapshots(name: str) -> Advice:
+    command = f"replctl set {name} snapshot_size=0"
+    in_catalogue = Advice(
+        Step(command=command, loses="the snapshots on every node"),
+        Step(
+            "or, if it has a backup schedule, which needs snapshots",
+            f"{command} backup=",
+            loses="those snapshots, and the schedule",
+        ),
+    )
+    in_files = Step(
+        f"set snapshot_size = 0 in [volumes.{name}], remove any backup schedule there, then",
+        "replctl config reload",
+        loses="the snapshots on this node",
+    )
+    return for_either_kind(in_catalogue, in_files)
+
+
+def missing_snapshots(name: str, folder: str, area: str) -> Refused:
+    """Build the error for a volume whose `snapshot_dir` lacks its snapshots.
+
+    An empty directory at the path `area` shows that they are lost, and not merely unmounted.
+    """
+    return Refused(
+        f"Volume {name} waits, because its snapshots are missing.",
+        f"They were in {folder}, whose disk may not be mounted.",
+        Advice(
+            Step("mount it, and the volume opens by itself; see", f"findmnt -T {quote(folder)}"),
+            Step(
+                "if that disk is lost for good",
+                f"mkdir -p {quote(area)}",
+                loses="the snapshots that no other node holds",
+            ),
+        ),
         code="RESOURCE_SHORTAGE",
     )
 

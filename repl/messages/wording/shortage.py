@@ -17,10 +17,11 @@ TEMPLATES = {
 
 CODES = {
     "RESOURCE_SHORTAGE": Code(
-        error="The volume waits, because `repld` lacks open files, memory or a permission. Its "
-        "replica and its snapshots are untouched.",
-        remedy=f"{_REMEDY} The volume then opens by itself. If the snapshots are the cause, "
-        "`snapshot_size=0` lets it open without them, and deletes them.",
+        error="The volume waits, because `repld` lacks open files, memory or a permission, or "
+        "because the disk of its snapshots is not mounted. Its replica and its snapshots are "
+        "untouched.",
+        remedy=f"{_REMEDY} Or mount that disk. The volume then opens by itself. If the snapshots "
+        "are the cause, `snapshot_size=0` lets it open without them, and deletes them.",
     ),
     "SNAPSHOTS_WAITING": Code(
         event=(

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable
 from threading import Thread
 
 from nbdserver.linux.shortage import is_shortage
 from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus
-from repl.disk.replica.errors import shortage
+from repl.disk.replica import access
+from repl.disk.replica.errors import missing_snapshots, shortage
 from repl.disk.replica.open import ReplicaFiles
 from repl.disk.replica.snapshots.moving import AreaMove
 from repl.disk.replica.snapshots.patience import describe
@@ -30,13 +32,29 @@ class SnapshotDir:
         setting = settings.volume.snapshot_dir
         place = DiskPlace(setting, self._name, self._node, self._state_dir, files.backing)
         self._wanted = place.path
-        area = (files.record.snapshots_id, files.record.snapshots_serial)
+        record = files.record
+        area = (record.snapshots_id, record.snapshots_serial)
+        is_wanted = settings.volume.snapshot_bytes_max != 0
+        is_rolling_back = bool(record.lineage and record.generation.rollback_to)
         try:
             self.move = AreaMove(self._state_dir, self._name, setting, *area, place.free_bytes)
+            if is_wanted and record.snapshots_id:
+                self._require_mounted(record.snapshots_id)
             if not self.move.is_needed:
                 self.move.skip()
+            elif not (is_wanted or is_rolling_back):
+                # This setting is the way to serve without them, so their disk must not matter.
+                self.move.abandon()
         except OSError as error:
             raise self.failure(error) from error
+
+    def _require_mounted(self, area_id: int) -> None:
+        """Raise Refused if the area is gone from a directory that an operator has named."""
+        folders = self.move.candidates
+        if self.move.directory and access.is_area_missing(folders, area_id):
+            folder = self._wanted if self._wanted in folders else self.path
+            area = os.path.join(folder, f"{self._name}@{self._node}@{area_id:016x}")
+            raise missing_snapshots(self._name, self.path, area)
 
     @property
     def path(self) -> str:

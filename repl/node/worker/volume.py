@@ -617,7 +617,7 @@ class ServedVolume:
             # ends. If the backing stays busy, each `open` would read all the metadata again.
             return not is_in_use(self.settings.volume.backing, self.name)
         is_due = time.monotonic() - self._tried_s >= SHORTAGE_RETRY_S
-        return is_due and is_shortage(problem.__cause__)
+        return is_due and (problem.code == "RESOURCE_SHORTAGE" or is_shortage(problem.__cause__))
 
     def _poll_shortage(self, engine: DataPath) -> None:
         """Tell the core what the snapshots' jobs wait for."""

@@ -2,11 +2,13 @@
 
 import json
 import os
+import shlex
 import subprocess
 
 import pytest
 
 from tests.e2e.snapshots import steps
+from tests.e2e.snapshots.test_shortage import wait_short
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.listing import ctl, wait_healthy
 from tests.support.three_replicas import running_nodes, wait_serving
@@ -21,8 +23,8 @@ def take_two(node, volume="r0"):
     return contents
 
 
-def configure(node, folder):
-    node.volumes = (VolumeSpec("r0", steps.SIZE_BYTES, (f'snapshot_dir = "{folder}"',)),)
+def configure(node, folder, *options):
+    node.volumes = (VolumeSpec("r0", steps.SIZE_BYTES, (f'snapshot_dir = "{folder}"', *options)),)
     node.write_config()
 
 
@@ -149,3 +151,52 @@ def test_snapshots_outlast_a_rename_a_missing_directory_and_an_undelete(tmp_path
 
         ctl(alpha, "delete", "back", "--confirm", "back", "--purge")
         wait_for(lambda: not areas_in(gone), what="the snapshots are erased")
+
+
+def start_without_disk(served):
+    """Start beta with an empty mount point. Return the snapshots' contents, and beta's problem."""
+    beta = served.beta
+    (beta.folder / "disk").mkdir()
+    assert beta.stop() == 0
+    configure(beta, beta.folder / "disk")
+    beta.start()
+    served.wait_in_sync()
+    contents = take_two(served.alpha)
+    assert beta.stop() == 0
+    (beta.folder / "disk").rename(beta.folder / "unmounted")
+    (beta.folder / "disk").mkdir()
+    beta.start()
+    return contents, wait_short(beta)
+
+
+def test_a_replica_waits_until_the_disk_of_its_snapshots_is_mounted(served):
+    contents, _problem = start_without_disk(served)
+    steps.write(served.alpha, (0, MIB))
+    (served.beta.folder / "unmounted").rename(served.beta.folder / "disk")
+    assert_nothing_lost(served, contents)
+
+
+@pytest.mark.slow
+def test_the_advice_for_a_lost_disk_ends_the_wait_and_keeps_the_peers_snapshots(served):
+    contents, problem = start_without_disk(served)
+    (command,) = (each["command"] for each in problem["next_steps"] if each["loses"])
+    subprocess.run(shlex.split(command), check=True)
+    served.wait_in_sync()
+    steps.assert_on_both(served, contents)
+
+
+@pytest.mark.slow
+def test_a_replica_without_snapshot_size_does_not_wait_for_a_move(served, disk):
+    alpha, beta = served.nodes
+    contents = take_two(alpha)
+    assert beta.stop() == 0
+    # A copy would hang when it opens this.
+    os.mkfifo(next(beta.state_dir.glob("snapshots/r0@*")) / "pipe")
+    configure(beta, disk, "snapshot_size = 0")
+    beta.start()
+    served.wait_in_sync()
+    assert beta.stop() == 0
+    configure(beta, disk)
+    beta.start()
+    steps.assert_on_both(served, contents)
+    wait_moved(beta, disk)

@@ -3,12 +3,14 @@
 import contextlib
 import os
 import resource
+import shlex
 import subprocess
 from dataclasses import replace
 
 import pytest
 
 from repl.api.commands import SnapshotCreate
+from repl.api.status import is_in_sync
 from tests.e2e.snapshots.steps import (
     assert_on_both,
     code_of,
@@ -19,6 +21,8 @@ from tests.e2e.snapshots.steps import (
     write,
 )
 from tests.support.daemon import MIB, wait_for
+from tests.support.listing import ctl, wait_healthy
+from tests.support.three_replicas import running_nodes, wait_serving
 
 SNAPSHOTS = 40
 FILES_MAX = 56
@@ -121,3 +125,26 @@ def test_a_running_worker_without_descriptors_refuses_a_snapshot_and_keeps_the_o
     assert_on_both(served, contents)
     for node in served.nodes:
         assert not node.events("SNAPSHOTS_LOST") + node.events("DISK_FAILED")
+
+
+@pytest.mark.slow
+def test_the_peer_takes_over_from_a_waiting_primary_and_the_advice_ends_the_wait(tmp_path):
+    store = ("[stores.far]", f'url = "{tmp_path / "store"}"')
+    with running_nodes(2, lease_s=2.0, cluster=store) as nodes:
+        ctl(nodes["alpha"], "backup", "init", "far", "--no-key")
+        ctl(nodes["alpha"], "create", "r0", "4MiB", "backup.store=far", "backup.every=366d")
+        primary = wait_serving(nodes, "r0")
+        (peer,) = (each for each in nodes if each is not primary)
+        take_many(primary)
+        content = read(primary, "r0")
+        wait_healthy(primary, "r0")
+        primary.kill()
+        start_short_of_files(primary)
+        problem = wait_short(primary)
+        assert wait_serving(nodes, "r0") is peer
+        assert read(peer, "r0") == content
+
+        commands = [shlex.split(each["command"]) for each in problem["next_steps"]]
+        (advised,) = (each for each in commands if "backup=" in each)
+        ctl(primary, *advised[1:], "--confirm", "r0")
+        primary.wait_volume(is_in_sync, "is in sync")

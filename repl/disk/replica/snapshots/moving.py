@@ -76,6 +76,11 @@ class AreaMove:
         return bool(self._area_id) and not is_settled
 
     @property
+    def candidates(self) -> list[str]:
+        """The paths of the directories that may hold the area, the best first."""
+        return list(map(self._path_of, self._state.candidates(self._area_id, self._setting)))
+
+    @property
     def has_leftovers(self) -> bool:
         return bool(self._state.leftovers)
 
@@ -88,6 +93,11 @@ class AreaMove:
             # Without the file, the next start still looks in the configured directory.
             with contextlib.suppress(OSError):
                 self._store(self._state)
+
+    def abandon(self) -> None:
+        """Like `skip`, for an area that is about to be given up. Its files become a leftover."""
+        if not self._state.is_stale(self._setting, self._area_id):  # that copy must not be loaded
+            self._store(self._state.running_in(self._setting, self._area_id))
 
     def run(self) -> None:
         """Move the area. If that fails, leave it whole in its directory, and set `error`."""
