@@ -37,8 +37,8 @@ def take_over_options(command: Callable[..., None]) -> Callable[..., None]:
     take_over = click.option(
         "--take-over",
         is_flag=True,
-        help="Take VOL from the node that has it attached. That node's device fails, and its "
-        "unsynced writes are lost.",
+        help="Take VOL from the node that has it attached. That node first syncs its device, "
+        "which then fails. If it is dead, stuck or still writing, its unsynced writes are lost.",
     )
     confirm = click.option("--confirm", metavar="VOL", help="Confirm --take-over without a prompt.")
     return take_over(confirm(command))
@@ -46,7 +46,9 @@ def take_over_options(command: Callable[..., None]) -> Callable[..., None]:
 
 def confirm_take_over(volume: str, given: str | None, command: str) -> None:
     """Raise NotConfirmed unless the operator accepts what --take-over loses."""
-    loss = f"the node that has {volume} attached loses its device and its unsynced writes"
+    loss = (
+        f"the node that has {volume} attached loses its device and any writes that it cannot sync"
+    )
     command += f" --take-over --confirm {volume}"
     confirm_by_name(volume, given, command, lambda: f"With --take-over, {loss}.", loss)
 

@@ -32,14 +32,15 @@ def take_over(session: Session, name: str, confirm: str | None) -> None:
     """Take all volumes of GUEST from a failed node, so that it can start on this one.
 
     GUEST is the name or the UUID of a guest that libvirt knows on this node. Afterwards no other
-    node can write to its volumes. If it still runs on another node, its disks fail there, and its
-    unsynced writes are lost. If it runs on this node, it is not disturbed.
+    node can write to its volumes. If it still runs on another node, that node first syncs its
+    disks, which then fail. The writes that it cannot sync are lost, and so is what the guest has
+    only in its memory. If it runs on this node, it is not disturbed.
     """
     domain = virsh.find_guest(name)
     disks = _disks_with_volumes(session, domain)
     volumes = disks.volumes()
     listed = ", ".join(volumes)
-    loss = f"any other node that has {listed} attached loses its device and its unsynced writes"
+    loss = f"any other node that has {listed} attached loses its device and what it cannot sync"
     command = f"replctl guest take-over --confirm={shlex.quote(name)} -- {shlex.quote(name)}"
     if name == domain.argument:
         command = f"replctl guest take-over {name} --confirm {name}"
