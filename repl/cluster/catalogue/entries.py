@@ -462,7 +462,8 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         return 0, False, entry.counter, entry.nonce, 0
     if isinstance(entry, NodeEntry):
         return 0, False, entry.counter, entry.nonce, len(entry.drained_disks)
-    # Release 0.3 refills an empty etcd with copies that lack these fields.
+    # An older release keeps copies that lack these fields. They must rank lower, or two nodes would
+    # overwrite each other's copy in etcd for ever.
     later = [entry.deletion, entry.origin, entry.revival, entry.trial, entry.rejection]
     inner = [entry.creation and entry.creation.is_guarded, entry.move and entry.move.is_ordered]
     later += [
@@ -470,6 +471,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         entry.lacks_second,
         bool(entry.creation and entry.creation.store),
         bool(entry.deletion and entry.deletion.was_unfilled),
+        bool(entry.settings_from),
     ]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
     return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count
