@@ -14,7 +14,7 @@ import pytest
 from repl.api.client import Client
 from repl.api.commands import Acquire, Fence, Release
 from repl.attach.host import stack
-from repl.messages.errors import ReplError
+from repl.messages.errors import Refused, ReplError
 from tests.e2e.holder.scene import DEADLINE_S, attaching_nodes, wait_ready
 from tests.support.attached import BY_FUSE, mount_point, stopped, traces_of
 from tests.support.daemon import MIB, wait_for
@@ -278,3 +278,22 @@ def test_a_stuck_holder_of_release_0_5_is_fenced_with_a_warning():
             finally:
                 relay.signal(signal.SIGCONT)
         assert scene.warnings()
+
+
+@pytest.mark.slow
+def test_two_stuck_holders_do_not_keep_each_other_from_being_fenced(scene):
+    devices = {
+        scene.gamma.name: scene.attach(scene.gamma),
+        scene.secondary.name: scene.attach(scene.secondary, "--beside", "gamma"),
+    }
+    with contextlib.ExitStack() as stuck:
+        for node in (scene.gamma, scene.secondary):
+            stuck.enter_context(cached_write(devices[node.name]))
+            relay = traces_of(node, scene.name).record.program
+            relay.signal(signal.SIGSTOP)
+            stuck.callback(relay.signal, signal.SIGCONT)
+        for _ in range(3):
+            with contextlib.suppress(Refused):
+                scene.run(Acquire(node=scene.primary.name, force=True))
+                break
+    assert len(scene.warnings()) == 2

@@ -50,10 +50,16 @@ async def forward_after_syncs(call: Call, command: Command, ending: Ending) -> J
     asked: list[HolderStatus] = []
     failures: dict[str, str] = {}
     # The holds may change during a sync.
-    while hold := _next_hold(await call.worker.await_volume(), ending, asked):
-        asked.append(hold)
-        if why := await _Wait(call, command, hold, until_s).run():
-            failures[hold["node"]] = why
+    while holds := _unasked(await call.worker.await_volume(), ending, asked):
+        asked += holds
+        # One after the other, no round would be long enough to find two devices stuck.
+        waits = [_Wait(call, command, hold, until_s).run() for hold in holds]
+        results = await asyncio.gather(*waits, return_exceptions=True)
+        for hold, why in zip(holds, results, strict=True):
+            if isinstance(why, BaseException):
+                raise why
+            if why:
+                failures[hold["node"]] = why
     result = await call.forward(command)
     for node, why in failures.items():
         text = f"The device on {node} was not synced, so its unsynced writes may be lost: {why}"
@@ -61,13 +67,10 @@ async def forward_after_syncs(call: Call, command: Command, ending: Ending) -> J
     return result
 
 
-def _next_hold(
-    status: VolumeStatus, ending: Ending, asked: list[HolderStatus]
-) -> HolderStatus | None:
+def _unasked(status: VolumeStatus, ending: Ending, asked: list[HolderStatus]) -> list[HolderStatus]:
     if status["role"] != "primary":
-        return None  # the worker refuses the command
-    holds = (each for each in ending(status) if not fenced_node(each["node"]))
-    return next((each for each in holds if each not in asked), None)
+        return []  # the worker refuses the command
+    return [each for each in ending(status) if not (fenced_node(each["node"]) or each in asked)]
 
 
 class _Wait:
