@@ -228,6 +228,13 @@ class Backing:
             retrying(self._read_in_pieces, buffers, offset)
         self._checks.refuse_old_data()
 
+    def preadv_unchanged(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
+        """Like `preadv`, also after a writeback error. See `UnchangedBlocks`."""
+        # Other threads must know of such an error before the read-ahead brings stale pages.
+        self.lost.look()
+        retrying(self._read_in_pieces, buffers, offset)
+        self.lost.look()
+
     def _read_in_pieces(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
         direct = self.direct
         for buffer in buffers:
@@ -487,11 +494,17 @@ class Backing:
         """Like `next_data`, but do not block. Data in the page cache may be reported as a hole."""
         return self._look_for_data(next_data_now, offset)
 
-    def _look_for_data(self, look: FindData, offset: int) -> tuple[int, int] | None:
+    def next_data_unchanged(self, offset: int) -> tuple[int, int] | None:
+        """Like `next_data`, also after a writeback error. See `UnchangedBlocks`."""
+        return self._look_for_data(next_data, offset, is_unchanged=True)
+
+    def _look_for_data(
+        self, look: FindData, offset: int, *, is_unchanged: bool = False
+    ) -> tuple[int, int] | None:
         if offset >= self.size_bytes:
             return None
         found = retrying(look, self._fd, self.size_bytes, offset)
-        if found is None or found[0] > offset:
+        if not is_unchanged and (found is None or found[0] > offset):
             self._checks.refuse_old_data()
         if found is None or found[0] >= self.size_bytes:
             return None  # a larger backing may hold data past the end of the volume
@@ -580,3 +593,27 @@ def write_out(path: str) -> None:
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
         finally:
             os.close(fd)
+
+
+class UnchangedBlocks:
+    """A reader of blocks that were not written since a successful sync, as a snapshot saves them.
+
+    A later writeback error has lost none of them, so it fails no read.
+    """
+
+    def __init__(self, backing: Backing) -> None:
+        self._backing = backing
+
+    @property
+    def size_bytes(self) -> int:
+        return self._backing.size_bytes
+
+    def preadv(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
+        self._backing.preadv_unchanged(buffers, offset)
+
+    def end_reads(self) -> None:
+        if self._backing.was_truncated():
+            self._backing.refuse_if_cut_short()
+
+    def next_data(self, offset: int) -> tuple[int, int] | None:
+        return self._backing.next_data_unchanged(offset)

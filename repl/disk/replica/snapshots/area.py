@@ -91,11 +91,20 @@ class _Fetch:
 
 
 class Area:
-    """The open area with this id. Use `load`, or `cut` on a new one."""
+    """The open area with this id. Use `load`, or `cut` on a new one.
+
+    A save reads the backing through `unchanged`, if that is given.
+    """
 
     def __init__(
-        self, place: AreaDirectory, area_id: int, backing: Image, patience: Patience | None = None
+        self,
+        place: AreaDirectory,
+        area_id: int,
+        backing: Image,
+        patience: Patience | None = None,
+        unchanged: Image | None = None,
     ) -> None:
+        self._unchanged = unchanged or backing
         self.id = area_id
         self.backing = backing
         self.view = AreaView(SnapshotIndex(), {})
@@ -349,7 +358,7 @@ class Area:
         """
         unreadable: list[Span] = []
         pieces = pieces + [
-            (offset // BLOCK_BYTES, read_readable(self.backing, offset, length, unreadable))
+            (offset // BLOCK_BYTES, read_readable(self._unchanged, offset, length, unreadable))
             for offset, length in unread
         ]
         bad = blocks_of(unreadable)
@@ -400,7 +409,7 @@ class Area:
         while zeroings and left_bytes > 0:
             offset, length = zeroings.popleft()
             end = offset + length
-            start, stop = self.backing.next_data(offset) or (end, end)
+            start, stop = self._unchanged.next_data(offset) or (end, end)
             start = end if start >= end else start - start % BLOCK_BYTES
             stop = min(stop, end, start + left_bytes)
             found = checker.lost(offset, start) if checker and offset < start else []

@@ -29,7 +29,7 @@ from repl.core.model.io_limits import IoLimits
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.core.wire import Frame
-from repl.disk.replica.backing import Backing
+from repl.disk.replica.backing import Backing, UnchangedBlocks
 from repl.disk.replica.open import ReplicaFiles
 from repl.disk.replica.snapshots.place import DiskPlace
 from repl.link.connection import PeerConnection
@@ -137,6 +137,7 @@ class DataPath:
             OwnWrites().request,
             turns.run_turn,
             self.verify_host.expected,
+            unchanged=UnchangedBlocks(backing),
         )
         self.disk_watch = DiskWatch(volume, files, disk, threads.disk, turns.run_turn)
 

@@ -59,7 +59,7 @@ class SnapshotJobs:
     """An executor of `Outbox.snapshots`. `run_turn` runs a turn that starts with its argument.
 
     `expected` reads the stored digests. Without it, no block of the backing is checked.
-    `pause` lets a thread sleep during a shortage.
+    `pause` lets a thread sleep during a shortage. `unchanged` is for `Area`.
     """
 
     def __init__(
@@ -73,7 +73,9 @@ class SnapshotJobs:
         run_turn: Callable[[Callable[[], None]], None],
         expected: Callable[[Cover], Expected] | None = None,
         pause: Callable[[float], None] = time.sleep,
+        unchanged: Image | None = None,
     ) -> None:
+        self._unchanged = unchanged
         self._pause = pause
         self._expected = expected
         self._core = core
@@ -95,7 +97,8 @@ class SnapshotJobs:
             if isinstance(work, jobs.Purge):
                 self._give_up()
             elif job.area_id and self.area is None:
-                self.area = Area(self._place, job.area_id, self._backing, Patience(self._pause))
+                patience = Patience(self._pause)
+                self.area = Area(self._place, job.area_id, self._backing, patience, self._unchanged)
             if isinstance(work, jobs.Read):
                 done = partial(self._on_read, job.number)
                 self.read_threads.run(partial(self._read, self.area, work), done=done)

@@ -2,6 +2,7 @@
 
 import os
 import tracemalloc
+from collections import deque
 from types import SimpleNamespace
 
 import pytest
@@ -12,9 +13,10 @@ from repl.core.model.snapshot_index import OPERATOR, Snapshot, SnapshotIndex
 from repl.disk.delta import delta
 from repl.disk.delta.files import DiskFile, DiskFolder
 from repl.disk.delta.format import BLOCK_BYTES, PAGE_BLOCKS
+from repl.disk.replica.backing import UnchangedBlocks
 from repl.disk.replica.snapshots import area as areas
 from repl.disk.replica.snapshots import place as places
-from repl.disk.replica.snapshots import records
+from repl.disk.replica.snapshots import reading, records
 from repl.disk.replica.snapshots.area import Area
 from repl.disk.replica.snapshots.place import DiskPlace
 from repl.disk.replica.space import Space
@@ -143,3 +145,19 @@ def test_memory_does_not_grow_with_the_size_of_a_merge(files, monkeypatch):
             tracemalloc.stop()
 
     assert peak_bytes(2000) < 1.5 * peak_bytes(100)
+
+
+@pytest.mark.parametrize("is_zeroing", [False, True], ids=["write", "zeroing"])
+def test_a_save_after_a_writeback_error_keeps_the_old_block(files, is_zeroing):
+    backing = files.backing
+    old = b"o" * BLOCK_BYTES
+    backing.pwrite(old, 2 * BLOCK_BYTES)
+    backing.sync()
+    area = Area(place_of(files), AREA_ID, backing, unchanged=UnchangedBlocks(backing))
+    area.bytes_max = NO_LIMIT
+    snapshot = Snapshot(1, 1, "old", OPERATOR, 0, backing.size_bytes)
+    area.cut(jobs.Cut(snapshot, files.maps.changed))
+    backing.lost.found = True
+    spans = [(0, 4 * BLOCK_BYTES)]
+    area.save([], unread=area.next_step(deque(spans)) if is_zeroing else spans)
+    assert reading.read(area, snapshot.id, 2 * BLOCK_BYTES, BLOCK_BYTES) == old
