@@ -139,7 +139,7 @@ def from_worker(volume: VolumeStatus, level: Level, cause: str, sentence: str) -
     if problem is not None:
         is_absent = problem_code(volume) in ("WORKER_SILENT", "SHUTTING_DOWN")
         own = Advice.from_json(problem)
-        leads_back = is_absent and own in (Advice(), Advice(f"replctl status {name}"))
+        leads_back = is_absent and all(each.command == f"replctl status {name}" for each in own)
         step = wait if leads_back else own or Advice.from_json(volume)
         return Finding(
             level, cause, sentence, step, problem["why"], problem["code"], problem["what"]

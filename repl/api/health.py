@@ -79,7 +79,10 @@ def of_volume(volume: VolumeStatus) -> list[Finding]:
     """Return the findings about a volume, the worst first."""
     if is_stopped(volume):
         return [from_worker(volume, DEGRADED, "stopped", "stopped on this node")]
-    return ranked(finding for rule in _RULES for finding in rule(volume))
+    found = ranked(finding for rule in _RULES for finding in rule(volume))
+    if node := volume.get("answered_by"):
+        return [replace(each, steps=each.advice.commands_on(node)) for each in found]
+    return found
 
 
 def judge_volume(volume: VolumeStatus, findings: Sequence[Finding] | None = None) -> Finding:

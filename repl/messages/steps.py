@@ -113,6 +113,10 @@ class Advice:
         """Return the advice that `node` gives, for a reader who may be on any machine."""
         return Advice(*(each if each.place else replace(each, node=node) for each in self))
 
+    def commands_on(self, node: str) -> Advice:
+        """Like `on`, for the answer to a relayed request. Words alone may be for the asker."""
+        return Advice(*(Advice(each).on(node) if each.command else each for each in self))
+
     def after(self, words: str) -> Advice:
         """Return the advice with a condition, such as "otherwise", before its first step."""
         if not self.steps:

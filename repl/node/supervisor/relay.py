@@ -9,14 +9,18 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeVar
 
 from repl.api.commands import (
+    Acquire,
+    Fence,
     JsonObject,
     MakeFollower,
+    Release,
     ServicesStart,
     Switch,
     VerifyRun,
     no_replica_here,
 )
 from repl.api.declaration import Command
+from repl.api.problems import relayed_from
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.node.supervisor.remote_nodes import NOT_RUN, RemoteNodes
@@ -27,10 +31,26 @@ SERVICES_TIMEOUT_S: Final = 3600.0
 _T = TypeVar("_T")
 
 
-def timeout_of(command: Command) -> float | None:
+def _timeout_of(command: Command) -> float | None:
     """Return how long to wait for another node to run a command; None for the command's time."""
     waits_for_services = isinstance(command, Switch | MakeFollower | ServicesStart)
     return SERVICES_TIMEOUT_S if waits_for_services else None
+
+
+async def run_on(
+    remote: RemoteNodes, node: str, command: Command, name: str, caller_fd: int | None
+) -> JsonObject:
+    """Run a command about a volume on another node, for a reader here. Raises ReplError."""
+    running = remote.run(node, command, name, _timeout_of(command), caller_fd)
+    # The advice about a hold is for the node that asks for it.
+    if isinstance(command, Acquire | Release | Fence):
+        return await running
+    try:
+        return relayed_from(node, await running)
+    except ReplError as error:
+        if error.code not in NOT_RUN:
+            error.advice = error.advice.commands_on(node)
+        raise
 
 
 class Relay:
@@ -48,22 +68,24 @@ class Relay:
             status = await self._remote.status(node)
             if all(each["name"] != self._name for each in status["volumes"]):
                 raise NoSuchThing(f"there is no volume {self._name} on {node}")
-            return status
+            for each in status["volumes"]:
+                each["answered_by"] = node
+            return relayed_from(node, status)
 
         return await self._first(ask, is_query=True)
 
     async def volume(self) -> VolumeStatus:
         async def ask(node: str) -> VolumeStatus:
-            return await self._remote.volume(node, self._name) | {"answered_by": node}
+            volume = await self._remote.volume(node, self._name)
+            return relayed_from(node, volume) | {"answered_by": node}
 
         return await self._first(ask, is_query=True)
 
     async def run(self, command: Command, caller_fd: int | None) -> JsonObject:
         if command.is_local or (isinstance(command, VerifyRun) and command.alone):
             raise no_replica_here(self._name, self._nodes)
-        timeout_s = timeout_of(command)
         return await self._first(
-            lambda node: self._remote.run(node, command, self._name, timeout_s, caller_fd),
+            lambda node: run_on(self._remote, node, command, self._name, caller_fd),
             is_query=command.route.startswith("GET"),
         )
 

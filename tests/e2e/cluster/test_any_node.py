@@ -100,6 +100,25 @@ def test_a_backup_is_made_by_the_secondary_or_else_by_the_primary(nodes, tmp_pat
     assert done(gamma, *create)["node"] == "alpha"
 
 
+def test_relayed_advice_names_the_node_that_gives_it(nodes):
+    gamma = nodes["gamma"]
+    done(nodes["beta"], "volume", "stop", "r0")
+    done(nodes["alpha"], "volume", "stop", "r0")
+    try:
+        status = done(gamma, "status", "r0")
+        refusal = result(gamma, "snapshot", "list", "r0")["error"]
+        timeout = result(gamma, "wait", "r0", "--for", "in-sync", "--timeout", "1s")["error"]
+        text = gamma.ctl_ok("status", "r0")
+    finally:
+        done(nodes["alpha"], "volume", "start", "r0")
+        done(nodes["beta"], "volume", "start", "r0")
+    for each in (status["volumes"][0], refusal, timeout):
+        step = each["next_steps"][0]
+        assert step["command"] == "replctl volume start r0"
+        assert step["node"] in ("alpha", "beta")
+    assert f"on {status['node']}:  replctl volume start r0" in text
+
+
 def test_the_next_node_answers_for_a_dead_one(nodes):
     alpha, beta, gamma = nodes
     alpha.kill()

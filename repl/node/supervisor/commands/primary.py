@@ -14,7 +14,7 @@ from repl.api.commands import JsonObject
 from repl.api.declaration import Command
 from repl.api.status import is_connected
 from repl.node.supervisor.commands.call import Call
-from repl.node.supervisor.relay import timeout_of
+from repl.node.supervisor.relay import run_on
 
 _FOR_THE_PRIMARY: Final = (
     commands.FailoverPause,
@@ -49,5 +49,4 @@ async def node_to_run(call: Call, command: Command) -> str:
 
 async def pass_on(call: Call, node: str, command: Command) -> JsonObject:
     """Run a command about the call's volume on another node. Raises ReplError."""
-    timeout_s = timeout_of(command)
-    return await call.remote_nodes.run(node, command, call.name, timeout_s, call.caller_fd)
+    return await run_on(call.remote_nodes, node, command, call.name, call.caller_fd)
