@@ -26,7 +26,8 @@ def activity_of(volume: VolumeStatus) -> str:
         return "a backup reads it"
     # One that cannot go on waits for an operator, who may well choose to delete the volume.
     is_writer = volume["role"] == "primary" and not volume.get("alone")
-    if rollback and is_writer and not rollback["problem"]:
+    # A deletion is also the way to cancel the clone, import or restore that fills a new volume.
+    if rollback and is_writer and not (rollback["problem"] or volume.get("is_creating")):
         return "a rollback or a restore writes it"
     return SNAPSHOT_READ if volume.get("snapshot_clients") else ""
 

@@ -16,6 +16,7 @@ ROLLING_BACK = {"snapshots": {"rollback": {"problem": None}}}
         ({"backup": {"running": {"done_bytes": 0}}}, True),
         (ROLLING_BACK, True),
         (ROLLING_BACK | {"role": "secondary"}, False),
+        (ROLLING_BACK | {"is_creating": True}, False),
         (ROLLING_BACK | {"alone": {"since_s": 0}}, False),
         ({"snapshots": {"rollback": {"problem": {"code": "SNAPSHOT_DAMAGED"}}}}, False),
     ],

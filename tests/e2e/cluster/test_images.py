@@ -254,6 +254,15 @@ def test_the_cluster_removes_the_volume_of_a_killed_import(nodes, large_image):
 
 
 @pytest.mark.slow
+def test_a_volume_that_is_still_being_filled_can_be_deleted(nodes, large_image):
+    with half_imported(nodes, large_image) as process:
+        ctl(nodes["alpha"], "delete", "vm", "--purge", "--confirm=vm")
+        said, _ = process.communicate(timeout=DEADLINE_S)
+    assert json.loads(said)["error"]["code"] == "IMPORT_INTERRUPTED"
+    assert_nothing_is_left(nodes)
+
+
+@pytest.mark.slow
 def test_a_new_import_keeps_nothing_of_a_killed_one(nodes, large_image, tmp_path):
     with half_imported(nodes, large_image) as process:
         process.kill()

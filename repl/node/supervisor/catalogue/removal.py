@@ -52,7 +52,8 @@ async def stop(volumes: SupervisedVolumes, name: str, by: str, *, is_retired: bo
     status = await volumes[name].worker.await_volume()
     attachment = volumes.attachment_of(name)
     drops_clients = is_retired and attachment is None and not status["serving"]
-    if not drops_clients and (refusal := local_use(status | {"attachment": attachment})):
+    status = status | {"attachment": attachment, "is_creating": volumes[name].settings.is_creating}
+    if not drops_clients and (refusal := local_use(status)):
         raise refusal
     await lifecycle.stop(by, drop_clients=drops_clients)
 
