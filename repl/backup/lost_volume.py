@@ -17,7 +17,7 @@ from repl.api.client import Client
 from repl.api.commands import SnapshotDelete, SnapshotList
 from repl.api.schema import ListedStandby, StandbyStatus
 from repl.api.status import read_volume
-from repl.backup import carried, choosing, following, lines, onto_volume
+from repl.backup import activations, carried, choosing, following, lines, onto_volume
 from repl.backup.access import known_fates
 from repl.backup.apply import Applied, Target
 from repl.backup.inventory import Inventory
@@ -67,7 +67,9 @@ def choose(
     if standby is not None and choosing.is_latest(text):
         source = present_name(store, standby["source"], standby["line"])
         if text.rpartition("@")[0] in ("", name, source, standby["source"]):
-            return choosing.latest(store, source, standby["line"])
+            followed = choosing.latest(store, source, standby["line"])
+            _require_not_activated(store, name, followed)
+            return followed
     if text not in (choosing.LATEST, f"{name}@{choosing.LATEST}"):
         return choosing.named(store, text, name)
     inventory = Inventory(store, fates)
@@ -81,6 +83,22 @@ def choose(
     if forks.unreadable:
         raise forks.unreadable[0].damage
     raise _no_copy(store, name, lines.contenders(forks.heads))
+
+
+def _require_not_activated(store: Store, name: str, followed: Manifest) -> None:
+    """Raise NoLatest if the store knows that the standby `name` has become an ordinary volume.
+
+    The catalogue still calls it a standby if a node of release 0.5 has activated it.
+    """
+    marks = activations.since(store, followed.root_line).values()
+    if not any(each.present_name(store) == name for each in marks):
+        return
+    choices = [*choosing.read_forks(store, name).heads, followed]
+    choices = list({each.id: each for each in choices}.values())
+    why = [f"a standby named {name} was activated, and may have been written since"]
+    why += map(choosing.describe, choices)
+    what = f"Backup {followed.id} may not have the newest data of {name}."
+    raise choosing.NoLatest(what, "\n".join(why), choices, code="LATEST_SUPERSEDED")
 
 
 def _foreign(name: str, latest: Manifest, own: list[Manifest]) -> ReplError:

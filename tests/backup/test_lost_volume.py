@@ -4,7 +4,8 @@ from unittest import mock
 
 import pytest
 
-from repl.backup import deletions, descent, lost_volume, onto_volume
+from repl.backup import activations, deletions, descent, lost_volume, onto_volume
+from repl.backup.activations import Activation
 from repl.messages.errors import Refused
 from repl.messages.fates import Fate
 from tests.backup.scene import Memory, new_store
@@ -81,6 +82,16 @@ def test_a_lost_standby_gets_the_fork_that_it_followed(store, text):
     back_up(store, "copy", "other")
     standby = {"source": "db", "line": followed.line}
     assert lost_volume.choose(store, text, "copy", (), standby) == followed
+
+
+def test_a_standby_that_the_store_knows_as_activated_gets_no_backup_of_its_source(store):
+    followed = back_up(store, "db", "old")
+    activation = Activation("copy", "gamma", "far", followed.id, followed.id)
+    activations.mark(store, followed.root_line, activation)
+    own = back_up(store, "copy", "far")
+    standby = {"source": "db", "line": followed.line}
+    error = error_of(lost_volume.choose, store, "latest", "copy", (), standby)
+    assert (error.code, error.choices) == ("LATEST_SUPERSEDED", [own, followed])
 
 
 @pytest.mark.parametrize("text", ["latest", "db@latest"])
