@@ -37,7 +37,7 @@ def _text_of(node):
 
 
 def _is_step(node):
-    return isinstance(node, ast.Call) and ast.unparse(node.func) == "Step"
+    return isinstance(node, ast.Call) and getattr(node.func, "id", "") == "Step"
 
 
 def _texts(node, skips=lambda _node: False):
