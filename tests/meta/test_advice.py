@@ -57,6 +57,8 @@ ENDINGS = {
     "awaits-grant",
     "give-up-both",
     "give-up-peer",
+    "keep-failed",
+    "keep-failed-of-three",
     "serve-instead",
     "serve-on-peer",
     "repl/node/supervisor/waiting_clients.py:with_waiting_clients",

@@ -47,6 +47,7 @@ CORE_MAY_IMPORT_OF_REPL = (
     "repl.messages.errors",
     "repl.messages.events",
     "repl.messages.fences",
+    "repl.messages.steps",
     "repl.messages.units",
     "repl.messages.wording.reasons",
 )

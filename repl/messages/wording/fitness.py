@@ -2,7 +2,7 @@
 
 from repl.messages.settings import restart
 from repl.messages.steps import Step
-from repl.messages.wording import AGAIN, STATUS, Code, StepsOf, Template
+from repl.messages.wording import AGAIN, HALF_COPIED_LOSS, STATUS, Code, StepsOf, Template
 
 _RESTART = restart("{volume}")
 _LOOK = Step("look at the disks under the backing and state_dir", "dmesg | tail", node="{node}")
@@ -25,7 +25,7 @@ TEMPLATES: dict[str, Template | str] = {
             loses="what that disk holds",
         ),
         Step("only if every replica has failed, repair and restart each", where="every replica"),
-        StepsOf("resort", "then"),
+        StepsOf("resort", "then", loses=HALF_COPIED_LOSS),
     ),
     "failed-alone": Template(
         _FAILED,

@@ -14,7 +14,7 @@ from repl.messages.wording import (
 )
 
 _KEEP_FAILED = Step(
-    command=f"{LOSE_DATA} --accept-half-copied", node="{kept}", loses=HALF_COPIED_LOSS
+    "serve one as it is", f"{LOSE_DATA} --accept-half-copied", node="{kept}", loses=HALF_COPIED_LOSS
 )
 
 _WAIT = "replctl wait {volume} --for promotable"
@@ -76,7 +76,7 @@ TEMPLATES: dict[str, Template | str] = {
     "both-failed": Template(
         "Both replicas are inconsistent, because their disks have failed.",
         Step("bring a consistent replica back", where="a consistent replica"),
-        StepsOf("resort", "if none is left"),
+        StepsOf("resort", "if none is left", loses=HALF_COPIED_LOSS),
     ),
     "lose-data": Template(
         "", Step(command=LOSE_DATA, loses="the writes that only another replica has")

@@ -136,7 +136,7 @@ def assert_mistake_is_named(pair, mistake, node, here, there):
         if code:
             advice = problem_of(each, f"LINK_{code}")["next"]
             # Only a peer that may simply be down has another step before the check of the link.
-            check = KINDS[f"LINK_{code}"].check.partition("{")[0]
+            check = str(KINDS[f"LINK_{code}"].check).partition("{")[0]
             assert advice.startswith(check) == (code != "PORT_CLOSED")
 
 

@@ -150,7 +150,7 @@ def test_both_promoted_while_cut_off_and_one_is_kept(
     for node in pair.nodes:
         refused = node.ctl(*order, "alpha", "--confirm", "r0")
         assert refused.returncode == 5 and "RESOLVE_PRIMARY" in refused.stderr
-        assert "on beta: replctl demote r0 " in refused.stderr
+        assert "on beta:  replctl demote r0\n" in refused.stderr
     assert is_split(pair.alpha.volume())
 
     demote(pair.beta)
