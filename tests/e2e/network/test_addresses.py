@@ -79,7 +79,7 @@ def test_link_local_address_that_comes_late_is_waited_for_and_shown():
         assert len(waiting(pair.beta)) == 3
         wait_for(lambda: codes(pair.beta) == ["ADDRESS_WAITING"] * 3)
         checked = pair.beta.ctl("status", "--check")
-        assert checked.returncode == DEGRADED and "fe80::2%INTERFACE" in checked.stdout
+        assert checked.returncode == DEGRADED and "fe80::2%eth0" in checked.stdout
 
         # The address is tentative at first, until duplicate address detection has ended.
         run(pair, machines["beta"], "ip address add fe80::2/64 dev eth0")
