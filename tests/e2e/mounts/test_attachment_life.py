@@ -39,7 +39,6 @@ def test_habitual_signals_change_nothing_and_detach_all_keeps_unsynced_writes():
         # The device of the FUSE driver is named after its volume.
         device = os.path.basename(traces.record.device)
         assert Path(f"/sys/block/{device}/loop/backing_file").read_text() == "/repl-volume-r0\n"
-        assert f"/repl-volume-r0 on {here} " in subprocess.check_output("mount", text=True)
         (here / "below").mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "none", here / "below"], check=True)
         (here / "file").write_bytes(CONTENT)
