@@ -103,10 +103,18 @@ def detach_command(node: Node) -> list[str]:
     return [*replctl, "detach", "r0"]
 
 
+def write_and_close(device: str) -> subprocess.Popen[bytes]:
+    """Start a writer that closes the device. That close blocks until the data is written back."""
+    script = "import os, sys; os.write(os.open(sys.argv[1], os.O_WRONLY), os.urandom(1 << 16))"
+    writer = subprocess.Popen([sys.executable, "-c", script, device])
+    waits_in = Path(f"/proc/{writer.pid}/wchan")
+    wait_for(lambda: "_wait" in waits_in.read_text(), what="the last close waits")
+    return writer
+
+
 def test_hanging_detach_is_ended_by_force() -> None:
     with attached_primary() as (alpha, device), stopped(alpha):
-        # It stays in the page cache, since the monitor has the device open too.
-        Path(device).write_bytes(os.urandom(1 << 16))
+        writer = write_and_close(device)
         with subprocess.Popen(
             detach_command(alpha), stderr=subprocess.PIPE, text=True
         ) as detaching:
@@ -114,6 +122,7 @@ def test_hanging_detach_is_ended_by_force() -> None:
             done = alpha.ctl("detach", "r0", "--force")
             assert done.returncode == 0, done.stderr
             _, words = detaching.communicate(timeout=30)
+        writer.wait(30)
         assert detaching.returncode == 1 and "[WRITES_LOST]" in words, words
 
 
@@ -123,7 +132,7 @@ def test_detach_of_a_device_that_cannot_be_written_out_is_an_error(dies: str) ->
         program = traces_of(alpha).record.program
         assert program is not None
         alpha.freeze()
-        Path(device).write_bytes(os.urandom(1 << 16))
+        writer = write_and_close(device)
         with subprocess.Popen(
             detach_command(alpha), stderr=subprocess.PIPE, text=True
         ) as detaching:
@@ -133,6 +142,7 @@ def test_detach_of_a_device_that_cannot_be_written_out_is_an_error(dies: str) ->
             else:
                 alpha.kill()
             _, words = detaching.communicate(timeout=30)
+        writer.wait(30)
         assert detaching.returncode == 1 and "[WRITES_LOST]" in words, words
         if dies == "relay":
             alpha.thaw()
