@@ -7,7 +7,7 @@ from shlex import quote
 
 from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, VolumeStatus
-from repl.messages.settings import change_setting
+from repl.messages.settings import change_setting, restart
 from repl.messages.steps import Advice, Step, Steps
 
 
@@ -21,7 +21,7 @@ def mount_stays(volume: str, node: str, directory: str, is_in_catalogue: bool) -
             Step(command=f"replctl umount {quote(directory)}", node=node),
             Step(
                 f"then, with {node} last",
-                f"mkdir -p {quote(directory)} && replctl config reload",
+                f"mkdir -p {quote(directory)} && replctl config reload && {restart(volume)}",
                 where="both nodes",
             ),
         )

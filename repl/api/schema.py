@@ -218,7 +218,7 @@ class RecoveryStatus(TypedDict):
     why: Annotated[str, "What is left of each replica."]
     next: Annotated[str, "The possible next steps. The one that loses least is first."]
     next_steps: NotRequired[_Steps]
-    steps: Annotated[list[RecoveryStep], "The commands in `next`."]
+    steps: Annotated[list[RecoveryStep], "The commands in `next`, unless it quotes a replica."]
 
 
 class CertificateStatus(TypedDict):

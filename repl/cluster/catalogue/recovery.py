@@ -56,7 +56,7 @@ class Recovery:
 
     def to_json(self) -> dict[str, Any]:
         """Return `recovery` of the listing and of the status."""
-        commands = [each for each in self.advice if each.command]
+        commands = [each for each in self.ways if isinstance(each, Step) and each.command]
         return {
             "state": self.state.value,
             "why": self.why,

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from repl.messages.steps import Advice
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.listing import cluster_of, ctl, listed, wait_all_up, wait_listed
 from tests.support.nodes import Nodes
@@ -57,8 +58,9 @@ def test_failing_schedule_is_a_finding_until_the_advice_is_followed(tmp_path, ki
         volume = primary.wait_volume(lambda v: v["health"]["cause"] == "schedule", "has a finding")
         assert [each["code"] for each in volume["findings"]] == [code]
         assert primary.ctl("status", "--check").returncode == 10
-        step = volume["findings"][0]["next"]
-        wait_listed(gamma, "r0", lambda each: each["next"] == f"on {primary.name}:  {step}")
+        advice = Advice.from_json(volume["findings"][0])
+        step = str(advice)
+        wait_listed(gamma, "r0", lambda each: each["next"] == str(advice.on(primary.name)))
         assert check(gamma) == check(gamma, "r0") == 10
 
         (tmp_path / "repaired").touch()

@@ -43,7 +43,7 @@ def test_a_size_that_cuts_a_filesystem_off_is_corrected_by_a_reload():
         alpha.start()
         alpha.wait_closed()
         refusal = alpha.ctl("volume", "adopt", "r0").stderr
-        advice = re.search(r"size to (\d+) .*?:  (replctl .*)", refusal)
+        advice = re.search(r"size to (\d+) .*\n.*?:  (replctl .*)", refusal)
         alpha.volumes = (VolumeSpec("r0", int(advice[1])),)
         alpha.write_config()
         follow(alpha, advice[2])
