@@ -19,6 +19,8 @@ from repl.core.wire import Fields, PeerError
 #: Version of the hello and of the frames that may follow it. docs/internals/peer-protocol.md lists
 #: what each version added. A node refuses a peer whose version differs by more than one.
 PROTOCOL_VERSION = 3
+#: Which rules of failover this release keeps. Those of level 1 came with release 0.6.
+FAILOVER_LEVEL = 1
 #: A lineage on the wire has at most this many entries; `lineage.extend` keeps far fewer.
 LINEAGE_MAX = 256
 COUNTER_MAX = 1 << 48
@@ -105,6 +107,8 @@ class Hello:
     only_asks: bool = False
     #: Whether the sender keeps the marks of a second holder.
     shares_holds: bool = False
+    #: The sender's `FAILOVER_LEVEL`.
+    failover_level: int = 0
 
     @property
     def fresh(self) -> bool:
@@ -174,6 +178,7 @@ def build(
         moves=True,
         follows=True,
         shares_holds=True,
+        failover_level=FAILOVER_LEVEL,
         has_three=bool(placement.others),
         is_to_third=is_to_third,
         only_asks=only_asks,
@@ -328,6 +333,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["follows"] = True
     if hello.shares_holds:
         body["shares_holds"] = True
+    if hello.failover_level:
+        body["failover_level"] = hello.failover_level
     if hello.has_three:
         body["three"] = True
     if hello.is_to_third:
@@ -390,6 +397,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         moves=fields.has("moves") and fields.flag("moves"),
         follows=fields.has("follows") and fields.flag("follows"),
         shares_holds=fields.has("shares_holds") and fields.flag("shares_holds"),
+        failover_level=fields.number("failover_level") if fields.has("failover_level") else 0,
         has_three=fields.has("three") and fields.flag("three"),
         is_to_third=fields.has("to_third") and fields.flag("to_third"),
         only_asks=fields.has("only_asks") and fields.flag("only_asks"),

@@ -483,6 +483,7 @@ class Session:
             shares_arbiter=bool(volume.arbiter_id) and theirs.arbiter == volume.arbiter_id,
             lease_s=theirs.lease_ms / 1000,
             allows_wide=self._their_bytes is not None,
+            failover_level=theirs.failover_level,
         )
         self._roles.handover.on_handshake_agreed(peer)
         volume.limit_width()

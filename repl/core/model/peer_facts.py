@@ -24,6 +24,8 @@ class HandshakeTerms(NamedTuple):
     lease_s: float = 0.0
     #: Whether the peer allowed wide write intents.
     allows_wide: bool = False
+    #: As in the peer's HELLO.
+    failover_level: int = 0
 
 
 class ReportedStatus(NamedTuple):

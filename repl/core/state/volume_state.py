@@ -487,6 +487,14 @@ class VolumeState:
         return [each for each in self.others() if each.is_named]
 
     @property
+    def do_all_keep_new_rules(self) -> bool:
+        """Whether each linked node has agreed a handshake, and keeps the failover rules of 0.6.
+
+        Only a primary has such a handshake with both other replicas.
+        """
+        return all(each.terms.failover_level >= 1 for each in self.peers_and_guest())
+
+    @property
     def needs_third(self) -> bool:
         """Whether the third node must stay whatever the settings say: writes may wait for it."""
         third = self.third
