@@ -356,6 +356,7 @@ class DiskWork:
                 f"{sorted(node.world.names_of(generation.members))} {generation.origin.value}"
                 f"{' answered' if generation.answered else ''}",
             )
+        node.step("commits its bitmaps" if commit.record is None else "commits its record")
         node.note(Event.METADATA_DONE)
         node.core.metadata_done(commit.number, self._pins.table)
 

@@ -26,12 +26,21 @@ from tests.sim import (
 from tests.sim.forwarding.seeds import with_forwarding
 from tests.sim.healing.seeds import with_digests
 from tests.sim.lane.seeds import with_lane
-from tests.sim.plan import Plan, make_plan
+from tests.sim.plan import NODE_NAMES, Plan, make_plan
 from tests.sim.sick_disks import with_tampering
 from tests.sim.snapshots.restores import with_restores
 from tests.sim.snapshots.seeds import with_snapshots
 from tests.sim.three import seeds as three
 from tests.sim.verifying.seeds import with_verify
+
+
+def _with_older_nodes(plan: Plan) -> Plan:
+    """Return the plan with some or all nodes at the rules of failover of release 0.5."""
+    choice = random.Random(f"older {plan.seed}")
+    names = (*NODE_NAMES, "gamma") if plan.moves or plan.three else NODE_NAMES
+    count = choice.choice((1, 1, 2, len(names)))
+    return replace(plan, older=tuple(sorted(choice.sample(names, count))))
+
 
 #: Importing these registers their steps.
 _STEPS = (orders, unmounted)
@@ -57,6 +66,7 @@ FEATURES: dict[str, Callable[[Plan], Plan]] = {
     "rest": resting.with_rest,
     "lane": with_lane,
     "limits": lambda plan: replace(plan, is_limited=True),
+    "older": _with_older_nodes,
 }
 #: Each row is one draw: the chances of its alternatives. With the rest, a seed has none of them.
 _DRAWS: tuple[dict[str, float], ...] = (
@@ -79,6 +89,7 @@ _DRAWS: tuple[dict[str, float], ...] = (
 _LANE_CHANCE = 0.5
 _MIGRATIONS_CHANCE = 0.6
 _LIMITS_CHANCE = 0.2
+_OLDER_CHANCE = 0.2
 #: A volume with three replicas has none of these, or moves its replicas in another way.
 _NOT_WITH_THREE = frozenset({"pacemaker", "forwarding", "rest", "moves"})
 #: With more features than this, one round has as many steps as several otherwise.
@@ -110,6 +121,8 @@ def features_of(seed: int, wanted: Iterable[str] = ()) -> frozenset[str]:
         features.add("migrations")
     if random.Random(f"has limits {seed}").random() < _LIMITS_CHANCE:
         features.add("limits")
+    if random.Random(f"has older {seed}").random() < _OLDER_CHANCE:
+        features.add("older")
     return frozenset(features)
 
 
@@ -130,7 +143,7 @@ def plan_of(seed: int, features: Iterable[str] | None = None) -> Plan:
     lies = actions.drawn(lie=True) if "lies" in names else []
     plan = make_plan(seed, actions.drawn(lie=False), lies, actions.drawn(lie=False, aimed=True))
     plan = replace(plan, features=tuple(sorted(drawn)))
-    has_many = len(names - {"lane", "migrations", "limits"}) > _FEW
+    has_many = len(names - {"lane", "migrations", "limits", "older"}) > _FEW
     if has_many and plan.geometry.size_bytes > 8 << 20:
         plan = replace(plan, geometry=replace(plan.geometry, size_bytes=(4 << 20) + 512))
     for name, add in FEATURES.items():

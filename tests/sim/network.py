@@ -182,7 +182,7 @@ class Pipe:
         self._network.clock.after(delay_s, self._arrive)
 
     def _arrive(self) -> None:
-        if self._network.holds(self.receiver):
+        if self._network.holds(self.receiver) or self.source.owner in self._network.isolated:
             self._network.wait(self._arrive)
             return
         clock = self._network.clock
@@ -312,6 +312,8 @@ class Network:
         self.stalled_for: set[str] = set()
         #: The same, by order of a script.
         self.held_for: set[str] = set()
+        #: Nothing arrives at these nodes or from them, and they get no connection.
+        self.isolated: set[str] = set()
         self._waiting: list[Callable[[], None]] = []
         self._sockets: list[Socket] = []
         self._fd = 0
@@ -339,7 +341,7 @@ class Network:
 
     def holds(self, receiver: str) -> bool:
         """Whether nothing arrives there now."""
-        return receiver in self.stalled_for or receiver in self.held_for
+        return receiver in self.stalled_for | self.held_for | self.isolated
 
     def wait(self, event: Callable[[], None]) -> None:
         """Do this when something can arrive again."""
@@ -383,8 +385,9 @@ class Network:
         self.held_for.add(receiver)
 
     def release(self, receiver: str) -> None:
-        """What was held back for the node arrives, in its order."""
+        """End a hold or an isolation. What was held back arrives, in its order."""
         self.held_for.discard(receiver)
+        self.isolated.discard(receiver)
         self._go_on()
 
     def _go_on(self) -> None:

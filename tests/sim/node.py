@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from repl.core import actions, queries
+from repl.core.handshake.hello import FAILOVER_LEVEL
 from repl.core.membership.peer_names import configure_peers
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming, FailoverPolicy, PacemakerRequest, RegisterRequest
@@ -141,6 +142,8 @@ class Node:
         self.vouched_truly = False
         #: The failover settings in the configuration file, and those of the running daemon.
         self.configured = self.policy = FailoverPolicy()
+        #: The rules of failover that it keeps, from its next process on. 0 is release 0.5.
+        self.failover_level = FAILOVER_LEVEL
         #: `export = "any"`, from its next process on.
         self.exports_any = False
         #: The daemon outlives a crash of its worker, and keeps the arming for the next one.
@@ -192,6 +195,11 @@ class Node:
     def say(self, text: str) -> None:
         """A line of the trace."""
         self.world.say(self.name, text)
+
+    def step(self, text: str) -> None:
+        """Tell the sweep that a message has arrived here, or that a commit has ended."""
+        for listener in self.world.on_step:
+            listener(self, text)
 
     def note(self, column: Column) -> None:
         """Coverage: this happens to the node now."""
@@ -252,7 +260,7 @@ class Node:
             record = configure_peers(record, loaded.maps, names, PEERS_MAX)
             for name in set(loaded.maps.dirty).difference(names):
                 del loaded.maps.dirty[name]
-        return Volume(
+        volume = Volume(
             VOLUME,
             self.name,
             record,
@@ -269,6 +277,8 @@ class Node:
             trust=trust,
             placement=self.placement,
         )
+        volume.state.failover_level = self.failover_level
+        return volume
 
     def start(self, gateway_port: GatewayPort | None = None) -> bool:
         """Start the process; false if its disks do not let it. See `discard` for the argument."""

@@ -109,6 +109,7 @@ class PeerPort:
         try:
             for run in _runs(frames):
                 for kind, seq, offset, *_ in run:
+                    node.step(f"gets {kind.name} from {self._peer}")
                     if verbose and kind not in _DULL:
                         node.say(f"  ← {kind.name} {seq} {offset}")
                     if session.connected and not (volume.failed or session.is_guest):

@@ -103,6 +103,8 @@ class Plan:
     rests: bool = False
     #: The nodes that have the lane.
     lanes: tuple[str, ...] = ()
+    #: The nodes that keep the rules of failover of release 0.5.
+    older: tuple[str, ...] = ()
     #: The features whose drills end the run; None for all.
     drills: tuple[str, ...] | None = None
     #: The names from `features.py` that it was drawn with.

@@ -122,6 +122,8 @@ class Scenario:
             node.configured, node.clock_rate = plan.policies[index], plan.clock_rates[index]
         if plan.three:
             world.every["gamma"].configured = plan.policies[0]
+        for name in plan.older:
+            world.every[name].failover_level = 0
         if plan.has_engine:
             world.register.set_habits(plan.seed)
             probe = partial(failover.probe_replaced_primary, world)

@@ -117,6 +117,8 @@ class World:
         self.on_change: list[Callable[[], None]] = []
         #: Called after each step of a commit that stores a record.
         self.on_record: list[Callable[[], None]] = []
+        #: Called after each frame from a peer and each commit, with the node and a description.
+        self.on_step: list[Callable[[Node, str], None]] = []
         #: Called with the node that has just acknowledged a request.
         self.on_answer: list[Callable[[Node], None]] = []
         #: Called with the node whose gateway has just received a message, and the message.
@@ -248,6 +250,7 @@ class World:
     def _connect(self, first: Node, second: Node) -> None:
         ready = first.running and second.running and not first.stopping and not second.stopping
         ready = ready and not (first.backlog.frozen or second.backlog.frozen)
+        ready = ready and self.network.isolated.isdisjoint((first.name, second.name))
         if ready and not first.port_to(second.name).connected:
             ours, theirs = self.network.connect(first.name, second.name)
             # The dialler's side is up at once; the other accepts a little later.

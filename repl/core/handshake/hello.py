@@ -138,6 +138,7 @@ def build(
     placement: Placement = _ANYWHERE,
     is_to_third: bool = False,
     only_asks: bool = False,
+    failover_level: int = FAILOVER_LEVEL,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -178,7 +179,7 @@ def build(
         moves=True,
         follows=True,
         shares_holds=True,
-        failover_level=FAILOVER_LEVEL,
+        failover_level=failover_level,
         has_three=bool(placement.others),
         is_to_third=is_to_third,
         only_asks=only_asks,

@@ -281,6 +281,7 @@ class Session:
             placement=volume.placement,
             is_to_third=self.peer is volume.third,
             only_asks=self.peer is volume.third and not volume.may_serve_third,
+            failover_level=volume.failover_level,
             **abilities,
         )
 

@@ -21,7 +21,7 @@ from typing import Any, Final, Protocol
 
 from repl.core import wire
 from repl.core.handshake.decision import Action, Decision
-from repl.core.handshake.hello import Hello
+from repl.core.handshake.hello import FAILOVER_LEVEL, Hello
 from repl.core.model import guards, throttle
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.budget import Budget
@@ -224,6 +224,8 @@ class VolumeState:
         self.random_id = random_id
         #: The id of this node's arbiter; empty for manual failover.
         self.arbiter_id = arbiter_id
+        #: The rules of failover that this node keeps. The simulator lowers it for an older release.
+        self.failover_level = FAILOVER_LEVEL
         self.lease = ReadLease(lease_s)
         self.maps = maps
         self.coverage = Coverage(
@@ -492,7 +494,8 @@ class VolumeState:
 
         Only a primary has such a handshake with both other replicas.
         """
-        return all(each.terms.failover_level >= 1 for each in self.peers_and_guest())
+        levels = [each.terms.failover_level for each in self.peers_and_guest()]
+        return all(level >= 1 for level in (self.failover_level, *levels))
 
     @property
     def needs_third(self) -> bool:
