@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from repl.core import actions, queries
+from repl.core.membership import promotion
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.growth import GrowOrder
 from repl.core.model.states import AGREED
@@ -86,10 +87,15 @@ def _give(stage: Stage, giver: Node, taker: Node) -> Attempt:
 def _go_back(stage: Stage, node: Node) -> Script:
     if node.running:
         yield from _outcome(stage, node, _promote(node))
-    while node.running and node.core.status()["export"]["primary"] is None:
-        if node.core.status()["promotable"]["ok"]:
+    while node.running and not _knows_primary(node):
+        if promotion.judge(node.core.state, PromoteRequest()).verdict.ok:
             yield from _outcome(stage, node, _promote(node))
         yield from _pause(stage, RETURN_PAUSE_S)
+
+
+def _knows_primary(node: Node) -> bool:
+    peers = node.core.state.peers.values()
+    return node.core.is_primary or any(each.status.role == "primary" for each in peers)
 
 
 def _exchange(stage: Stage, primary: Node) -> Attempt:

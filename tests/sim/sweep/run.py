@@ -14,10 +14,13 @@ import gc
 import json
 import os
 import random
+import sys
 import traceback
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import product
+from pathlib import Path
 
 from tests.sim.sweep.operations import OPERATIONS
 from tests.sim.sweep.stage import Fault, Operation, Stage, Victim, staged
@@ -27,16 +30,22 @@ _ALL_NODES = ("alpha", "beta", "gamma")
 
 
 @dataclass(frozen=True)
-class Result:
-    """The outcome of one case. `failure` is empty if it has passed."""
-
+class Case:
     stop: int
     step: str
     victim: Victim
     fault: Fault
-    waited_s: float
-    rule: str
-    failure: str
+
+
+@dataclass
+class Result:
+    """The outcome of one case. `failure` is empty if it has passed."""
+
+    waited_s: float = 0.0
+    #: What the lost node has returned to.
+    situation: str = ""
+    rule: str = ""
+    failure: str = ""
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -51,11 +60,13 @@ def main(argv: list[str] | None = None) -> int:
     cases = 0
     failures = []
     for operation in chosen:
+        if options.list:
+            print(f"{operation.name} with {operation.replicas} replicas:")
         results = []
-        for result in _sweep(operation, options):
+        for case, result in _sweep(operation, options):
             results.append(result)
             if result.failure:
-                failures.append(_describe(operation, result, options))
+                failures.append(_describe(operation, case, result, options))
                 if not options.json:
                     print("{case}: {failure}\n  replay: {replay}".format(**failures[-1]))
                 if options.first:
@@ -89,7 +100,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--older", type=_some_of(["all", *_ALL_NODES]), default=[], help="nodes of release 0.5"
     )
-    parser.add_argument("--every", action="store_true", help="also lose a node at others' steps")
+    parser.add_argument(
+        "--every", action="store_true", help="skip no case or return that repeats another"
+    )
     parser.add_argument("--first", action="store_true", help="leave an operation at a failure")
     parser.add_argument("--list", action="store_true", help="only print the stop points")
     parser.add_argument("--trace", action="store_true", help="print everything that happened")
@@ -114,77 +127,92 @@ def _stops(text: str) -> range:
     return range(int(first), int(last or first) + 1)
 
 
-def _sweep(operation: Operation, options: argparse.Namespace) -> Iterator[Result]:
+def _sweep(operation: Operation, options: argparse.Namespace) -> Iterator[tuple[Case, Result]]:
     older = _ALL_NODES if "all" in options.older else tuple(options.older)
     choice = random.Random(f"sample {options.seed} {operation.name} {operation.replicas}")
+    recovered: set[str] = set()
     with staged(operation, options.seed, older, verbose=options.verbose) as stage:
-        gc.freeze()  # a collection in a child would copy every page
-        for stop, step in enumerate(stage.stops(), 1):
-            if options.list:
-                print(f"{operation.name} {operation.replicas} {stop:4} {step}")
-                continue
-            if options.stop is not None and stop not in options.stop:
-                continue
+        for case in _cases(stage, options):
+            if choice.random() < options.sample:
+                play = partial(_play, stage, case, recovered, is_traced=options.trace)
+                result = _in_child(play)
+                if not (result.failure or options.every):
+                    recovered.add(result.situation)
+                yield case, result
+
+
+def _cases(stage: Stage, options: argparse.Namespace) -> Iterator[Case]:
+    """Yield each chosen case while the operation stands at its stop point."""
+    for stop, step in enumerate(stage.stops(), 1):
+        if options.list:
+            print(f"{stop:4} {step}")
+        elif options.stop is None or stop in options.stop:
             for victim, fault in product(map(Victim, options.victim), map(Fault, options.fault)):
-                if not stage.can_strike(victim, fault):
-                    continue
-                if not (options.every or _concerns(stage, step, victim, fault)):
-                    continue
-                if choice.random() < options.sample:
-                    outcome = _in_child(stage, victim, fault, is_traced=options.trace)
-                    yield Result(stop, step, victim, fault, *outcome)
+                case = Case(stop, step, victim, fault)
+                if stage.can_strike(victim, fault) and (options.every or _is_new(stage, case)):
+                    yield case
 
 
-def _concerns(stage: Stage, step: str, victim: Victim, fault: Fault) -> bool:
+def _is_new(stage: Stage, case: Case) -> bool:
     """Whether the step is the victim's own, or the arrival of one of its messages.
 
     Any other step also happens if the victim is lost just before it, which is an earlier case.
     """
-    name = stage.node_of(victim).name
-    return name in step or (fault is Fault.LATE and "sends an update" in step)
+    is_own = stage.node_of(case.victim).name in case.step
+    is_delayed = case.fault is Fault.LATE and "sends an update" in case.step
+    return is_own or is_delayed or case.stop == 1
 
 
-def _in_child(stage: Stage, victim: Victim, fault: Fault, *, is_traced: bool) -> list:
-    """Play the case in a copy of this process, so that the operation can go on here."""
+def _in_child(play: Callable[[], Result]) -> Result:
+    """Play a case in a copy of this process, so that the operation can go on here."""
     reader, writer = os.pipe()
-    print(end="", flush=True)
+    sys.stdout.flush()
     if (child := os.fork()) == 0:
         try:
-            outcome = _play(stage, victim, fault)
-            if is_traced:
-                print("\n".join(stage.world.log), flush=True)
-            os.write(writer, json.dumps(outcome).encode())
+            gc.disable()  # a collection would copy every page
+            os.write(writer, json.dumps(asdict(play())).encode())
         finally:
             os._exit(0)
     os.close(writer)
     with open(reader) as pipe:
         text = pipe.read()
     os.waitpid(child, 0)
-    return json.loads(text) if text else [0.0, "died", "the process of this case has died"]
+    if not text:
+        return Result(rule="died", failure="the process of this case has died")
+    return Result(**json.loads(text))
 
 
-def _play(stage: Stage, victim: Victim, fault: Fault) -> tuple[float, str, str]:
+def _play(stage: Stage, case: Case, recovered: set[str], *, is_traced: bool) -> Result:
+    """Lose the node, and let it return unless it has returned to the same situation before."""
+    result = Result()
     try:
-        return stage.strike(victim, fault), "", ""
+        result.waited_s = stage.strike(case.victim, case.fault)
+        result.situation = f"{case.victim} {case.fault} {stage.situation()}"
+        if result.situation not in recovered:
+            stage.recover()
     except Violation as error:
-        return 0.0, error.rule.value, str(error)
+        result.rule = error.rule.value
+        result.failure = str(error)
     except Exception as error:
         last = traceback.extract_tb(error.__traceback__)[-1]
-        place = f"{os.path.basename(last.filename)}:{last.lineno}"
-        return 0.0, type(error).__name__, f"{type(error).__name__}: {error} (at {place})"
+        result.rule = type(error).__name__
+        result.failure = f"{result.rule}: {error} (at {Path(last.filename).name}:{last.lineno})"
+    if is_traced:
+        print("\n".join(stage.world.log), flush=True)
+    return result
 
 
-def _describe(operation: Operation, result: Result, options: argparse.Namespace) -> dict[str, str]:
+def _describe(
+    operation: Operation, case: Case, result: Result, options: argparse.Namespace
+) -> dict[str, str]:
     words = [
-        f"--operation {operation.name} --replicas {operation.replicas} --stop {result.stop}",
-        f"--victim {result.victim.value} --fault {result.fault.value} --seed {options.seed}",
+        f"--operation {operation.name} --replicas {operation.replicas} --stop {case.stop}",
+        f"--victim {case.victim.value} --fault {case.fault.value} --seed {options.seed} --every",
     ]
-    if options.every:
-        words.append("--every")
     if options.older:
         words.append(f"--older {','.join(options.older)}")
     return {
-        "case": f"{operation.name} FAILED after stop {result.stop} ({result.step})",
+        "case": f"{operation.name} FAILED after stop {case.stop} ({case.step})",
         "rule": result.rule,
         "failure": result.failure,
         "replay": f"python -m tests.sim.sweep {' '.join(words)} --trace",

@@ -5,13 +5,15 @@ from __future__ import annotations
 import contextlib
 import enum
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 from unittest import mock
 
+from repl.core.model.record import VolumeRecord
 from repl.core.model.timeouts import Timeouts
+from repl.disk.replica.metadata import format as metadata_format
 from repl.disk.replica.metadata import recovery
-from tests.sim import failover, moves
+from tests.sim import cover, failover, moves
 from tests.sim.arbiter import Path, parse
 from tests.sim.client import Client, Load
 from tests.sim.disk import SECTOR_BYTES
@@ -24,6 +26,7 @@ from tests.sim.plan import Plan
 from tests.sim.scenario import Scenario
 from tests.sim.snapshots import seeds as snapshots
 from tests.sim.sweep.register import SweptRegister
+from tests.sim.three import trio
 from tests.sim.violation import Rule, Violation
 
 #: How long after the loss of a node a write and a flush must be acknowledged.
@@ -126,6 +129,11 @@ def staged(
     with (
         applied(plan.geometry),
         mock.patch.object(recovery, "decode_superblock", decode),
+        # Reading each record back takes a sixth of the time, and ordinary seeds do it.
+        mock.patch.object(metadata_format, "decode_superblock", return_value=mock.ANY),
+        # The cases are many and alike, so each can ask less often what a crash of all would leave.
+        mock.patch.object(trio, "ASK_INTERVAL_S", 10.0),
+        mock.patch.multiple(cover, AT_CHANGES=0.01, AT_RECORDS=0.005, INTERVAL_S=5.0),
         snapshots.small_steps(),
         moves.small_lag(plan),
     ):
@@ -243,7 +251,6 @@ class Stage:
         waited_s = self._expect_service(f"{node.name} is lost")
         self.scenario.run(AWAY_S)
         self._expect_service(f"it has served without {node.name}")
-        self._recover(node)
         return waited_s
 
     def _lose(self, node: Node, fault: Fault) -> None:
@@ -315,11 +322,26 @@ class Stage:
                 parts.append(f"{node.name} {state.role_text} {state.disk_state_text} [{blockers}]")
         return "; ".join(parts)
 
-    def _recover(self, node: Node) -> None:
-        """The node returns. All replicas must become equal, and have every write."""
+    def situation(self) -> str:
+        """Describe what the nodes have stored, without ids, times and bitmaps."""
+        records = [node.stored_facts() for node in self.world.every.values() if node.started]
+        return repr([_outline(record) for record in records])
+
+    def recover(self) -> None:
+        """The lost node returns. All replicas must become equal, and have every write."""
+        node = self.lost
         self.world.say("sweep", f"{node.name} returns")
         self._is_running = False
         self.lost = None
         self.world.network.release(node.name)
         self.clean_up()
         self.scenario.calm()
+
+
+def _outline(record: VolumeRecord) -> tuple[object, ...]:
+    flags = [each.name for each in fields(record) if getattr(record, each.name) is True]
+    generations = [
+        (each.counter, each.members, each.follower, each.primary, each.answered)
+        for each in record.lineage[:3]
+    ]
+    return flags, generations, record.size_bytes, record.peer_name, bool(record.snapshots_id)
