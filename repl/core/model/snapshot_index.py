@@ -141,9 +141,9 @@ class SnapshotIndex:
         idle = {each.number for each in self.links if not each.snapshot_id}
         return [(k.base, k.number) for k in self.links if k.base in idle and counts[k.base] == 1]
 
-    def spare_bookmark(self) -> Bookmark | None:
+    def spare_bookmark(self, exempt_ids: Iterable[int]) -> Bookmark | None:
         """Return a bookmark that is no longer worth keeping, or None."""
-        held = {each.id for each in self.snapshots}
+        held = {*exempt_ids, *(each.id for each in self.snapshots)}
         gone = [each for each in self.bookmarks if each.base and each.snapshot.id not in held]
         if len(gone) > OLD_BOOKMARKS_MAX:
             # The next backup needs the bookmark of the last, however many others have passed.

@@ -120,6 +120,8 @@ class Area:
         #: For each merge (base, child), in the order of their turns: how much of the base's log is
         #: merged, and that log's length at the last step.
         self._merges: dict[tuple[int, int], tuple[int, int]] = {}
+        #: The spare bookmarks that stay until the next cut, because a change map was unreadable.
+        self._postponed_bookmarks: set[int] = set()
         self._live: Delta | None = None
         #: What the deltas take that count against the limit and do not grow with a save.
         self._settled_bytes = 0
@@ -301,7 +303,8 @@ class Area:
         self._is_live_counted = live is not None and live.number not in leaving
         settled = [link for link in index.links if link.base and link.number not in leaving]
         self._settled_bytes = sum(deltas[link.number].used_bytes for link in settled)
-        self._has_work = bool(merges or index.spare_bookmark() or self._unindexed())
+        spare = index.spare_bookmark(self._postponed_bookmarks)
+        self._has_work = bool(merges or spare or self._unindexed())
 
     def _unindexed(self) -> Delta | None:
         closed = (each for each in self.view.deltas.values() if each is not self._live)
@@ -331,6 +334,7 @@ class Area:
             folder = self.patience.briefly(self._place.create, self.id)
             self._folder = PatientFolder(folder, self.patience)
             self.patience.briefly(self._store, self.view.index)
+        self._postponed_bookmarks.clear()
         self.patience.briefly(self._add, job)
 
     def _add(self, job: jobs.Cut) -> None:
@@ -486,7 +490,7 @@ class Area:
         try:
             if self._merges:
                 self._merge_step(*next(iter(self._merges)))
-            elif (spare := index.spare_bookmark()) is not None:
+            elif (spare := index.spare_bookmark(self._postponed_bookmarks)) is not None:
                 self._forget(spare)
             elif (closed := self._unindexed()) is not None:
                 closed.checkpoint()
@@ -539,8 +543,15 @@ class Area:
         for child in (
             each.snapshot.id for each in index.bookmarks if each.base == gone.snapshot.id
         ):
-            own = records.read_changes(folder, self.id, child)
-            more = records.read_changes(folder, self.id, gone.snapshot.id)
+            try:
+                own = records.load_changes(folder, self.id, child)
+                more = records.load_changes(folder, self.id, gone.snapshot.id)
+            except OSError as error:
+                if is_shortage(error):
+                    raise
+                # The error may pass, and without the map the next backup reads the whole volume.
+                self._postponed_bookmarks.add(gone.snapshot.id)
+                return
             if own is None or more is None:
                 folder.remove(records.changes_name(child))
             else:

@@ -75,15 +75,23 @@ def write_changes(folder: Folder, area_id: int, bookmark_id: int, changes: Bitma
 
 
 def read_changes(folder: Folder, area_id: int, bookmark_id: int) -> Bitmap | None:
-    """Return a bookmark's change map, or None if it is lost. Anything may then have changed.
+    """Return a bookmark's change map, or None if it cannot be read. Anything may have changed then.
 
     Raises a shortage.
     """
     try:
-        body = zlib.decompress(_read(folder, changes_name(bookmark_id), area_id, bookmark_id))
+        return load_changes(folder, area_id, bookmark_id)
     except OSError as error:
         if is_shortage(error):
             raise
+        return None
+
+
+def load_changes(folder: Folder, area_id: int, bookmark_id: int) -> Bitmap | None:
+    """Return a bookmark's change map, or None if it is missing or damaged. Raises OSError."""
+    try:
+        body = zlib.decompress(_read(folder, changes_name(bookmark_id), area_id, bookmark_id))
+    except (FileNotFoundError, Damaged):
         return None
     changes = Bitmap(*_MAP.unpack_from(body))
     step = _PAGE_NO.size + changes.page_bytes

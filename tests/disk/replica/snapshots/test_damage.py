@@ -6,6 +6,7 @@ import errno
 
 import pytest
 
+from repl.core.model import snapshot_index
 from repl.disk.delta.format import (
     BLOCK_BYTES,
     NOTICE_BLOCKS,
@@ -206,6 +207,30 @@ def test_a_change_map_under_the_name_of_another_is_not_accepted():
     node.files[records.changes_name(1)] = node.files[records.changes_name(2)]
     assert reading.changes(node.area, 1, 3) is None
     assert reading.changes(node.area, 2, 3) is not None
+
+
+def forget_a_bookmark_while_reads_fail(monkeypatch):
+    monkeypatch.setattr(snapshot_index, "OLD_BOOKMARKS_MAX", 0)
+    node = Node()
+    for _ in range(3):
+        node.cut()
+    node.delete(2)
+    node.place.failing.add("read")
+    node.settle()
+    node.place.failing.clear()
+    return node
+
+
+def test_a_passing_read_error_costs_no_change_map(monkeypatch):
+    node = forget_a_bookmark_while_reads_fail(monkeypatch)
+    assert reading.changes(node.area, 1, 3) is not None
+
+
+def test_a_bookmark_that_a_read_error_has_kept_is_forgotten_after_the_next_cut(monkeypatch):
+    node = forget_a_bookmark_while_reads_fail(monkeypatch)
+    node.cut()
+    node.settle()
+    assert [each.snapshot.id for each in node.index.bookmarks] == [1, 3, 4]
 
 
 @pytest.mark.parametrize("since", [Node.cut, lambda node: node.fill(4)], ids=["cut", "save"])
