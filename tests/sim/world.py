@@ -426,7 +426,9 @@ class World:
     def superseded(self, node: Node) -> bool:
         """Whether the other node went on from this one's copy while it stood still: it answers
         nobody before they have met, and what it was storing then counts for nothing."""
-        if self.trio is not None and self.trio.is_left_behind(node):
+        if self.trio is not None and (
+            self.trio.is_left_behind(node) or self.trio.is_replaced(node)
+        ):
             return True
         other = self.other(node)
         is_revalidating = node.core.is_revalidating

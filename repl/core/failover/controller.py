@@ -20,6 +20,7 @@ from repl.core.membership.process_pause import ProcessPause
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.membership.roles import Roles
 from repl.core.model.failover import Arming, Blocker, FailoverPolicy
+from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -255,8 +256,8 @@ class Failover:
         record = volume.record
         is_cut_off = all(peer.their_hello is None for peer in volume.peers.values())
         is_steady = not (volume.is_changing_role or volume.is_changing_generation)
-        # A node that is alone got there with a grant, consent or an operator's command.
-        is_member_left_behind = not (record.alone or record.outdated or record.inconsistent)
+        is_entitled = record.alone and not _has_only_stopped_alone(volume)
+        is_member_left_behind = not (is_entitled or record.outdated or record.inconsistent)
         if has_moved_on and is_cut_off and is_steady and is_member_left_behind:
             volume.cancel_resume()
             volume.change_record(record.mark_outdated())
@@ -312,9 +313,22 @@ class Failover:
                 return refusal
         elif [peer.name for peer in lost] != [request.peer_dead]:
             return refused("NO_SUCH_PEER", volume.reason("not-awaited", peer=request.peer_dead))
-        if lost[0].their_hello is not None and self._was_heard_lately(lost[0]):
+        theirs = lost[0].their_hello
+        # A node that shows a new replica says nothing for the one that was the member.
+        is_member_there = theirs is not None and theirs.node_id == lost[0].node_id
+        if is_member_there and self._was_heard_lately(lost[0]):
             return refused("PEER_IS_CONNECTED", lost[0].reason("heard-lately"))
         return None
 
     def _was_heard_lately(self, peer: Peer) -> bool:
         return self._volume.now - peer.live.received_s < self._lease.length_s(peer) / 2
+
+
+def _has_only_stopped_alone(volume: VolumeState) -> bool:
+    """Whether this node, which is alone, has left its member behind and acknowledged nothing since.
+
+    A demotion or a stop does that without a claim, so the member may have taken over. Any other
+    node that is alone got there with a grant, consent or an operator's command.
+    """
+    record = volume.record
+    return record.generation.origin is Origin.ALONE and bool(identity.possibly_newer(record))

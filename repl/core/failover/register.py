@@ -282,9 +282,8 @@ class RegisterArbiter:
             self._on_restored("the volume's record has gone back in time")
         elif sign := sign_of_restore(self._position, position):
             self._on_restored(sign)
-        elif self._has_other_writer(record):
-            self._is_shared = True
-            self.disarm(f"another cluster writes the volume's record in {self._name}")
+        elif self._has_other_writer(record) and self._is_in_lineage(record):
+            self._on_shared()
         elif self._rearms_from_s is not None and position is not None:
             self._rearm(position)
         self._volume.contact.recorded = None
@@ -311,6 +310,10 @@ class RegisterArbiter:
             self._volume.emit("ARBITER_RESTORED", told, sign=sign)
         self.disarm(told.why)
         self._remember()
+
+    def _on_shared(self) -> None:
+        self._is_shared = True
+        self.disarm(f"another cluster writes the volume's record in {self._name}")
 
     def _has_other_writer(self, record: ArbiterRecord) -> bool:
         """Whether a primary rewrote the record while this one stayed primary and connected."""
@@ -521,6 +524,9 @@ class RegisterArbiter:
             return
         if self._record is not None and self._is_in_lineage(self._record):
             self._arm()
+        elif self._record is not None and self._has_other_writer(self._record):
+            # Until this pong, the writer of an unknown generation could have been a successor.
+            self._on_shared()
         if self._is_rewrite_due():
             self._rewrite()
 

@@ -61,7 +61,10 @@ class Placement:
         """
         if not self.others:
             return ()
-        peer = record.peer_name or _last_member(self.others, record) or self.others[0]
+        # A member that had no third node has stored no name. If it took the follower for its peer,
+        # it could never agree with the other member on a primary again.
+        member = _other_member(record) if len(self.others) == 1 else ""
+        peer = record.peer_name or member or _last_member(self.others, record) or self.others[0]
         follower = record.generation.follower if record.is_primary and record.lineage else 0
         followers = [known.name for known in record.peers if follower and known.node_id == follower]
         thirds = [name for name in (*followers, *self.others) if name != peer]
@@ -86,6 +89,14 @@ class Placement:
     def excludes(self, volume_id: int) -> bool:
         """Whether a replica with this volume id belongs to another volume. A fresh one has 0."""
         return bool(self.volume_id and volume_id) and volume_id != self.volume_id
+
+
+def _other_member(record: VolumeRecord) -> str:
+    """Return the node with which this one forms the current in-sync set, or ""."""
+    members = record.generation.members if record.lineage else ()
+    if record.node_id not in members:
+        return ""
+    return next((known.name for known in record.peers if known.node_id in members), "")
 
 
 def _last_member(others: tuple[str, ...], record: VolumeRecord) -> str:

@@ -95,11 +95,14 @@ def test_nodes_with_different_arbiters_do_not_arm(script):
         assert {"PEER_WITHOUT_ARBITER", "NOT_ARMED"} <= set(blockers(node))
 
 
-def test_a_cloned_cluster_with_the_same_record_is_noticed(ready):
+@pytest.mark.parametrize("has_own_generation", [False, True])
+def test_a_cloned_cluster_with_the_same_record_is_noticed(ready, has_own_generation):
     # The same seed gives the same node, volume and generation ids.
     clone = Script(Path("clone"))
     clone.play("engine alpha beta", "start alpha beta", "expect ready")
     clone.world.dice.ids.seed("a clone draws its own random numbers")
+    if has_own_generation:
+        clone.play("stop beta", "run 3s", "start beta", "expect ready")
     clone.world.register.values = ready.world.register.values
     clone.play("kill alpha beta", "start alpha beta")
     for _ in range(50):

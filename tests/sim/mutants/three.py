@@ -22,6 +22,10 @@ def _successor_bug(name: str, case: str, edit: Edit) -> Mutant:
     return Mutant(name, *edit, frozenset({Rule.TWO_PRIMARIES}), case=case, cases=cases)
 
 
+def _setback_bug(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
+    return Mutant(name, *edit, frozenset(rules), case=case, cases="tests.sim.three.setback_cases")
+
+
 _FOLLOWER_MAY_BE_PROMOTED = Edit("_follower_refusal", "not volume.record.is_follower", "True")
 _ANY_NODE_SERVES_ITS_GUEST = Edit(
     "VolumeState.may_serve_third", "return is_serving and", "return not is_serving or"
@@ -344,5 +348,18 @@ MUTANTS: tuple[Mutant, ...] = (
             "if (volume.record.is_follower and self.is_current and not self.theirs.snapshots"
             " or each.id in deleted or",
         ),
+    ),
+    # A stop or a new disk during another fault.
+    _setback_bug(
+        "stopped-primary-stays-up-to-date",
+        "a_replaced_primary_that_was_stopped_returns_as_outdated",
+        Edit("Failover.on_peer_claimed", " and not _has_only_stopped_alone(volume)", ""),
+        Rule.STALE,
+    ),
+    _setback_bug(
+        "blank-secondary-rules-out-its-successor",
+        "peer_dead_does_not_rule_out_the_successor_of_a_blank_secondary",
+        Edit("Failover._why_not_dead", "dead_nodes.refusal(volume, request.peer_dead)", "None"),
+        *FORK,
     ),
 )

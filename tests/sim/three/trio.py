@@ -9,13 +9,13 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from itertools import combinations, permutations
+from itertools import combinations, permutations, takewhile
 from typing import TYPE_CHECKING
 
 from repl.core import actions, queries
 from repl.core.handshake.decision import Action, decide
 from repl.core.membership.promotion import PromoteRequest
-from repl.core.model.lineage import FORCED_ORIGINS, Origin
+from repl.core.model.lineage import FORCED_ORIGINS, Origin, sole_and_answered
 from repl.core.model.peer_facts import Sighting
 from repl.core.model.placement import Placement
 from repl.core.model.record import VolumeRecord
@@ -147,6 +147,23 @@ class Trio:
         known = {entry.id for entry in node.laws.record.lineage}
         return theirs is not None and any(
             entry.origin is Origin.PEER_DEAD and entry.id not in known for entry in theirs.lineage
+        )
+
+    def is_replaced(self, node: Node) -> bool:
+        """Whether this node has acknowledged nothing alone, and another has taken over from it.
+
+        The successor need not be alone any more: it makes the follower its secondary at once.
+        """
+        mine = node.laws.record
+        if not mine.alone or sole_and_answered(mine.lineage, mine.node_id):
+            return False
+        known = {entry.id for entry in mine.lineage}
+        others = [each for each in self._world.every.values() if each.ledger is node.ledger]
+        return any(
+            entry.origin is Origin.ALONE and entry.answered
+            for other in others
+            if other is not node and other.started
+            for entry in takewhile(lambda entry: entry.id not in known, other.laws.record.lineage)
         )
 
     def may_vouch(self, node: Node) -> bool:
