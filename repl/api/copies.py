@@ -31,7 +31,7 @@ def wanted(volume: VolumeStatus) -> int:
 def nodes_in_sync(volume: VolumeStatus) -> list[str]:
     """Return those of three replicas that are in sync; nothing if this node cannot know them."""
     replicas = volume.get("replicas")
-    if not replicas:
+    if not replicas or volume["disk_state"] == "failed":
         return []
     nodes = replicas["in_sync"]
     if volume["role"] == "primary":

@@ -132,7 +132,10 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
     ordered = entry.move if entry is not None else None
     if not (move and ordered and move["to"] == ordered.newcomer.node):
         move = None
-    is_peer_primary = bool(peer and is_connected(peer) and peer["role"] == "primary")
+    has_failed = status["disk_state"] == "failed"
+    # A failed replica reads no frame, so it misses that its primary has failed too.
+    is_told = peer is not None and is_connected(peer) and not has_failed
+    is_peer_primary = bool(peer and is_told and peer["role"] == "primary")
     backup = status.get("backup")
     # These fields change often, and matter only then.
     has_no_primary = not (is_in_charge(status) or is_peer_primary)
@@ -153,7 +156,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         is_peer_primary=is_peer_primary,
         is_whole=bool(status.get("lineage")) and status["disk_state"] != "inconsistent",
         unarmed_why=_unarmed_why(status),
-        has_failed=status["disk_state"] == "failed",
+        has_failed=has_failed,
         is_closed=not (status["problem"] is None or is_opening(status) or is_stopped(status)),
         is_disconnected=bool(peer and peer.get("enabled") is False),
         has_diverged=has_diverged(status),
