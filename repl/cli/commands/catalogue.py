@@ -369,7 +369,8 @@ def set_(
         return
     if confirm is not None:
         command = f"replctl set {name} {shlex.join(settings)} --confirm {name}"
-        confirm_by_name(name, confirm, command, lambda: f"Snapshots of {name} may be dropped.")
+        with unchanged(f"the volume {name}", confirm, partial(_entry_id, session, name)):
+            confirm_by_name(name, confirm, command, lambda: f"Snapshots of {name} may be dropped.")
         arguments["confirm"] = True
     is_copying = any(each.startswith("replicas=") for each in settings)
     waiting["timeout"] = waiting["timeout"] or (None if is_copying else TIMEOUT_S)

@@ -20,6 +20,7 @@ COMMANDS = [
     ("volume", "grow", "r0", "100G", "--overwrite=beta"),
     ("attach", "r0", "--take-over"),
     ("move", "r0", "--from=alpha"),
+    ("set", "r0", "snapshot_size=0", "--confirm="),
 ]
 
 
@@ -33,6 +34,7 @@ def serve(daemon, entry_id="1", volume_id="1", snapshot_id="1"):
     daemon.on("GET", "/v1/volumes/r0/snapshots", (200, {"snapshots": [snapshot]}))
     daemon.on("GET", "/v1/cluster", (200, {"volumes": [{"name": "r0", "id": entry_id}]}))
     daemon.on("POST", "/v1/cluster/move", at_stake("r0@monday"), DONE)
+    daemon.on("POST", "/v1/cluster/set", DONE)
 
 
 @pytest.fixture
