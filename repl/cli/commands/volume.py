@@ -77,7 +77,7 @@ def adopt(session: Session, name: str, discard: bool, lose_data: bool, confirm: 
     command = f"replctl volume adopt {name}{words} --confirm {name}"
     if discard:
         lost.warn_of_only_copy(session.client, name)
-        loss = "everything in this node's backing is overwritten"
+        loss = "everything in this node's backing is overwritten, and its snapshots are deleted"
         with same_volume(session.client, name, confirm):
             confirm_by_name(name, confirm, command, lambda: _stake(session, name), loss)
     elif lose_data:
@@ -93,6 +93,10 @@ def adopt(session: Session, name: str, discard: bool, lose_data: bool, confirm: 
 def _stake(session: Session, name: str) -> str:
     found = read_volume(session.client.volume_here(name))
     lines = [f"Everything in the backing of {name} on this node will be overwritten."]
+    lines.append(
+        f"This node's snapshots of {name} will be deleted, also suspect ones. Only those that "
+        "another node holds come back."
+    )
     if found["problem"] is not None:
         lines.append(f"Why   {one_line(found['problem']['what'])}")
     peers = ", ".join(

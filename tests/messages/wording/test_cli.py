@@ -129,6 +129,7 @@ UNKNOWN = recorded.closed(code="BACKING_UNKNOWN")
             UNKNOWN,
             "Everything in the backing of r0 on this node will be overwritten.",
         ),
+        ("volume adopt r0 --discard", UNKNOWN, "This node's snapshots of r0 will be deleted"),
         (
             "resync r0 --full --from beta",
             strangers(),
