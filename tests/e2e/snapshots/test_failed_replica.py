@@ -119,6 +119,7 @@ def test_the_advice_brings_back_a_pair_whose_pools_filled_with_its_snapshots(mon
         subprocess.run(["qemu-io", "-f", "raw", "-c", write, "-c", "flush", pair.alpha.uri()])
         for node in pair.nodes:
             wait_failed(node)
+            assert not node.events("SNAPSHOTS_LOST")
             assert node.name in suspect_on(node)["old"]
         advised = advised_steps(pair.alpha)
         assert advised_steps(pair.beta) == advised
