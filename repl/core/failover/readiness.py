@@ -55,6 +55,9 @@ class Readiness:
         """Take the peer's report from a STATUS frame, if it has one. Raises `PeerError`."""
         failover = self._failover
         failover.arbiter.on_status(peer, fields)
+        if peer.status.role == "primary":
+            # The peer may die before the next tick, and this node must then take over.
+            failover.stands_back = False
         if not fields.has("blockers"):
             return
         blockers = [Blocker.from_frame(each) for each in fields.objects("blockers", BLOCKERS_MAX)]

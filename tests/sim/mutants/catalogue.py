@@ -968,6 +968,14 @@ MUTANTS: tuple[Mutant, ...] = (
         quick=True,
     ),
     mutant(
+        "stand-back-until-the-next-tick",
+        "Readiness.on_status",
+        "failover.stands_back = False",
+        "pass",
+        Rule.LIVENESS,
+        script="failover-peer-dies-right-after-a-switch",
+    ),
+    mutant(
         "flush-without-a-lease",
         "ClientWrites.flush",
         "elif self._volume.lease.reads_wait:",
