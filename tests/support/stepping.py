@@ -28,7 +28,7 @@ def disarm(folder):
     (folder / "steps").unlink(missing_ok=True)
 
 
-def _count(folder, name):
+def count(folder, name):
     with contextlib.suppress(FileNotFoundError, ValueError), (folder / "steps").open("r+") as file:
         left = int(file.read()) - 1
         os.pwrite(file.fileno(), b"%-9d" % left, 0)
@@ -48,7 +48,7 @@ def _install(folder):
 
     async def awaited(name, step, *arguments, **options):
         if (result := await step(*arguments, **options)) is not False:
-            _count(folder, name)
+            count(folder, name)
         return result
 
     for owner, name in (
@@ -68,11 +68,11 @@ def _install(folder):
         old = stored.load(state_dir) or stored.Stored()
         save(state_dir, new)
         if new.held != old.held or new.nodes != old.nodes:
-            _count(folder, "save")
+            count(folder, "save")
 
     def moving(name, step, *arguments):
         if (result := step(*arguments)) is not False:
-            _count(folder, name)
+            count(folder, name)
         return result
 
     stored.save = saving

@@ -33,6 +33,7 @@ NEVER_QUICK = (
     "images/test_unpacking.py",
     "orders/",
     "sim/snapshots/test_shortage.py",
+    "sim/sweep/",
     "node/supervisor/wastebasket/test_shortage.py",
     "node/worker/datapath/lane/test_shortage.py",
     "deploy/test_c_modules.py",

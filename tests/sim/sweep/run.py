@@ -42,7 +42,7 @@ class Result:
     """The outcome of one case. `failure` is empty if it has passed."""
 
     waited_s: float = 0.0
-    #: What the lost node has returned to.
+    #: How things stood when the volume served again.
     situation: str = ""
     rule: str = ""
     failure: str = ""
@@ -143,7 +143,12 @@ def _sweep(operation: Operation, options: argparse.Namespace) -> Iterator[tuple[
 
 def _cases(stage: Stage, options: argparse.Namespace) -> Iterator[Case]:
     """Yield each chosen case while the operation stands at its stop point."""
+    seen: set[tuple[str, str]] = set()
     for stop, step in enumerate(stage.stops(), 1):
+        moment = step, stage.situation()
+        if moment in seen and not options.every:
+            continue  # such as the next piece of a copy
+        seen.add(moment)
         if options.list:
             print(f"{stop:4} {step}")
         elif options.stop is None or stop in options.stop:
@@ -183,7 +188,7 @@ def _in_child(play: Callable[[], Result]) -> Result:
 
 
 def _play(stage: Stage, case: Case, recovered: set[str], *, is_traced: bool) -> Result:
-    """Lose the node, and let it return unless it has returned to the same situation before."""
+    """Lose the node, and play its return unless an earlier case has led to the same situation."""
     result = Result()
     try:
         result.waited_s = stage.strike(case.victim, case.fault)

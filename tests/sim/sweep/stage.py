@@ -248,10 +248,7 @@ class Stage:
         world.on_step.clear()
         self._set_pause(SLOW_S)
         self._lose(node, fault)
-        waited_s = self._expect_service(f"{node.name} is lost")
-        self.scenario.run(AWAY_S)
-        self._expect_service(f"it has served without {node.name}")
-        return waited_s
+        return self._expect_service(f"{node.name} is lost")
 
     def _lose(self, node: Node, fault: Fault) -> None:
         world = self.world
@@ -323,19 +320,32 @@ class Stage:
         return "; ".join(parts)
 
     def situation(self) -> str:
-        """Describe what the nodes have stored, without ids, times and bitmaps."""
-        records = [node.stored_facts() for node in self.world.every.values() if node.started]
-        return repr([_outline(record) for record in records])
+        """Describe the nodes and etcd, without ids, times, bitmaps and clients' requests."""
+        nodes = [_outline_node(node) for node in self.world.every.values() if node.started]
+        record = parse(self.register.value)
+        etcd = record["generation"]["counter"], record["claim"], len(self.register.under_way)
+        return repr((nodes, etcd))
 
     def recover(self) -> None:
-        """The lost node returns. All replicas must become equal, and have every write."""
+        """The lost node stays away, and then returns. All replicas must become equal."""
         node = self.lost
+        self.scenario.run(AWAY_S)
+        self._expect_service(f"it has served without {node.name}")
         self.world.say("sweep", f"{node.name} returns")
         self._is_running = False
         self.lost = None
         self.world.network.release(node.name)
         self.clean_up()
         self.scenario.calm()
+
+
+def _outline_node(node: Node) -> tuple[object, ...]:
+    if not node.running:
+        return _outline(node.stored_facts())
+    state = node.core.state
+    peers = [(each.name, each.phase, each.status.role) for each in state.peers_and_guest()]
+    tasks = state.role_task, state.generation_change, sorted(node.core.parts.writes.freezes.reasons)
+    return _outline(node.laws.record), _outline(state.record), node.is_armed, peers, tasks
 
 
 def _outline(record: VolumeRecord) -> tuple[object, ...]:
