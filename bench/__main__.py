@@ -321,7 +321,7 @@ def scale_command(
 def failover_command(only: str, repetitions: int, saturated_s: int, output: Path | None) -> None:
     """Automatic failover.
 
-    The tables are cut, three, switch, crash, lease, sick, watching, saturated, pacemaker and
+    The tables are cut, three, heavy, switch, crash, lease, sick, watching, saturated, pacemaker and
     monitor. It needs root, and keeps its files in $TMPDIR.
     """
     if reason := cluster.missing():

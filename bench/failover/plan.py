@@ -57,13 +57,18 @@ def plan(saturated_s: int) -> list[Planned]:
             "load",
             "The same gap with two replicas and with three, each on a new cluster of three nodes "
             "that `replctl cluster` has set up, with TLS and the default lease. `extra_s` is their "
-            "difference. The measuring clients write about 25 blocks a second. The heavy load is "
-            "fio's 4 KiB random writes at depth 32, over "
-            f"{format_size(three_replicas.LOADED_BYTES)}. The survivors must be equal afterwards.",
-            {
-                three_replicas.QUIET: partial(three_replicas.power_cuts, is_heavy=False),
-                three_replicas.HEAVY: partial(three_replicas.power_cuts, is_heavy=True),
-            },
+            "difference. With three, `compared_MiB` is what the survivors compare, and "
+            "`on_one_copy` is 1 if the clients have continued before that ended. The measuring "
+            "clients write about 25 blocks a second. The survivors must be equal afterwards.",
+            {three_replicas.QUIET: partial(three_replicas.power_cuts, is_heavy=False)},
+        ),
+        Planned(
+            "heavy",
+            "The same under heavy writes",
+            "load",
+            "Until the cut, fio also runs 4 KiB random writes at depth 32, over "
+            f"{format_size(three_replicas.LOADED_BYTES)}.",
+            {three_replicas.HEAVY: partial(three_replicas.power_cuts, is_heavy=True)},
         ),
         Planned(
             "switch",

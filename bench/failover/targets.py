@@ -34,12 +34,13 @@ BOUNDS = (
         for lease_s, at_most_s in ((LEASE_DEFAULT_S, 4.0), (SHORT_LEASE_S, 1.5))
         for label in (cut_label(lease_s, of_leader=False), cut_label(lease_s, of_leader=True))
     ),
-    Bound(
-        "power cut of a quiet volume: seconds more with three replicas than with two",
-        "three",
-        three_replicas.QUIET,
-        "extra_s",
-        1.5,
+    *(
+        Bound(f"power cut, {label}: {title}", key, label, figure, at_most)
+        for key, label in (("three", three_replicas.QUIET), ("heavy", three_replicas.HEAVY))
+        for title, figure, at_most in (
+            ("seconds more with three replicas than with two", "extra_s", 1.5),
+            ("three replicas continue on one copy", "on_one_copy", 0),
+        )
     ),
     Bound("planned switch: seconds", "switch", DEFAULT_LEASE, "s", 0.5),
     *(

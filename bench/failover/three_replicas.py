@@ -9,6 +9,7 @@ import contextlib
 import random
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 from bench import cells, fio
@@ -24,25 +25,46 @@ from tests.support.ledger_client import judge_over_nbd
 from tests.support.pair import is_in_sync
 from tests.support.three_replicas import backings_of, create_three
 
+MIB = 1 << 20
 QUIET = "quiet"
 HEAVY = "heavy writes"
 #: The heavy load writes to so many bytes, after the parts of the two measuring clients.
 LOADED_BYTES = GIB
 LOADED_OFFSET = 2 * PART_BLOCKS * BLOCK_BYTES
-#: The load runs for a random time. It spans two LEVEL frames, and the cut meets any phase of them.
+#: The load runs for a random time. The cut so meets any phase of the background syncs.
 LOAD_S = (4.0, 6.0)
 #: fio never reaches this runtime.
 RUNTIME_S = 600
 
 
+@dataclass(frozen=True)
+class _Outage:
+    """What one power cut has cost."""
+
+    #: From alpha's last acknowledged write to beta's first.
+    gap_s: float
+    #: Whether beta was the only member when it had acknowledged that write.
+    is_on_one_copy: bool
+    #: What beta has compared with the remaining replica.
+    compared_bytes: int
+
+
 def power_cuts(folder: Path, *, is_heavy: bool) -> Figures:
     """Time one power cut with two replicas and one with three, in a random order."""
-    outages_s = {count: _outage_s(folder, count, is_heavy) for count in random.sample((2, 3), 2)}
-    return {"two_s": outages_s[2], "three_s": outages_s[3], "extra_s": outages_s[3] - outages_s[2]}
+    outages = {count: _outage(folder, count, is_heavy) for count in random.sample((2, 3), 2)}
+    two = outages[2]
+    three = outages[3]
+    return {
+        "two_s": two.gap_s,
+        "three_s": three.gap_s,
+        "extra_s": three.gap_s - two.gap_s,
+        "compared_MiB": three.compared_bytes / MIB,
+        "on_one_copy": float(three.is_on_one_copy),
+    }
 
 
-def _outage_s(folder: Path, replica_count: int, is_heavy: bool) -> float:
-    """Return the time from alpha's last acknowledged write to beta's first, on a new cluster."""
+def _outage(folder: Path, replica_count: int, is_heavy: bool) -> _Outage:
+    """Cut the power of alpha, on a new cluster."""
     with ClusterLab.make(lease_s=LEASE_DEFAULT_S, node_count=3) as lab:
         alpha, beta, _gamma = lab.nodes
         _create(lab, replica_count)
@@ -50,6 +72,7 @@ def _outage_s(folder: Path, replica_count: int, is_heavy: bool) -> float:
         new = Writer(beta, part=1, is_quiet=True)
         load = _writing_heavily(alpha, folder) if is_heavy else contextlib.nullcontext()
         generation = alpha.volume()["generation"]["id"]
+        earlier_resyncs = len(beta.events("RESYNC_STARTED"))
         with old.client, new.client:
             wait_for(lambda: old.client.acknowledged, what="alpha acknowledges a write")
             with load:
@@ -58,12 +81,15 @@ def _outage_s(folder: Path, replica_count: int, is_heavy: bool) -> float:
                     raise ContenderBroke("the load alone has left a replica behind")
                 lab.power_off(alpha)
             new.client.wait_acknowledged(1)
+            is_on_one_copy = replica_count == 2 or len(beta.volume()["replicas"]["members"]) < 2
         old.check_no_errors()
         new.check_no_errors()
         judge_over_nbd(old, beta.uri())
         if replica_count == 3:
             _compare_survivors(lab)
-        return new.first_s - old.last_s
+        resyncs = beta.events("RESYNC_STARTED")[earlier_resyncs:]
+        compared_bytes = sum(each["bytes"] for each in resyncs)
+        return _Outage(new.first_s - old.last_s, is_on_one_copy, compared_bytes)
 
 
 def _create(lab: ClusterLab, replica_count: int) -> None:

@@ -30,8 +30,7 @@ SHORT_CUT = plan.cut_label(0.5, of_leader=True)
 
 def test_every_target_names_a_line_of_the_plan():
     lines = {(each.key, label) for each in plan.plan(1) for label in each.lines}
-    only_reported = {("three", three_replicas.HEAVY)}
-    assert {(bound.key, bound.label) for bound in targets.BOUNDS} == lines - only_reported
+    assert {(bound.key, bound.label) for bound in targets.BOUNDS} == lines
 
 
 @pytest.mark.parametrize(
