@@ -246,6 +246,8 @@ class Volume:
                 session.receiver.acknowledge()
         if self.parts.has_rare_work:
             self._poll_after_peers()
+        if state.third is not None:
+            self.parts.levels.keep_up(state.third)
         if self._writes.adopted:
             self._writes.resume_adopted()
         if state.gate.is_wanted:

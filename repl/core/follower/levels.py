@@ -1,7 +1,8 @@
 """LEVEL: the primary tells each of its two receivers how far the other one has come.
 
 The receivers are not connected. Each logs what it changes, so that the survivors of a takeover
-compare only the last writes. LEVEL lets them forget what both have durably. It also gives them a
+compare only the last writes. LEVEL lets them forget what both have applied. A receiver can lose an
+applied write only in a crash, and its own write intents then cover that. LEVEL also gives them a
 bitmap base and a contact token for each other. See `docs/internals/three-replicas.md`.
 """
 
@@ -20,8 +21,12 @@ from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, Frame, PeerError, Type
 
-#: The time between two LEVEL frames under writes. The survivors compare about this much.
+#: The time between two LEVEL frames under light writes, and between two contact tokens.
 LEVEL_INTERVAL_S = 2.0
+#: After a takeover, clients wait while the survivors compare the writes since the last LEVEL. So
+#: one is also due after this many frames, but no more often than the second value allows.
+BUSY_FRAMES = 128
+BUSY_INTERVAL_S = 0.025
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +52,13 @@ class Levels(Feature):
         #: The positions that have not been reported yet, oldest first, and the last one taken.
         self._pending: deque[_Position] = deque()
         self._last: _Position | None = None
+        #: When the last LEVEL was sent, and the follower's frame in it.
         self._sent_s = -math.inf
+        self._sent_seq = 0
         #: The receivers' newest contact token, and those of them that have not stored it yet.
         self._token = 0
         self._lacking_token: set[str] = set()
+        self._token_made_s = -math.inf
 
     # The primary.
 
@@ -61,17 +69,26 @@ class Levels(Feature):
         self._take_position(*receivers)
         now = self._volume.now
         if now - self._sent_s >= LEVEL_INTERVAL_S:
-            self._send_durable(*receivers)
-        if self._pending and now - self._pending[0].at_s >= LEVEL_INTERVAL_S:
+            self._send_reached(*receivers)
+        is_late = bool(self._pending) and now - self._pending[0].at_s >= LEVEL_INTERVAL_S
+        if is_late and not self._volume.do_all_keep_new_rules:
             for each in receivers:
                 each.ask_sync()
 
+    def keep_up(self, follower: Peer) -> None:
+        """Send LEVEL between two ticks if clients write much. Called in each turn."""
+        volume = self._volume
+        if follower.sent_seq - self._sent_seq < BUSY_FRAMES:
+            return
+        if volume.now - self._sent_s >= BUSY_INTERVAL_S and volume.do_all_keep_new_rules:
+            self.send_now()
+
     def send_now(self) -> None:
-        """Report what is durable on both receivers, which then need not mark it as dirty."""
+        """Report what both receivers have, which they then need not mark as dirty."""
         receivers = self._receivers_in_sync()
         if receivers is not None:
             self._take_position(*receivers)
-            self._send_durable(*receivers)
+            self._send_reached(*receivers)
 
     def _receivers_in_sync(self) -> tuple[Peer, Peer] | None:
         """Return the secondary and the follower if both are in sync. Else forget all positions."""
@@ -89,6 +106,7 @@ class Levels(Feature):
             self._pending.clear()
             self._last = None
             self._sent_s = -math.inf
+            self._sent_seq = 0
             # A receiver that lacks the last token gets it again, so that both keep one in common.
             self._token = self._token or volume.random_id()
             self._lacking_token = {secondary.name, follower.name}
@@ -101,23 +119,31 @@ class Levels(Feature):
             self._last = _Position(self._volume.now, *seqs)
             self._pending.append(self._last)
 
-    def _send_durable(self, secondary: Peer, follower: Peer) -> None:
-        durable: _Position | None = None
+    def _reached_seq(self, receiver: Peer) -> int:
+        """Return the frame up to which the other receiver may forget what this one was sent."""
+        # Release 0.5 would go on calling itself exact, and this one's intents would not count.
+        return receiver.acked_seq if self._volume.do_all_keep_new_rules else receiver.durable_seq
+
+    def _send_reached(self, secondary: Peer, follower: Peer) -> None:
+        reached: _Position | None = None
         while self._pending:
             oldest = self._pending[0]
-            is_on_secondary = oldest.secondary_seq <= secondary.durable_seq
-            is_on_follower = oldest.follower_seq <= follower.durable_seq
+            is_on_secondary = oldest.secondary_seq <= self._reached_seq(secondary)
+            is_on_follower = oldest.follower_seq <= self._reached_seq(follower)
             if not (is_on_secondary and is_on_follower):
                 break
-            durable = self._pending.popleft()
-        if durable is None:
+            reached = self._pending.popleft()
+        if reached is None:
             return
-        self._sent_s = self._volume.now
-        if not self._lacking_token:
+        now = self._volume.now
+        self._sent_s = now
+        self._sent_seq = reached.follower_seq
+        if not self._lacking_token and now - self._token_made_s >= LEVEL_INTERVAL_S:
             self._token = self._volume.random_id()
+            self._token_made_s = now
             self._lacking_token = {secondary.name, follower.name}
-        self._send(secondary, durable.secondary_seq, follower)
-        self._send(follower, durable.follower_seq, secondary)
+        self._send(secondary, reached.secondary_seq, follower)
+        self._send(follower, reached.follower_seq, secondary)
 
     def _send(self, receiver: Peer, seq: int, other: Peer) -> None:
         body = {"seq": seq, "node": other.name, "node_id": other.node_id, "token": self._token}
@@ -145,6 +171,8 @@ class Levels(Feature):
             raise PeerError("LEVEL: it has no token, or is about a replica that is not named")
         if other is None or other.name != fields.text("node", 64):
             return  # the settings of this node lag behind
+        # The other receiver may yet lose what this one forgets now. Only its intents tell of that.
+        other.set_exact(False)
         if self._receiver_of(primary).on_level(fields.number("seq")):
             self._empty_bitmap(other)
         known = volume.record.peer(other.name)

@@ -187,7 +187,7 @@ class Receiver:
             self._marked_seq = max(self._marked_seq, marked_seq)
 
     def on_level(self, seq: int) -> bool:
-        """Forget the changes that the third replica has durably. Raises `PeerError`.
+        """Forget the changes that the third replica has applied. Raises `PeerError`.
 
         Return whether that also holds for all of its dirty bits.
         """
