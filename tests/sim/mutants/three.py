@@ -295,7 +295,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "level-too-early",
         "a_level_waits_for_the_follower",
-        Edit("Levels._send_durable", "oldest.follower_seq <= follower.durable_seq", "True"),
+        Edit("Levels._send_reached", "oldest.follower_seq <= self._reached_seq(follower)", "True"),
     ),
     _bug(
         "level-empties-later-marks",
