@@ -90,6 +90,10 @@ _LANE_CHANCE = 0.5
 _MIGRATIONS_CHANCE = 0.6
 _LIMITS_CHANCE = 0.2
 _OLDER_CHANCE = 0.2
+#: New seeds begin here. Every second one has a small set of features. The tests' seeds are lower.
+FIRST_NEW_SEED = 1 << 20
+#: The most features of a small set, beside `three` and the wanted ones.
+SMALL_SET_MAX = 3
 #: A volume with three replicas has none of these, or moves its replicas in another way.
 _NOT_WITH_THREE = frozenset({"pacemaker", "forwarding", "rest", "moves"})
 #: With more features than this, one round has as many steps as several otherwise.
@@ -123,7 +127,20 @@ def features_of(seed: int, wanted: Iterable[str] = ()) -> frozenset[str]:
         features.add("limits")
     if random.Random(f"has older {seed}").random() < _OLDER_CHANCE:
         features.add("older")
+    if seed >= FIRST_NEW_SEED and seed % 2:
+        return _thinned(seed, frozenset(features), frozenset(wanted))
     return frozenset(features)
+
+
+def _thinned(seed: int, features: frozenset[str], wanted: frozenset[str]) -> frozenset[str]:
+    """Keep a few features beside the wanted ones and `three`. Their steps then meet more often."""
+    choice = random.Random(f"few features {seed}")
+    kept = wanted | (features & {"three"})
+    others = features - kept
+    if "three" in kept:
+        others -= {"etcd", *_NOT_WITH_THREE}
+    count = min(len(others), choice.randint(0, SMALL_SET_MAX))
+    return kept.union(choice.sample(sorted(others), count))
 
 
 def parse_features(text: str) -> frozenset[str]:

@@ -3,6 +3,7 @@
 python -m tests.sim                          new seeds until stopped (or the first failure)
 python -m tests.sim --seeds 1..1000          these
 python -m tests.sim --with moves,digests     new seeds that have these features beside their own
+python -m tests.sim --with three --count 200     so many consecutive new seeds
 python -m tests.sim --features etcd,growth   new seeds that have only these, or "none"
 python -m tests.sim --seed 17 --trace        one, with everything that happened
 python -m tests.sim --seed 17 --only 3,5     what shrinking left of it
@@ -26,7 +27,7 @@ from pathlib import Path
 from tests.sim import overlaps, stored_plans
 from tests.sim.aiming import Hunter
 from tests.sim.cells import named
-from tests.sim.features import FEATURES, features_of, parse_features, plan_of
+from tests.sim.features import FEATURES, FIRST_NEW_SEED, features_of, parse_features, plan_of
 from tests.sim.plan import Plan
 from tests.sim.scenario import Outcome, run_plan
 from tests.sim.shrink import Smaller, parse, shrink
@@ -51,6 +52,7 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--seed", type=int, help="run this one")
     parser.add_argument("--seeds", help="run a range: A..B (B included)")
+    parser.add_argument("--count", type=int, help="end after so many new seeds")
     parser.add_argument(
         "--with", dest="wanted", type=parse_features, default=frozenset(), help="add these features"
     )
@@ -107,19 +109,24 @@ def _run_one(plan: Plan, arguments: argparse.Namespace, *, shrunk: bool) -> int:
 
 def _many(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
     seeds: Iterable[int]
+    if arguments.count is not None and (arguments.count < 1 or arguments.seeds):
+        parser.error("--count is a number of new seeds from 1 on, and excludes --seeds")
     if arguments.seeds:
         first, _, last = arguments.seeds.partition("..")
         if not first.isdecimal() or not (last or first).isdecimal():
             parser.error("--seeds is A..B")
         seeds = range(int(first), int(last or first) + 1)
     else:
-        # New seeds, far from the fixed ones.
-        seeds = itertools.count(random.SystemRandom().randrange(1 << 20, 1 << 40))
+        start = random.SystemRandom().randrange(FIRST_NEW_SEED, 1 << 40)
+        seeds = itertools.islice(itertools.count(start), arguments.count)
+        if not arguments.json:
+            print(f"new seeds from {start} on", flush=True)
     totals = _sit(seeds, arguments)
     if arguments.json:
         print(json.dumps(_as_json(totals)))
         return 1 if totals.failures else 0
     print(totals.summary())
+    print(f"{totals.busy_s / max(1, totals.seeds):.1f} s of processor time a seed")
     print(overlaps.table(totals.overlaps))
     whole = _print_coverage(totals, every=bool(arguments.fill))
     return 1 if totals.failures or not whole else 0

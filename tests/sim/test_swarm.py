@@ -12,7 +12,7 @@ from collections import Counter
 import pytest
 
 from tests.sim import stored_plans
-from tests.sim.features import FEATURES, features_of, parse_features, plan_of
+from tests.sim.features import FEATURES, FIRST_NEW_SEED, features_of, parse_features, plan_of
 from tests.sim.scenario import ACKED_WRITES_MIN, LIVE_FAULTS_MIN, Outcome, run_seed
 from tests.sim.shrink import Smaller
 from tests.sim.swarm import Totals
@@ -89,6 +89,16 @@ def test_seeds_draw_every_pair_of_features() -> None:
     drawn = [features_of(seed) for seed in range(1000)]
     for pair in map(set, itertools.combinations(FEATURES, 2)):
         assert any(pair <= each for each in drawn) != (pair in ALTERNATIVES), pair
+
+
+def test_every_second_new_seed_has_at_most_three_other_features() -> None:
+    drawn = [features_of(FIRST_NEW_SEED + number, {"three"}) for number in range(1, 400, 2)]
+    assert {len(each - {"three"}) for each in drawn} == {0, 1, 2, 3}
+
+
+def test_small_sets_keep_the_wanted_features() -> None:
+    wanted = {"three", "growth"}
+    assert all(wanted <= features_of(FIRST_NEW_SEED + number, wanted) for number in range(100))
 
 
 def test_a_stored_plan_is_the_plan() -> None:
