@@ -6,6 +6,7 @@ from tests.orders.bad_day import BadDay
 from tests.orders.checks import Violation
 from tests.orders.mutants import MUTANTS, OF_BAD_DAYS, OF_RENAMES, OF_THREE_REPLICAS
 from tests.orders.renames import RenameWorld, ThreeRenameWorld
+from tests.orders.scenes import SCENES
 from tests.orders.three_world import ThreeWorld
 from tests.orders.world import World, simulate
 
@@ -46,6 +47,7 @@ STRIDES = {
     "second_waits_for_its_node": 7,
 }
 HUNTED_MAX = 150
+SCENE_SEEDS = range(1, 21)
 
 
 def assert_passes(seed, kind=World):
@@ -93,15 +95,39 @@ def test_a_seed_repeats_its_run():
     assert simulate(7).trace == simulate(7).trace != []
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda each: each.__name__)
-def test_a_fix_that_is_taken_out_is_noticed(mutant):
+def is_found(mutant, seeds, kind):
+    failures = (simulate(seed, mutant, kind).failure for seed in seeds)
+    return any(isinstance(each, Violation) and each.rule in MUTANTS[mutant] for each in failures)
+
+
+def is_found_by_chance(mutant):
     first = FIRST_SEEDS.get(mutant.__name__, 1)
     stride = STRIDES.get(mutant.__name__, 1)
     seeds = range(first, first + HUNTED_MAX * stride, stride)
     kind = BadDay if mutant in OF_BAD_DAYS else World
     kind = ThreeWorld if mutant in OF_THREE_REPLICAS else kind
     kind = RenameWorld if mutant in OF_RENAMES else kind
-    failures = (simulate(seed, mutant, kind).failure for seed in seeds)
-    assert any(isinstance(each, Violation) and each.rule in MUTANTS[mutant] for each in failures)
+    return is_found(mutant, seeds, kind)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda each: each.__name__)
+def test_a_fix_that_is_taken_out_is_noticed(mutant):
+    if mutant in SCENES:
+        assert is_found(mutant, SCENE_SEEDS, SCENES[mutant])
+    else:
+        assert is_found_by_chance(mutant)
+
+
+@pytest.mark.parametrize("scene", dict.fromkeys(SCENES.values()), ids=lambda each: each.__name__)
+def test_a_scene_passes_with_every_fix(scene):
+    world = simulate(SCENE_SEEDS[0], kind=scene)
+    assert world.failure is None, "\n".join(world.trace)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("mutant", SCENES, ids=lambda each: each.__name__)
+def test_random_seeds_find_what_a_scene_does(mutant):
+    assert is_found_by_chance(mutant)
