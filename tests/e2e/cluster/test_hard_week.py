@@ -74,10 +74,16 @@ def test_a_cluster_outlives_a_disk_and_a_voters_machine_with_one_command():
         assert not any(folder.iterdir())
 
         site.machines["alpha"].power_off()
-        volumes = wait_redundant(site, without=["alpha"], level="degraded")
-        steps = {each["next"] for each in volumes.values()}
+        wait_redundant(site, without=["alpha"], level="degraded")
         command = "replctl cluster vote --from alpha"
-        assert all(command in step for step in steps), steps
+
+        def is_advised():
+            # A volume that has just been rebuilt first reports that its failover is not armed.
+            steps = {each["next"] for each in listing(site)["volumes"]}
+            assert all(command in step for step in steps), steps
+            return True
+
+        wait_for(is_advised, what="each volume advises a new vote")
         site.run("gamma", command)
 
         for name, volume in wait_redundant(site, without=["alpha"]).items():
