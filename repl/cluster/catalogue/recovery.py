@@ -253,6 +253,8 @@ def _option_to_force(best: Survivor, others: list[Survivor]) -> str:
     peers = [each.condition for each in others if each.node == report.peer]
     if Condition.WHOLE in peers or Condition.OPENING in peers:
         return ""  # their handshake may settle it without a loss
+    if _awaits_former_peer(report):
+        return ""  # the writes at stake are on a node that the entry no longer names
     # `--peer-dead` is refused for a peer that connects, as a blank or a half-copied one does.
     is_peer_alive = Condition.BLANK in peers or Condition.HALF_COPIED in peers
     if report.promotion in NEEDS_LOSE_DATA or report.has_diverged or is_peer_alive:
@@ -260,6 +262,13 @@ def _option_to_force(best: Survivor, others: list[Survivor]) -> str:
     if Condition.NODE_DOWN in peers:
         return ""  # the replica knows what keeps it from taking over by itself
     return f"--peer-dead {report.peer}"
+
+
+def _awaits_former_peer(report: ReplicaReport) -> bool:
+    """Return whether the replica asks for `--peer-dead` with another node than its present peer."""
+    promotion = ["replctl", "promote", report.name, "--peer-dead"]
+    commands = [each.command.split() for each in report.advice]
+    return any(words[:-1] == promotion and words[-1] != report.peer for words in commands)
 
 
 def _other_copies(view: ClusterView, volume: VolumeEntry) -> list[Step]:

@@ -34,10 +34,12 @@ from repl.cluster.catalogue.reports import (
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
 from repl.messages.errors import Refused
 from repl.messages.fates import FormerName
+from repl.messages.steps import Step
 
 SCHEDULE = {"backup": {"store": "far", "every": "1h"}, "start": ["mount:/srv/v"]}
 RESTORE = ("a", "replctl backup restore far v@latest --volume v --if-lost")
 LOSE_DATA = "replctl promote v --lose-data v"
+C_IS_DEAD = Step("", "replctl promote v --peer-dead c", loses="any later write")
 
 
 def closed(code):
@@ -68,6 +70,7 @@ REPORTS = {
     "half copied": {"volume_id": 7, "promotion": "PROMOTE_INCONSISTENT"},
     "promotable": whole(""),
     "unsure": whole("PROMOTE_NO_EVIDENCE"),
+    "unsure of c": whole("PROMOTE_NO_EVIDENCE") | {"next_steps": (C_IS_DEAD,)},
     "lost power": whole("PROMOTE_CACHE_LOST"),
     "outdated": whole("PROMOTE_OUTDATED", generation=2),
 }
@@ -220,6 +223,11 @@ def test_the_way_back_of_two_failed_replicas_has_all_its_steps():
 def test_nobody_is_told_to_repair_an_inconsistent_replica():
     first = Scene("unsure", "half copied").recovery.advice.steps[0]
     assert (first.node, first.command) == ("a", LOSE_DATA)
+
+
+def test_a_replica_that_awaits_a_former_peer_keeps_its_own_advice():
+    first = Scene("unsure of c", "half copied").commands[0]
+    assert first == ("a", C_IS_DEAD.command)
 
 
 def test_a_replica_whose_peer_is_down_keeps_its_own_advice_about_the_takeover():

@@ -189,11 +189,12 @@ def test_without_the_newcomer_the_old_pair_resolves_a_split_brain():
 
 def test_a_promoted_node_without_writes_gives_way_to_the_staying_node():
     with Nodes.make(3, lease_s=2) as nodes:
-        alpha, _beta, _gamma = start(nodes)
+        alpha, beta, _gamma = start(nodes)
         promote_old_replica(nodes, writes=False)
         reconnect_without_newcomer(nodes)
-        alpha.wait_volume(lambda it: "--peer-dead gamma" in it["next"], "asks for gamma", "db")
         alpha.wait_volume(lambda it: it["peers"][0]["resync"], "resyncs beta", "db")
+        wait_listed(beta, "db", lambda it: "--peer-dead gamma" in it["next"])
+        alpha.wait_volume(lambda it: "--peer-dead gamma" in it["next"], "asks for gamma", "db")
 
         ctl(alpha, "promote", "db", "--peer-dead=gamma")
 
