@@ -46,7 +46,7 @@ class Promote:
 
     def apply(self, parts: Parts, number: int) -> None:
         state = parts.state
-        if self.request.peer_dead and state.third is not None:
+        if (self.request.peer_dead or self.request.lose_data) and state.third is not None:
             state.contact.on_forced(state.now)
             state.outbox.changed = True  # the third node is dialled now
         if not parts.fitness.giving_way.ask_to_withdraw(number, self.request):

@@ -10,6 +10,7 @@ from repl.core.failover.controller import ClaimWait, Failover
 from repl.core.fitness.advice import serve_on_peer
 from repl.core.handshake.decision import Action
 from repl.core.membership import (
+    account,
     dead_nodes,
     failed_replicas,
     identity,
@@ -18,6 +19,7 @@ from repl.core.membership import (
     succession,
 )
 from repl.core.membership.promotion import PromoteRequest, judge, last_resort, peer_dead
+from repl.core.membership.survivors import recent_sighting
 from repl.core.model import fitness
 from repl.core.model.failover import PACEMAKER
 from repl.core.model.liveness import SLOW_PART, LinkAdvice, Outstanding
@@ -64,11 +66,14 @@ def is_in_split_brain(peer: Peer) -> bool:
     """Return whether the last handshake found a split-brain that is still open on this node.
 
     It is no longer open once this replica has agreed to be discarded. Only the next handshake shows
-    whether the peer has discarded its own changes.
+    whether the peer has discarded its own changes. With three replicas, the handshake may have been
+    that of another node on this side.
     """
     decision = peer.decision
     found = decision is not None and decision.action is Action.SPLIT_BRAIN
-    return found and not peer.volume.record.outdated
+    if found and peer.absence.sighting is None:
+        return not peer.volume.record.outdated
+    return found or account.is_on_other_side(peer)
 
 
 def slowness(peer: Peer) -> Outstanding | None:
@@ -139,17 +144,23 @@ def _unblock_takeover(volume: VolumeState, failover: Failover) -> list[Reason]:
 def _of_the_third(parts: Parts) -> list[Reason]:
     """Return a split-brain or a refusal between two nodes that are no pair, if there is one."""
     volume = parts.state
-    if not succession.applies(volume) or parts.splits:
+    sides = account.sides(volume)
+    told = [account.explain(volume, sides)] if sides else []
+    for split in parts.splits.values():
+        return [*told, *split.situation()] if told else []
+    if not succession.applies(volume):
         return []
     bar = succession.refusal(volume)
     has_primary = any(peer.status.role == "primary" for peer in volume.peers.values())
     if bar is not None and not has_primary and judge(volume, PromoteRequest()).verdict == bar:
-        return [bar.cause]
+        is_resolved_by_bar = not sides or bar.cause.name == "third-promoted"
+        if is_resolved_by_bar:
+            return [*told, bar.cause]
+    if sides:
+        return [*told, account.choices(volume, sides)]
     if volume.third is None:
         return []
     for each in volume.others():
-        if is_in_split_brain(each):
-            return [each.reason("third-diverged")]
         if each.decision is not None and _has_unfit_replica(each):
             return _of_a_refusal(each, each.decision.cause)
     return []
@@ -194,6 +205,8 @@ def _of_the_pair(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
     for peer in volume.peers.values():
         if replacement.awaits_confirmation(peer):
             return [peer.reason("peer-replaced")]
+        if _is_only_declined(peer):
+            continue
         if peer.absence.refusal and (is_refused(peer) or peer.phase is Phase.REFUSED):
             serve = _serve_here(volume) or _serve_instead(peer)
             return [*identity.refusal(peer, _check(link)), *serve]
@@ -209,6 +222,14 @@ def _of_the_pair(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
     if volume.record.fresh and not volume.peers:
         return [volume.reason("no-data" if volume.placement.may_create else "may-not-create")]
     return []
+
+
+def _is_only_declined(peer: Peer) -> bool:
+    """Return whether the peer waits for a primary, and neither of the two nodes is one."""
+    sighting = recent_sighting(peer)
+    if sighting is None or peer.phase not in _AWAY:
+        return False
+    return not (sighting.replica.is_primary or peer.volume.is_primary)
 
 
 def _of_the_connection(peer: Peer) -> list[Reason]:
@@ -248,13 +269,24 @@ def _resuming(volume: VolumeState, away: Peer | None, cut_by: str) -> list[Reaso
         return [resumes, away.reason("cut", by=cut_by)]
     resort = last_resort(volume)
     force = _give_up(away, resort) if resort else peer_dead(volume)
+    if _is_only_declined(away):
+        return [*_awaiting_primary(away), force]
     return [resumes, away.reason("may-be-promoted"), force]
+
+
+def _awaiting_primary(peer: Peer) -> list[Reason]:
+    """Return that the peer runs but replicates only with a primary, and the node to bring back."""
+    volume = peer.volume
+    absent = [volume.reason("bring-peer", peer=name) for name in dead_nodes.unheard(volume)]
+    return [peer.reason("awaits-primary"), *absent]
 
 
 def _away(peer: Peer, cut_by: str, link: LinkAdvice) -> list[Reason]:
     volume, check = peer.volume, _check(link)
     if cut_by:
         found = [peer.reason("cut", by=cut_by)]
+    elif _is_only_declined(peer):
+        found = _awaiting_primary(peer)
     elif link.may_be_down and peer.phase is Phase.HANDSHAKE:
         found = [peer.reason("unanswered"), check or peer.reason("check-hang")]
     else:
@@ -287,10 +319,14 @@ def _give_up(peer: Peer, resort: Reason) -> Reason:
     volume = peer.volume
     if volume.third is None:
         return peer.reason("give-up-peer", resort=resort)
-    nodes = sorted(each.name for each in volume.others())
-    return dead_nodes.better_node(volume) or volume.reason(
-        "give-up-both", nodes=nodes, resort=resort
-    )
+    if (better := dead_nodes.better_node(volume)) is not None:
+        return better
+    absent = dead_nodes.unheard(volume)
+    if len(absent) > 1:
+        return volume.reason("give-up-both", nodes=absent, resort=resort)
+    if absent:
+        return volume.reason("give-up-peer", peer=absent[0], resort=resort)
+    return volume.reason("give-up-none", resort=resort)
 
 
 def _reach(peer: Peer, link: LinkAdvice) -> Reason:

@@ -816,6 +816,7 @@ class Node:
 
         def answered(verdict: Verdict) -> None:
             is_asking = verdict.cause.name == "third-unheard" and world.clock.now_s < until_s
+            is_asking = is_asking or verdict.cause.name == "survivor-unheard"
             if verdict.code == "PROMOTE_UNRECORDED" or is_asking:
                 self.later(0.1, lambda: world.clock.after(0.0, lambda: repeat(verdict)))
             else:

@@ -29,6 +29,8 @@ class Rule(enum.Enum):
     METADATA = "metadata-whole"
     #: A copy that nobody gave up is overwritten, or a person is needed where nothing was forced.
     KEPT = "both-kept"
+    #: The advised steps make a split-brain among nodes that reach each other, or a needless loss.
+    ADVICE = "advice"
     #: A primary goes on alone without the leave that it has to ask for.
     PERMIT = "permit"
     #: More of a volume is under write intents than is compared after a crash at most.

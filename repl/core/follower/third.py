@@ -16,7 +16,14 @@ from repl.core.handshake.decision import (
     Decision,
 )
 from repl.core.handshake.hello import Hello
-from repl.core.membership import dead_nodes, identity, peer_names, revalidation, succession
+from repl.core.membership import (
+    account,
+    dead_nodes,
+    identity,
+    peer_names,
+    revalidation,
+    succession,
+)
 from repl.core.membership.connect import forget_decision
 from repl.core.membership.generations import Generations
 from repl.core.membership.roles import Roles
@@ -24,7 +31,8 @@ from repl.core.model import lineage
 from repl.core.model.lineage import FORCED_ORIGINS, Relation
 from repl.core.model.peer_facts import DECLINED, Sighting
 from repl.core.model.record import VolumeRecord
-from repl.core.model.states import Phase
+from repl.core.model.sides import Sides
+from repl.core.model.states import AGREED, Phase
 from repl.core.resync import resuming
 from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer, VolumeState
@@ -56,6 +64,8 @@ class Third(Feature):
         self._generations = generations
         self._roles = roles
         self._wiring = wiring
+        #: By node: the sides of a split-brain that were last reported on its connection.
+        self._reported: dict[str, Sides] = {}
 
     @property
     def _peer(self) -> Peer:
@@ -127,8 +137,8 @@ class Third(Feature):
         away_s = volume.now - self._peer.absence.since_s
         is_away = self._peer.phase in (Phase.DOWN, Phase.HANDSHAKE)
         is_stranded = is_away and away_s >= volume.timeouts.peer_timeout_s
-        # Only a handshake can show that a promoted third replica was discarded since.
-        is_barred = succession.refusal(volume) is not None
+        # Only a handshake can show that a promoted or diverged third replica was discarded since.
+        is_barred = succession.refusal(volume) is not None or bool(account.sides(volume))
         return is_stranded or is_barred or revalidation.awaits_follower(volume)
 
     # The one-source rule.
@@ -149,6 +159,8 @@ class Third(Feature):
             self._decline(peer, objection)
             return True
         peer.absence.sighting = None
+        if self._expects_decline(peer.their_hello, decision):
+            self._note_sighting(peer)
         if peer is not self._volume.third or decision.action not in _FOLLOWING:
             return False
         if self._volume.is_primary:
@@ -159,12 +171,22 @@ class Third(Feature):
 
     def _decline(self, peer: Peer, objection: Reason) -> None:
         """End the connection, and remember what the other node has shown."""
-        volume, theirs = self._volume, peer.their_hello
-        assert theirs is not None
-        has_better_claim = dead_nodes.has_better_claim(volume.record, theirs)
-        peer.absence.sighting = Sighting(peer.connected_s, volume.now, has_better_claim)
+        self._note_sighting(peer)
         peer.drop(objection.why)
         peer.send_control(Type.GOODBYE, {"code": DECLINED, "sentence": objection.why[:500]})
+
+    def _expects_decline(self, theirs: Hello, decision: Decision) -> bool:
+        """Return whether the other node, which has another peer, will end the connection."""
+        if not theirs.is_to_third or decision.action in _FOLLOWING:
+            return False
+        return decision.action not in _LEADING or not self._volume.is_primary
+
+    def _note_sighting(self, peer: Peer) -> None:
+        volume = self._volume
+        assert peer.their_hello is not None
+        theirs = account.shown_by(peer.their_hello)
+        has_better_claim = dead_nodes.has_better_claim(volume.record, theirs)
+        peer.absence.sighting = Sighting(peer.connected_s, volume.now, has_better_claim, theirs)
 
     def _objection(self, peer: Peer, decision: Decision) -> Reason | None:
         """Return why this node does not act on a decision, or None."""
@@ -218,10 +240,11 @@ class Third(Feature):
         return any(succession.has_forced(side) for side in sides)
 
     def on_handshake_recorded(self, peer: Peer, theirs: Hello) -> None:
-        """Void the base that a full resync makes meaningless."""
+        """Report the end of a split-brain. Void the base that a full resync makes meaningless."""
         volume, third, decision = self._volume, self._volume.third, peer.decision
         if third is None or decision is None:
             return
+        self._report_sides()
         # This replica's former content is unknown, and so is where it differs from the third's.
         is_overwritten = decision.action is Action.FULL_TARGET
         # The new contact token would let the next handshake trust a restored image.
@@ -274,6 +297,18 @@ class Third(Feature):
         if volume.third is None:
             return
         self._roles.review_return(self._peer)
+        self._report_sides()
+
+    def _report_sides(self) -> None:
+        """Tell the nodes of this side of a split-brain. They may not reach the other side."""
+        sides = account.seen_sides(self._volume)
+        for each in self._volume.others():
+            if each.phase in AGREED and self._reported.get(each.name, ()) != sides:
+                self._reported[each.name] = sides
+                each.send_status({"sides": [side.to_json() for side in sides]})
+
+    def on_connection_ended(self, peer: Peer) -> None:
+        self._reported.pop(peer.name, None)
 
 
 def _ends_succession(old: VolumeRecord, new: VolumeRecord) -> bool:

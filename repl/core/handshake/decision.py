@@ -201,6 +201,12 @@ def _share_token(mine: Hello, theirs: Hello) -> bool:
     return taker.tokens[0] in maker.tokens
 
 
+def _have_common_token(one: Hello, other: Hello) -> bool:
+    """Like `_share_token`, for two of three replicas, whose tokens the primary may have made."""
+    have_met = _has_met(one, other) and _has_met(other, one)
+    return have_met and not set(one.tokens).isdisjoint(other.tokens)
+
+
 def _with_third(mine: Hello, theirs: Hello) -> Decision | None:
     """Decide between two of three replicas that are not each other's peer.
 
@@ -214,8 +220,7 @@ def _with_third(mine: Hello, theirs: Hello) -> Decision | None:
     if not is_target and decision.action not in (Action.SETTLE_SOURCE, Action.RESYNC_SOURCE):
         return decision
     source, target = (theirs, mine) if is_target else (mine, theirs)
-    have_met = _has_met(source, target) and _has_met(target, source)
-    has_token = have_met and not set(source.tokens).isdisjoint(target.tokens)
+    has_token = _have_common_token(source, target)
     if has_token and base_is_valid(source, target) and target.base_from:
         return decision
     return _copy(is_target, True, reason("third-without-base", node=target.node))
@@ -362,7 +367,22 @@ def _may_hide_answers(one: Hello, other: Hello, ancestor: Generation) -> bool:
         return any(entry.primary == other.node_id for entry in newer)
     theirs = lineage.since(other.lineage, ancestor.id)
     is_forced = any(entry.origin in lineage.FORCED_ORIGINS for entry in theirs)
-    return is_forced and any(entry.primary != one.node_id for entry in newer)
+    foreign = [entry for entry in newer if entry.primary != one.node_id]
+    return is_forced and not all(_was_never_used(each, one, other, ancestor) for each in foreign)
+
+
+def _was_never_used(entry: Generation, one: Hello, other: Hello, ancestor: Generation) -> bool:
+    """Whether the lineage of `other` proves that this generation of `one` acknowledged nothing.
+
+    Nothing is acknowledged before each member has stored the generation. So a member that lacks it
+    has either never stored it, or rewound it. That is no proof if `--lose-data` has removed it, or
+    if that member's disks were restored from an image.
+    """
+    if min(one.failover_level, other.failover_level) < 1 or other.node_id not in entry.members:
+        return False
+    if entry.counter in lineage.left_out(lineage.since(other.lineage, ancestor.id), ancestor):
+        return False
+    return _have_common_token(one, other) or not _has_met(one, other)
 
 
 def _fork(mine: Hello, theirs: Hello) -> Decision:

@@ -9,9 +9,10 @@ This module only answers queries. `Third` dials the third node, and records what
 
 from __future__ import annotations
 
-from repl.core.handshake.hello import Hello
 from repl.core.membership import identity
-from repl.core.model.peer_facts import Sighting
+from repl.core.membership.survivors import has_kept_writes, is_level, recent_sighting
+from repl.core.model import lineage
+from repl.core.model.peer_facts import ShownReplica
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, refused
@@ -19,18 +20,41 @@ from repl.core.state.volume_state import Peer, VolumeState
 from repl.messages.wording.reasons import Reason
 
 
-def has_better_claim(record: VolumeRecord, theirs: Hello) -> bool:
+def has_better_claim(record: VolumeRecord, theirs: ShownReplica) -> bool:
     """Return whether the other node may serve, or may have writes that this one lacks."""
-    if theirs.is_primary:
+    if theirs.is_primary or has_kept_writes(record, theirs):
         return True
-    if theirs.fresh or record.fresh:
-        return not theirs.fresh
+    if not theirs.lineage or record.fresh:
+        return bool(theirs.lineage)
+    if record.inconsistent and not theirs.inconsistent:
+        return True
     newest = theirs.lineage[0]
     if all(entry.id != newest.id for entry in record.lineage):
-        # Nothing is acknowledged under a generation before its members have stored it.
-        return record.node_id not in newest.members
-    is_member = newest.id == record.generation.id and theirs.node_id in newest.members
-    return record.is_follower and is_member and not (theirs.inconsistent or theirs.cache_lost)
+        return _has_moved_on(record, theirs)
+    if not is_level(record, theirs):
+        return False
+    # Of two replicas of one generation, the one that needs the least force is to serve.
+    mine = (record.cache_lost, record.outdated, record.is_follower)
+    return (theirs.cache_lost, theirs.outdated, theirs.node_id == newest.follower) < mine
+
+
+def _has_moved_on(record: VolumeRecord, theirs: ShownReplica) -> bool:
+    """Return whether the generations that only the other replica has give it the better claim."""
+    ancestor = lineage.common_ancestor(record.lineage, theirs.lineage)
+    if ancestor is None or lineage.answered_since(theirs.lineage, ancestor.id):
+        return True
+    # Nothing is acknowledged under a generation before its members have stored it.
+    newer = lineage.since(theirs.lineage, ancestor.id)
+    without_me = [entry for entry in newer if record.node_id not in entry.members]
+    if ancestor.id == record.generation.id and not theirs.inconsistent:
+        return bool(without_me)
+    # A handshake would rewind the other node's own generations, which have acknowledged nothing.
+    return any(entry.primary != theirs.node_id for entry in without_me)
+
+
+def unheard(volume: VolumeState) -> list[str]:
+    """Return the other nodes that have not shown their replicas lately."""
+    return sorted(each.name for each in volume.others() if recent_sighting(each) is None)
 
 
 def needed(volume: VolumeState) -> list[str]:
@@ -44,7 +68,7 @@ def needed(volume: VolumeState) -> list[str]:
 def better_node(volume: VolumeState) -> Reason | None:
     """Return the advice to turn to a node that runs and has a better claim, if there is one."""
     for each in volume.others():
-        sighting = _recent_sighting(each)
+        sighting = recent_sighting(each)
         if sighting is not None and sighting.has_better_claim:
             return each.reason("see-better-node")
     return None
@@ -56,7 +80,7 @@ def advice(volume: VolumeState) -> Reason:
         return better
     names = set(needed(volume))
     third = volume.third
-    if third is not None and not third.is_established and _recent_sighting(third) is None:
+    if third is not None and not third.is_established and recent_sighting(third) is None:
         names.add(third.name)
     return _command(volume, sorted(names))
 
@@ -82,7 +106,7 @@ def refusal(volume: VolumeState, peer_dead: str) -> Verdict | None:
 
 
 def _better_claim_refusal(other: Peer) -> Verdict | None:
-    sighting = _recent_sighting(other)
+    sighting = recent_sighting(other)
     if sighting is None or not sighting.has_better_claim:
         return None
     # The operator may have stopped it a moment ago. If not, it shows itself again.
@@ -96,19 +120,17 @@ def _has_answered(third: Peer) -> bool:
     since_s = third.volume.contact.forced_since_s
     if third.phase in (Phase.ESTABLISHED, Phase.SOURCE):
         return third.live.received_s > since_s
-    sighting = _recent_sighting(third)
+    sighting = recent_sighting(third)
     return sighting is not None and sighting.connected_s >= since_s
 
 
-def _recent_sighting(other: Peer) -> Sighting | None:
-    """Return what a node has shown, unless it would have had time to connect again since."""
-    sighting, volume = other.absence.sighting, other.volume
-    if sighting is None or volume.now - sighting.at_s > volume.timeouts.meeting_s:
-        return None
-    return sighting
-
-
 def _command(volume: VolumeState, names: list[str]) -> Reason:
+    running = [each.name for each in volume.others() if recent_sighting(each) is not None]
+    absent = [name for name in names if name not in running]
+    if not absent:
+        return volume.reason("no-better-replica", names=",".join(names))
+    if absent != names:
+        return volume.reason("rest-dead", absent=absent[0], names=",".join(names))
     if len(names) > 1:
         return volume.reason("peers-dead", nodes=names, names=",".join(names))
     is_released = volume.record.released

@@ -15,7 +15,7 @@ from typing import Any
 
 from repl.core.handshake import hello as hellos
 from repl.core.handshake.decision import Action
-from repl.core.membership import identity, promotion
+from repl.core.membership import identity, promotion, survivors
 from repl.core.membership.permits import Permits
 from repl.core.model.holder import Holds
 from repl.core.model.lineage import FORCED_ORIGINS, Generation, Line, Origin, extend
@@ -476,6 +476,7 @@ class Generations:
     def _promote_synced(self, origin: Origin, permit: str, then: Step, asked: Peer | None) -> None:
         volume = self._volume
         staying = [] if origin is Origin.DATA_LOST else volume.established_members()
+        gives_up_history = self._gives_up_history(origin)
         if asked is not None and asked.is_member and asked not in staying:
             # The peer agreed but is not established now, as after a broken connection. Keep it in
             # the set, because dropping it takes the peer-loss rule and a permit. The exception is a
@@ -506,12 +507,16 @@ class Generations:
             # longer claim, so this node must be able to resume even if nothing was written.
             self._extend(members, me, origin, permit, origin is Origin.ALONE)
         volume.change_record(volume.record.become_primary())
-        if origin is Origin.DATA_LOST:
+        if gives_up_history:
             self._accept_data_loss()
         for peer in staying:
             volume.offer(peer.name)
         volume.commits.request(lambda: self._release_follower(follower))
         volume.commits.request(lambda: self._promote_stored(staying, then), with_maps=True)
+
+    def _gives_up_history(self, origin: Origin) -> bool:
+        """Return whether this is `--lose-data`, and the survivor rule does not apply."""
+        return origin is Origin.DATA_LOST and not survivors.shares_power_loss(self._volume)
 
     def _accept_data_loss(self) -> None:
         """Declare this replica authoritative for `--lose-data`, and void every bitmap base."""
@@ -655,7 +660,7 @@ class Generations:
             identifier for peer in record.peers for identifier in (peer.base_from, peer.base_to)
         ]
         grown = extend(record.lineage, newest, keep)
-        if origin is Origin.DATA_LOST:
+        if self._gives_up_history(origin):
             # A lineage may name only generations whose writes the replica holds, so remove the
             # others. A peer that has all of such a generation then does not look merely older, and
             # is not overwritten without an operator's decision.

@@ -16,6 +16,7 @@ from repl.core.membership import (
     replacement,
     revalidation,
     succession,
+    survivors,
 )
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
@@ -178,7 +179,7 @@ def last_resort(volume: VolumeState) -> Reason | None:
 def _lost_data_refusal(volume: VolumeState, request: PromoteRequest) -> Verdict | None:
     if volume.record.inconsistent and not (request.accept_half_copied or volume.hooks.image_id()):
         return refused("PROMOTE_INCONSISTENT", reason("half-copied", resort=last_resort(volume)))
-    return None
+    return survivors.refusal(volume)
 
 
 def peer_dead_would_help(volume: VolumeState) -> bool:

@@ -15,6 +15,7 @@ from __future__ import annotations
 from itertools import takewhile
 
 from repl.core.handshake.hello import Hello
+from repl.core.membership import account
 from repl.core.model import lineage
 from repl.core.model.contact import RecordedGeneration
 from repl.core.model.lineage import FORCED_ORIGINS, Lineage, Origin
@@ -32,7 +33,9 @@ def refusal(volume: VolumeState) -> Verdict | None:
     if third is None:
         return None
     if third.absence.is_successor:
-        return refused("SPLIT_BRAIN", third.reason("third-promoted"))
+        sides = account.sides(volume)
+        way = account.choices(volume, sides) if sides else third.reason("see-promoted-node")
+        return refused("SPLIT_BRAIN", third.reason("third-promoted", way=way))
     if is_recorded(volume):
         return refused("SPLIT_BRAIN", third.reason("promotion-recorded"))
     return None

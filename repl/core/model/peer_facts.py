@@ -6,6 +6,8 @@ import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from repl.core.model.lineage import Lineage
+from repl.core.model.sides import Sides, sides_from
 from repl.core.model.throttle import ThrottleSettings, settings_from
 from repl.core.model.undo import Room, room_from
 from repl.core.wire import Fields
@@ -42,6 +44,8 @@ class ReportedStatus(NamedTuple):
     resync_priority: str = ""
     #: With three replicas: the nodes that the peer sees in sync.
     in_sync: tuple[str, ...] = ()
+    #: With three replicas: the sides of a split-brain that the peer has seen.
+    sides: Sides = ()
 
     def updated(self, fields: Fields) -> ReportedStatus:
         """Return the status after another STATUS frame. Raises `PeerError`."""
@@ -54,6 +58,7 @@ class ReportedStatus(NamedTuple):
             _text_or(fields, "resync_limited_by", self.resync_limited_by),
             _text_or(fields, "resync_priority", self.resync_priority),
             _names(fields, "in_sync"),
+            sides_from(fields) if fields.has("sides") else self.sides,
         )
 
 
@@ -66,6 +71,17 @@ def _text_or(fields: Fields, name: str, former: str) -> str:
     return fields.text(name, 40) if fields.has(name) else former
 
 
+class ShownReplica(NamedTuple):
+    """The state of another node's replica, as in its HELLO."""
+
+    node_id: int
+    lineage: Lineage
+    is_primary: bool = False
+    cache_lost: bool = False
+    inconsistent: bool = False
+    outdated: bool = False
+
+
 class Sighting(NamedTuple):
     """With three replicas: what a node has shown in a handshake that was then declined."""
 
@@ -74,6 +90,7 @@ class Sighting(NamedTuple):
     at_s: float
     #: It may serve, or may have writes that this node lacks.
     has_better_claim: bool
+    replica: ShownReplica
 
 
 @dataclass(slots=True)

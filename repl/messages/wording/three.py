@@ -2,6 +2,7 @@
 
 from repl.messages.steps import Step
 from repl.messages.wording import (
+    AGAIN,
     BRING_PEER,
     LOSE_DATA,
     RUN_ON_PRIMARY,
@@ -13,13 +14,8 @@ from repl.messages.wording import (
     peer_status,
 )
 
-_COPY_FROM_LOSER = Step("copy what you need from the losing side", where="the losing side")
-_DISCARD_LOSERS = Step(
-    "then overwrite its replicas",
-    "replctl volume adopt {volume} --discard --lose-data --confirm {volume}",
-    where="each node of the losing side",
-    loses="that side's writes",
-)
+_PEERS_DEAD = "replctl promote {volume} --peer-dead {names}"
+_ONLY_ON = "are only on {nodes: and }"
 _KEEP_THIS_SIDE = Step(
     "if {peer} is gone for good", LOSE_DATA, node="{node}", loses="the writes that only it has"
 )
@@ -56,9 +52,28 @@ TEMPLATES: dict[str, Template | str] = {
         Step(
             "if {nodes: and } are stopped or have lost their disks, and neither "
             "acknowledged a write without {node}",
-            "replctl promote {volume} --peer-dead {names}",
+            _PEERS_DEAD,
             loses="any later write",
         ),
+    ),
+    "rest-dead": Template(
+        "",
+        Step(
+            "if {absent} is stopped or has lost its disk, and acknowledged no write without {node}",
+            _PEERS_DEAD,
+            loses="any later write",
+        ),
+    ),
+    "no-better-replica": Template(
+        "",
+        Step(
+            "to serve this replica, because no other is better",
+            _PEERS_DEAD,
+            loses="any write that only a former disk has",
+        ),
+    ),
+    "give-up-none": Template(
+        "", StepsOf("resort", "to serve this replica, because no other is better")
     ),
     "give-up-both": Template(
         "",
@@ -85,6 +100,14 @@ TEMPLATES: dict[str, Template | str] = {
     "has-better-claim": Template(
         "{peer} is running, and is primary or has a newer replica than {node}", peer_status()
     ),
+    "has-kept-writes": Template(
+        "{peer} is running, and has the writes that {node} may have lost with its power",
+        peer_status("serve that replica instead; see"),
+    ),
+    "survivor-unheard": "{peer} may still show that it has the writes that {node} may have lost "
+    f"with its power → {AGAIN}",
+    "awaits-primary": "{peer} is running, and replicates with {node} only once one of them is "
+    "primary",
     "see-better-node": Template(
         "", peer_status("{peer} is running, and has the better replica; see")
     ),
@@ -96,30 +119,42 @@ TEMPLATES: dict[str, Template | str] = {
             node="{peer}",
         ),
     ),
-    # A split-brain between nodes that are no pair.
-    "third-diverged": Template(
-        "{node} and {peer} have diverged: each may have acknowledged writes that the other "
-        "lacks, and both are kept",
-        _COPY_FROM_LOSER,
+    # A split-brain.
+    "sides": "the replicas have diverged, and all are kept. {sides:sentences}",
+    "side-continued": "the writes that {writers: or } has acknowledged since {since} (generation "
+    f"{{counter}}) {_ONLY_ON}",
+    "side-forced": "the writes that {writers: or } has acknowledged since the forced promotion at "
+    f"{{since}} (generation {{counter}}) {_ONLY_ON}",
+    "side-unflushed": "the last writes that {writers: or } has acknowledged in generation "
+    f"{{counter}}, if they were not flushed, {_ONLY_ON}",
+    "discarded-primary": "a former primary",
+    "side-choices": Template("", StepsOf("steps")),
+    "keep-side": Template(
+        "", Step("to keep {kept: and }, first copy what you need from {lost: and }", node="{at}")
+    ),
+    "pause-side": Template("", Step("then", "replctl failover pause {volume}", node="{at}")),
+    "demote-side": Template("", Step("then", "replctl demote {volume}", node="{at}")),
+    "discard-side": Template(
+        "",
         Step(
-            "unless that primary is alone",
-            "replctl failover pause {volume}",
-            where="the losing side's primary",
+            "then overwrite the replica",
+            "replctl volume adopt {volume} --discard --lose-data --confirm {volume}",
+            node="{at}",
+            loses="the writes of its side",
         ),
-        Step("then", "replctl demote {volume}", where="the losing side's primary"),
-        _DISCARD_LOSERS,
-        Step(
-            "if the kept side has no primary", "replctl promote {volume}", where="one of its nodes"
-        ),
-        Step("once two replicas are in sync", "replctl failover resume {volume}"),
+    ),
+    "promote-side": Template(
+        "", Step("then, unless a node serves by itself", "replctl promote {volume}", node="{at}")
+    ),
+    "resume-side": Template(
+        "", Step("once two replicas are in sync", "replctl failover resume {volume}", node="{at}")
     ),
     "third-promoted": Template(
         "an operator has promoted {peer} in place of {node}, so {node} does not become primary",
-        _COPY_FROM_LOSER,
-        Step("if it has a primary", "replctl demote {volume}", where="that primary"),
-        _DISCARD_LOSERS,
+        StepsOf("way"),
         _KEEP_THIS_SIDE,
     ),
+    "see-promoted-node": Template("", peer_status("see whether {peer} serves")),
     "promotion-recorded": Template(
         "etcd shows that another replica was promoted in place of {node}, and {peer} has not "
         "shown otherwise, so {node} does not become primary",
