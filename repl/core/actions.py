@@ -194,7 +194,7 @@ class Exchange:
     """Make the follower the secondary, and the secondary the follower."""
 
     def apply(self, parts: Parts, number: int) -> None:
-        parts.following.exchange(number)
+        parts.exchange.start(number)
 
 
 @dataclass

@@ -13,8 +13,10 @@ from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.controller import Failover
 from repl.core.failover.lease import Lease
 from repl.core.failover.managed import ManagedFailover
+from repl.core.failover.provisional import Provisional
 from repl.core.failover.readiness import Readiness
 from repl.core.fitness.fitness import Fitness
+from repl.core.follower.exchange import Exchanges
 from repl.core.follower.following import Following
 from repl.core.follower.levels import Levels
 from repl.core.follower.third import Third
@@ -109,6 +111,8 @@ class Parts:
         self.fitness = Fitness(
             state, self.roles, self.permits, verify.sectors, self.failover, self.readiness
         )
+        register = self.failover.arbiter if isinstance(self.failover, AutomaticFailover) else None
+        self.provisional = Provisional(state, self.writes, self.generations, self.roles, register)
         self.moves = Moves(
             state,
             self.writes,
@@ -119,19 +123,25 @@ class Parts:
             verify,
             sizes,
             holder,
+            self.provisional,
             self,
         )
         self.third = Third(state, self.generations, self.roles, self)
         self.following = Following(state, self.writes, self.generations)
+        self.exchange = Exchanges(
+            state, self.writes, self.generations, self.provisional, self._counts_on_secondary
+        )
         self.levels = Levels(state, self._receiver_of)
         #: Each rare event goes to these, in this order.
         self.features: list[Feature] = [
             self.fitness,
             self.verification,
             self.permits,
+            self.provisional,  # it hears the former member before these two decline it
             self.moves,  # a swap waits until `permits` has ended its question
             self.third,
             self.following,
+            self.exchange,
             self.levels,
             self.growth,
             self.holding,
@@ -153,6 +163,11 @@ class Parts:
 
     def _receiver_of(self, peer: Peer) -> Receiver:
         return self.sessions[peer.name].receiver
+
+    def _counts_on_secondary(self) -> bool:
+        """Return whether a snapshot, a rollback, a change of the holder or a grow is under way."""
+        is_growing = self.growth.state.served_bytes != self.state.record.size_bytes
+        return self.snapshots.is_working or self.holding.state.has_command or is_growing
 
     def _changes_in_flight(self) -> list[tuple[int, int]]:
         spans = [(write.offset, write.length) for write in self.writes.in_flight.values()]
@@ -198,7 +213,7 @@ class Parts:
         self.state.limit_width()
 
     def on_retire_stored(self, peer: Peer) -> bool:
-        return self.following.on_retire_stored(peer)
+        return self.exchange.on_retire_stored(peer)
 
     def awaits_permit(self) -> bool:
         is_claiming = self.failover is not None and self.failover.wait is not None

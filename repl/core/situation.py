@@ -118,7 +118,7 @@ def _of_this_node(parts: Parts, link: LinkAdvice) -> list[Reason]:
         if peer.absence.refusal and is_refused(peer):
             found += [*identity.refusal(peer, _check(link)), reason("otherwise")]
         return [*found, peer.reason("permit-or-peer")]
-    return parts.fitness.situation()
+    return parts.provisional.situation() or parts.fitness.situation()
 
 
 def _awaiting_grant(peer: Peer, failover: Failover) -> list[Reason]:

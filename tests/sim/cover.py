@@ -265,6 +265,8 @@ class Cover:
         line = source.node.ledger
         if target.node.ledger is not line or _begins_a_line(source):
             return
+        if source.volume.state.is_provisional and not self._world.is_newest(source.node):
+            return  # the former member has taken over, and neither of these two will serve
         spared = [name for name in self._world.nodes if name not in cut]
         unknown = _hides_a_failure(source.node) and target.volume.record.crashed
         durable = unknown or not line.kept_by(spared)

@@ -168,6 +168,8 @@ class Fencing:
         """`node` serves `op`, or becomes primary, while its peer has the primary role too."""
         other = self._world.other(node)
         if node.laws.record.alone:
+            if other.laws.record.generation.former:
+                return  # it holds every request
             # The other one needs this node's lease and ACKs, or is closing its clients.
             if not other.laws.record.alone or other.core.state.is_changing_role:
                 return

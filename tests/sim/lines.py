@@ -101,7 +101,7 @@ class Lines:
     def _check_time(self, node: Node, record: VolumeRecord) -> None:
         """An operator who knows that the other node did nothing after the time that is shown may
         vouch for it. Only a copy that nobody may promote need not keep to that."""
-        barred = record.inconsistent or record.outdated
+        barred = record.inconsistent or record.outdated or record.generation.former
         if barred or node.name not in node.ledger.behind or self._world.is_spare(node):
             return
         since_s = self._behind_since_s.get(node.name)

@@ -1,4 +1,4 @@
-"""The new pair of a move returns after an operator has promoted the node that left.
+"""The node that leaves in a move takes over, or an operator promotes it after it has left.
 
 `python -m tests.sim.move_cases NAME` plays one case for the hunt of a mutant.
 """
@@ -11,7 +11,9 @@ from collections.abc import Callable
 
 from repl.core import queries
 from repl.core.membership.promotion import PromoteRequest
+from tests.sim import actions
 from tests.sim.arbiter import Path
+from tests.sim.arbiter_log import Restore
 from tests.sim.directed import Directed, quiet_scenario
 from tests.sim.scenario import Scenario
 from tests.sim.violation import Rule, Violation
@@ -37,6 +39,19 @@ class Moving(Directed):
         self.until(lambda: self.staying.core.query(queries.move, "")["state"] == "done", 60.0)
         self.write(self.staying, 0)
         self.flush(self.staying)
+
+    def let_leaving_node_take_over(self) -> None:
+        """The primary dies in the provisional generation, and the newcomer does not reach etcd."""
+        self.write(self.staying, 0)
+        self.hide_etcd(self.newcomer)
+        self.world.mover.begin(self.staying, is_replacement=False, is_zeroes=True)
+        self.until(lambda: self.staying.core.record.generation.former, 60.0)
+        self.hide_etcd(self.staying)
+        self.until(lambda: self.newcomer.is_armed)
+        self.power_off(self.staying)
+        self.until(lambda: self.leaving.core.state.is_changing_role)
+        self.hide_etcd(self.leaving)
+        self.write(self.leaving)
 
     def kill_pair(self) -> None:
         self.power_off(self.staying)
@@ -183,6 +198,30 @@ def the_pair_resumes_without_etcd(moving: Moving) -> None:
     moving.hide_etcd(moving.newcomer)
     moving.start_pair()
     moving.until(lambda: moving.staying.serving or moving.newcomer.serving, FAILOVER_S)
+
+
+@case
+def the_staying_node_follows_a_leaving_node_that_has_taken_over(moving: Moving) -> None:
+    world, staying = moving.world, moving.staying
+    moving.let_leaving_node_take_over()
+    staying.start()
+    moving.until(lambda: staying.peer == moving.leaving.name and world.established())
+    for node in world.every.values():
+        world.register.set_path(node.name, Path.UP)
+    actions.switch(moving.scenario, staying, (0.2,))
+    moving.until(lambda: staying.core.query(queries.move, "")["state"] == "done", 60.0)
+    moving.write(staying)
+
+
+@case
+def the_newcomer_does_not_take_over_in_a_restored_etcd(moving: Moving) -> None:
+    register = moving.world.register
+    moving.let_leaving_node_take_over()
+    register.restore(len(register.history) - 2, Restore.NEW_TOKEN)
+    register.set_path(moving.newcomer.name, Path.UP)
+    moving.run(FAILOVER_S)
+    if moving.newcomer.core.is_primary:
+        raise Violation(Rule.TWO_PRIMARIES, f"{moving.newcomer.name} serves too")
 
 
 def play(name: str, *, verbose: bool = False) -> None:

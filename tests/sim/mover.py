@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from repl.core import actions, queries
+from repl.core.membership import former_member
 from repl.core.model.lineage import Origin, answered_since, since
 from repl.core.model.placement import Move, Placement
 from repl.core.model.record import VolumeRecord
@@ -249,7 +250,8 @@ class Mover:
             return
         if node.placement.is_switching:
             raise Violation(Rule.MOVE, f"the switch can no longer go back to {leaving.name}")
-        if not leaving.stored_facts().released or leaving.is_armed:
+        could_take_over = not leaving.stored_facts().released or leaving.is_armed
+        if could_take_over and record.generation.former != leaving.node_id:
             raise Violation(Rule.MOVE, f"{leaving.name} could take over beside {newcomer.name}")
         if node.snapshots is None or node.snapshots.jobs.area is None or not newcomer.running:
             return
@@ -296,6 +298,9 @@ class Mover:
             if not staying.laws.record.move_generation:
                 return "created"
             newcomer = self._world.every[self.move.newcomer]
+            if core.record.generation.former and core.state.established_members():
+                # There is no release. In its place, etcd is asked to record the swap.
+                return "asked" if former_member.may_take_over(core.state) else "released"
             is_stored = newcomer.running and newcomer.laws.record.lineage[:1]
             return "joined" if is_stored and is_stored[0].id == swap_id else "stored"
         if core.parts.moves._retired is not None:

@@ -293,7 +293,10 @@ def _lose_the_primary(scenario: Scenario, primary: Node, leaving: Node) -> None:
         return
     scenario.run(world.timeouts.peer_timeout_s + 5.0)
     heir = leaving if newcomer.core.record.fresh else newcomer
-    is_automatic = scenario.plan.has_engine and stage in ("copying", "frozen")
+    if leaving.serving:
+        heir = leaving
+    has_no_window = not scenario.plan.older or stage in ("copying", "frozen")
+    is_automatic = scenario.plan.has_engine and has_no_window
     if not (heir.serving or is_automatic):
         world.promote(heir, PromoteRequest(peer_dead=primary.name))
     scenario.run_until(FORCED_WAIT_S + 2.0, lambda: heir.serving)

@@ -423,12 +423,21 @@ class World:
             text = f"{node.name} answers while {other.name} is primary too"
             raise Violation(Rule.TWO_PRIMARIES, text)
 
+    def is_newest(self, node: Node) -> bool:
+        """Whether no replica has acknowledged a write under a generation that this one lacks."""
+        known = {entry.id for entry in node.stored_facts().lineage}
+        others = (each.stored_facts().lineage for each in self.every.values() if each.started)
+        theirs = {entry.id for entries in others for entry in entries}
+        return self.lines.answered_under.isdisjoint(theirs - known)
+
     def superseded(self, node: Node) -> bool:
         """Whether the other node went on from this one's copy while it stood still: it answers
         nobody before they have met, and what it was storing then counts for nothing."""
         if self.trio is not None and (
             self.trio.is_left_behind(node) or self.trio.is_replaced(node)
         ):
+            return True
+        if node.core.state.is_provisional and not self.is_newest(node):
             return True
         other = self.other(node)
         is_revalidating = node.core.is_revalidating

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from repl.cluster.catalogue import last_of_three, rebuilding, restoring, survivors
 from repl.cluster.catalogue.entries import NodeState, Standby, Trouble, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.survivors import NEEDS_LOSE_DATA, NEEDS_PEER_DEAD, Condition, Survivor
 from repl.cluster.catalogue.wastebasket import Kept, Worth
 from repl.messages.errors import Refused

@@ -9,7 +9,7 @@ from repl.core.failover.controller import Failover
 from repl.core.failover.forcing import FORCED_WAIT_S, Forcing
 from repl.core.failover.outage import Outage
 from repl.core.failover.register import RegisterArbiter
-from repl.core.membership import promotion
+from repl.core.membership import former_member, promotion
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming, Blocker
 from repl.core.model.peer_facts import UNKNOWN
@@ -51,12 +51,24 @@ class AutomaticFailover(Failover):
             self.stands_back = False  # even if the promotion is refused now
         if (refusal := self._forcing_refusal(request)) is not None:
             self._volume.answer(number, refusal)
+        elif self._names_former_member(request):
+            former_member.rule_out(self._volume)
+            super().promote(number, PromoteRequest(by=request.by))
         else:
             super().promote(number, request)
+
+    def _names_former_member(self, request: PromoteRequest) -> bool:
+        """Return whether `--peer-dead` names the replaced member for which this node waits."""
+        volume = self._volume
+        if not former_member.may_take_over(volume) or former_member.is_overtaken(volume):
+            return False
+        return bool(request.peer_dead) and request.peer_dead == former_member.name(volume)
 
     def _forcing_refusal(self, request: PromoteRequest) -> Verdict | None:
         """Apply the forcing rule, if the request forces this node to serve without its peer."""
         volume = self._volume
+        if self._names_former_member(request):
+            return self._forcing.refusal(is_allowed=True)
         if volume.is_primary:
             if not request.peer_dead or self.wanted_claim() is not Claim.CONTINUE:
                 return None

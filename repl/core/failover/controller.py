@@ -13,7 +13,7 @@ from typing import Final
 
 from repl.core.failover.arbiter import Arbiter, Claim
 from repl.core.failover.lease import Lease
-from repl.core.membership import dead_nodes, identity, promotion
+from repl.core.membership import dead_nodes, former_member, identity, promotion
 from repl.core.membership.generations import Generations
 from repl.core.membership.permits import Permits
 from repl.core.membership.process_pause import ProcessPause
@@ -89,7 +89,7 @@ class Failover:
     def tick(self) -> None:
         """Run everything that is due."""
         volume = self._volume
-        if not volume.lease.is_lacking:
+        if not self._may_be_replaced:
             self._lapsed_since_s = None
         elif self._lapsed_since_s is None:
             self._lapsed_since_s = volume.now
@@ -147,10 +147,14 @@ class Failover:
         return not volume.is_watched or (heard_s < volume.health.disk_proven_s and is_drained)
 
     @property
+    def _may_be_replaced(self) -> bool:
+        return self._volume.lease.is_lacking or former_member.may_take_over(self._volume)
+
+    @property
     def is_in_doubt(self) -> bool:
         """Whether this primary has been without its lease for so long that it may be replaced."""
         volume, since_s = self._volume, self._lapsed_since_s
-        if not (volume.is_primary and volume.lease.is_lacking) or since_s is None:
+        if not (volume.is_primary and self._may_be_replaced) or since_s is None:
             return False
         return volume.now - since_s >= DOUBT_S
 
@@ -189,7 +193,8 @@ class Failover:
         volume, peers = self._volume, self._volume.peers.values()
         if volume.contact.superseded or promotion.takeover_refusal(volume) is not None:
             return False
-        if volume.is_sole_survivor or volume.record.holds_release or not peers:
+        has_grant = volume.record.holds_release and not former_member.may_take_over(volume)
+        if volume.is_sole_survivor or has_grant or not peers:
             return False  # a plain promotion needs no claim
         return all(peer.terms.shares_arbiter is not False for peer in peers)
 
@@ -226,6 +231,7 @@ class Failover:
     def on_claim_granted(self, claim: Claim, grant: Reason, number: int = 0) -> None:
         volume = self._volume
         assert not volume.health.disk_trouble, "unfit-disk rule: this node cannot use a claim"
+        former_member.rule_out(volume)
         is_takeover = claim is Claim.TAKE_OVER
         permit = volume.reason("takes-over" if is_takeover else "continues", grant=grant)
         told = volume.reason("may-take-over" if is_takeover else "may-continue")

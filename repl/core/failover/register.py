@@ -1,7 +1,7 @@
 """An arbiter that needs only one compare-and-swap register for each volume, such as a key in etcd.
 
-The register holds an `ArbiterRecord`. This module reads it regularly, and writes it in four cases:
-a claim, a rewrite by the primary, an operator's pause, and to record a node that serves without a
+The register holds an `ArbiterRecord`. This module reads it regularly, and writes it for a claim, a
+rewrite by the primary, a new secondary, an operator's pause, and a node that serves without a
 grant. Every write follows a read of its own and compares the whole value that was read. Only one
 request is awaited at a time.
 
@@ -20,9 +20,16 @@ from typing import Final
 from repl.core.failover import restart
 from repl.core.failover.arbiter import Claim, Claimant
 from repl.core.failover.arbiter_record import ArbiterRecord, decode, encode
-from repl.core.membership import succession
+from repl.core.membership import former_member, succession
 from repl.core.model.contact import RecordedGeneration
-from repl.core.model.failover import Arming, Blocker, LogPosition, RegisterRequest, RegisterResult
+from repl.core.model.failover import (
+    Arming,
+    Blocker,
+    LentArming,
+    LogPosition,
+    RegisterRequest,
+    RegisterResult,
+)
 from repl.core.model.lineage import Origin, sole_and_answered
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -146,6 +153,13 @@ class RegisterArbiter:
         self._rearms_from_s: float | None = None
         #: Counts the forced claims. The next two name the one that is wanted, and the last stored.
         self._forced_count = self._forced_wanted = self._forced_stored = 0
+        #: The primary's arming for a provisional generation, and the connection that it came on.
+        self._lent: tuple[int, LentArming] | None = None
+        #: The known position is another node's, so an earlier one of this node must not follow it.
+        self._has_lent_position = False
+        #: The record from before this primary's member joined, until a rewrite has replaced it.
+        self._before_join: ArbiterRecord | None = None
+        self._was_alone = volume.record.alone
         if inherited is not None and inherited.node_id == volume.record.node_id:
             self.is_armed, self._serial = inherited.is_armed, inherited.serial
             self._position, self._has_seen_restore = inherited.position, inherited.has_seen_restore
@@ -197,6 +211,7 @@ class RegisterArbiter:
         record = self._record
         is_settled = self.is_armed and record is not None and not record.claimed_by
         is_eager = self._members_are_in_sync() and not (is_settled or self._is_shared)
+        is_eager = is_eager or (record is not None and self._may_record_swap(record))
         if self._pause is not None or (not self._error and (is_eager or self._is_record_behind())):
             return EAGER_INTERVAL_S
         return READ_INTERVAL_S
@@ -206,7 +221,7 @@ class RegisterArbiter:
             self._read_at_s = began_s = self._volume.now
             # A node that armed with a position from before a restore would disarm once more.
             may_arm = not self.is_armed and self._members_are_in_sync()
-            is_fresh = may_arm or self._rearms_from_s is not None
+            is_fresh = may_arm or self._rearms_from_s is not None or self._has_lent_position
             self._request(None, lambda result: self._on_read(result, began_s, may_arm), is_fresh)
 
     def _request(
@@ -294,6 +309,7 @@ class RegisterArbiter:
             )
         self._serial = record.serial if record is not None else 0
         if position is not None:
+            self._has_lent_position = False
             known_term = self._position.term if self._position is not None else 0
             self._position = position._replace(term=position.term or known_term)
         if (self._serial, self._position) != remembered:
@@ -335,6 +351,8 @@ class RegisterArbiter:
             self._write_forced_claim(record)
         elif claim is not None:
             self._claim(claim)
+        elif record is not None and self._may_record_swap(record):
+            self._record_swap(record)
         elif record is not None and self._hides_this_primary(record):
             self._swap(replace(record, claimed_by=self._volume.record.node_id), lambda _: None)
         elif self._is_lone_survivor():
@@ -351,6 +369,8 @@ class RegisterArbiter:
         record, me = self._record, self._volume.record.node_id
         if claim is Claim.AFTER_OUTAGE:
             return not self.why_no_outage_claim()
+        if record is not None and self._predates_join(record):
+            return True
         if record is None or not self.is_armed or not self._is_in_lineage(record):
             return False
         if record.paused and not self._volume.is_primary:
@@ -394,12 +414,60 @@ class RegisterArbiter:
 
     def _look_for_peers_claim(self) -> None:
         record, mine = self._record, self._volume.record
-        if record is None:
+        if record is None or self._predates_join(record):
             return
         is_foreign = not self._is_in_lineage(record) and record.generation_id not in mine.discarded
         has_moved_on = is_foreign and record.counter >= mine.generation.counter
         if has_moved_on or record.claimed_by not in (0, mine.node_id):
             self._claimant.on_peer_claimed(has_moved_on=has_moved_on)
+
+    # The provisional rule.
+
+    @property
+    def may_arm_others(self) -> bool:
+        """Whether a claim of this node would be granted, as far as the last read has shown."""
+        record = self._record
+        if record is None or record.claimed_by or not self._is_in_lineage(record):
+            return False
+        return self.is_armed and not (self._error or self._has_lent_position)
+
+    def arming_for_successor(self) -> LentArming:
+        """Return what the new secondary needs in order to be armed just as this node is."""
+        assert self.may_arm_others and self._value is not None
+        return LentArming(self._value, self._position)
+
+    def _take_lent_arming(self) -> None:
+        """Arm with what the primary has seen, once this node has stored that it is the member."""
+        volume, stored = self._volume, self._volume.commits.stored
+        if self._lent is None or not (stored.lineage and stored.generation.former):
+            return
+        connection, lent = self._lent
+        self._lent = None
+        record = decode(lent.value)
+        if record is None or all(each.connection_number != connection for each in volume.members()):
+            return
+        self._value = lent.value
+        self._record = record
+        self._serial = record.serial
+        self._position = lent.position
+        self._has_lent_position = True
+        self._arm()
+        self._read()  # the result of an earlier read may be older than the primary's
+
+    def _may_record_swap(self, record: ArbiterRecord) -> bool:
+        """Whether this primary may bar the former member, by naming the provisional generation."""
+        volume = self._volume
+        if not (self.is_armed and former_member.is_asked_here(volume)):
+            return False
+        if volume.is_changing_generation or record.claimed_by == volume.record.generation.former:
+            return False
+        is_behind = self._is_in_lineage(record) and not self._is_current(record)
+        return is_behind and all(member.is_in_sync for member in volume.members())
+
+    def _record_swap(self, record: ArbiterRecord) -> None:
+        generation = self._volume.commits.stored.generation
+        moved = replace(record, counter=generation.counter, generation_id=generation.id)
+        self._swap(moved, lambda _: None)
 
     # The forcing rule.
 
@@ -498,9 +566,31 @@ class RegisterArbiter:
 
     def on_record_stored(self) -> None:
         """Bind the arming to the volume record that has just become durable."""
+        self._take_lent_arming()
+        self._arm_at_join()
         self._remember()
 
     # The arming rule.
+
+    def _arm_at_join(self) -> None:
+        """Arm a primary that gets a member. That node has had no chance to move on yet."""
+        volume, record = self._volume, self._record
+        was_alone = self._was_alone
+        self._was_alone = volume.commits.stored.alone
+        if not (was_alone and volume.is_primary and volume.members()) or volume.is_provisional:
+            return
+        levels = [volume.failover_level, *(each.terms.failover_level for each in volume.members())]
+        if record is not None and self.is_record_trusted and min(levels) >= 1:
+            self._arm()
+            self._before_join = record
+
+    def _predates_join(self, record: ArbiterRecord) -> bool:
+        """Whether the record is still that of another side or time, which no member can claim."""
+        before = self._before_join
+        if before is None or not (self.is_armed and self._volume.is_primary):
+            return False
+        is_foreign = not self._is_in_lineage(record)
+        return record == before or (is_foreign and record.generation_id == before.generation_id)
 
     def _send_probe(self) -> None:
         """Ping the members. Their replies show that they had not moved on at the last read."""
@@ -531,6 +621,8 @@ class RegisterArbiter:
             self._rewrite()
 
     def on_status(self, peer: Peer, fields: Fields) -> None:
+        if fields.has("armed_at") and not peer.is_guest:
+            self._lent = peer.connection_number, LentArming.from_frame(fields)
         if fields.has("blockers"):
             keeps = fields.has("keeps_forcing_rule") and fields.flag("keeps_forcing_rule")
             if keeps != self._peer_keeps_forcing_rule:
@@ -552,7 +644,7 @@ class RegisterArbiter:
     def disarm(self, reason: str) -> None:
         if self.is_armed or self._rearms_from_s is not None:
             self.is_armed, self._unarmed_why, self._probe = False, reason, None
-            self._rearms_from_s = None
+            self._rearms_from_s = self._before_join = None
             self._remember()
             self._volume.emit("FAILOVER_DISARMED", reason=reason)
 
@@ -608,6 +700,7 @@ class RegisterArbiter:
         def done(result: RegisterResult) -> None:
             if result.swapped:
                 self._rewritten_s = volume.now
+                self._before_join = None
                 if volume.is_primary and volume.members():
                     self._writer, self._writer_tenure = writer, tenure
                 self._end_pause(pause)
@@ -626,6 +719,8 @@ class RegisterArbiter:
         volume, members = self._volume, self._volume.members()
         if not members or volume.is_changing_generation or volume.record.is_follower:
             return False
+        if volume.is_provisional:
+            return False  # their pongs say nothing about the former member
         return all(
             peer.is_established and peer.confirmed and peer.terms.shares_arbiter for peer in members
         )

@@ -1,4 +1,4 @@
-"""What a primary does about its follower: drop it, wait for it, or make it the secondary.
+"""What a primary does about its follower: drop it, or wait for it.
 
 `Generations` creates the generations. The rules are in `docs/internals/three-replicas.md`.
 """
@@ -9,14 +9,11 @@ import math
 from typing import Final
 
 from repl.core.membership.generations import Generations
-from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
-from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.feature import Feature, PollTime
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.wire import Type
 
 _FREEZE: Final = "the former follower is about to join"
 #: The phases of a resync on its source.
@@ -41,12 +38,6 @@ class Following(Feature):
         self._awaited_since_s = -math.inf
         #: The nodes in sync, as the others were last told them.
         self._told_in_sync: list[str] = []
-        self._exchange = Procedure()
-        self._retired: Awaited[None] | None = None
-
-    @property
-    def _peer(self) -> Peer:
-        return next(iter(self._volume.peers.values()))
 
     # `Feature`, where these methods are described.
 
@@ -79,7 +70,7 @@ class Following(Feature):
 
     @property
     def needs_poll(self) -> bool:
-        return self._awaited is not None or self._exchange.is_running
+        return self._awaited is not None
 
     @property
     def prevents_dozing(self) -> bool:
@@ -89,7 +80,6 @@ class Following(Feature):
         if self._awaited is not None and not self._is_worth_waiting(self._awaited):
             self._awaited = None
             self._writes.freezes.thaw(_FREEZE)
-        self._exchange.advance()
 
     # The no-vote rule: a follower is dropped without a claim.
 
@@ -130,58 +120,6 @@ class Following(Feature):
         if awaited.phase in _RESYNCING:
             limit_s += volume.timeouts.peer_timeout_s
         return volume.now - self._awaited_since_s < limit_s
-
-    # The exchange rule.
-
-    def exchange(self, number: int) -> None:
-        """Make the follower the secondary. The former secondary then rejoins as the follower."""
-        refusal = self._why_no_exchange()
-        if self._exchange.is_running:
-            refusal = refused("VOLUME_BUSY", self._volume.reason("changing"))
-        if refusal is not None:
-            self._volume.answer(number, refusal)
-            return
-        self._exchange.start(self._exchange_steps(number))
-        self._volume.hooks.ask_for_polls()
-
-    def _why_no_exchange(self) -> Verdict | None:
-        volume = self._volume
-        if not volume.is_primary:
-            return refused("NOT_PRIMARY", volume.reason("exchange-needs-primary"))
-        if not (self._generations.may_swap_follower_in and self._peer.is_in_sync):
-            return refused("VOLUME_BUSY", volume.reason("exchange-needs-three"))
-        if volume.is_changing_generation:
-            return refused("VOLUME_BUSY", volume.reason("changing"))
-        return None
-
-    def _exchange_steps(self, number: int) -> Steps:
-        volume, secondary, follower = self._volume, self._peer, self._volume.third
-        assert follower is not None
-        connection = secondary.connection_number
-        until_s = volume.now + volume.timeouts.peer_timeout_s
-        retired = self._retired = Awaited[None]()
-        secondary.send(Type.RETIRE)
-        yield lambda: retired() or secondary.connection_number != connection or volume.now > until_s
-        self._retired = None
-        is_released = retired() and secondary.connection_number == connection
-        if is_released and self._why_no_exchange() is None:
-            permit = secondary.reason("made-way", follower=follower.name)
-            self._generations.lose([secondary], permit.why, agreed=True)
-            yield lambda: not volume.is_changing_generation or bool(volume.failed)
-            yield lambda: follower.confirmed or not follower.is_established
-        elif secondary.connection_number == connection:
-            secondary.drop("the exchange is called off: a handshake takes its release back")
-        if follower.is_member and follower.is_in_sync:
-            volume.answer(number, granted(follower.reason("exchanged")))
-        else:
-            volume.answer(number, refused("VOLUME_BUSY", volume.reason("exchange-needs-three")))
-
-    def on_retire_stored(self, peer: Peer) -> bool:
-        """Handle RETIRE_STORED, and return whether an exchange has asked for it."""
-        if self._retired is None or peer is not self._peer:
-            return False
-        self._retired.end()
-        return True
 
 
 def _is_beside_follower(record: VolumeRecord) -> bool:

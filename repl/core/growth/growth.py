@@ -194,6 +194,8 @@ class Growth(Feature):
         if self._command is not None:
             cause = volume.reason("growing", size_bytes=self._command.size_bytes)
             return refused("VOLUME_BUSY", cause)
+        if volume.is_provisional:
+            return refused("VOLUME_BUSY", reason("changing"))
         if self._problem and self._problem[0] == size_bytes and self._problem[1].code == NOT_BLANK:
             return None  # the peer has this size, and this replica only waits for a confirmation
         if volume.third is not None and not volume.is_primary:

@@ -362,7 +362,8 @@ def _may_hide_answers(one: Hello, other: Hello, ancestor: Generation) -> bool:
     nothing. But after a forced promotion on the other side, `one` may hold the last copy of writes
     that any other primary has acknowledged.
     """
-    newer = lineage.since(one.lineage, ancestor.id)
+    # Nothing is acknowledged under a provisional generation.
+    newer = [entry for entry in lineage.since(one.lineage, ancestor.id) if not entry.former]
     if not any(entry.follower for entry in (*one.lineage, *other.lineage)):
         return any(entry.primary == other.node_id for entry in newer)
     theirs = lineage.since(other.lineage, ancestor.id)

@@ -109,6 +109,8 @@ class Hello:
     shares_holds: bool = False
     #: The sender's `FAILOVER_LEVEL`.
     failover_level: int = 0
+    #: Whether the former member of the sender's provisional generation is to store `outdated`.
+    dismisses_former: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -138,6 +140,7 @@ def build(
     placement: Placement = _ANYWHERE,
     is_to_third: bool = False,
     only_asks: bool = False,
+    dismisses_former: bool = False,
     failover_level: int = FAILOVER_LEVEL,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
@@ -183,6 +186,7 @@ def build(
         has_three=bool(placement.others),
         is_to_third=is_to_third,
         only_asks=only_asks,
+        dismisses_former=dismisses_former,
         checks_blank=checks_blank,
         saves=snapshots and digests,
         voided_holder=record.voided_holder,
@@ -205,6 +209,7 @@ def generation_to_json(generation: Generation) -> dict[str, Any]:
         "root_line": generation.line.root,
         "followed": generation.followed,
         "follower": generation.follower,
+        "former": generation.former,
     }
     return {
         "counter": generation.counter,
@@ -240,6 +245,7 @@ def generation_from_fields(fields: Fields) -> Generation:
         raise PeerError("a generation's holders and their numbers do not fit together")
     return Generation(
         follower=follower,
+        former=fields.number("former") if fields.has("former") else 0,
         counter=counter,
         id=identifier,
         primary=fields.number("primary"),
@@ -340,6 +346,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["three"] = True
     if hello.is_to_third:
         body["to_third"] = True
+    if hello.dismisses_former:
+        body["dismisses_former"] = True
     if hello.only_asks:
         body["only_asks"] = True
     if hello.saves:
@@ -402,6 +410,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         has_three=fields.has("three") and fields.flag("three"),
         is_to_third=fields.has("to_third") and fields.flag("to_third"),
         only_asks=fields.has("only_asks") and fields.flag("only_asks"),
+        dismisses_former=fields.has("dismisses_former") and fields.flag("dismisses_former"),
         saves=fields.has("saves") and fields.flag("saves"),
         checks_blank=fields.has("checks_blank") and fields.flag("checks_blank"),
         is_copy_resumable=fields.flag("resumable") if fields.has("resumable") else None,

@@ -204,7 +204,8 @@ class Holding(Feature):
 
     def _is_sure(self) -> bool:
         """Return whether no other node can have become primary unnoticed."""
-        return not (self._volume.unconfirmed_peers or self._volume.lease.reads_wait)
+        volume = self._volume
+        return not (volume.unconfirmed_peers or volume.lease.reads_wait or volume.is_provisional)
 
     def _start(self, number: int, wanted: Holds) -> None:
         volume = self._volume

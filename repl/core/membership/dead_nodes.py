@@ -9,7 +9,7 @@ This module only answers queries. `Third` dials the third node, and records what
 
 from __future__ import annotations
 
-from repl.core.membership import identity
+from repl.core.membership import former_member, identity
 from repl.core.membership.survivors import has_kept_writes, is_level, recent_sighting
 from repl.core.model import lineage
 from repl.core.model.peer_facts import ShownReplica
@@ -60,6 +60,8 @@ def unheard(volume: VolumeState) -> list[str]:
 def needed(volume: VolumeState) -> list[str]:
     """Return the nodes that `--peer-dead` must name in any case."""
     names = {*volume.peers, *(known.name for known in identity.removed_members(volume))}
+    if former_member.may_take_over(volume) and former_member.name(volume):
+        names.add(former_member.name(volume))
     if volume.record.is_follower:
         names.update(each.name for each in volume.others())
     return sorted(names)

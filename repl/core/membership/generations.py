@@ -15,7 +15,7 @@ from typing import Any
 
 from repl.core.handshake import hello as hellos
 from repl.core.handshake.decision import Action
-from repl.core.membership import identity, promotion, survivors
+from repl.core.membership import former_member, identity, promotion, survivors
 from repl.core.membership.permits import Permits
 from repl.core.model.holder import Holds
 from repl.core.model.lineage import FORCED_ORIGINS, Generation, Line, Origin, extend
@@ -189,6 +189,18 @@ class Generations:
         self._extend(members, volume.record.node_id, Origin.JOINED, permit, answered=True)
         self._store_beside_writes(lost)
 
+    def exchange(self, secondary: Peer, permit: str) -> None:
+        """After `begin_swap`, make the follower the secondary of a provisional generation."""
+        volume, follower = self._volume, self._volume.third
+        assert follower is not None
+        assert self._writes.drained, "provisional rule: a request is in flight"
+        volume.hooks.change_peer()
+        me = volume.record.node_id
+        members = tuple(sorted({me, follower.node_id}))
+        self._extend(members, me, Origin.JOINED, permit, False, former=secondary.node_id)
+        self._store_beside_writes(secondary)
+        self._writes.freezes.thaw("joining")
+
     def drop_follower(self) -> None:
         """Start a generation without the follower, unless the secondary is not in sync now."""
         volume = self._volume
@@ -279,7 +291,7 @@ class Generations:
             return
         if not volume.is_primary and promotion.join_refusal(volume) is not None:
             return  # an operator must first confirm, by promoting, that no newer replica is left
-        if not volume.hooks.may_join(peer):
+        if not volume.hooks.may_join(peer) or (peer.is_guest and volume.is_provisional):
             return
         if peer.is_guest and (volume.is_changing_role or volume.unconfirmed_peers):
             return
@@ -360,7 +372,7 @@ class Generations:
         self._writes.freezes.thaw("joining")
 
     def begin_swap(self) -> None:
-        """Freeze for the join of a newcomer. `swap` or `abort_swap` must follow."""
+        """Freeze for the join of a new secondary. `swap`, `exchange` or `abort_swap` follows."""
         self._begin(ChangeKind.JOIN)
         self._syncs_before = self._volume.syncs.ended
         self._writes.freezes.freeze("joining")
@@ -368,7 +380,7 @@ class Generations:
     def abort_swap(self) -> None:
         self._join_aborted()
 
-    def swap(self, newcomer: Peer, leaving: Peer) -> None:
+    def swap(self, newcomer: Peer, leaving: Peer, *, is_provisional: bool) -> None:
         """Create the generation that has the newcomer in place of the former peer."""
         volume = self._volume
         assert volume.is_primary and self._writes.drained, "swap rule: a request is in flight"
@@ -377,7 +389,8 @@ class Generations:
         assert is_equal and is_durable, "join rule: the newcomer may lack a write"
         newcomer.move(Phase.JOINING)
         members = tuple(sorted({volume.record.node_id, newcomer.node_id}))
-        self._extend(members, volume.record.node_id, Origin.JOINED, "", False)
+        former = leaving.node_id if is_provisional else 0
+        self._extend(members, volume.record.node_id, Origin.JOINED, "", False, former=former)
         volume.offer(newcomer.name)
         volume.change_record(volume.record.begin_move(leaving.name, newcomer.name))
         volume.commits.request(lambda: self._swap_stored(newcomer, leaving), with_maps=True)
@@ -484,7 +497,8 @@ class Generations:
             incomplete = asked.source is not None and asked.source.target_is_inconsistent
             staying += [] if incomplete else [asked]
         me = volume.record.node_id
-        follower = self._leave_follower_out()
+        # After a takeover amid an exchange, the former secondary is about to be the follower.
+        follower = volume.third if volume.is_provisional else self._leave_follower_out()
         for peer in volume.peers.values():
             if volume.record.is_follower:
                 peer.set_exact(False)
@@ -545,6 +559,8 @@ class Generations:
         """Whether this node is primary, and each peer can follow a new generation or is away."""
         volume = self._volume
         is_busy = volume.is_changing_generation or volume.is_changing_role or volume.failed
+        if former_member.may_take_over(volume):
+            return False
         follower = volume.third
         if follower is not None and follower.is_follower and not follower.is_in_sync:
             return False
@@ -608,6 +624,7 @@ class Generations:
         permit: str,
         answered: bool,
         follower: int = 0,
+        former: int = 0,
     ) -> None:
         """Prepend a new generation to the lineage, in memory.
 
@@ -635,12 +652,14 @@ class Generations:
             followed = ""
         elif record.generation.standby and self._standby == "":
             line, followed = Line(new_id, self.followed_line, new_id), record.generation.standby
+        ancestors, inherited_former = former_member.inheritance(volume, origin)
+        former = former or inherited_former
         newest = Generation(
             counter=record.generation.counter + 1,
             id=new_id,
             primary=primary,
             members=members,
-            answered=answered,
+            answered=answered and not former,
             origin=origin,
             made_at_s=volume.wall_clock_s,
             permit=permit,
@@ -655,11 +674,12 @@ class Generations:
             line=line,
             followed=followed,
             follower=follower,
+            former=former,
         )
         keep = [
             identifier for peer in record.peers for identifier in (peer.base_from, peer.base_to)
         ]
-        grown = extend(record.lineage, newest, keep)
+        grown = extend(ancestors, newest, keep)
         if self._gives_up_history(origin):
             # A lineage may name only generations whose writes the replica holds, so remove the
             # others. A peer that has all of such a generation then does not look merely older, and

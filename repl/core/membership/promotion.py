@@ -12,6 +12,7 @@ from repl.core.handshake.decision import Decision
 from repl.core.membership import (
     dead_nodes,
     failed_replicas,
+    former_member,
     identity,
     replacement,
     revalidation,
@@ -284,7 +285,8 @@ def _judge_peer_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
 
 def has_three(volume: VolumeState) -> bool:
     """Return whether a promotion must take a third replica into account."""
-    return volume.third is not None or volume.record.is_follower
+    is_swapping = former_member.may_take_over(volume) and bool(former_member.name(volume))
+    return volume.third is not None or volume.record.is_follower or is_swapping
 
 
 def _follower_refusal(volume: VolumeState) -> Verdict | None:
@@ -334,7 +336,8 @@ def _refuses_alive(peer: Peer) -> bool:
 
 def _evidence(volume: VolumeState) -> Evidence:
     record = volume.record
-    if (refusal := _follower_refusal(volume)) is not None:
+    refusal = _follower_refusal(volume) or former_member.promotion_refusal(volume)
+    if refusal is not None:
         return Evidence(refusal)
     removed = [known.name for known in identity.removed_members(volume)]
     if removed:

@@ -8,7 +8,7 @@ is in progress. This module only answers queries; its callers do the waiting.
 
 from __future__ import annotations
 
-from repl.core.membership import identity, succession
+from repl.core.membership import former_member, identity, succession
 from repl.core.model.states import Phase
 from repl.core.state.volume_state import Peer, VolumeState
 
@@ -63,7 +63,7 @@ def awaits_record(volume: VolumeState) -> bool:
 
 def awaits_outsider(volume: VolumeState) -> bool:
     """Whether this node may still learn of a promotion that its peer has missed too."""
-    return awaits_follower(volume) or awaits_record(volume)
+    return awaits_follower(volume) or awaits_record(volume) or former_member.may_take_over(volume)
 
 
 def expects_contact(volume: VolumeState) -> bool:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from itertools import takewhile
 
 from repl.core.handshake.hello import Hello
-from repl.core.membership import account
+from repl.core.membership import account, former_member
 from repl.core.model import lineage
 from repl.core.model.contact import RecordedGeneration
 from repl.core.model.lineage import FORCED_ORIGINS, Lineage, Origin
@@ -28,6 +28,8 @@ def refusal(volume: VolumeState) -> Verdict | None:
     third = volume.third
     if volume.is_primary:
         return None
+    if former_member.is_overtaken(volume):
+        return refused("PROMOTE_OUTDATED", volume.reason("swap-overtaken"))
     if (left := replaced_node(volume)) and is_recorded(volume):
         return refused("SPLIT_BRAIN", volume.reason("replaced-node-promoted", left=left))
     if third is None:
@@ -109,6 +111,8 @@ def _has_forced_claim(volume: VolumeState, recorded: RecordedGeneration) -> bool
     mine = volume.record.lineage
     newer = lineage.since(mine, recorded.id)
     if not recorded.claimed_by or has_forced(newer):
+        return False
+    if recorded.claimed_by == mine[0].former:
         return False
     if replaced_node(volume):
         # That node may be a member of the recorded generation, but it was disarmed before the swap.

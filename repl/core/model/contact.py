@@ -39,6 +39,8 @@ class Contact:
         self.has_stayed_armed = False
         #: What the arbiter's record held when it was last read; None without a record.
         self.recorded: RecordedGeneration | None = None
+        #: The id of the provisional generation whose former member is known to take nothing over.
+        self.decided_swap = 0
         #: A peer reported a newer generation, and no rewind or resync has resolved that yet.
         self.superseded = False
         #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self
 
 from repl.core.model import advice_frames
-from repl.core.wire import Fields
+from repl.core.wire import Fields, PeerError
 from repl.messages.steps import NO_ADVICE, Advice
 
 #: The engine under which a cluster manager promotes, and fencing is the arbiter.
@@ -16,6 +16,8 @@ FENCE_AFTER_DEFAULT_S: Final = 15.0
 #: The longest text that one node's supervisor may send to the other's.
 NOTICE_CHARACTERS_MAX: Final = 4000
 TEXT_CHARACTERS_MAX: Final = 500
+#: The longest value of the register that a frame carries. An ordinary one has about 200.
+RECORD_CHARACTERS_MAX: Final = 2000
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +50,32 @@ class LogPosition(NamedTuple):
     #: The number of committed entries.
     raft_index: int
     revision_after: int
+
+
+class LentArming(NamedTuple):
+    """What an armed primary has last seen of the register. Its new secondary arms with that."""
+
+    value: str
+    position: LogPosition | None
+
+    def to_frame(self) -> dict[str, Any]:
+        """Return the fields for a STATUS frame."""
+        fields: dict[str, Any] = {"armed_at": self.value}
+        if self.position is not None:
+            # A cluster id has 64 bits, one more than a frame's numbers.
+            fields["armed_position"] = ",".join(map(str, self.position))
+        return fields
+
+    @classmethod
+    def from_frame(cls, fields: Fields) -> Self:
+        """Invert `to_frame`. Raises `PeerError`."""
+        value = fields.text("armed_at", RECORD_CHARACTERS_MAX)
+        if not fields.has("armed_position"):
+            return cls(value, None)
+        parts = fields.text("armed_position", TEXT_CHARACTERS_MAX).split(",")
+        if len(parts) != len(LogPosition._fields) or not all(map(str.isdecimal, parts)):
+            raise PeerError("STATUS: armed_position is no position of a log")
+        return cls(value, LogPosition(*map(int, parts)))
 
 
 class RegisterRequest(NamedTuple):

@@ -12,7 +12,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 from repl.core.model.holder import Hold, Holds
 
@@ -95,6 +95,9 @@ class Generation:
     second_holder: str = ""
     #: The number of `holder` if it has or had a second holder beside it. Otherwise 0.
     shared_number: int = 0
+    #: The node id of a replaced member that may still take over from an ancestor, or 0. With it
+    #: the generation is provisional, and no client is served.
+    former: int = 0
 
     def __post_init__(self) -> None:
         assert self.id > 0 and self.counter > 0, self
@@ -228,6 +231,20 @@ def extend(lineage: Lineage, newest: Generation, keep_ids: Iterable[int]) -> Lin
 def mark_answered(lineage: Lineage, answered: bool = True) -> Lineage:
     """Return the lineage with the current generation's `answered` mark set or cleared."""
     return (replace(lineage[0], answered=answered), *lineage[1:])
+
+
+def provisional(lineage: Lineage) -> Lineage:
+    """Return the provisional generations with which the lineage begins, newest first."""
+    return tuple(takewhile(lambda entry: entry.former, lineage))
+
+
+def make_final(lineage: Lineage) -> Lineage:
+    """Return the lineage after its former member is ruled out.
+
+    The mark `answered` keeps the successor from being rewound to that member's generation.
+    """
+    final = tuple(replace(entry, former=0) for entry in provisional(lineage))
+    return mark_answered((*final, *lineage[len(final) :]))
 
 
 def with_lines(lineage: Lineage, other: Lineage) -> Lineage:

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from typing import Any, Final, Protocol
 
+from repl.core.failover.provisional import Provisional, make_way
 from repl.core.growth.state import GrowthState
-from repl.core.handshake.decision import Decision
+from repl.core.handshake.decision import Action, Decision
 from repl.core.holder.state import HolderState
-from repl.core.membership import identity, peer_names, succession
+from repl.core.membership import former_member, identity, peer_names, succession
 from repl.core.membership.generations import Generations
 from repl.core.membership.process_pause import ProcessPause
 from repl.core.membership.roles import Roles
@@ -76,6 +77,7 @@ class Moves(Feature):
         verify: VerifyState,
         sizes: GrowthState,
         holder: HolderState,
+        provisional: Provisional,
         wiring: Wiring,
     ) -> None:
         self._volume = volume
@@ -87,7 +89,10 @@ class Moves(Feature):
         self._verify = verify
         self._sizes = sizes
         self._holder = holder
+        self._provisional = provisional
         self._wiring = wiring
+        #: The leaving node has shown that it has taken over during a provisional swap.
+        self._is_overtaken = False
         #: Why this node has refused the newcomer's last HELLO.
         self._objection: Reason | None = None
         self._procedure = Procedure()
@@ -156,11 +161,20 @@ class Moves(Feature):
 
     @property
     def wants_guest(self) -> bool:
-        """Whether the newcomer is to be connected now."""
+        """Whether the newcomer is to be connected now, or a leaving node that may take over."""
         volume, move = self._volume, self._volume.placement.move
+        if self._is_undecided:
+            return not volume.failed
         if move is None or move.is_cancelled or move.is_swapped_in(volume.record):
             return False
         return self._why_no_copy() is None
+
+    @property
+    def _is_undecided(self) -> bool:
+        """Whether the guest is the leaving node, and may still take over."""
+        volume = self._volume
+        is_swapped = self._guest is not None and bool(volume.record.move_generation)
+        return is_swapped and former_member.may_take_over(volume)
 
     def _why_no_copy(self) -> Reason | None:
         volume, theirs = self._volume, self._peer.their_hello
@@ -186,10 +200,21 @@ class Moves(Feature):
     def refuse_decision(self, peer: Peer, decision: Decision) -> bool:
         if peer is not self._guest:
             return False
+        if self._volume.record.move_generation:
+            self._on_leaving_node_met(peer, decision)
+            return True
         self._objection = newcomers.objection(peer, decision)
         if self._objection is not None:
             newcomers.refuse(peer, self._objection)
         return self._objection is not None
+
+    def _on_leaving_node_met(self, left: Peer, decision: Decision) -> None:
+        theirs, record = left.their_hello, self._volume.record
+        assert theirs is not None
+        if self._is_undecided and decision.action is not Action.REFUSE and not theirs.fresh:
+            relation = lineage.relate(record.lineage, theirs.lineage)
+            self._is_overtaken = relation is lineage.Relation.FORKED
+        left.drop(f"{self._peer.name} takes its place")
 
     def on_frame(self, peer: Peer, frame: Frame) -> None:
         if frame[0] is Type.RETIRE:
@@ -199,7 +224,7 @@ class Moves(Feature):
 
     def on_goodbye(self, peer: Peer) -> None:
         if peer.absence.refusal_code == newcomers.RETIRED:
-            newcomers.on_retired(self._volume)
+            make_way(self._volume)
 
     def tick(self) -> None:
         if succession.replaced_node(self._volume):
@@ -287,7 +312,13 @@ class Moves(Feature):
             self._was_slow = True
             self._call_off()
             return
+        yield lambda: writes.has_replied_to_all
         leaving = self._peer
+        if leaving.is_member and self._provisional.is_possible:
+            self._is_frozen = self._is_overtaken = False
+            self._provisional.begin(leaving, newcomer)
+            self._exchange_for(newcomer, leaving, is_provisional=True)
+            return
         if leaving.is_member:
             retired = self._retired = Awaited[None]()
             until_s = volume.now + volume.timeouts.peer_timeout_s
@@ -299,7 +330,7 @@ class Moves(Feature):
         is_released = self._retired is not None and self._retired()
         assert is_released or not leaving.is_member, "release rule: it could take over"
         self._is_frozen, self._retired = False, None
-        self._exchange_for(newcomer, leaving)
+        self._exchange_for(newcomer, leaving, is_provisional=False)
 
     def _make_durable(self, newcomer: Peer, frozen_s: float | None = None) -> Steps:
         """Sync all replicas. While clients are held, give up on a newcomer that takes longer."""
@@ -325,7 +356,7 @@ class Moves(Feature):
             raise PeerError("RETIRE_STORED: nothing was asked")
         self._retired.end()
 
-    def _exchange_for(self, newcomer: Peer, leaving: Peer) -> None:
+    def _exchange_for(self, newcomer: Peer, leaving: Peer, *, is_provisional: bool) -> None:
         volume = self._volume
         if leaving.is_member:
             # The connection stays open for the GOODBYE.
@@ -334,7 +365,7 @@ class Moves(Feature):
             leaving.drop(f"{newcomer.name} takes its place")
         leaving.mark_intents_in(volume.maps.dirty[leaving.name], hot=False)
         self._change_places()
-        self._generations.swap(newcomer, leaving)
+        self._generations.swap(newcomer, leaving, is_provisional=is_provisional)
 
     def _change_places(self) -> None:
         self._volume.swap_peer_and_guest()
@@ -359,18 +390,32 @@ class Moves(Feature):
         volume, newcomer, record = self._volume, self._peer, self._volume.record
         theirs = newcomer.their_hello
         shown = [] if theirs is None else [entry.id for entry in theirs.lineage]
-        if newcomer.is_established or record.move_generation in shown:
+        has_joined = newcomer.is_established or record.move_generation in shown
+        if self._is_overtaken and self._is_undecided and not record.source_generation:
+            self._follow_leaving_node(left)
+        elif has_joined and not volume.is_provisional:
             volume.emit("REPLICA_MOVED", former=left.name, peer=newcomer.name)
             self._dismiss(left)
         elif self._process_pause.may_be_replaced:
             self._roles.step_down(f"it was paused in a move, and {left.name} may be primary")
         elif not self._is_steady():
             return
-        elif newcomer.node_id not in identity.possibly_newer(record):
+        elif newcomer.node_id not in identity.possibly_newer(record) and not volume.is_provisional:
             if not self._writes.replies.marked_ahead:
                 self._go_back(left, record)
         elif (before := self._before_unseen_swap(newcomer)) is not None:
             self._go_back(left, record.start_generation(before))
+
+    def _follow_leaving_node(self, left: Peer) -> None:
+        """Drop the provisional generations, and meet the leaving node as the peer."""
+        volume = self._volume
+        if volume.is_primary and not volume.is_changing_generation:
+            self._roles.step_down(f"{left.name} has taken over during the swap of a move")
+        elif not volume.is_primary and self._is_steady():
+            self._is_overtaken = False
+            entries = volume.record.lineage
+            before = entries[len(lineage.provisional(entries)) :]
+            self._go_back(left, volume.record.start_generation(before))
 
     def _is_steady(self) -> bool:
         volume = self._volume
@@ -394,6 +439,7 @@ class Moves(Feature):
         volume, newcomer = self._volume, self._peer
         assert newcomer.node_id not in identity.possibly_newer(record), "return rule: it may serve"
         newcomer.drop(f"{left.name} is the peer again")
+        left.drop("the handshake begins anew")
         volume.outbox.drop.append((left.name, "the handshake begins anew", Ending.CHOSEN))
         volume.change_record(record.forget_move())
         volume.set_base(newcomer.name, 0)

@@ -6,7 +6,7 @@ from typing import Final
 
 from repl.core.handshake.decision import Action, Decision
 from repl.core.model.states import Ending, Phase
-from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.state.volume_state import Peer
 from repl.core.wire import PeerError, Type
 from repl.messages.wording.reasons import Reason
 
@@ -28,7 +28,10 @@ def objection(guest: Peer, decision: Decision) -> Reason | None:
     is_known = any(peer.node_id == theirs.node_id for peer in volume.peers.values())
     is_larger = theirs.size_bytes > volume.size_bytes and not theirs.fresh
     is_resumed = theirs.fresh and decision.action is Action.RESYNC_SOURCE
-    if is_known or is_larger or not (decision.action is Action.FULL_SOURCE or is_resumed):
+    # The leaving node has taken over during an earlier swap, which this newcomer now gives up.
+    is_rewound = decision.action is Action.AWAIT_YIELD and bool(theirs.lineage[0].former)
+    is_overwritten = decision.action is Action.FULL_SOURCE or is_resumed or is_rewound
+    if is_known or is_larger or not is_overwritten:
         return guest.reason("newcomer-not-blank")
     return None
 
@@ -56,9 +59,3 @@ def say_retired(left: Peer) -> None:
     why = left.volume.reason("retired", left=left.name).why
     left.volume.outbox.drop.append((left.name, why, Ending.CHOSEN))
     left.send_control(Type.GOODBYE, {"code": RETIRED, "sentence": why})
-
-
-def on_retired(volume: VolumeState) -> None:
-    """Store that the volume has gone on without this replica, so that `--peer-dead` fails."""
-    if volume.record.released and not (volume.is_primary or volume.is_changing_generation):
-        volume.change_record(volume.record.mark_outdated())

@@ -504,6 +504,11 @@ class ClientWrites:
         return not (waiting or begun or finished)
 
     @property
+    def has_replied_to_all(self) -> bool:
+        """Whether also no reply waits in this turn's outbox, from where a pause could return it."""
+        return self.drained and not self._volume.outbox.replies
+
+    @property
     def pending(self) -> int:
         """The number of requests that are held, queued, in flight or waiting for the mark."""
         held = len(self.freezes.held) + len(self._awaiting_lease)

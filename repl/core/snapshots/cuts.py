@@ -91,7 +91,7 @@ class Cuts:
             return refusal
         is_unheard = exchange.is_expected and not exchange.is_current
         is_changing = volume.is_changing_role or volume.is_changing_generation
-        if self.is_running or keeper.is_busy or is_unheard or is_changing:
+        if self.is_running or keeper.is_busy or is_unheard or is_changing or volume.is_provisional:
             return refused("VOLUME_BUSY", reason("changing"))
         if not volume.is_primary and (refusal := self._refusal_as_secondary()) is not None:
             return refusal

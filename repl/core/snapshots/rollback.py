@@ -206,7 +206,7 @@ class Rollback:
         if self.is_running or self._is_held:
             return refused("VOLUME_BUSY", volume.reason("other-rollback"))
         is_changing = volume.is_changing_role or volume.is_changing_generation
-        if is_changing or self._holder.has_command or self._writes.pending:
+        if is_changing or volume.is_provisional or self._holder.has_command or self._writes.pending:
             return refused("VOLUME_BUSY", reason("changing"))
         return granted()
 

@@ -49,3 +49,4 @@ def replies_may_leave(box: Outbox, stored: VolumeRecord) -> None:
     serves = stored.is_primary and stored.lineage[0].primary == stored.node_id
     assert serves, "the ordering law: a reply before the role is stored"
     assert not stored.inconsistent, "the ordering law: a reply from an inconsistent replica"
+    assert not stored.generation.former, "provisional rule: the former member may be primary"

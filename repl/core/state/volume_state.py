@@ -249,6 +249,8 @@ class VolumeState:
         self.timeouts = timeouts
         #: The clients' writes that are in flight in the lane, and so in no table of the core.
         self.lane: Carrier = NoLane()
+        #: Whether a client is connected that a failover would not bring along.
+        self.has_bound_clients = False
 
         # Owner: state/volume_state.py
         #: The volume record in memory. `commits.stored` is the durable one.
@@ -444,6 +446,12 @@ class VolumeState:
         return self.generation_change is not None
 
     @property
+    def is_provisional(self) -> bool:
+        """Whether the stored generation is provisional, or the one that is being stored."""
+        records = (self.record, self.commits.stored)
+        return any(record.lineage and record.generation.former for record in records)
+
+    @property
     def is_changing_role(self) -> bool:
         """Whether this node is changing its role, or awaits a promotion that it agreed to."""
         return self.role_task is not None or self.agreed_to is not None
@@ -503,7 +511,7 @@ class VolumeState:
         third = self.third
         if third is None:
             return False
-        if self.is_changing_generation or self.is_changing_role:
+        if self.is_changing_generation or self.is_changing_role or self.is_provisional:
             return True
         return third.is_named and (self.is_primary or self.record.is_primary)
 

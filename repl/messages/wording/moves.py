@@ -32,6 +32,31 @@ TEMPLATES: dict[str, Template | str] = {
         Step("then rebuild its replica", "replctl move {volume} --from {peer}"),
     ),
     "fix-NEWCOMER_REFUSED": Template("", peer_status("see why the move waits")),
+    # A provisional generation, in a move or an exchange.
+    "member-replaced": "{peer} takes its place as the secondary",
+    "swap-undecided": "{node} is taking the place of the secondary, which may still take over "
+    "→ try again in a few seconds",
+    "swap-overtaken": Template(
+        "etcd shows that another node has taken over while {volume} was changing its secondary",
+        Step("bring that node back", where="that node"),
+        Step(
+            "if it is gone for good",
+            LOSE_DATA,
+            node="{node}",
+            loses="the writes that only that node has",
+        ),
+    ),
+    "awaits-former-member": Template(
+        "{volume} is not served, because {former} was being replaced as its secondary, and may "
+        "have taken over",
+        Step("start repld on {former}, and check the network to it", node="{former}"),
+        Step(
+            "or power {former} off, and then",
+            "replctl promote {volume} --peer-dead {former}",
+            node="{node}",
+            loses="any write that {former} acknowledged alone",
+        ),
+    ),
     # The new pair, after a start.
     "record-awaited": "{node} has just started during a move, and has yet to read from etcd "
     "whether another replica was promoted meanwhile → try again in a few seconds",

@@ -38,9 +38,10 @@ ADDED = {
     11: ["facts.peers.is_copy_resumable"],
     12: ["facts.peer_name", "facts.lineage.follower"],
     13: ["facts.lineage.second_holder", "facts.lineage.shared_number"],
+    14: ["facts.lineage.former"],
 }
 #: Format → the number of its maps. A file of `SIZE_BYTES` ends with a page of each.
-MAPS = {1: 6, 2: 6, 3: 6, 4: 6, 5: 7, 6: 7, 7: 9, 8: 9, 9: 9, 10: 9, 11: 9, 12: 9}
+MAPS = {1: 6, 2: 6, 3: 6, 4: 6, 5: 7, 6: 7} | dict.fromkeys(range(7, formats.FORMAT_VERSION), 9)
 PAGE = b"\x06" + bytes(4031)
 LATER_MAPS = {MapName.CHANGED: PAGE, MapName.UNCOVERED: PAGE, MapName.TABLED: b"\1" + bytes(4031)}
 

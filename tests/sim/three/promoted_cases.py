@@ -328,24 +328,9 @@ def _lose_the_new_secondary_of_a_forced_primary(three: Three) -> None:
 
 
 @case
-def a_forced_primary_that_loses_its_new_secondary_does_not_blame_etcd(three: Three) -> None:
-    b, c = three.b, three.c
+def a_forced_primary_that_loses_its_new_secondary_continues(three: Three) -> None:
     _lose_the_new_secondary_of_a_forced_primary(three)
-    _expect_advice(b, f"bring {c.name} back")
-    three.rejoin(b, c)
-    three.write(b)
-
-
-@case
-def a_forced_primary_that_loses_its_new_secondary_serves_after_peer_dead(three: Three) -> None:
-    a, b, c = three.a, three.b, three.c
-    _lose_the_new_secondary_of_a_forced_primary(three)
-    three.power_off(a)
-    three.power_off(c)
-    names = f"{a.name},{c.name}"
-    _expect_advice(b, f"--peer-dead {names}")
-    three.world.promote(b, PromoteRequest(peer_dead=names))
-    three.write(b)
+    three.write(three.b)
 
 
 def play(name: str, *, verbose: bool = False) -> None:

@@ -262,6 +262,7 @@ class Trio:
     def on_stored(self, node: Node, before: VolumeRecord, after: VolumeRecord) -> None:
         """A new generation is durable on this node."""
         generation = after.generation
+        was_provisional = bool(before.lineage and before.generation.former)
         if generation.primary == node.node_id and before.is_follower:
             if generation.origin not in (Origin.PEER_DEAD, Origin.DATA_LOST):
                 raise Violation(Rule.FOLLOWER, f"{node.name} was the follower, and is promoted")
@@ -269,7 +270,9 @@ class Trio:
             self._check_synced(node, after)
         elif generation.primary == node.node_id and node.running and node.core.is_primary:
             is_new_pair = before.lineage and set(generation.members) - {*before.generation.members}
-            if is_new_pair and not generation.answered:
+            is_new_pair = is_new_pair or was_provisional
+            is_final = any(entry.answered for entry in after.lineage[: 2 if was_provisional else 1])
+            if is_new_pair and not (is_final or generation.former):
                 text = f"{node.name} has a new secondary, in a generation that can be rewound"
                 raise Violation(Rule.FOLLOWER, text)
 

@@ -31,12 +31,12 @@ from repl.core.model.record import (
 from repl.disk.replica.metadata.record_json import FormatError, from_json, to_json
 from repl.disk.replica.stamp import Stamp
 
-FORMAT_VERSION = 13
+FORMAT_VERSION = 14
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: A generation's keys that are stored only with another value than this. So a long lineage that
 #: fitted into the record of an older version still fits.
-_OPTIONAL_MARKS = {"follower": 0, "second_holder": "", "shared_number": 0}
+_OPTIONAL_MARKS = {"follower": 0, "second_holder": "", "shared_number": 0, "former": 0}
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
 PIECE_BYTES = 64 << 10
 #: The unit that a disk writes atomically. The marker and the intent pages rely on that.
