@@ -398,6 +398,10 @@ class Volume:
         """Report the export's current clients."""
         self._writes.client_names = names
 
+    def set_bound_clients(self, are_any: bool) -> None:
+        """Report whether a client is connected that a failover would not bring along."""
+        self.state.has_bound_clients = are_any
+
     def disk_done(self, op: Op) -> None:
         """Record that the write of `op` has reached the local backing."""
         self._writes.disk_done(op)

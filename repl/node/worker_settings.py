@@ -130,6 +130,9 @@ class WorkerSettings:
     #: See `VolumeSettings`. With three replicas, `peer` is only the first of `others`.
     others: tuple[WorkerPeer, ...] = ()
     formers: tuple[WorkerPeer, ...] = ()
+    #: The addresses among the volume's services, and whether a service attaches the volume.
+    service_addresses: tuple[str, ...] = ()
+    has_service_device: bool = False
 
     @property
     def listen(self) -> Address | None:
@@ -214,6 +217,10 @@ class WorkerSettings:
             newcomer=newcomer,
             others=tuple(WorkerPeer.of(config, name) for name in volume.others),
             formers=tuple(WorkerPeer.of(config, name) for name in formers),
+            service_addresses=tuple(
+                each.words[0].partition("/")[0] for each in volume.start if each.kind == "ip"
+            ),
+            has_service_device=any(each.kind in ("mount", "device") for each in volume.start),
             tls=config.tls,
             listen_peer_port=None if config.node.listen is None else config.node.listen.port,
             listen_peer_host="" if config.node.listen is None else config.node.listen.host,
@@ -257,6 +264,7 @@ class WorkerSettings:
             newcomer=None if newcomer is None else WorkerPeer.from_json(newcomer),
             others=tuple(map(WorkerPeer.from_json, message.get("others", ()))),
             formers=tuple(map(WorkerPeer.from_json, message.get("formers", ()))),
+            service_addresses=tuple(message.get("service_addresses", ())),
             tls=None if tls is None else _build(TlsFiles, tls),
             timeouts=_build(TimeoutSettings, message.get("timeouts", {})),
             nbd_limits=_build(Limits, message.get("nbd_limits", {})),

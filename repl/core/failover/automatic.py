@@ -7,6 +7,7 @@ from typing import Final
 from repl.core.failover.arbiter import Claim
 from repl.core.failover.controller import Failover
 from repl.core.failover.forcing import FORCED_WAIT_S, Forcing
+from repl.core.failover.majority import Majority
 from repl.core.failover.outage import Outage
 from repl.core.failover.register import RegisterArbiter
 from repl.core.membership import former_member, promotion
@@ -33,6 +34,7 @@ class AutomaticFailover(Failover):
         self.arbiter = RegisterArbiter(self._volume, self, self.policy.engine, inherited)
         self._forcing = Forcing(self._volume, self.arbiter, self.policy.engine)
         self._outage = Outage(self._volume, self.arbiter)
+        self._majority = Majority(self._volume)
         self._vacant_since_s: float | None = None
         self._waits_since_s = 0.0
         self._promote_at_s = 0.0
@@ -43,6 +45,7 @@ class AutomaticFailover(Failover):
             self.stands_back = False
         self._forcing.tick()
         self._outage.tick()
+        self._majority.tick(needs_claim=super().wanted_claim() is Claim.CONTINUE)
         super().tick()
         self._promote_if_vacant()
 
@@ -103,7 +106,13 @@ class AutomaticFailover(Failover):
         claim = super().wanted_claim()
         if claim is Claim.TAKE_OVER and self._outage.is_due(self.policy):
             return Claim.AFTER_OUTAGE
+        if claim is Claim.CONTINUE and self._lets_others_claim_first():
+            return None
         return claim
+
+    def _lets_others_claim_first(self) -> bool:
+        would_take_over = not (self.arbiter.is_paused or self.peers_standing_back)
+        return would_take_over and self._majority.delays_claim
 
     def on_claim_granted(self, claim: Claim, grant: Reason, number: int = 0) -> None:
         if claim is not Claim.AFTER_OUTAGE:

@@ -52,6 +52,7 @@ from repl.messages.events import Note, event
 from repl.messages.wording.reasons import operator
 from repl.node.clock import volume_now_s
 from repl.node.worker import restore_export, tickets
+from repl.node.worker.bound_clients import are_any_bound
 from repl.node.worker.client_sizes import ClientSizes
 from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
 from repl.node.worker.datapath.lane.report import LaneReport
@@ -604,6 +605,7 @@ class ServedVolume:
             self._poll_undo(self._engine)
             self._limit_snapshots(self._engine.volume)
             self._poll_shortage(self._engine)
+            self._engine.volume.set_bound_clients(are_any_bound(self._connections(), self.settings))
         self._links.poll()
         self._tally.report(self.client_names(), time.monotonic())
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.mutants import lane_core, lane_rules, migrations, three, three_damage
+from tests.sim.mutants import lane_core, lane_rules, migrations, provisional, three, three_damage
 from tests.sim.mutants.mutant import DATA, FORK, Mutant, mutant
 from tests.sim.violation import Rule
 
@@ -1862,6 +1862,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.PROTOCOL,
     ),
     *three.MUTANTS,
+    *provisional.MUTANTS,
     *three_damage.MUTANTS,
     *lane_rules.MUTANTS,
     *lane_core.MUTANTS,

@@ -1,0 +1,89 @@
+"""The deliberate bugs in the provisional rule and the majority rule."""
+
+from __future__ import annotations
+
+from tests.sim.mutants.mutant import FORK, Edit, Mutant
+from tests.sim.violation import Rule
+
+_TWO_SERVE = frozenset({*FORK, Rule.LEASE, Rule.FOLLOWER})
+_OUTAGE = frozenset({Rule.CONVERGENCE})
+
+
+def _bug(
+    name: str, case: str, edit: Edit, *also: Edit, rules: frozenset[Rule] = _TWO_SERVE
+) -> Mutant:
+    return Mutant(name, *edit, rules, case=case, cases="tests.sim.three.exchange_cases", also=also)
+
+
+def _move_bug(name: str, case: str, edit: Edit, rules: frozenset[Rule] = _TWO_SERVE) -> Mutant:
+    return Mutant(name, *edit, rules, case=case, cases="tests.sim.move_cases")
+
+
+MUTANTS: tuple[Mutant, ...] = (
+    _bug(
+        "serve-in-a-provisional-generation",
+        "nothing_is_served_while_the_former_member_may_take_over",
+        Edit("Provisional._hold_clients", "self._freezes.freeze(_FREEZE)", "pass"),
+    ),
+    _bug(
+        "a-restart-rules-the-former-member-out",
+        "a_restart_does_not_end_the_wait_for_the_former_member",
+        Edit(
+            "Provisional.on_opened", "self._hold_clients()", "former_member.rule_out(self._volume)"
+        ),
+    ),
+    _bug(
+        "a-child-is-not-provisional",
+        "a_new_generation_does_not_end_the_wait_for_the_former_member",
+        Edit("inheritance", "return entries, entries[0].former", "return entries, 0"),
+    ),
+    _bug(
+        "record-the-swap-over-a-claim",
+        "the_swap_is_not_recorded_over_the_former_members_claim",
+        Edit("RegisterArbiter._may_record_swap", "record.claimed_by ==", "None =="),
+    ),
+    _bug(
+        "record-the-swap-unarmed",
+        "the_swap_is_not_recorded_in_a_restored_etcd",
+        Edit("RegisterArbiter._may_record_swap", "self.is_armed and ", ""),
+    ),
+    _bug(
+        "arm-on-the-successors-pong",
+        "the_swap_is_not_recorded_in_a_restored_etcd",
+        Edit("RegisterArbiter._members_are_in_sync", "if volume.is_provisional:", "if False:"),
+    ),
+    _bug(
+        "any-hello-rules-the-former-member-out",
+        "without_etcd_the_former_member_ends_the_wait",
+        Edit("Provisional.refuse_decision", "if theirs.outdated or", "if True or"),
+        Edit("Provisional.on_hello", "if theirs.dismisses_former and", "if False and"),
+    ),
+    _bug(
+        "final-generation-unanswered",
+        "without_etcd_the_former_member_ends_the_wait",
+        Edit("make_final", "return mark_answered((", "return (("),
+    ),
+    _move_bug(
+        "borrow-the-arming-without-its-position",
+        "the_newcomer_does_not_take_over_in_a_restored_etcd",
+        Edit("RegisterArbiter._take_lent_arming", "= lent.position", "= None"),
+    ),
+    _move_bug(
+        "stay-with-the-newcomer-after-a-takeover",
+        "the_staying_node_follows_a_leaving_node_that_has_taken_over",
+        Edit("Moves._settle", "if self._is_overtaken and", "if False and"),
+        rules=_OUTAGE,
+    ),
+    _bug(
+        "the-primary-always-claims-first",
+        "two_connected_replicas_win_against_their_primary",
+        Edit("AutomaticFailover._lets_others_claim_first", "would_take_over and", "False and"),
+        rules=_OUTAGE,
+    ),
+    _bug(
+        "strand-a-client",
+        "a_primary_with_a_bound_client_claims_at_once",
+        Edit("Majority._has_users", " or volume.has_bound_clients", ""),
+        rules=_OUTAGE,
+    ),
+)
