@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from repl.messages.errors import Refused
-from repl.messages.steps import Advice, Step
 
 
 def no_pair_to_resolve(volume: str, node: str, peer: str, keep: str) -> Refused:
@@ -15,19 +14,6 @@ def no_pair_to_resolve(volume: str, node: str, peer: str, keep: str) -> Refused:
         f"Cannot resolve a split-brain of {volume} on {node}.",
         f"{fact}. With three replicas, only two nodes that are each other's peer and are connected "
         "can resolve one",
-        Advice(
-            Step("see whether any have diverged", f"replctl list {volume}"),
-            Step(
-                "if so, copy what you need from the side whose data is to go, pause the "
-                "failover, and demote its primary",
-                where="the side whose data is to go",
-            ),
-            Step(
-                "then discard its replicas",
-                f"replctl volume adopt {volume} --discard --lose-data --confirm {volume}",
-                where="each of its nodes",
-                loses="the writes that only they have",
-            ),
-        ),
+        f"see the sides, and the steps that keep either:  replctl splitbrain show {volume}",
         code="NOT_SPLIT",
     )

@@ -99,6 +99,11 @@ def has_diverged(volume: VolumeStatus) -> bool:
     return any(map(is_split_brain, volume["peers"])) or is_split_from_third(volume)
 
 
+def is_diverged_alone(volume: VolumeStatus) -> bool:
+    """Return whether this replica is in a split-brain, and is in sync with no other."""
+    return has_diverged(volume) and not any(map(is_peer_in_sync, volume["peers"]))
+
+
 def problem_code(volume: VolumeStatus) -> str:
     """Return the code of the volume's `problem`; "" without one."""
     return volume["problem"]["code"] if volume["problem"] else ""

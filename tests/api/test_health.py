@@ -133,7 +133,7 @@ def test_stranded_node_gives_its_reason_once() -> None:
     assert judge_volume(read_volume(fields)).why.count(reason) == 1
 
 
-@pytest.mark.parametrize("disk_state", ["inconsistent", "failed"])
+@pytest.mark.parametrize("disk_state", ["inconsistent", "failed", "outdated"])
 def test_unusable_replica_is_critical_once_no_other_node_serves(disk_state: str) -> None:
     fields = recorded.cut_off() | {"disk_state": disk_state, "volume_id": "5f0c"}
     assert judge_volume(read_volume(fields)).level is Level.DEGRADED

@@ -190,6 +190,13 @@ def test_split_brain_with_the_third_node_is_critical(volume):
     assert samples("repl_peer_split_brain", "alpha", volume)["db", "gamma"]
 
 
+def test_a_secondary_that_is_in_sync_with_its_primary_does_not_call_itself_diverged():
+    replicas = three.replicas(away("gamma", split_brain=True), ["alpha", "beta"])
+    text = text_of("beta", three.secondary(replicas=replicas))
+    assert "\nbeta secondary up-to-date" in text
+    assert "\ngamma unknown diverged" in text
+
+
 def test_split_brain_is_over_once_another_primary_has_resynced_the_third_node():
     replicas = three.replicas(away("gamma", split_brain=True), three.NODES)
     assert causes(three.secondary(replicas=replicas)) == []

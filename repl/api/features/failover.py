@@ -43,6 +43,9 @@ def _failover(volume: VolumeStatus) -> Findings:
         what, why = explained("stranded", reasons)
         told = from_worker(volume, CRITICAL, "stranded", what)
         yield told if volume["problem"] else replace(told, why=why)
+    elif volume["disk_state"] == "outdated" and (recovery := volume.get("recovery")):
+        # The worker knows only that another node has continued, and not that it has stopped since.
+        yield Finding(CRITICAL, "stranded", recovery["why"], Advice.from_json(recovery))
     if volume["peers"] and blockers and takes_part(volume):
         what, why = explained("no-failover", [blockers[0]["why"]])
         step = Advice.from_json(volume) or advice_of_blocker(volume, blockers[0])

@@ -14,8 +14,8 @@ from repl.api.features import replication, serving
 from repl.api.finding import Finding, Level
 from repl.api.schema import NodeStatus, PeerStatus, VolumeStatus
 from repl.api.status import (
-    has_diverged,
     is_connected,
+    is_diverged_alone,
     is_in_sync,
     is_split_brain,
     read_node,
@@ -124,7 +124,7 @@ def _snapshot_devices(node: NodeStatus) -> Iterable[Line]:
 
 def _replicas(node: str, volume: VolumeStatus) -> Iterable[Line]:
     """Yield the role, the disk state and the activity of this node, then of each peer."""
-    disk = "diverged" if has_diverged(volume) else volume["disk_state"]
+    disk = "diverged" if is_diverged_alone(volume) else volume["disk_state"]
     yield node, _columns(copies.own_role(volume), disk, serving.state(volume))
     for peer in copies.links(volume):
         disk = "diverged" if is_split_brain(peer) else peer["disk_state"]

@@ -60,6 +60,8 @@ def why_stale(view: ClusterView, best: Survivor, others: list[Survivor]) -> str:
         last = node.replicas.get(best.report.name) if node else None
         if last is None or last.replica_id != other.replica.id:
             continue
+        if _has_waited_for_a_survivor(last, best, others):
+            continue
         if other.condition is not Condition.WHOLE and last.generation > best.report.generation:
             return f"{other.node} has had a later generation than {best.node}"
         # The report of a node that had left before this replica's generation says nothing of it.
@@ -67,6 +69,19 @@ def why_stale(view: ClusterView, best: Survivor, others: list[Survivor]) -> str:
         if is_relevant and best.node not in last.in_sync:
             return f"{best.node} was not in sync when {other.node} last reported"
     return ""
+
+
+def _has_waited_for_a_survivor(last: ReplicaReport, best: Survivor, others: list[Survivor]) -> bool:
+    """Return whether each write up to a primary's last report has reached the best replica.
+
+    The primary acknowledges nothing before each named replica has stored the generation. So that
+    holds if one of them was in sync, and is no further than the best one, as during an exchange.
+    """
+    if last.generation > best.report.generation + 1:
+        return False
+    whole = [best, *(each for each in others if each.condition is Condition.WHOLE)]
+    behind = {each.node for each in whole if each.report.generation <= best.report.generation}
+    return not behind.isdisjoint(last.in_sync)
 
 
 def option_to_force(best: Survivor, others: list[Survivor], *, is_stale: bool) -> str:

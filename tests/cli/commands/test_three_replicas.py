@@ -80,5 +80,5 @@ def test_nodes_that_are_no_diverged_pair_resolve_nothing(daemon, replctl, shown,
     daemon.on("GET", f"{VOLUME}/splitbrain", (200, shown | {"third": "gamma"}))
     result = replctl("--json", "splitbrain", "resolve", "db", "--keep", keep, "--confirm", "db")
     error = json.loads(result.out)["error"]
-    assert error["code"] == "NOT_SPLIT" and "--discard" in error["next"]
+    assert error["code"] == "NOT_SPLIT" and "splitbrain show db" in error["next"]
     assert posted(daemon) == []

@@ -129,6 +129,20 @@ def test_a_follower_that_the_primary_last_reported_in_sync_is_not_called_stale()
     assert scene.promotions == [("c", PEER_DEAD)]
 
 
+def test_a_secondary_that_was_making_way_for_the_follower_is_not_called_stale():
+    scene = Scene("down", "unsure", "unsure").change("a", is_serving=True, in_sync=("a", "c"))
+    assert not any("--lose-data" in command for _, command in scene.promotions)
+    assert "may lack writes" not in scene.recovery.why
+
+
+def test_a_generation_that_the_new_secondary_has_not_stored_makes_no_survivor_stale():
+    scene = Scene("down", "unsure", "unsure")
+    swapped = {"members": ("a", "c"), "follower": "", "in_sync": ("a", "c")}
+    generation = scene.reports["b"].generation + 1
+    scene = scene.change("a", is_serving=True, generation=generation, **swapped)
+    assert not any("--lose-data" in command for _, command in scene.promotions)
+
+
 def test_a_failed_disk_with_a_later_generation_shows_that_the_follower_is_stale():
     scene = Scene("failed", "down", "unsure").change("a", generation=4)
     assert scene.promotions == [("c", LOSE_DATA)]

@@ -26,6 +26,11 @@ def _setback_bug(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
     return Mutant(name, *edit, frozenset(rules), case=case, cases="tests.sim.three.setback_cases")
 
 
+def _advice_bug(name: str, case: str, edit: Edit, rule: Rule) -> Mutant:
+    cases = "tests.sim.three.advised_cases"
+    return Mutant(name, *edit, frozenset({rule}), case=case, cases=cases)
+
+
 _FOLLOWER_MAY_BE_PROMOTED = Edit("_follower_refusal", "not volume.record.is_follower", "True")
 _ANY_NODE_SERVES_ITS_GUEST = Edit(
     "VolumeState.may_serve_third", "return is_serving and", "return not is_serving or"
@@ -267,6 +272,43 @@ MUTANTS: tuple[Mutant, ...] = (
         "a_forced_follower_does_not_overwrite_the_last_copy",
         Edit("_may_hide_answers", "return is_forced and", "return False and"),
         rules=_SPLIT,
+    ),
+    _bug(
+        "any-generation-was-never-used",
+        "a_forced_follower_does_not_overwrite_the_last_copy",
+        Edit("_was_never_used", " or other.node_id not in entry.members", ""),
+        rules=_SPLIT,
+    ),
+    _advice_bug(
+        "removed-generation-was-never-used",
+        "a_follower_that_has_kept_its_power_and_is_stopped_keeps_its_writes",
+        Edit("_was_never_used", "if entry.counter in", "if False and entry.counter in"),
+        Rule.KEPT,
+    ),
+    # The survivor rule.
+    _advice_bug(
+        "forced-without-the-survivor",
+        "the_primary_and_the_follower_return_after_a_power_cut",
+        Edit("Generations._gives_up_history", "survivors.shares_power_loss(self._volume)", "False"),
+        Rule.ADVICE,
+    ),
+    _advice_bug(
+        "survivor-need-not-have-lost-power",
+        "a_follower_that_has_kept_its_power_and_is_stopped_keeps_its_writes",
+        Edit("shares_power_loss", "each.cache_lost and ", ""),
+        Rule.KEPT,
+    ),
+    _advice_bug(
+        "survivor-of-any-generation",
+        "the_power_loss_of_a_dropped_follower_does_not_give_up_the_secondary",
+        Edit("shares_power_loss", " and is_level(record, each)", ""),
+        Rule.KEPT,
+    ),
+    _advice_bug(
+        "forced-beside-kept-writes",
+        "lose_data_is_refused_beside_a_follower_that_has_kept_its_power",
+        Edit("has_kept_writes", "return not theirs.cache_lost", "return False"),
+        Rule.ADVICE,
     ),
     # The second log, and LEVEL.
     _bug(

@@ -170,7 +170,7 @@ def the_power_loss_of_a_dropped_follower_does_not_give_up_the_secondary(three: T
     _expect_kept(three, b)
 
 
-def _join_the_follower_unknown_to_the_secondary(three: Three) -> None:
+def join_the_follower_unknown_to_the_secondary(three: Three) -> None:
     """`c` stores a generation that names all three. `a` dies before `b` has heard of it."""
     a, b, c = three.a, three.b, three.c
     three.stop(c)
@@ -188,7 +188,7 @@ def _join_the_follower_unknown_to_the_secondary(three: Three) -> None:
 @case
 def a_generation_that_the_promoted_secondary_never_stored_is_no_split_brain(three: Three) -> None:
     b, c = three.b, three.c
-    _join_the_follower_unknown_to_the_secondary(three)
+    join_the_follower_unknown_to_the_secondary(three)
     three.run(FAILOVER_S)
     three.world.promote(b, PromoteRequest(peer_dead=three.a.name))
     three.write(b)
@@ -198,7 +198,7 @@ def a_generation_that_the_promoted_secondary_never_stored_is_no_split_brain(thre
 @case
 def a_follower_with_a_later_generation_has_what_the_secondary_has_lost(three: Three) -> None:
     b, c = three.b, three.c
-    _join_the_follower_unknown_to_the_secondary(three)
+    join_the_follower_unknown_to_the_secondary(three)
     three.power_off(b)
     b.start()
     follow_advice(three, b, c)

@@ -19,8 +19,8 @@ from repl.api.schema import (
     conform,
 )
 from repl.api.status import (
-    has_diverged,
     is_connected,
+    is_diverged_alone,
     is_forwarding,
     is_in_sync,
     is_split_brain,
@@ -60,7 +60,7 @@ def card_of(node: str, volume: VolumeStatus, explanation: list[Line]) -> JsonObj
     level = health.judge_volume(volume).level.name.lower()
     size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "size unknown"
     own = _replica(node, copies.own_role(volume), volume["disk_state"], serving.state(volume))
-    if has_diverged(volume):
+    if is_diverged_alone(volume):
         own |= _DIVERGED
     others = [_peer_replica(volume, peer) for peer in copies.links(volume)]
     if third := copies.unlinked(volume):
