@@ -16,6 +16,7 @@ from repl.node.supervisor import commands, removed_volumes
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands.call import Call
+from repl.node.supervisor.follower_links import FollowerLinks
 from repl.node.supervisor.reload.reloader import Reloader
 from tests.orders.runtime import ORDER, Process, require_alive, step_done
 
@@ -29,6 +30,11 @@ stores = {{ far = {{ url = "{store}" }} }}
 """
 
 
+async def _ping(_node, _command):
+    """No link between two running nodes ever fails here."""
+    return {"problem": ""}
+
+
 class Node:
     """While it runs, it is also the supervisor's `Volumes`, its `RemoteNodes`, and its backend."""
 
@@ -40,6 +46,7 @@ class Node:
         self.site = types.SimpleNamespace(run=self.folder, attachment=lambda: None)
         self.process = self.member = None
         self.workers = {}
+        self.follower_links = FollowerLinks(name, lambda: (), _ping)
         self.etcd = world.etcd
         #: The faults strike the first.
         self.disks = [self.disk, self.folder / "other"][: 1 + world.has_two_disks]

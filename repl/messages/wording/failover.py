@@ -170,6 +170,8 @@ CODES = {
     ),
     "NO_PEER": Code(blocker="The volume has no peer.", remedy=TEMPLATES["no-peer"]),
     "FOLLOWER_UNREACHABLE": Code(
+        error="A drain or a move leaves the primary where it is, because the secondary cannot "
+        "reach the follower.",
         blocker="With three replicas: the secondary cannot reach the follower. It would take over, "
         "but then serve on one replica. The nodes test that link every 30 s.",
         remedy="Let each of the three nodes reach the replication ports of both others.",

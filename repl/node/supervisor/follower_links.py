@@ -18,7 +18,7 @@ from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.replicas import are_all_in_sync
 from repl.api.schema import ProblemStatus, VolumeStatus
-from repl.messages.errors import ReplError
+from repl.messages.errors import Refused, ReplError
 from repl.messages.sanitize import escaped
 from repl.messages.steps import Step
 from repl.node.ipc import Message
@@ -84,13 +84,23 @@ class FollowerLinks:
             "FOLLOWER_UNREACHABLE",
             f"{secondary} cannot reach {follower}, so it would serve on one replica after a "
             f"failover: {tests.problem}",
-            Step(
-                f"check the network and the firewalls between {secondary} and {follower}",
-                node=secondary,
-            ),
+            _repair_of(link),
             secondary,
         )
         return [blocker]
+
+    async def require_working(self, volume: VolumeStatus) -> None:
+        """Test a volume's link now. Raises Refused if a switch would leave the follower behind."""
+        link = self._link_of(volume)
+        problem = await self._problem_of(link) if link else None
+        if link is not None and problem:
+            raise Refused(
+                f"{self._node} stays the primary of {volume['name']}.",
+                f"{link.secondary} cannot reach {link.follower}, so a switch would leave two "
+                f"replicas: {problem}",
+                _repair_of(link),
+                code="FOLLOWER_UNREACHABLE",
+            )
 
     async def look(self, now_s: float) -> None:
         """Run the tests that are due, and forget the links that no volume depends on."""
@@ -106,16 +116,23 @@ class FollowerLinks:
 
     async def _test(self, link: Link, now_s: float) -> None:
         tests = self._links[link]
-        try:
-            result = await self._run_on(link.secondary, Ping(node=link.follower))
-        except ReplError:
-            return  # the secondary has not answered, which says nothing about its link
-        tests.problem = escaped(str(result.get("problem") or ""))
+        problem = await self._problem_of(link)
+        if problem is None:
+            return
+        tests.problem = problem
         if tests.problem:
             tests.failures += 1
         else:
             tests.failures = 0
             tests.next_s = now_s + TEST_PAUSE_S
+
+    async def _problem_of(self, link: Link) -> str | None:
+        """Return why a link fails, or "" if it works. None: the secondary has not answered."""
+        try:
+            result = await self._run_on(link.secondary, Ping(node=link.follower))
+        except ReplError:
+            return None
+        return escaped(str(result.get("problem") or ""))
 
     def _link_of(self, volume: VolumeStatus) -> Link | None:
         """Return the link to test, if this node is a member and all three replicas are in sync.
@@ -129,3 +146,8 @@ class FollowerLinks:
         if len(members) != 2 or not all(members) or self._node not in members:
             return None
         return Link(members[1], replicas["follower"])
+
+
+def _repair_of(link: Link) -> Step:
+    words = f"check the network and the firewalls between {link.secondary} and {link.follower}"
+    return Step(words, node=link.secondary)

@@ -18,7 +18,7 @@ from tests.support.lab import BLOCK_BYTES, Writers
 from tests.support.lab_cluster import ClusterLab
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient, judge_over_nbd
-from tests.support.listing import DEADLINE_S, ctl
+from tests.support.listing import DEADLINE_S, ctl, error_of
 from tests.support.patience import PATIENCE
 from tests.support.probes import no_network_faults
 from tests.support.three_replicas import (
@@ -398,6 +398,20 @@ def test_both_members_report_a_cut_between_the_receivers_until_it_ends(scene):
         node.wait_volume(is_blocked, "reports the cut", deadline_s=DEADLINE_S)
     assert not ctl(follower, "failover", "status", exit_status=10)["ready"]
     assert scene.judge() == scene.roles
+
+
+def test_a_drain_of_the_primary_waits_for_a_cut_between_the_receivers(scene):
+    primary, secondary, follower = scene.roles
+    scene.lab.cut(secondary, follower, replication_only=True)
+    try:
+        assert error_of(primary, "node", "drain", primary.name)["code"] == "FOLLOWER_UNREACHABLE"
+        assert primary.volume()["serving"]
+        assert len(primary.volume()["replicas"]["in_sync"]) == 3
+        scene.lab.mend()
+        wait_pair(secondary, follower)
+    finally:
+        ctl(primary, "node", "resume", primary.name)
+    scene.judge()
 
 
 def test_an_isolated_primary_returns_as_the_follower(scene):

@@ -46,6 +46,15 @@ def test_both_members_report_a_cut_link_until_it_works_again(node, status):
     assert scene.blockers() == []
 
 
+def test_a_switch_is_refused_at_the_first_failure():
+    scene = Scene("alpha", three.primary())
+    asyncio.run(scene.links.require_working(scene.volumes[0]))
+    scene.problem = "no route to host"
+    with pytest.raises(Refused) as raised:
+        asyncio.run(scene.links.require_working(scene.volumes[0]))
+    assert raised.value.code == "FOLLOWER_UNREACHABLE"
+
+
 def test_one_failure_is_no_blocker():
     scene = Scene("beta", three.secondary())
     scene.problem = "no answer"

@@ -212,7 +212,7 @@ class Duties:
         if isinstance(handover, Exchange):
             self._begin(name, Duty.EXCHANGE, partial(self._make_follower, name, handover.secondary))
         else:
-            self._begin(name, Duty.HAND_OVER, partial(self._switch, name, handover.to))
+            self._begin(name, Duty.HAND_OVER, partial(self._step_aside, name, handover.to))
 
     def _may_switch(self) -> bool:
         return sum(duty in SWITCHES for duty in self.running.values()) < SWITCHES_MAX
@@ -285,6 +285,13 @@ class Duties:
 
     async def _switch(self, name: str, to: str) -> None:
         await self._run(commands.Switch(to=to, by=BY), name)
+
+    async def _step_aside(self, name: str, to: str) -> None:
+        """Switch for a drain or a move, unless the new primary would lose the follower."""
+        await self._volumes.follower_links.require_working(
+            self._volumes.workers[name].last_volume()
+        )
+        await self._switch(name, to)
 
     async def _make_follower(self, name: str, node: str) -> None:
         await self._run(commands.MakeFollower(node=node, by=BY), name)
