@@ -417,6 +417,8 @@ class VolumeSettings:
     others: tuple[str, ...] = ()
     #: With three replicas: further nodes that may still be this replica's peer or its follower.
     formers: tuple[str, ...] = ()
+    #: The one of those whose replica may yet take a place in `others`.
+    unlinked: str = ""
 
     @property
     def linked_nodes(self) -> tuple[str, ...]:

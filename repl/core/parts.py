@@ -207,6 +207,15 @@ class Parts:
                 )
         self.session_list = list(self.sessions.values())
 
+    def mark_pending_for(self, third: Peer) -> None:
+        for session in self.session_list:
+            session.receiver.mark_for_third()
+        third.mark_all_dirty(self._changes_in_flight())
+
+    def on_third_linked(self) -> None:
+        for session in self.session_list:
+            session.receiver.begin_second_log()
+
     def on_peer_changed(self, peer: Peer) -> None:
         for feature in self.features:
             feature.on_peer_changed(peer)

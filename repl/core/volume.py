@@ -16,6 +16,7 @@ from repl.core import dispatch
 from repl.core.actions import SendNotice, VolumeAction
 from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
+from repl.core.follower import unlinked
 from repl.core.forwarding.view import GatewayView
 from repl.core.handshake.hello import Hello
 from repl.core.lane.access import LaneAccess
@@ -177,6 +178,7 @@ class Volume:
                     state.maps.remaining.mark_all()
         if state.third is not None and has_crashed:
             state.maps.dirty[state.third.name].merge(state.maps.remaining)
+        unlinked.on_opened(state)
         resuming.on_opened(state, has_crashed=has_crashed, trust=trust)
         if trust is Trust.REFUTED:
             is_only = state.record.alone and not state.record.inconsistent

@@ -54,6 +54,7 @@ class WorkerVolume:
     volume_id: int = 0
     is_replacement: bool = False
     is_move_cancelled: bool = False
+    unlinked: str = ""
 
     # Each of these is None until an earlier worker has left it.
     #: The resync pause and rate limit that an operator has set.
@@ -157,7 +158,9 @@ class WorkerSettings:
             names = self.peer.name, self.newcomer.name
             move = Move(*names, volume.is_replacement, volume.is_move_cancelled)
         others = tuple(each.name for each in self.others)
-        return Placement(volume.may_create, volume.volume_id, move, self.is_switching, others)
+        return Placement(
+            volume.may_create, volume.volume_id, move, self.is_switching, others, volume.unlinked
+        )
 
     @property
     def _linked(self) -> dict[str, WorkerPeer]:
@@ -210,6 +213,7 @@ class WorkerSettings:
                 volume_id=volume.volume_id,
                 is_replacement=volume.is_replacement,
                 is_move_cancelled=volume.is_move_cancelled,
+                unlinked=volume.unlinked,
             ),
             state_dir=config.node.state_dir,
             run_dir=os.path.dirname(config.node.control),

@@ -12,6 +12,7 @@ from collections import Counter
 
 from tests.orders.bad_day import BadDay
 from tests.orders.images_world import ImagesWorld
+from tests.orders.interrupted_move import InterruptedMove
 from tests.orders.mutants import MUTANTS, OF_NAMES
 from tests.orders.names.world import NamesWorld
 from tests.orders.renames import RenameWorld, ThreeRenameWorld
@@ -24,6 +25,7 @@ KINDS = {
     "bad-day": BadDay,
     "three": ThreeWorld,
     "three-bad-day": ThreeBadDay,
+    "interrupted-move": InterruptedMove,
     "images": ImagesWorld,
     "rename": RenameWorld,
     "three-rename": ThreeRenameWorld,

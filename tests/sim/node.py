@@ -256,7 +256,7 @@ class Node:
         """Make the core of a process that starts with this metadata."""
         world, record = self.world, loaded.record
         if world.mover is not None or world.trio is not None:
-            names = self.placement.linked_in(record) or self.linked_names
+            names = self.placement.marked_in(record) or self.linked_names
             record = configure_peers(record, loaded.maps, names, PEERS_MAX)
             for name in set(loaded.maps.dirty).difference(names):
                 del loaded.maps.dirty[name]

@@ -358,11 +358,26 @@ def of_cancellation(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     """Yield what is left until a move is called off. If it was too late for that, see it end."""
     yield from _of_ending(view, volume)
     is_called_off = any(not each.why for each in volume.setbacks[-1:])
-    if is_called_off or volume.move or volume.relocation:
+    if volume.move or volume.relocation:
+        return
+    if is_called_off:
+        yield from _of_return(view, volume, volume.setbacks[-1].leaving)
         return
     for replica in volume.replicas:
         if not _was_whole(view, volume, replica):
             yield from _of_filling(view, volume, replica)
+
+
+def _of_return(view: ClusterView, volume: VolumeEntry, node: str) -> Iterator[Lag]:
+    """With three replicas: yield a lag while the one that was leaving catches up.
+
+    A move is also cancelled because that cannot happen now, so nothing else is waited for.
+    """
+    if not volume.has_three or (found := _primary_of(view, volume)) is None:
+        return
+    _primary, report = found
+    if report.is_resyncing and node == report.third and node not in report.in_sync:
+        yield Lag(node, f"it gets the changes of {volume.name}", percent=report.percent)
 
 
 def _was_whole(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -> bool:

@@ -312,6 +312,11 @@ def _formers_of(node: str, volume: VolumeEntry, others: tuple[str, ...]) -> tupl
     return tuple(sorted(set(volume.named_nodes) - {node, *others}))
 
 
+def _unlinked_of(node: str, volume: VolumeEntry, others: tuple[str, ...]) -> str:
+    """Return the node whose replica the entry places, and this one does not replicate with."""
+    return next((each.node for each in volume.placed if each.node not in (node, *others)), "")
+
+
 def settings_on(node: str, volume: VolumeEntry, *, may_create: bool) -> VolumeSettings:
     """Return the settings with which a node that has a replica runs the volume."""
     replica, move = volume.replica_on(node), volume.move
@@ -326,7 +331,12 @@ def settings_on(node: str, volume: VolumeEntry, *, may_create: bool) -> VolumeSe
     else:
         peers = (volume.staying,)
     if others:
-        settings = replace(settings, others=others, formers=_formers_of(node, volume, others))
+        settings = replace(
+            settings,
+            others=others,
+            formers=_formers_of(node, volume, others),
+            unlinked=_unlinked_of(node, volume, others),
+        )
     if volume.awaited_image:  # its restore needs snapshots, and deletes them before the end
         settings = replace(settings, snapshot_bytes_max=None)
     creation, trial = volume.creation, volume.trial

@@ -146,6 +146,8 @@ class ReplicaReport:
     other_problem: Trouble | None = None
     #: The services that it is starting or stopping.
     changing_services: tuple[str, ...] = ()
+    #: It has a resync that is neither paused nor stalled. Release 0.5 does not report that.
+    is_resyncing: bool = False
 
     @property
     def advice(self) -> Advice:

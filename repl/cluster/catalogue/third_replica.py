@@ -2,8 +2,8 @@
 
 A member is never replaced. A replica leaves in three steps: `handovers` makes it the follower, the
 entry's `excluded` has the others stop replicating with it, and the entry retires it. The primary
-takes each step on its own current report, and takes `excluded` back if that node is a member again.
-docs/internals/moves.md gives the reasons.
+takes each step on its own current report, and takes `excluded` back if that node is a member again,
+or if a member is lost. docs/internals/moves.md gives the reasons.
 """
 
 from __future__ import annotations
@@ -179,9 +179,26 @@ def _go_on(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary)
         return replace(volume, move=replace(move, is_cancelled=True))
     if why := rebuilding.why_given_up(view, volume, move, primary):
         return rebuilding.set_back(volume, why)
-    if volume.excluded:
-        return rebuilding.why_blocked(volume, move, primary)
-    return _exclude(view, volume, move, primary)
+    if not volume.excluded:
+        return _exclude(view, volume, move, primary)
+    if _is_needed_back(view, volume, move, report):
+        return replace(volume, excluded="")
+    return rebuilding.why_blocked(volume, move, primary)
+
+
+def _is_needed_back(
+    view: ClusterView, volume: VolumeEntry, move: Move, report: ReplicaReport
+) -> bool:
+    """Return whether one copy is left, and the excluded replica lacks only the recent changes.
+
+    If it then fails to catch up, the move becomes a rebuild, which does not try that again.
+    """
+    if len(report.members) > 1 or move.is_replacement:
+        return False
+    own = view.report_of(volume.name, _replica_on(volume, move.leaving))
+    if own is None or not own.is_whole:
+        return False
+    return not (own.is_unusable or own.is_held_back or own.has_diverged)
 
 
 def _exclude(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary) -> Decision:

@@ -171,9 +171,12 @@ class Levels(Feature):
             raise PeerError("LEVEL: it has no token, or is about a replica that is not named")
         if other is None or other.name != fields.text("node", 64):
             return  # the settings of this node lag behind
+        receiver = self._receiver_of(primary)
+        if fields.number("seq") < receiver.logged_from_seq:
+            return  # no log has the frames in between, so the bitmap and its base must stay
         # The other receiver may yet lose what this one forgets now. Only its intents tell of that.
         other.set_exact(False)
-        if self._receiver_of(primary).on_level(fields.number("seq")):
+        if receiver.on_level(fields.number("seq")):
             self._empty_bitmap(other)
         known = volume.record.peer(other.name)
         if known.node_id != node_id:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
+from repl.core.follower import unlinked
 from repl.core.handshake.decision import (
     AWAITED,
     SOURCE_ACTIONS,
@@ -50,6 +51,12 @@ class Wiring(Protocol):
     def on_guest_changed(self) -> None:
         """The guest has come or gone."""
 
+    def mark_pending_for(self, third: Peer) -> None:
+        """Mark as dirty the changes that have their write intents, and no bit for this node."""
+
+    def on_third_linked(self) -> None:
+        """A node has become the third one, of whose frames no second log has told so far."""
+
     def on_peer_changed(self, peer: Peer) -> None:
         """The guest and the peer have changed places."""
 
@@ -86,6 +93,7 @@ class Third(Feature):
         switch, an exchange or its loss has ended that role.
         """
         volume, others = self._volume, self._volume.placement.others
+        unlinked.forget_unwanted(volume)
         if self._may_replace_peer():
             self.change_peer()
         third = volume.third
@@ -93,10 +101,19 @@ class Third(Feature):
             self._remove(third)
         wanted = next((name for name in others if name not in volume.peers), "")
         if wanted and volume.guest is None:
-            record = peer_names.with_newcomer(volume.record, wanted, self._peer.name)
-            volume.change_record(record.with_peer_name(self._peer.name))
-            volume.add_guest(wanted, is_third=True)
-            self._wiring.on_guest_changed()
+            self._add(wanted)
+
+    def _add(self, name: str) -> None:
+        volume = self._volume
+        if name in volume.unlinked_names:
+            volume.link_third(name)
+        else:
+            kept = (self._peer.name, *volume.unlinked_names)
+            volume.change_record(peer_names.with_newcomer(volume.record, name, *kept))
+            volume.add_guest(name, is_third=True)
+        volume.change_record(volume.record.with_peer_name(self._peer.name))
+        self._wiring.on_guest_changed()
+        self._wiring.on_third_linked()
 
     def _may_replace_peer(self) -> bool:
         """Return whether the peer is to give up its replica, and nothing depends on it any more."""
@@ -117,8 +134,8 @@ class Third(Feature):
     def _remove(self, third: Peer) -> None:
         volume = self._volume
         third.drop("it no longer holds a replica of this volume")
-        volume.set_base(third.name, 0)
-        volume.remove_guest()
+        self._wiring.mark_pending_for(third)
+        unlinked.release(third)
         # A move changes the peer without this name, so it must not outlast the third node.
         volume.change_record(volume.record.with_peer_name(""))
         self._wiring.on_guest_changed()
@@ -242,11 +259,15 @@ class Third(Feature):
     def on_handshake_recorded(self, peer: Peer, theirs: Hello) -> None:
         """Report the end of a split-brain. Void the base that a full resync makes meaningless."""
         volume, third, decision = self._volume, self._volume.third, peer.decision
-        if third is None or decision is None:
+        if decision is None:
             return
         self._report_sides()
         # This replica's former content is unknown, and so is where it differs from the third's.
         is_overwritten = decision.action is Action.FULL_TARGET
+        if is_overwritten:
+            unlinked.forget_all(volume)
+        if third is None:
+            return
         # The new contact token would let the next handshake trust a restored image.
         is_doubted = peer is third and decision.action is Action.FULL_SOURCE and not theirs.fresh
         if is_overwritten or is_doubted:

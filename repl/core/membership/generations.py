@@ -540,6 +540,8 @@ class Generations:
         for peer in volume.others():
             volume.set_base(peer.name, 0)
             peer.set_exact(False)
+        for name in volume.unlinked_names:
+            volume.forget_unlinked(name)
 
     def _promote_stored(self, staying: list[Peer], then: Step) -> None:
         volume = self._volume

@@ -37,12 +37,15 @@ def configure_peers(
     return _fit(record, names, slots)
 
 
-def with_newcomer(record: VolumeRecord, name: str, peer: str) -> VolumeRecord:
-    """Return the record with an entry for a newcomer. It has no base, so its resync is full."""
+def with_newcomer(record: VolumeRecord, name: str, *kept: str) -> VolumeRecord:
+    """Return the record with an entry for a newcomer. It has no base, so its resync is full.
+
+    kept: the nodes whose entries must stay.
+    """
     known = next((each for each in record.peers if each.name == name), None)
     if known is not None:
         return record.with_peer(replace(known.with_base(0), heir_of=0))
-    return _fit(replace(record, peers=(*record.peers, PeerRecord(name))), (peer, name), PEERS_MAX)
+    return _fit(replace(record, peers=(*record.peers, PeerRecord(name))), (*kept, name), PEERS_MAX)
 
 
 def _fit(record: VolumeRecord, names: tuple[str, ...], slots: int) -> VolumeRecord:

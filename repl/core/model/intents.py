@@ -51,6 +51,8 @@ class Intents:
     def __init__(self, bitmap: Bitmap, coverage: Coverage | None = None) -> None:
         #: Told of every change, because each one passes `touch`.
         self.coverage = coverage
+        #: By node: the dirty bitmaps of the unlinked replicas, in which each change is marked.
+        self.unlinked: dict[str, Bitmap] = {}
         #: Whether the next commit clears a bit.
         self.has_cleared = False
         self.bitmap = bitmap
@@ -114,6 +116,8 @@ class Intents:
         caller must request a commit and hold the data until that is durable. For a sequential
         stream, at least `ahead_extents` following extents are marked as well, if slots are free.
         """
+        if self.unlinked:
+            self.mark_for_unlinked([(offset, length)])
         coverage, ready = self.coverage, True
         if coverage is not None and coverage.is_on:
             coverage.on_change(offset, length)
@@ -141,9 +145,16 @@ class Intents:
         """Like `touch`, for the consecutive writes that the lane has begun in hot regions."""
         if self.coverage is not None and self.coverage.is_on:
             self.coverage.on_changes(spans)
+        if self.unlinked:
+            self.mark_for_unlinked(spans)
         regions_before = len(self.hot)
         number_regions(self.hot, self.shift, spans, first_number)
         assert len(self.hot) == regions_before, "data before its intent"
+
+    def mark_for_unlinked(self, spans: list[tuple[int, int]]) -> None:
+        """Record changes (offset, length) that the unlinked replicas lack."""
+        for dirty in self.unlinked.values():
+            dirty.mark_spans(spans)
 
     def _ahead_regions(self, first: int, extents: int) -> int:
         """Return how far to mark ahead of a stream: about as far as it is hot behind `first`."""

@@ -49,6 +49,9 @@ class Placement:
     #: With three replicas: the two other nodes that are to hold one, or the one that stays while
     #: the volume shrinks. The first is the peer of a replica that is new.
     others: tuple[str, ...] = ()
+    #: With three replicas: a further node with a replica, which may yet take a place in `others`.
+    #: It is the newcomer of a move or the replica that leaves.
+    unlinked: str = ""
 
     def __post_init__(self) -> None:
         assert len(self.others) <= 2 and not (self.others and self.move), self
@@ -69,6 +72,16 @@ class Placement:
         followers = [known.name for known in record.peers if follower and known.node_id == follower]
         thirds = [name for name in (*followers, *self.others) if name != peer]
         return (peer, *thirds[:1])
+
+    def unlinked_in(self, record: VolumeRecord) -> tuple[str, ...]:
+        """Return the further nodes for which a replica that starts goes on marking changes."""
+        wanted = {*self.others, self.unlinked} - set(self.linked_in(record))
+        valid = [known.name for known in record.peers if known.has_valid_bitmap]
+        return tuple(name for name in valid if name in wanted)
+
+    def marked_in(self, record: VolumeRecord) -> tuple[str, ...]:
+        """With three replicas, return all nodes for which a replica starts with a dirty bitmap."""
+        return (*self.linked_in(record), *self.unlinked_in(record))
 
     def guest_in(self, record: VolumeRecord) -> str:
         """Return the node that is linked to this one without being its peer, or ""."""

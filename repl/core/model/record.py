@@ -55,6 +55,11 @@ class PeerRecord:
     #: its part of the resume rule since that began. See `repl/core/resync/resuming.py`.
     is_copy_resumable: bool = False
 
+    @property
+    def has_valid_bitmap(self) -> bool:
+        """Whether the dirty bitmap describes this very replica: by a base, or the resume rule."""
+        return (bool(self.base_to) or self.is_copy_resumable) and not self.heir_of
+
     def with_base(self, generation_id: int) -> PeerRecord:
         """Start the dirty bitmap anew from a generation that the peer has stored, or 0 for none."""
         return replace(

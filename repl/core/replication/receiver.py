@@ -97,6 +97,8 @@ class Receiver:
         #: The changes that the third replica may lack, and the last one that is a dirty bit.
         self._second_log = WriteLog(peer.volume.maps.remaining)
         self._marked_seq = 0
+        #: The second log has only the frames after this one.
+        self.logged_from_seq = 0
         #: `_last_seq` when the log was last bounded. Only a numbered frame makes it longer.
         self._bounded_seq = 0
         self._unsynced_frames_max = BACKGROUND_SYNC_FRAMES
@@ -177,6 +179,10 @@ class Receiver:
             self._second_log.entries.append((seq, offset, length))
         elif volume.guest is not None:
             volume.guest.mark_unsent(offset, length)
+
+    def begin_second_log(self) -> None:
+        """Record that the third node is a new one, for which no frame so far was logged."""
+        self.logged_from_seq = self._last_seq
 
     def mark_for_third(self, seq: int | None = None) -> None:
         """Turn the second log into dirty bits: up to frame `seq`, or all of it."""

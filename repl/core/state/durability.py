@@ -122,6 +122,8 @@ class Commits:
             record_may_follow(self.stored, record)
             commit.record = record
         commit.emptied = self._emptied
+        if self._intents.unlinked and self._intents.has_cleared:
+            self._with_maps = True  # the unlinked rule: dirty bits take over from the intents
         if self._with_maps or self._emptied:
             self._take_pages(commit, MapName.REMAINING, "")
             for peer in self._maps.dirty:

@@ -277,9 +277,12 @@ class VolumeState:
         self.third: Peer | None = None
         self._guests_added = 0
         guest_name = placement.guest_in(record)
+        unlinked_names = placement.unlinked_in(record)
         for peer_name in maps.dirty:
             if peer_name == guest_name:
                 self._make_guest(peer_name, is_third=bool(placement.others))
+            elif peer_name in unlinked_names:
+                self.intents.unlinked[peer_name] = maps.dirty[peer_name]
             else:
                 self.peers[peer_name] = Peer(self, peer_name, 0)
 
@@ -581,6 +584,31 @@ class VolumeState:
         assert not self.record.peer(guest.name).base_to, "bitmap-base rule: no bitmap is kept"
         del self.maps.dirty[guest.name]
         self.outbox.changed = True
+
+    @property
+    def unlinked_names(self) -> list[str]:
+        """The nodes that have a dirty bitmap here, and no `Peer`."""
+        return list(self.intents.unlinked)
+
+    def unlink_third(self) -> None:
+        """Forget the third node, which must be disconnected, but go on marking changes for it."""
+        third = self.third
+        assert third is not None and not third.connected
+        self.guest = self.third = None
+        self.intents.unlinked[third.name] = self.maps.dirty[third.name]
+        self.outbox.changed = True
+
+    def link_third(self, name: str) -> None:
+        """Take an unlinked node as the third one, with its dirty bitmap."""
+        del self.intents.unlinked[name]
+        self._make_guest(name, is_third=True)
+        self.outbox.changed = True
+
+    def forget_unlinked(self, name: str) -> None:
+        """Stop marking changes for an unlinked node. Its next resync compares everything."""
+        self.set_base(name, 0)
+        del self.intents.unlinked[name]
+        del self.maps.dirty[name]
 
     def swap_peer_and_guest(self) -> None:
         """Make the guest the peer, and the disconnected peer the guest."""

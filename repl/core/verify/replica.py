@@ -121,6 +121,7 @@ class LocalReplica:
         node_id = self._volume.record.node_id
         for span in request.spans:
             self.on_seen(Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]}))
+        self._volume.intents.mark_for_unlinked(request.spans)
         if self._volume.third is not None:
             # That node may lack the blocks too. A resync from here must then tell it of the loss.
             _mark_dirty(self._volume.third, request.spans)
@@ -228,6 +229,7 @@ class LocalReplica:
             _mark_dirty(unreached, spans)
             if unreached.phase is Phase.JOINING:
                 _reconnect(unreached, spans)  # its join must not end with dirty bits
+        volume.intents.mark_for_unlinked(spans)
         self.exempt()
         for offset, length in spans:
             volume.gate.mark_only(offset, length)
@@ -236,7 +238,7 @@ class LocalReplica:
                 volume.commits.pins.admits(offset, length, None)
             elif volume.coverage.is_on:
                 volume.coverage.on_repair(offset, length)
-        has_marks = volume.gate.is_on or volume.coverage.is_on or volume.guest is not None
+        has_marks = volume.gate.is_on or volume.coverage.is_on or len(volume.maps.dirty) > 1
         volume.commits.request(write, with_maps=has_marks)
 
 

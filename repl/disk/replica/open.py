@@ -420,7 +420,7 @@ def _open_with(
         loaded.metadata.set_stamp(replace(found, tag=found.tag or recorded.tag))
     warnings = _risks(request) + size_warnings
     sampler, trust, damaged = _check_content(request, loaded, backing, found, warnings)
-    names = request.placement.linked_in(loaded.record) or request.peer_names
+    names = request.placement.marked_in(loaded.record) or request.peer_names
     record = configure_peers(loaded.record, loaded.maps, names, PEER_SLOTS)
     folder, trusted = folder_of(request.state_dir, name), not record.everything_suspect
     area = UndoArea(folder, backing, record.node_id, trusted=trusted)

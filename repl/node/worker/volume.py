@@ -227,7 +227,7 @@ class ServedVolume:
             self._reserve_space(files)
         # Only configured peers are replicated to. Former peers keep their entries in the volume
         # record.
-        linked = self.settings.placement.linked_in(files.record) or self.settings.linked_names
+        linked = self.settings.placement.marked_in(files.record) or self.settings.linked_names
         for name in set(files.maps.dirty) - set(linked):
             del files.maps.dirty[name]
         core = Volume(

@@ -235,6 +235,61 @@ def test_a_cancelled_move_takes_the_old_replica_back_and_retires_the_newcomer():
     assert retired(cluster) == "d"
 
 
+@pytest.mark.parametrize(("is_resyncing", "waits"), [(True, True), (False, False)])
+def test_a_cancellation_waits_for_the_old_replica_only_while_that_catches_up(is_resyncing, waits):
+    cluster = moving()
+    cluster.write(orders.cancel_move(cluster.volume))
+    step(cluster, "ab", third="d")
+    step(cluster, "ab", third="c")
+    cluster.run("ab", third="c")
+    cluster.change_replica("a", is_resyncing=is_resyncing)
+    lags = effects.of_cancellation(cluster.view, cluster.volume)
+    assert ("c" in [each.node for each in lags]) == waits
+
+
+def test_the_members_mark_changes_for_the_replica_that_has_no_link():
+    def unlinked(cluster):
+        return [keys.settings_on(n, cluster.volume, may_create=False).unlinked for n in "ab"]
+
+    cluster = moving()
+    assert unlinked(cluster) == ["c", "c"]
+    step(cluster, "a", third="d")
+    assert unlinked(cluster) == ["d", "d"]
+
+
+@pytest.mark.parametrize(("lost", "left"), ["ba", "ab"])
+def test_the_leaving_replica_is_taken_back_until_a_lost_member_has_returned(lost, left):
+    cluster = moving()
+    cluster.silent_s[lost] = 20.0
+    step(cluster, left, third="d")
+    assert others_on(cluster, left) == f"{lost}c"
+    assert step(cluster, left, third="c").excluded == ""
+    assert step(cluster, f"{left}c", third=lost).excluded == ""
+    cluster.silent_s[lost] = 0.0
+    assert step(cluster, f"{left}{lost}c").excluded == "c"
+
+
+@pytest.mark.parametrize(
+    "state", [{"is_whole": False}, {"has_failed": True}, {"is_disconnected": True}]
+)
+def test_a_leaving_replica_that_cannot_catch_up_is_not_taken_back(state):
+    cluster = moving()
+    cluster.run("a", third="d")
+    cluster.change_replica("c", **state)
+    decide(cluster)
+    assert cluster.volume.excluded == "c"
+
+
+def test_a_leaving_replica_that_dies_after_its_return_leaves_its_place_to_the_newcomer():
+    cluster = moving()
+    step(cluster, "a", third="d")
+    cluster.kill("c")
+    step(cluster, "a", third="c")
+    assert step(cluster, "a", third="c").excluded == "c"
+    cluster.silent_s["c"] = 0.0
+    assert step(cluster, "a", third="d").excluded == "c"
+
+
 def test_a_cancellation_comes_too_late_for_a_newcomer_that_has_joined():
     cluster = moving()
     cluster.write(orders.cancel_move(cluster.volume))

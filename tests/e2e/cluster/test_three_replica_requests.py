@@ -164,16 +164,46 @@ def test_an_evacuation_moves_the_primary_with_its_snapshot(nodes):
     assert steps.read(nodes["delta"], "db@first") == content
 
 
-def test_a_cancelled_move_takes_the_old_replica_back(nodes):
-    primary, _secondary, follower = create_three(nodes, "db", FIRST_THREE)
+def begin_slow_move(nodes):
+    """Begin to move the follower's replica to delta, and change one block. Return the roles."""
+    roles = create_three(nodes, "db", FIRST_THREE)
+    primary, secondary, follower = roles
     steps.write(primary, (0, 4 * MIB), volume="db")
-    ctl(primary, "set", "db", "resync_rate_limit=64KiB/s")
+    for node in roles:
+        node.wait_volume(lambda volume: not volume["intent_bytes"], "has no intents", "db")
+    ctl(primary, "set", "db", "resync_rate_limit=16KiB/s")
     ctl(primary, "move", "db", "--from", follower.name, "--to", "delta", "--background")
-    primary.wait_volume(lambda v: (v["replicas"]["third"] or {}).get("name") == "delta", "", "db")
+    for node in (primary, secondary):
+        node.wait_volume(lambda v: (v["replicas"]["third"] or {}).get("name") == "delta", "", "db")
     steps.write(primary, (0, 4096), volume="db")
+    return roles
+
+
+def last_resync_bytes(source, target):
+    return [e["bytes"] for e in source.events("RESYNC_STARTED") if e["target"] == target.name][-1]
+
+
+def test_a_cancelled_move_sends_the_old_replica_only_the_changes(nodes):
+    primary, _secondary, follower = begin_slow_move(nodes)
     ctl(primary, "move", "db", "--cancel")
-    ctl(primary, "set", "db", "resync_rate_limit=")
     assert follower in judge_three(nodes, "db")
+    assert last_resync_bytes(primary, follower) == 4096
+
+
+@pytest.mark.parametrize("role", ["primary", "secondary"])
+def test_the_leaving_replica_returns_with_only_the_changes_if_a_member_dies(nodes, role):
+    roles = begin_slow_move(nodes)
+    lost = getattr(roles, role)
+    left = roles.secondary if role == "primary" else roles.primary
+    lost.kill()
+    pair = {left.name, roles.follower.name}
+    wait_for(lambda: in_sync_on(nodes) == pair, DEADLINE_S, "the leaving replica is back")
+    assert last_resync_bytes(left, roles.follower) == 4096
+    lost.start()
+    wait_all_up(nodes.all)
+    ctl(left, "set", "db", "resync_rate_limit=")
+    wait_for(lambda: "delta" in listed(left, "db")["nodes"], DEADLINE_S, "the move has ended")
+    assert roles.follower not in judge_three(nodes, "db")
 
 
 def test_a_member_moves_to_another_disk_of_its_node(nodes):

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from tests.sim.mutants import lane_core, lane_rules, migrations, provisional, three, three_damage
+from tests.sim.mutants import (
+    catching_up,
+    lane_core,
+    lane_rules,
+    migrations,
+    provisional,
+    three,
+    three_damage,
+)
 from tests.sim.mutants.mutant import DATA, FORK, Mutant, mutant
 from tests.sim.violation import Rule
 
@@ -1864,6 +1872,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *three.MUTANTS,
     *provisional.MUTANTS,
     *three_damage.MUTANTS,
+    *catching_up.MUTANTS,
     *lane_rules.MUTANTS,
     *lane_core.MUTANTS,
 )

@@ -268,6 +268,20 @@ def a_repair_of_the_primary_reaches_a_follower_that_was_away(three: Damaged) -> 
 
 
 @case
+def a_repair_of_the_primary_reaches_a_replica_that_was_leaving(three: Damaged) -> None:
+    a, b, c = three.nodes
+    three.rot_without_proof(a, c)
+    three.verify()
+    three.run(IDLE_S)
+    three.world.trio.place(a, (b.name,), c.name)
+    three.until(lambda: not a.core.guest_name)
+    three.verify(source=b.name)
+    three.world.trio.place_all()
+    three.until(lambda: three.world.trio.is_in_sync)
+    three.expect_flaws_on()
+
+
+@case
 def a_self_check_of_the_absent_follower_keeps_the_members_list(three: Damaged) -> None:
     three.lose_follower()
     three.rot(three.b)

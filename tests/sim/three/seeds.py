@@ -27,6 +27,8 @@ _FAULTS = (
 _REFUSED = frozenset({"engine", "force-unseen", "unmounted", "freeze", "vouch", "come-back"})
 #: How long the clients of a drill may wait beyond the lease and its head start.
 MARGIN_S = 3.0
+#: A replica that the settings lack for longer counts as retired, so no node marks changes for it.
+EXCLUDED_S_MAX = 8.0
 
 
 def with_three(plan: Plan) -> Plan:
@@ -135,7 +137,9 @@ def shrink(scenario: Scenario, node: Node, values: Values) -> None:
     world.fault("world", f"{leaving.name} is to give up its replica")
     for staying, other in ((first, second), (second, first)):
         shrinks_s, grows_s = delays_s.pop(), delays_s.pop()
-        trio.place_later(shrinks_s, staying, (other.name,))
+        # Mostly the replica is only excluded, as in a move, and not yet retired.
+        unlinked = leaving.name if lasts_s < EXCLUDED_S_MAX else ""
+        trio.place_later(shrinks_s, staying, (other.name,), unlinked)
         trio.place_later(shrinks_s + lasts_s + grows_s, staying, (other.name, leaving.name))
 
 

@@ -66,22 +66,24 @@ class Trio:
     def _others_of(self, node: Node) -> tuple[str, ...]:
         return tuple(name for name in self._world.names if name != node.name)
 
-    def place(self, node: Node, others: tuple[str, ...]) -> None:
-        """Tell one node which others are to hold a replica."""
-        if others == node.placement.others:
+    def place(self, node: Node, others: tuple[str, ...], unlinked: str = "") -> None:
+        """Tell one node which others are to hold a replica, and which one may yet return."""
+        if (others, unlinked) == (node.placement.others, node.placement.unlinked):
             return
         self._world.say(node.name, f"is to replicate with {' and '.join(others)}")
-        node.placement = replace(node.placement, others=others)
+        node.placement = replace(node.placement, others=others, unlinked=unlinked)
         if node.peer not in others:
             self.dropped_peers.add((node.name, node.peer))
         if node.running:
             node.command(actions.TakePlacement(node.placement, others[0]))
 
-    def place_later(self, delay_s: float, node: Node, others: tuple[str, ...]) -> None:
+    def place_later(
+        self, delay_s: float, node: Node, others: tuple[str, ...], unlinked: str = ""
+    ) -> None:
         """Call `place` after a while, unless `place_all` comes first."""
         resets = self._resets
         self._world.clock.after(
-            delay_s, lambda: resets == self._resets and self.place(node, others)
+            delay_s, lambda: resets == self._resets and self.place(node, others, unlinked)
         )
 
     def place_all(self) -> None:
@@ -309,10 +311,10 @@ class Trio:
         if record.generation.id in {entry.id for entry in node.laws.record.lineage}:
             return
         for joining in node.core.state.others():
-            other = self._world.every[joining.name]
-            if joining.phase is not Phase.JOINING or not other.running:
+            if joining.phase is not Phase.JOINING:
                 continue
-            if other.phase_towards(node) is not Phase.TARGET:
+            other = self._world.every[joining.name]
+            if not other.running or other.phase_towards(node) is not Phase.TARGET:
                 continue
             if not other.data.failing and other.data.image != node.data.image:
                 pairs = zip(node.data.image, other.data.image, strict=True)
@@ -333,8 +335,16 @@ class Trio:
         if len({side.volume.size_bytes for side in sides}) > 1:
             return
         when = f"if {' and '.join(cut) or 'no machine'} lost power now"
+        for side in sides:
+            if side.volume.state.unlinked_names:
+                self._link_all(side)
         for source, target in permutations(sides, 2):
             _check_covered(cover, source, target, when)
+
+    def _link_all(self, side: Side) -> None:
+        """Give a node that has just started the settings that take the unlinked replica back."""
+        placement = replace(side.node.placement, others=self._others_of(side.node), unlinked="")
+        actions.TakePlacement(placement).apply(side.volume.parts, 0)
 
 
 def _sighting_of(node: Node) -> Sighting | None:

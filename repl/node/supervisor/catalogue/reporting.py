@@ -176,6 +176,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         if snapshots and snapshots["fetching"] is not None
         else 0,
         percent=int(progress.percent(work)) if work else None,
+        is_resyncing=bool(work and not work.get("stalled")),
         trouble=_trouble_of(status, node),
         has_expiring_backups=bool(backup and backup.get("expiring")),
         is_blank=status["problem"] is None and status.get("volume_id") == "",
