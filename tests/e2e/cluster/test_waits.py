@@ -113,9 +113,11 @@ def test_the_secondary_mounts_a_volume_like_any_other_node(mounting, tmp_path):
     (folder := tmp_path / "db").mkdir()
     ctl(beta, "mount", "db", str(folder))
     (folder / "file").write_bytes(DATA)
+    wait_for(lambda: beta.volume("db")["serving"], what="the primary follows")
     ctl(beta, "umount", str(folder))
     ctl(alpha, "mount", "db", str(folder))
-    assert (folder / "file").read_bytes() == DATA and alpha.volume("db")["serving"]
+    assert (folder / "file").read_bytes() == DATA
+    wait_for(lambda: alpha.volume("db")["serving"], what="the primary follows again")
 
 
 def test_a_new_volume_outlasts_the_death_of_its_secondary_at_once():

@@ -83,6 +83,8 @@ def test_schedules_backups_raw_devices_and_a_holder_on_the_primary_are_covered()
 
         gamma.ctl_ok("umount", str(mount_point(gamma)))
         device = secondary.ctl_ok("attach", "r0", *BY_FUSE).strip()
+        wait_for(lambda: secondary.volume()["serving"], DEADLINE_S, "the primary follows")
+        wait_ready(primary, secondary)
         with open(device, "wb", buffering=0) as raw:
             raw.write(b"cached")
             taken = take(gamma, "raw")
@@ -90,7 +92,6 @@ def test_schedules_backups_raw_devices_and_a_holder_on_the_primary_are_covered()
         assert image_of(primary, "r0@raw").read_bytes().startswith(b"cached")
 
         secondary.ctl_ok("mount", "r0", str(mount_point(secondary)))
-        secondary.ctl_ok("switch", "r0")
         put(secondary, "local")
         assert take(gamma, "local")["frozen"]
         assert has_file(image_of(primary, "r0@local"), "local")

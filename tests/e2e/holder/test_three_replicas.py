@@ -40,7 +40,7 @@ def test_a_device_rides_through_two_failovers():
         judge_three(three, "r0", writer.ledger)
 
 
-def test_the_primary_returns_to_a_holder_that_has_become_the_follower():
+def test_the_primary_moves_to_a_follower_that_holds_and_returns_after_a_failover():
     with attaching_nodes(3) as nodes:
         nodes.start()
         wait_all_up(nodes.all)
@@ -48,6 +48,8 @@ def test_the_primary_returns_to_a_holder_that_has_become_the_follower():
         device = holder.ctl_ok("attach", "r0", *BY_FUSE).strip()
         with DeviceWriter(device, 1) as writer:
             writer.wait_acknowledged(BLOCKS)
+            holder.wait_volume(lambda v: v["serving"], "is primary", deadline_s=DEADLINE_S)
+            wait_three(nodes, "r0")
             holder.kill()
             writer.wait_acknowledged()
             holder.start()

@@ -93,11 +93,18 @@ def start_on_alpha_and_define_on_beta(hosts):
     hosts.output("alpha", START)
 
 
-def test_fenced_copy_on_a_silent_node_cannot_migrate_to_a_third(hosts):
-    hosts.make_primary("vm", "beta")
+def start_on_alpha_and_take_over_on_beta(hosts):
+    """Leave a fenced copy on alpha, and the guest and its primary on beta."""
+    hosts.make_primary("vm", "alpha")
     start_on_alpha_and_define_on_beta(hosts)
     hosts.output("beta", f"{TAKE_OVER} && {START}")
     wait_for(lambda: hosts.devices("alpha") == [], what="the old device fails")
+    wait_for(lambda: hosts.status("vm")["node"] == "beta", what="the primary follows")
+    hosts.site.wait_ready()
+
+
+def test_fenced_copy_on_a_silent_node_cannot_migrate_to_a_third(hosts):
+    start_on_alpha_and_take_over_on_beta(hosts)
     # libvirt and QEMU still get through.
     hosts.site.machines["alpha"].drop_arriving([f"iifname eth0 tcp dport {PEER_PORT}"])
     try:
@@ -110,10 +117,7 @@ def test_fenced_copy_on_a_silent_node_cannot_migrate_to_a_third(hosts):
 
 
 def test_fenced_copy_on_a_silent_node_cannot_migrate_while_the_real_guest_does(hosts):
-    hosts.make_primary("vm", "beta")
-    start_on_alpha_and_define_on_beta(hosts)
-    hosts.output("beta", f"{TAKE_OVER} && {START}")
-    wait_for(lambda: hosts.devices("alpha") == [], what="the old device fails")
+    start_on_alpha_and_take_over_on_beta(hosts)
     hosts.output("witness", f"printf %s '{HOLD_UP}' | install /dev/stdin {HOLDING_HOOK}")
     hosts.site.machines["alpha"].drop_arriving([f"iifname eth0 tcp dport {PEER_PORT}"])
     with ThreadPoolExecutor(1) as pool:

@@ -25,6 +25,7 @@ our $PROGRAM_PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bi
 my $QUERY_TIMEOUT_S = 5;
 # The daemon ends each command sooner by itself. A snapshot takes the longest.
 my $COMMAND_TIMEOUT_S = 400;
+my $SWITCH_WAIT_S = 5;
 my $RETRY_PAUSE_S = 0.2;
 my $READ_BYTES = 1 << 16;
 
@@ -88,8 +89,11 @@ sub get ($self, $route, $timeout_s = undef) {
     return $self->request("GET /v1/$route", '', $timeout_s || $QUERY_TIMEOUT_S);
 }
 
+# The primary follows a guest soon after its start, so any command can meet a switch.
 sub post ($self, $route, %arguments) {
-    return $self->request("POST /v1/$route", encode_json(\%arguments), $COMMAND_TIMEOUT_S);
+    my $body = encode_json(\%arguments);
+    my $request = sub { $self->request("POST /v1/$route", $body, $COMMAND_TIMEOUT_S) };
+    return patiently($SWITCH_WAIT_S, ['NOT_PRIMARY'], $request);
 }
 
 sub request ($self, $line, $body, $timeout_s) {
