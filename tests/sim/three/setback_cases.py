@@ -10,8 +10,10 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 
+from repl.core.actions import Exchange
 from repl.core.failover.forcing import FORCED_WAIT_S
 from repl.core.membership.promotion import PromoteRequest
+from tests.sim.disk import Operation
 from tests.sim.failover import blockers
 from tests.sim.three.cases import FAILOVER_S, Three, in_sync
 from tests.sim.violation import Rule, Violation
@@ -113,6 +115,26 @@ def peer_dead_does_not_rule_out_the_successor_of_a_blank_secondary(three: Three)
     three.world.promote(a, PromoteRequest(peer_dead=b.name))
     three.run(FORCED_WAIT_S + 2.0)
     three.try_to_write(a)
+
+
+# The primary's disk fails in an exchange.
+
+
+@case
+def a_volume_is_served_if_the_primary_fails_before_the_follower_learns_of_an_exchange(
+    three: Three,
+) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.write(a)
+    a.command(Exchange())
+    three.until(lambda: c.node_id in a.core.record.generation.members)
+    three.part(a, c)
+    a.data.failing.add(Operation.READ)
+    three.run(0.3)  # the former secondary may reconnect, and become the target of a resync
+    if not a.core.failed:
+        a.turn(lambda: a.disk_failed("the disk does not read"))
+    three.rejoin(a, c)
+    three.until(lambda: b.serving or c.serving)
 
 
 # The settings change while a node is down.
