@@ -125,8 +125,11 @@ def _awaiting_grant(peer: Peer, failover: Failover) -> list[Reason]:
     arbiter, engine = failover.arbiter, failover.policy.engine
     advice = arbiter.advice if arbiter.is_armed else peer.reason("bring-peer")
     dead = peer_dead(peer.volume, peer.name)
+    wait = peer.reason("awaits-grant", engine=engine, advice=advice, peer_dead=dead)
+    if identity.shows_other_replica(peer) and not arbiter.is_armed:
+        wait = peer.reason("awaits-grant-beside-blank", engine=engine, peer_dead=dead)
     return [
-        peer.reason("awaits-grant", engine=engine, advice=advice, peer_dead=dead),
+        wait,
         *(peer.reason("told", cause=each.why, engine=engine) for each in arbiter.blockers()),
     ]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from repl.core.membership import replacement
+from repl.core.membership import identity, replacement
 from repl.core.membership.promotion import PromoteRequest
 from tests.sim import growth_work
 from tests.sim.advice import AdvisedOperator
@@ -74,6 +74,10 @@ class Operators:
         is_vacant_trio = world.trio is not None and world.primary() is None
         if is_vacant_trio and any(map(_was_dropped_as_primary, world.every.values())):
             world.excuse("the settings dropped the last primary while it was down")
+        if is_vacant_trio and any(map(_has_failed_in_a_swap, world.every.values())):
+            world.excuse("the primary failed before its new secondary had learnt of the swap")
+        if world.trio is not None and any(map(_is_frozen_beside_a_new_disk, world.every.values())):
+            world.excuse("the secondary has lost its disk, and the primary can get no claim")
         if world.excuses or any(map(_awaits_confirmation, world.nodes.values())):
             self.advice.follow(world.replicas.values())
         elif is_vacant_trio:
@@ -95,6 +99,26 @@ def _was_dropped_as_primary(node: Node) -> bool:
     is_back = node.name in peer.placement.others and peer.peer != node.name
     is_member = peer.node_id in node.core.record.generation.members
     return is_dropped and is_back and is_member and peer.core.record.is_follower
+
+
+def _has_failed_in_a_swap(node: Node) -> bool:
+    """Whether this node's disk has failed, and its new secondary still counts as the follower.
+
+    Only a provisional generation leaves a node that can take over at that moment.
+    """
+    peer = node.world.other(node)
+    if not (node.running and peer.running and node.core.record.lineage):
+        return False
+    record = node.core.record
+    is_swapped_in = peer.node_id in record.generation.members and not record.generation.former
+    return record.everything_suspect and is_swapped_in and peer.core.record.is_follower
+
+
+def _is_frozen_beside_a_new_disk(node: Node) -> bool:
+    """Whether this primary needs a claim against a replica that is gone, and cannot arm again."""
+    if not (node.running and node.core.is_primary) or node.is_armed:
+        return False
+    return any(map(identity.shows_other_replica, node.core.state.members()))
 
 
 def _awaits_confirmation(node: Node) -> bool:

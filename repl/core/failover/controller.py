@@ -321,7 +321,7 @@ class Failover:
             return refused("NO_SUCH_PEER", volume.reason("not-awaited", peer=request.peer_dead))
         theirs = lost[0].their_hello
         # A node that shows a new replica says nothing for the one that was the member.
-        is_member_there = theirs is not None and theirs.node_id == lost[0].node_id
+        is_member_there = theirs is not None and not identity.shows_other_replica(lost[0])
         if is_member_there and self._was_heard_lately(lost[0]):
             return refused("PEER_IS_CONNECTED", lost[0].reason("heard-lately"))
         return None

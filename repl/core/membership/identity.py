@@ -99,6 +99,11 @@ def has_newer_generation(peer: Peer) -> bool:
     return not peer.is_guest and relate(mine.lineage, theirs.lineage) in _PEER_IS_NEWER
 
 
+def shows_other_replica(peer: Peer) -> bool:
+    """Whether the handshake in progress shows another replica than the one on record."""
+    return peer.their_hello is not None and peer.their_hello.node_id != peer.node_id
+
+
 def may_still_report(peer: Peer, since_s: float) -> bool:
     """Whether to keep waiting for the handshake in progress, in a wait begun at `since_s`.
 

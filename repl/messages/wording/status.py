@@ -81,6 +81,15 @@ TEMPLATES: dict[str, Template | str] = {
         StepsOf("advice"),
         StepsOf("peer_dead", "or"),
     ),
+    "awaits-grant-beside-blank": Template(
+        "{peer} came back with a new replica. Its former one may have passed {volume} on, so "
+        "{node} may not continue without a grant from {engine}",
+        Step(
+            "if the former disk of {peer} is only not mounted, mount it and restart repld there",
+            node="{peer}",
+        ),
+        StepsOf("peer_dead", "or"),
+    ),
     "bring-peer": Template("", BRING_PEER),
     "unblock-takeover": Template("", StepsOf("steps", "to let this node take over"), "otherwise:"),
     "revalidating": "{node} did not run for a while, and clients wait to hear from {peer}",

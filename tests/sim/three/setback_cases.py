@@ -100,6 +100,15 @@ def peer_dead_rules_out_the_former_replica_of_a_blank_secondary(three: Three) ->
 
 
 @case
+def the_advice_ends_the_wait_beside_a_blank_secondary(three: Three) -> None:
+    three.write(three.a)
+    three.world.register.wipe(None)
+    _wait_beside_a_blank_secondary(three)
+    if three.a.core.status()["next"].startswith(f"bring {three.b.name} back"):
+        raise Violation(Rule.ADVICE, f"{three.b.name} is connected, and is to be brought back")
+
+
+@case
 def peer_dead_does_not_rule_out_the_successor_of_a_blank_secondary(three: Three) -> None:
     a, b, c = three.a, three.b, three.c
     three.hide_etcd(a)
@@ -120,11 +129,8 @@ def peer_dead_does_not_rule_out_the_successor_of_a_blank_secondary(three: Three)
 # The primary's disk fails in an exchange.
 
 
-@case
-def a_volume_is_served_if_the_primary_fails_before_the_follower_learns_of_an_exchange(
-    three: Three,
-) -> None:
-    a, b, c = three.a, three.b, three.c
+def _fail_before_the_follower_learns_of_an_exchange(three: Three) -> None:
+    a, c = three.a, three.c
     three.write(a)
     a.command(Exchange())
     three.until(lambda: c.node_id in a.core.record.generation.members)
@@ -134,7 +140,19 @@ def a_volume_is_served_if_the_primary_fails_before_the_follower_learns_of_an_exc
     if not a.core.failed:
         a.turn(lambda: a.disk_failed("the disk does not read"))
     three.rejoin(a, c)
-    three.until(lambda: b.serving or c.serving)
+
+
+@case
+def a_node_takes_over_from_a_primary_that_fails_in_an_exchange(three: Three) -> None:
+    _fail_before_the_follower_learns_of_an_exchange(three)
+    three.until(lambda: three.b.serving or three.c.serving)
+
+
+@case
+def the_advice_recovers_from_a_primary_that_fails_in_an_exchange_without_etcd(three: Three) -> None:
+    three.hide_etcd(three.a)
+    three.run(3.0)
+    _fail_before_the_follower_learns_of_an_exchange(three)
 
 
 # The settings change while a node is down.
