@@ -64,7 +64,6 @@ class Exchanges(Feature):
         if refusal is not None:
             volume.answer(number, refusal)
             return
-        self._until_s = volume.now + volume.timeouts.peer_timeout_s
         self._procedure.start(self._steps(number))
         volume.hooks.ask_for_polls()
 
@@ -92,7 +91,8 @@ class Exchanges(Feature):
         if follower.is_member and follower.is_in_sync and not volume.is_provisional:
             volume.answer(number, granted(follower.reason("exchanged")))
         else:
-            volume.answer(number, refused("VOLUME_BUSY", volume.reason("exchange-needs-three")))
+            cause = volume.reason("changing" if self._are_all_in_sync else "exchange-needs-three")
+            volume.answer(number, refused("VOLUME_BUSY", cause))
 
     # With etcd: at each moment, one of the two other nodes can take over.
 
@@ -100,8 +100,9 @@ class Exchanges(Feature):
         volume = self._volume
         # This takes the long part of the syncs out of the clients' pause.
         yield from self._sync_all()
-        yield lambda: self._is_called_off or self._is_free
-        if self._is_called_off:
+        self._set_deadline()
+        yield lambda: self._is_called_off or self._is_free or self._is_late
+        if self._is_called_off or not self._is_free:
             return
         self._generations.begin_swap()
         yield lambda: self._is_called_off or self._writes.drained
@@ -113,7 +114,7 @@ class Exchanges(Feature):
         permit = secondary.reason("made-way", follower=follower.name)
         self._provisional.begin(secondary, follower)
         self._generations.exchange(secondary, permit.why)
-        self._until_s = volume.now + volume.timeouts.peer_timeout_s
+        self._set_deadline()
         yield lambda: not (volume.is_provisional and volume.is_primary) or self._is_late
         yield lambda: follower.confirmed or not follower.is_established or self._is_late
 
@@ -127,6 +128,9 @@ class Exchanges(Feature):
     def _is_free(self) -> bool:
         return not (self._volume.is_changing_generation or self._is_busy())
 
+    def _set_deadline(self) -> None:
+        self._until_s = self._volume.now + self._volume.timeouts.peer_timeout_s
+
     @property
     def _is_late(self) -> bool:
         return self._volume.now > self._until_s
@@ -135,8 +139,8 @@ class Exchanges(Feature):
     def _is_called_off(self) -> bool:
         """Whether the exchange must end, also because it would keep this node from a claim."""
         volume = self._volume
-        is_unfit = bool(volume.full or volume.failed) or volume.lease.is_lacking
-        return is_unfit or self._is_late or not self._are_all_in_sync
+        is_unfit = bool(volume.full or volume.failed or volume.health.disk_trouble)
+        return is_unfit or volume.lease.is_lacking or not self._are_all_in_sync
 
     # Without etcd, or beside an older release: the secondary first stores a release.
 
@@ -145,6 +149,7 @@ class Exchanges(Feature):
         connection = secondary.connection_number
         retired = self._retired = Awaited[None]()
         secondary.send(Type.RETIRE)
+        self._set_deadline()
         yield lambda: retired() or secondary.connection_number != connection or self._is_late
         self._retired = None
         is_released = retired() and secondary.connection_number == connection
