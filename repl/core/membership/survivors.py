@@ -9,10 +9,15 @@ This module only answers queries. `Third` records what the other nodes have show
 
 from __future__ import annotations
 
+from typing import Final
+
 from repl.core.model.peer_facts import ShownReplica, Sighting
 from repl.core.model.record import VolumeRecord
 from repl.core.model.verdict import Verdict, refused
 from repl.core.state.volume_state import Peer, VolumeState
+
+#: The longest wait for the other nodes. It must end before the worker gives the command up.
+_WAIT_S_MAX: Final = 15.0
 
 
 def recent_sighting(other: Peer) -> Sighting | None:
@@ -71,6 +76,7 @@ def refusal(volume: VolumeState) -> Verdict | None:
             code = "PEER_IS_CONNECTED" if is_running else "PROMOTE_HANDSHAKE"
             return refused(code, each.reason("has-kept-writes"))
     waited_s = volume.now - volume.contact.forced_since_s
-    if unheard and waited_s < volume.timeouts.meeting_s and not shares_power_loss(volume):
+    wait_s = min(volume.timeouts.meeting_s, _WAIT_S_MAX)
+    if unheard and waited_s < wait_s and not shares_power_loss(volume):
         return refused("PROMOTE_HANDSHAKE", unheard[0].reason("survivor-unheard"))
     return None
