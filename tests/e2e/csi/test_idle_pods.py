@@ -46,6 +46,7 @@ def test_the_primary_returns_to_its_pod_unless_an_operator_says_otherwise():
             assert beta.volume()["serving"]
             ctl(alpha, "node", "resume", "alpha")
             wait_for(lambda: alpha.volume()["serving"], DEADLINE_S + 60, "it returns again")
+            wait_for(lambda: alpha.volume("paused")["serving"], DEADLINE_S + 60, "that one too")
             assert [beta.volume(name)["serving"] for name in staying] == [True, True, False]
             writer.wait_acknowledged()
         writer.ledger.judge_file(use.target)

@@ -95,6 +95,15 @@ def test_an_agent_with_a_copy_of_the_mounts_does_not_keep_the_volume(gamma):
         use.end()
 
 
+def test_a_stage_cancels_an_operators_pending_release(gamma):
+    with claim(gamma, "ext4") as use:
+        use.begin()
+        assert not ctl(gamma, "detach", use.name, "--deferred")["detached"]
+        use.driver.NodeStageVolume(**use.staged, **use.how)
+        assert not gamma.status()["pending_releases"]
+        use.end()
+
+
 def publish_read_only_from_a_container():
     """Run below a process 1 of the test's own, whose mounts are the host's."""
     sh("mount", "-t", "tmpfs", "programs", "/usr/local/sbin")
