@@ -1,7 +1,7 @@
 """`python -m tests.support.halting FOLDER ARGUMENTS...`: a `repld` whose worker halts at a step.
 
-A step is a commit that changes the replica's role or lineage, or an update that etcd has confirmed.
-The worker stops itself before it acts on that. `stepping.arm` chooses the step.
+A step is a commit that changes the replica's role or lineage, or the next update that etcd
+confirms. The worker stops itself before it acts on that. `stepping.arm` chooses the step.
 """
 
 import os
@@ -27,16 +27,21 @@ def _run_worker(folder: Path) -> int:
 
     metadata_done = Volume.metadata_done
     register_done = Volume.register_done
+    is_update_routine = True
 
     def on_commit(volume, *arguments):
+        nonlocal is_update_routine
         before = volume.state.commits.stored
         metadata_done(volume, *arguments)
         after = volume.state.commits.stored
         if (before.is_primary, before.lineage) != (after.is_primary, after.lineage):
+            is_update_routine = not (folder / "steps").exists()
             stepping.count(folder, "commit")
 
     def on_result(volume, result):
-        if result.swapped:
+        nonlocal is_update_routine
+        if result.swapped and not is_update_routine:
+            is_update_routine = True
             stepping.count(folder, "update")
         register_done(volume, result)
 
