@@ -20,6 +20,7 @@ from repl.core.follower.exchange import Exchanges
 from repl.core.follower.following import Following
 from repl.core.follower.levels import Levels
 from repl.core.follower.third import Third
+from repl.core.follower.vouching import Vouching
 from repl.core.growth.growth import Growth
 from repl.core.holder.holding import Holding
 from repl.core.holder.state import HolderState
@@ -139,6 +140,7 @@ class Parts:
             self.permits,
             self.provisional,  # it hears the former member before these two decline it
             self.moves,  # a swap waits until `permits` has ended its question
+            Vouching(state),  # it reads the HELLOs that `third` then declines
             self.third,
             self.following,
             self.exchange,

@@ -11,6 +11,7 @@ from repl.core.membership import adopt, full_resync, promotion
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.undo import Room
 from repl.core.model.verdict import Verdict
+from repl.core.model.vouches import Vouch
 from repl.core.parts import Parts
 from repl.core.verify.report import PARTS_MAX
 
@@ -74,7 +75,8 @@ def refusal_code(parts: Parts, peer: str) -> str:
 def wanted_peers(parts: Parts) -> list[str]:
     """Return the nodes that are to be connected now: the peer, and perhaps the guest."""
     state = parts.state
-    wants_third = state.may_serve_third or parts.third.is_asked
+    wants_vouch = state.third is not None and state.contact.vouches.wanted is not Vouch.NONE
+    wants_third = state.may_serve_third or parts.third.is_asked or wants_vouch
     is_wanted = state.guest is not None and (parts.moves.wants_guest or wants_third)
     return [each.name for each in state.peers_and_guest() if is_wanted or not each.is_guest]
 

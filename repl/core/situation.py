@@ -49,7 +49,9 @@ def situation(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
     if failover is not None and failover.is_stranded:
         found[:0] = _unblock_takeover(volume, failover)
     if failover is not None and (outage := failover.outage_blocker()) is not None:
-        found.append(volume.reason("quoted", why=outage.why, advice=outage.advice))
+        told = volume.reason("quoted", why=outage.why, advice=outage.advice)
+        # A node that is about to serve must not advise a forced promotion.
+        found = [told] if failover.serves_soon else [*found, told]
     return _with_link(volume, found, link)
 
 

@@ -261,11 +261,20 @@ class Register:
         replicas = self._world.replicas.values()
         return any(
             any(each.node_id in erased for each in replicas if each is not node)
-            and self._seen.get(node.name, _NEVER) <= parse(backup)["serial"]
-            and not self._has_lasting_sign(node, self._restored(index, how))
-            and not self._shows_restart(node, self._restored(index, how))
+            and self._is_hidden_from(node, backup, self._restored(index, how))
             for node in replicas
         )
+
+    def _is_hidden_from(self, node: Node, backup: str, log: Log) -> bool:
+        if self._world.trio is not None and node.started:
+            # It may lose power, and then claim with nothing but the position on its disk.
+            stored = node.stored_facts().log_position
+            if not _has_lasting_sign([stored] if stored else [], log):
+                return True
+        if self._seen.get(node.name, _NEVER) > parse(backup)["serial"]:
+            return False
+        positions = self._positions.get(node.name, [])
+        return not (_has_lasting_sign(positions, log) or self._shows_restart(node, log))
 
     def _shows_restart(self, node: Node, log: Log) -> bool:
         """Whether the node's daemon is down, and its next one can tell that etcd has restarted."""
@@ -275,15 +284,14 @@ class Register:
             for seen in self._positions.get(node.name, [])
         )
 
-    def _has_lasting_sign(self, node: Node, log: Log) -> bool:
-        """Whether `log` can never pass for the sequel of a position that the node was told."""
-        positions = self._positions.get(node.name, [])
-        idle_entries = log.index - log.revision + IDLE_ENTRIES_MAX
-        return bool(positions) and all(
-            seen.cluster_id != log.cluster_id
-            or idle_entries < seen.raft_index - seen.revision_after
-            for seen in positions
-        )
+
+def _has_lasting_sign(positions: list[LogPosition], log: Log) -> bool:
+    """Whether `log` can never pass for the sequel of one of these positions."""
+    idle_entries = log.index - log.revision + IDLE_ENTRIES_MAX
+    return bool(positions) and all(
+        seen.cluster_id != log.cluster_id or idle_entries < seen.raft_index - seen.revision_after
+        for seen in positions
+    )
 
 
 #: Higher than any serial.

@@ -255,7 +255,18 @@ def peer_dead_statement(session: Session, volume: str, given: str) -> str:
         warning = f"If {peer_name} is only cut off and was not fenced, it may be serving {volume}."
     else:
         warning = f"If {peer_name} is only cut off and reaches {engine}, it is serving {volume}."
-    return f"{statement}\n{warning}"
+    return "\n".join((statement, warning, *_keep_others_off(found)))
+
+
+def _keep_others_off(volume: VolumeStatus) -> list[str]:
+    """Return the warning that the other two of three replicas can serve by themselves."""
+    if third_of(volume) is None:
+        return []
+    names = " and ".join(sorted(one_line(peer["name"]) for peer in other_replicas(volume)))
+    return [
+        f"If etcd does not answer now, keep {names} off until they can reach this node. Otherwise "
+        "the two may serve the volume too. Both sides then keep their data until you choose one."
+    ]
 
 
 def _known_volume(session: Session, volume: str) -> VolumeStatus:
@@ -298,7 +309,7 @@ def _stake(session: Session, volume: str) -> str:
         lines.append(
             f"Do not promote {peers} until the nodes have reconnected: nothing would prevent it."
         )
-    return "\n".join(lines)
+    return "\n".join((*lines, *_keep_others_off(found)))
 
 
 def _differences(volume: VolumeStatus) -> str:

@@ -23,6 +23,15 @@ class Claim(enum.Enum):
     TAKE_OVER = enum.auto()
     #: A takeover without proof, which the operator has allowed with `serve_after_outage_s`.
     AFTER_OUTAGE = enum.auto()
+    #: A takeover by a member that has returned with the follower.
+    TWO_OF_THREE = enum.auto()
+    #: The record that this node uses its peer's promotion grant.
+    RECORD_GRANT = enum.auto()
+
+    @property
+    def needs_arming(self) -> bool:
+        """Whether only the arming shows that the peer has not moved on unrecorded."""
+        return self in (Claim.CONTINUE, Claim.TAKE_OVER)
 
 
 class Claimant(Protocol):

@@ -9,13 +9,16 @@ from repl.core.failover.controller import Failover
 from repl.core.failover.forcing import FORCED_WAIT_S, Forcing
 from repl.core.failover.majority import Majority
 from repl.core.failover.outage import Outage
+from repl.core.failover.recording import Recording
 from repl.core.failover.register import RegisterArbiter
+from repl.core.failover.two_of_three import TwoOfThree
 from repl.core.membership import former_member, promotion
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming, Blocker
 from repl.core.model.peer_facts import UNKNOWN
 from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict
+from repl.core.model.vouches import Vouch
 from repl.messages.wording.reasons import Reason
 
 #: How long a pair in sync has no primary before the chosen node is promoted, and before the other
@@ -33,8 +36,10 @@ class AutomaticFailover(Failover):
     def _open(self, inherited: Arming | None) -> None:
         self.arbiter = RegisterArbiter(self._volume, self, self.policy.engine, inherited)
         self._forcing = Forcing(self._volume, self.arbiter, self.policy.engine)
-        self._outage = Outage(self._volume, self.arbiter)
         self._majority = Majority(self._volume)
+        self._two_of_three = TwoOfThree(self._volume, self.arbiter)
+        self._recording = Recording(self._volume)
+        self._outage = Outage(self._volume, self.arbiter, self._two_of_three)
         self._vacant_since_s: float | None = None
         self._waits_since_s = 0.0
         self._promote_at_s = 0.0
@@ -46,6 +51,9 @@ class AutomaticFailover(Failover):
         self._forcing.tick()
         self._outage.tick()
         self._majority.tick(needs_claim=super().wanted_claim() is Claim.CONTINUE)
+        self._two_of_three.tick()
+        self._recording.tick()
+        self._ask_follower()
         super().tick()
         self._promote_if_vacant()
 
@@ -95,15 +103,21 @@ class AutomaticFailover(Failover):
     def _may_take_over(self) -> bool:
         if self.stands_back or not self._are_peers_silent():
             return False
+        if self._two_of_three.is_due:
+            return True
         return self._needs_grant_to_serve() or self._outage.is_due(self.policy)
 
     def _are_peers_silent(self) -> bool:
         return all(self._is_silent(peer) for peer in self._volume.peers.values())
 
-    # Serving after an outage. It is a takeover that gives up what the node may lack.
+    # The claims of a node that need not be armed.
 
     def wanted_claim(self) -> Claim | None:
+        if self._recording.is_wanted:
+            return Claim.RECORD_GRANT
         claim = super().wanted_claim()
+        if claim is Claim.TAKE_OVER and self._two_of_three.is_due:
+            return Claim.TWO_OF_THREE
         if claim is Claim.TAKE_OVER and self._outage.is_due(self.policy):
             return Claim.AFTER_OUTAGE
         if claim is Claim.CONTINUE and self._lets_others_claim_first():
@@ -115,9 +129,55 @@ class AutomaticFailover(Failover):
         return would_take_over and self._majority.delays_claim
 
     def on_claim_granted(self, claim: Claim, grant: Reason, number: int = 0) -> None:
-        if claim is not Claim.AFTER_OUTAGE:
+        if claim is Claim.RECORD_GRANT:
+            self._use_recorded_grant()
+        elif claim is Claim.TWO_OF_THREE:
+            self._serve_as_two_of_three(grant)
+        elif claim is Claim.AFTER_OUTAGE:
+            self._serve_after_outage()
+        else:
             super().on_claim_granted(claim, grant, number)
-            return
+
+    def _ask_follower(self) -> None:
+        """Choose what this node's HELLO asks of the follower, and use a record that it has made."""
+        volume = self._volume
+        if self._recording.is_wanted and self._recording.has_follower_recorded:
+            self._use_recorded_grant()
+        wanted = Vouch.NONE
+        if self._recording.needs_follower:
+            wanted = Vouch.GRANT
+        elif self._may_return_as_two():
+            wanted = Vouch.TWO_OF_THREE
+        if wanted is not volume.contact.vouches.wanted:
+            volume.contact.vouches.wanted = wanted
+            volume.outbox.changed = True
+
+    def _may_return_as_two(self) -> bool:
+        return not self.stands_back and self._are_peers_silent() and self._two_of_three.applies
+
+    def _use_recorded_grant(self) -> None:
+        """Repeat the promotion that has waited, unless a command does."""
+        self._recording.on_recorded()
+        by = self._volume.contact.vouches.grant_needed_by
+        if by and by != self.policy.engine:
+            self._roles.promote(0, PromoteRequest(by=by))
+        self._promote_at_s = 0.0
+        self._promote_if_vacant()
+
+    def _serve_as_two_of_three(self, grant: Reason) -> None:
+        volume = self._volume
+        assert volume.third is not None
+        for peer in volume.peers.values():
+            assert volume.now > peer.promise_ends_s, "lease rule: the old primary may serve reads"
+            peer.drop("this node takes over")
+        permit = volume.reason("two-of-three", follower=volume.third.name, grant=grant)
+        volume.emit(
+            "CLAIM_GRANTED", volume.reason("may-take-over"), takeover=True, permit=permit.why
+        )
+        self._roles.serve_as_two_of_three(permit)
+
+    def _serve_after_outage(self) -> None:
+        """Take over, and give up what this node may lack."""
         volume, request = self._volume, self._outage.request(self.policy)
         record = volume.record
         assert not volume.health.disk_trouble, "unfit-disk rule: this node cannot use a claim"
@@ -129,7 +189,13 @@ class AutomaticFailover(Failover):
         self._roles.promote(0, request)
 
     def outage_blocker(self) -> Blocker | None:
+        if (unrecorded := self._recording.blocker()) is not None:
+            return unrecorded
         return self._outage.blocker(self.policy) if self._are_peers_silent() else None
+
+    @property
+    def serves_soon(self) -> bool:
+        return self._may_return_as_two() and self._two_of_three.is_coming
 
     # Promotion without a claim. It is a plain `promote`, so it has the same evidence.
 

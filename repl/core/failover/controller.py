@@ -118,6 +118,11 @@ class Failover:
         """Return what this node cannot know after an outage, if that keeps it from serving."""
         return None
 
+    @property
+    def serves_soon(self) -> bool:
+        """Whether this node only waits a moment for its peer, and then serves without it."""
+        return False
+
     def score(self) -> int | None:
         """Return how much a cluster manager should want to promote this node; None for never."""
         return None

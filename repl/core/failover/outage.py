@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 
 from repl.core.failover.register import RegisterArbiter
+from repl.core.failover.two_of_three import TwoOfThree
 from repl.core.membership import identity, promotion
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Blocker, FailoverPolicy
@@ -22,9 +23,10 @@ REDIAL_S = 2.0
 class Outage:
     """The wait of a node that only an operator's word can make primary."""
 
-    def __init__(self, volume: VolumeState, arbiter: RegisterArbiter) -> None:
+    def __init__(self, volume: VolumeState, arbiter: RegisterArbiter, two: TwoOfThree) -> None:
         self._volume = volume
         self._arbiter = arbiter
+        self._two_of_three = two
         #: Since when nothing but the delay has kept the node from serving; infinite otherwise.
         self._since_s = math.inf
         self._handshakes = 0
@@ -100,7 +102,7 @@ class Outage:
     def blocker(self, policy: FailoverPolicy) -> Blocker | None:
         """Return what is unknown and what will happen, or None if the node is in no such state."""
         volume, arbiter = self._volume, self._arbiter
-        if not self._lacks_proof() or volume.record.released:
+        if not self._lacks_proof() or (volume.record.released and not self._two_of_three.applies):
             return None
         engine, unknown, outlook = policy.engine, [], self._outlook(policy)
         if not arbiter.is_record_trusted:
@@ -115,6 +117,8 @@ class Outage:
         return Blocker("OUTAGE_UNPROVEN", *cause.words)
 
     def _outlook(self, policy: FailoverPolicy) -> Reason:
+        if self._two_of_three.applies:
+            return self._two_of_three.outlook()
         if self._volume.third is not None:
             return reason("three-never-serve")
         if not policy.serve_after_outage_s:

@@ -367,7 +367,9 @@ class RegisterArbiter:
 
     def _may_claim(self, claim: Claim) -> bool:
         record, me = self._record, self._volume.record.node_id
-        if claim is Claim.AFTER_OUTAGE:
+        if claim is Claim.RECORD_GRANT:
+            return self.is_record_trusted and not self.shows_peer_ahead
+        if not claim.needs_arming:
             return not self.why_no_outage_claim()
         if record is not None and self._predates_join(record):
             return True
@@ -389,7 +391,7 @@ class RegisterArbiter:
         # handshake, and the peer may be about to clear it. So it is written again.
         handshakes = volume.contact.handshakes_decided
         claimed = replace(record, claimed_by=volume.record.node_id)
-        seen = self._position
+        seen = self._position if claim.needs_arming else self._position or self._stored_position
         self._swap(claimed, lambda result: self._on_claimed(result, claim, handshakes, seen))
 
     def _on_claimed(
@@ -407,7 +409,7 @@ class RegisterArbiter:
         self._blind_claims = 0
         # After a handshake the primary may clear the claim, and the peer may then get one.
         is_void = volume.contact.handshakes_decided != handshakes
-        is_allowed = self.is_armed or claim is Claim.AFTER_OUTAGE
+        is_allowed = self.is_armed if claim.needs_arming else self._may_claim(claim)
         if not is_void and is_allowed and self._claimant.wanted_claim() is claim:
             assert not sign_of_restore(seen, result.position), "restore rule: another log"
             self._claimant.on_claim_granted(claim, self._reason("claim-granted"))
@@ -526,7 +528,21 @@ class RegisterArbiter:
     def is_record_trusted(self) -> bool:
         """Whether a record was read lately, and nothing suggests that it has lost a claim."""
         is_recent = self._volume.now - self._observed_s <= RECORD_AGE_MAX_S
-        return self._record is not None and is_recent and not self._has_seen_restore
+        is_restored = self._has_seen_restore or sign_of_restore(
+            self._stored_position, self._position
+        )
+        return self._record is not None and is_recent and not is_restored
+
+    @property
+    def position(self) -> LogPosition | None:
+        """The last known position of the register's log."""
+        return self._position
+
+    @property
+    def _stored_position(self) -> LogPosition | None:
+        """A position from before this node's start. Only one of three replicas stores it."""
+        volume = self._volume
+        return volume.record.log_position if volume.placement.others else None
 
     @property
     def shows_peer_ahead(self) -> bool:
@@ -540,7 +556,7 @@ class RegisterArbiter:
         return is_claimed or not self._is_in_lineage(record)
 
     def why_no_outage_claim(self) -> Reason | None:
-        """Return why the record rules out a `Claim.AFTER_OUTAGE`, or None."""
+        """Return why the record rules out a takeover by a node that is not armed, or None."""
         if not self.is_record_trusted:
             return self._reason("record-untrusted")
         if self.shows_peer_ahead:

@@ -93,7 +93,8 @@ class Following(Feature):
             follower.drop("it does not answer")
             self._silent_on = follower.connection_number
         if follower.is_established:
-            return False
+            # After an upgrade of all nodes at once, only a new join gives the generation its mark.
+            return volume.record.generation.records_grants != self._generations.may_record_grants
         if follower.phase in _RESYNCING:
             return self._generations.is_overdue(follower)
         if follower.absence.has_stopped or follower.connection_number == self._silent_on:

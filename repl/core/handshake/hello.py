@@ -14,6 +14,7 @@ from repl.core.model.holder import HOLDER_CHARACTERS_MAX, are_marks_possible
 from repl.core.model.lineage import STANDBY_CHARACTERS_MAX, Generation, Line, Lineage, Origin
 from repl.core.model.placement import Placement
 from repl.core.model.record import VolumeRecord
+from repl.core.model.vouches import Vouch
 from repl.core.wire import Fields, PeerError
 
 #: Version of the hello and of the frames that may follow it. docs/internals/peer-protocol.md lists
@@ -111,6 +112,9 @@ class Hello:
     failover_level: int = 0
     #: Whether the former member of the sender's provisional generation is to store `outdated`.
     dismisses_former: bool = False
+    #: What the sender asks of the follower, and what the follower has promised the receiver.
+    wanted_vouch: Vouch = Vouch.NONE
+    vouch: Vouch = Vouch.NONE
 
     @property
     def fresh(self) -> bool:
@@ -142,6 +146,8 @@ def build(
     only_asks: bool = False,
     dismisses_former: bool = False,
     failover_level: int = FAILOVER_LEVEL,
+    wanted_vouch: Vouch = Vouch.NONE,
+    vouch: Vouch = Vouch.NONE,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -183,6 +189,8 @@ def build(
         follows=True,
         shares_holds=True,
         failover_level=failover_level,
+        wanted_vouch=wanted_vouch,
+        vouch=vouch,
         has_three=bool(placement.others),
         is_to_third=is_to_third,
         only_asks=only_asks,
@@ -210,6 +218,7 @@ def generation_to_json(generation: Generation) -> dict[str, Any]:
         "followed": generation.followed,
         "follower": generation.follower,
         "former": generation.former,
+        "records_grants": generation.records_grants,
     }
     return {
         "counter": generation.counter,
@@ -246,6 +255,7 @@ def generation_from_fields(fields: Fields) -> Generation:
     return Generation(
         follower=follower,
         former=fields.number("former") if fields.has("former") else 0,
+        records_grants=fields.has("records_grants") and fields.flag("records_grants"),
         counter=counter,
         id=identifier,
         primary=fields.number("primary"),
@@ -274,6 +284,12 @@ def _holder_number(fields: Fields, key: str) -> int | None:
     if number is not None and number > COUNTER_MAX:
         raise PeerError("a holder's number is beyond all that can be reached")
     return number
+
+
+def _vouch(fields: Fields, key: str) -> Vouch:
+    """Parse a kind of promise. One of a later release counts as none."""
+    text = fields.text(key, 40) if fields.has(key) else ""
+    return next((each for each in Vouch if each.value == text), Vouch.NONE)
 
 
 def lineage_from_fields(fields: Fields) -> Lineage:
@@ -342,6 +358,10 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["shares_holds"] = True
     if hello.failover_level:
         body["failover_level"] = hello.failover_level
+    if hello.wanted_vouch is not Vouch.NONE:
+        body["wanted_vouch"] = hello.wanted_vouch.value
+    if hello.vouch is not Vouch.NONE:
+        body["vouch"] = hello.vouch.value
     if hello.has_three:
         body["three"] = True
     if hello.is_to_third:
@@ -407,6 +427,8 @@ def from_json(body: dict[str, Any]) -> Hello:
         follows=fields.has("follows") and fields.flag("follows"),
         shares_holds=fields.has("shares_holds") and fields.flag("shares_holds"),
         failover_level=fields.number("failover_level") if fields.has("failover_level") else 0,
+        wanted_vouch=_vouch(fields, "wanted_vouch"),
+        vouch=_vouch(fields, "vouch"),
         has_three=fields.has("three") and fields.flag("three"),
         is_to_third=fields.has("to_third") and fields.flag("to_third"),
         only_asks=fields.has("only_asks") and fields.flag("only_asks"),

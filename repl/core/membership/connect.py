@@ -33,6 +33,7 @@ from repl.core.model.peer_facts import HandshakeTerms
 from repl.core.model.pins import Trust
 from repl.core.model.record import block_shift_for
 from repl.core.model.states import Phase
+from repl.core.model.vouches import Vouch
 from repl.core.replication.receiver import Receiver
 from repl.core.replication.writes import ClientWrites
 from repl.core.resync import recovery
@@ -264,6 +265,8 @@ class Session:
         abilities: dict[str, Any] = {}
         for feature in self._features:
             abilities.update(feature.hello_fields())
+        vouches = volume.contact.vouches
+        asks_follower = self.peer is volume.third and not volume.is_primary
         return hellos.build(
             node=volume.node,
             volume=volume.name,
@@ -282,6 +285,8 @@ class Session:
             is_to_third=self.peer is volume.third,
             only_asks=self.peer is volume.third and not volume.may_serve_third,
             failover_level=volume.failover_level,
+            wanted_vouch=vouches.wanted if asks_follower else Vouch.NONE,
+            vouch=vouches.given.get(self.peer.name, Vouch.NONE),
             **abilities,
         )
 

@@ -17,6 +17,7 @@ from repl.core.handshake import hello as hellos
 from repl.core.handshake.decision import Action
 from repl.core.membership import former_member, identity, promotion, survivors
 from repl.core.membership.permits import Permits
+from repl.core.model.failover import PACEMAKER
 from repl.core.model.holder import Holds
 from repl.core.model.lineage import FORCED_ORIGINS, Generation, Line, Origin, extend
 from repl.core.model.outbox import MapName
@@ -179,6 +180,13 @@ class Generations:
             return False
         # A demotion leaves its secondary behind without a claim, so that node may take over.
         return volume.is_primary and not (volume.is_changing_role or volume.unconfirmed_peers)
+
+    @property
+    def may_record_grants(self) -> bool:
+        """Whether this primary knows that all three replicas keep the recording rule."""
+        volume = self._volume
+        share_arbiter = all(each.terms.shares_arbiter for each in volume.others())
+        return volume.do_all_keep_new_rules and share_arbiter and volume.arbiter_id != PACEMAKER
 
     def _swap_follower_in(self, lost: Peer, permit: str) -> None:
         volume, follower = self._volume, self._volume.third
@@ -677,6 +685,7 @@ class Generations:
             followed=followed,
             follower=follower,
             former=former,
+            records_grants=bool(follower) and self.may_record_grants,
         )
         keep = [
             identifier for peer in record.peers for identifier in (peer.base_from, peer.base_to)

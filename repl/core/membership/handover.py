@@ -74,6 +74,11 @@ class Handover:
     def _leaves(self, peer: Peer, outdated: bool, compares: bool) -> None:
         if not self._volume.is_primary:
             self._take_over(peer)
+        elif not outdated and any(each.records_grants for each in self._volume.record.lineage[:2]):
+            # The recording rule. The peer has stored nothing that would keep it from returning
+            # with the follower, so this node needs a claim.
+            peer.drop("it has left, and did not know that this node is primary")
+            peer.note_needed()
         elif not self._volume.is_changing_generation:
             # Closing the connection serves as the reply, since the peer has already stored its
             # part. A peer that did not yet know that we are primary has not marked itself outdated,

@@ -48,9 +48,9 @@ def possibly_newer(record: VolumeRecord) -> set[int]:
 
     These are the other members of the in-sync set. If this node is alone but has acknowledged
     nothing yet, the members that it left behind count too, unless an operator confirmed that they
-    were down. A promotion grant from the peer rules all of them out.
+    were down. A promotion grant from the peer rules all of them out, unless it must be recorded.
     """
-    if record.holds_release:
+    if record.holds_release and not record.must_record_grant:
         return set()
     members: set[int] = set()
     for entry in record.lineage:

@@ -21,6 +21,7 @@ from repl.core.membership import (
 )
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.model.vouches import Epoch
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.messages.wording.reasons import Reason, quoted, reason, several
 
@@ -54,6 +55,8 @@ class Evidence:
 
     verdict: Verdict
     ask: Peer | None = None
+    #: The evidence is a promotion grant whose use must be recorded first.
+    needs_record: bool = False
 
 
 def judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
@@ -89,6 +92,38 @@ def takeover_refusal(volume: VolumeState) -> Verdict | None:
     if refusal is None and volume.record.released:
         return _released_refusal(volume)
     return refusal or succession.refusal(volume)
+
+
+def two_of_three_refusal(volume: VolumeState) -> Verdict | None:
+    """Like `takeover_refusal`, for a claim beside the follower.
+
+    That lifts two bars: the loss of unsynced writes, and a handover to a secondary.
+    """
+    record = volume.record
+    refusal = _busy_or_unusable(volume) or _follower_refusal(volume)
+    if refusal is not None:
+        return refusal
+    if record.inconsistent or record.outdated or identity.removed_members(volume):
+        return join_refusal(volume)
+    if volume.full:
+        return refused("VOLUME_BUSY", volume.reason("full", reason=volume.full))
+    return succession.refusal(volume)
+
+
+def epoch(volume: VolumeState) -> Epoch:
+    """Return the present epoch."""
+    return Epoch(volume.contact.handshakes_decided, volume.commits.generation_id)
+
+
+def is_grant_unrecorded(volume: VolumeState) -> bool:
+    """Return whether the recording rule keeps this node from using its promotion grant."""
+    is_recorded = volume.contact.vouches.grant_recorded_in == epoch(volume)
+    return volume.record.must_record_grant and not is_recorded
+
+
+def why_grant_waits(volume: VolumeState) -> Reason:
+    """Return the cause of a promotion that waits for the recording rule."""
+    return volume.reason("grant-unrecorded", peer_dead=peer_dead(volume))
 
 
 def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
@@ -361,7 +396,7 @@ def _evidence(volume: VolumeState) -> Evidence:
         cause = alive.reason("releaser-alive", refusal=alive.absence.refusal, peer_dead=advice)
         return Evidence(refused("PROMOTE_PEER_REFUSED", cause))
     if record.holds_release:
-        return Evidence(granted(reason("holds-release")))
+        return Evidence(granted(reason("holds-release")), needs_record=is_grant_unrecorded(volume))
     if record.released:
         return Evidence(_released_refusal(volume))
     cause = volume.reason("no-evidence", peer_dead=peer_dead(volume))

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from repl.core.membership import revalidation, succession
+from repl.core.membership import promotion, revalidation, succession
 from repl.core.membership.generations import Generations
 from repl.core.membership.handover import Handover
 from repl.core.membership.process_pause import ProcessPause
@@ -97,6 +97,11 @@ class Roles:
         if not evidence.verdict.ok:
             volume.answer(number, evidence.verdict)
             return
+        if evidence.needs_record:
+            volume.contact.vouches.grant_needed_s = volume.now
+            volume.contact.vouches.grant_needed_by = "" if number else request.by
+            volume.answer(number, refused("PROMOTE_UNRECORDED", promotion.why_grant_waits(volume)))
+            return
         self._number = number
         origin, permit = _origin(request), evidence.verdict.reason
         self._evidence, self._request = evidence.verdict.cause, request
@@ -117,6 +122,14 @@ class Roles:
         volume = self._volume
         assert takeover_refusal(volume) is None, "bar rule: a claim lifts no bar"
         self._number, self._evidence, self._request = number, permit, PromoteRequest()
+        self._start_promotion(Origin.ALONE, permit.why, None)
+
+    def serve_as_two_of_three(self, permit: Reason) -> None:
+        """Become primary without the peer, which the arbiter and the follower have ruled out."""
+        assert promotion.two_of_three_refusal(self._volume) is None, "bar rule: it may not claim"
+        self._number = 0
+        self._evidence = permit
+        self._request = PromoteRequest()
         self._start_promotion(Origin.ALONE, permit.why, None)
 
     def _ask(self, peer: Peer, *, resume: bool) -> None:

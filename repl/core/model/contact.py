@@ -6,6 +6,7 @@ import math
 from typing import Final, NamedTuple
 
 from repl.core.model.timeouts import SHORT_PAUSE_S
+from repl.core.model.vouches import Vouches
 
 #: A caller repeats a forced promotion that is refused for now. After so long, its command is over.
 REPEAT_S_MAX: Final = 2.0
@@ -49,6 +50,7 @@ class Contact:
         #: When the last `--peer-dead` command began, and when it was last repeated.
         self.forced_since_s = -math.inf
         self._forced_s = -math.inf
+        self.vouches = Vouches()
 
     def on_forced(self, now_s: float) -> None:
         """Note a `--peer-dead` command, or a repetition of it."""

@@ -98,6 +98,8 @@ class Generation:
     #: The node id of a replaced member that may still take over from an ancestor, or 0. With it
     #: the generation is provisional, and no client is served.
     former: int = 0
+    #: All three replicas keep the recording rule, so any two may serve after a power cut.
+    records_grants: bool = False
 
     def __post_init__(self) -> None:
         assert self.id > 0 and self.counter > 0, self

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, Bitmap
 from repl.core.model.coverage import EXTENT_SHIFT
+from repl.core.model.failover import LogPosition
 from repl.core.model.holder import Hold, Holds
 from repl.core.model.lineage import Generation, Line, Lineage, mark_answered, with_lines
 
@@ -129,6 +130,9 @@ class VolumeRecord:
     voided_holder: int = 0
     #: With three replicas: which of the two other nodes is the peer. Otherwise empty.
     peer_name: str = ""
+    #: With three replicas: a position of the arbiter's log at which this node was armed, or empty.
+    #: Its cluster id takes two numbers, because it has 64 bits.
+    armed_position: tuple[int, ...] = ()
 
     @property
     def fresh(self) -> bool:
@@ -196,6 +200,19 @@ class VolumeRecord:
         primary = self.generation.primary
         return int(self.generation.answered if primary == self.node_id else primary != 0)
 
+    @property
+    def log_position(self) -> LogPosition | None:
+        """The position in `armed_position`, if there is one."""
+        if not self.armed_position:
+            return None
+        high, low, *rest = self.armed_position
+        return LogPosition(high << 32 | low, *rest)
+
+    @property
+    def must_record_grant(self) -> bool:
+        """Whether this node holds a promotion grant to which the recording rule applies."""
+        return self.holds_release and not self.fresh and self.generation.records_grants
+
     def peer(self, name: str) -> PeerRecord:
         """Return the record of a configured peer. Passing an unknown name is a bug."""
         return next(record for record in self.peers if record.name == name)
@@ -239,6 +256,10 @@ class VolumeRecord:
     def with_peer_name(self, name: str) -> VolumeRecord:
         """Record which of the two other nodes is the peer, or "" without a third replica."""
         return self if name == self.peer_name else replace(self, peer_name=name)
+
+    def with_log_position(self, position: LogPosition) -> VolumeRecord:
+        """Record a position of the arbiter's log at which this node is armed."""
+        return replace(self, armed_position=(*divmod(position.cluster_id, 1 << 32), *position[1:]))
 
     def forget_copies(self) -> VolumeRecord:
         """Make each unfinished copy from or to this replica compare the whole volume again."""
@@ -301,6 +322,11 @@ class VolumeRecord:
     def set_answered(self, answered: bool) -> VolumeRecord:
         """Set or remove the `answered` mark of the current generation."""
         return replace(self, lineage=mark_answered(self.lineage, answered))
+
+    def end_recording(self) -> VolumeRecord:
+        """Record that the peer may use a promotion grant of this generation unseen."""
+        unmarked = replace(self.generation, records_grants=False)
+        return replace(self, lineage=(unmarked, *self.lineage[1:]))
 
     def learn_lines(self, theirs: Lineage) -> VolumeRecord:
         """Take the lines that this node did not store while it ran 0.3."""

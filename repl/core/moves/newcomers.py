@@ -51,6 +51,8 @@ def on_retire(peer: Peer) -> None:
     if peer.phase is not Phase.ESTABLISHED or volume.is_primary:
         raise PeerError("RETIRE: this node is not a secondary in sync")
     volume.change_record(volume.record.give_grant(outdated=volume.record.outdated))
+    # The primary continues on this word without a claim, so the follower's is no longer enough.
+    volume.change_record(volume.record.end_recording())
     volume.commits.request(peer.on_this_connection(lambda: peer.send(Type.RETIRE_STORED)))
 
 

@@ -251,7 +251,7 @@ CODES = {
         blocker="The peer is not connected, and the node cannot verify that it has every "
         "acknowledged write. The reason says what is unknown.",
         remedy="Bring the peer back. If it is gone for good, follow `replctl status VOL`. With "
-        "`serve_after_outage_s`, the node serves by itself.",
+        "`serve_after_outage_s`, or together with the follower, the node serves by itself.",
     ),
     "SERVES_AFTER_OUTAGE": Code(
         event=("warning", "A node serves although its absent peer may have newer writes."),
@@ -259,9 +259,11 @@ CODES = {
         "a split-brain, and you choose.",
     ),
     "PROMOTE_UNRECORDED": Code(
-        error="A forced promotion could not be recorded in etcd. It must then wait for 11 s, and "
-        "was ended earlier.",
-        remedy="Run the command again, and keep the peer down until it returns.",
+        error="A promotion could not be recorded in etcd. A forced one must then wait for 11 s, "
+        "and was ended earlier. After a handover among three replicas, the follower has not "
+        "recorded it either.",
+        remedy="Run a forced promotion again, and keep the peer down until it returns. After a "
+        "handover, start a majority of etcd's voters, or bring the peer back.",
     ),
     "CLAIM_GRANTED": Code(
         event=("warning", "The arbiter lets this node continue, or take over, alone."),

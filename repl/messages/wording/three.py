@@ -119,6 +119,27 @@ TEMPLATES: dict[str, Template | str] = {
             node="{peer}",
         ),
     ),
+    # Two of three after a power cut.
+    "two-of-three": "{peer} has not returned, {follower} has the same generation, and {grant}",
+    "two-serve-soon": "→ unless the third node returns, this node serves with {peer} in "
+    "{left_s:.0f} s",
+    "follower-needed": Template(
+        "",
+        Step("or start repld on {peer}, with which this node serves by itself", node="{peer}"),
+    ),
+    "two-cannot-serve": "→ this node does not serve with {peer} alone, because {cause}",
+    "follower-waits": "{peer} has not ruled out that the third node has newer writes",
+    "follower-unusable": "the replica of {peer} is incomplete, or does not fit this one",
+    "follower-elsewhere": "the two are not in the same generation",
+    "follower-without-contact": "the two remember no common contact, so one may have been restored",
+    "backing-unverified": "nothing shows that the backing of {node} is not an old image",
+    "grant-unrecorded": Template(
+        "{peer} has handed {volume} over, but neither etcd nor the follower has recorded that "
+        "{node} takes it, so those two could serve as well",
+        Step("start a majority of etcd's voters", where="the voters"),
+        Step("or bring {peer} back", node="{peer}"),
+        StepsOf("peer_dead", "or"),
+    ),
     # A split-brain.
     "sides": "the replicas have diverged, and all are kept. {sides:sentences}",
     "side-continued": "the writes that {writers: or } has acknowledged since {since} (generation "
@@ -173,4 +194,11 @@ TEMPLATES: dict[str, Template | str] = {
     "exchanged": "{peer} is the secondary now",
 }
 
-CODES: dict[str, Code] = {}
+CODES: dict[str, Code] = {
+    "GRANT_UNRECORDED": Code(
+        blocker="The peer has handed the volume over. With three replicas, this node must record "
+        "in etcd or on the follower that it takes the volume, and neither has done so.",
+        remedy="Start a majority of etcd's voters, or bring the peer back. If both other nodes are "
+        "gone for good, follow `replctl status VOL`.",
+    ),
+}

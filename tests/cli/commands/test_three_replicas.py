@@ -42,6 +42,14 @@ def test_peer_dead_confirms_each_of_two_nodes(daemon, replctl):
     assert posted(daemon)[0]["peer_dead"] == "alpha,beta"
 
 
+@pytest.mark.parametrize("option", ["--peer-dead=alpha,beta", "--lose-data=db"])
+def test_a_forced_promotion_names_the_two_nodes_to_keep_off(daemon, replctl, option):
+    daemon.on("GET", VOLUME, (200, three.cut_off()))
+    daemon.on("POST", f"{VOLUME}/promote", (200, {}))
+    result = replctl("promote", "db", option)
+    assert "keep alpha and beta off" in " ".join(result.err.split())
+
+
 def test_peer_dead_dates_both_losses_by_the_last_contact_with_the_primary(daemon, replctl):
     status = three.cut_off()
     status["peers"][0]["contact_lost_time_s"] = 1_800_000_000.0

@@ -304,6 +304,20 @@ def test_the_members_resume_after_losing_power_at_once(scene, count):
     assert scene.judge().primary in scene.roles[:2]
 
 
+@pytest.mark.parametrize("role", ["primary", "secondary"])
+def test_a_member_and_the_follower_serve_after_all_three_have_lost_power(scene, role):
+    member = getattr(scene.roles, role)
+    follower = scene.roles.follower
+    absent = next(node for node in scene.roles[:2] if node is not member)
+    with scene.writing():
+        scene.lab.power_off(*scene.roles)
+    scene.lab.boot(member, follower)
+    wait_pair(member, follower)
+    scene.judge_survivors(member, follower)
+    assert scene.judge() == (member, follower, absent)
+    assert seen_by(member, absent)["last_handshake"]["action"] != "full-source"
+
+
 @on_each_role
 def test_a_clean_stop_needs_no_etcd_and_leaves_two_replicas(scene, role):
     victim = getattr(scene.roles, role)

@@ -7,6 +7,7 @@ from tests.sim.mutants import (
     lane_core,
     lane_rules,
     migrations,
+    power_cuts,
     provisional,
     three,
     three_damage,
@@ -1873,6 +1874,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *provisional.MUTANTS,
     *three_damage.MUTANTS,
     *catching_up.MUTANTS,
+    *power_cuts.MUTANTS,
     *lane_rules.MUTANTS,
     *lane_core.MUTANTS,
 )

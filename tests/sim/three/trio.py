@@ -23,6 +23,7 @@ from repl.core.model.states import Phase
 from repl.core.parts import Parts
 from repl.core.state.volume_state import Peer
 from tests.sim.ledger import WRITES, Ledger, Op
+from tests.sim.three.returns import Returns
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ class Trio:
         #: For each line of copies: the newest generation that has acknowledged a write, and when.
         self._newest: dict[Ledger, tuple[int, int, int]] = {}
         self._resets = 0
+        self._returns = Returns(world)
         #: (node, its peer) wherever the settings have dropped a node's peer.
         self.dropped_peers: set[tuple[str, str]] = set()
         #: Each node's peer and guest, when its status was last asked for.
@@ -209,6 +211,7 @@ class Trio:
 
     def check_serves(self, node: Node, op: Op) -> None:
         """No node serves a request that began after a successor had acknowledged a write."""
+        self._returns.check_serves(node, op)
         lineage, line = node.laws.record.lineage, node.ledger
         counter, generation_id, moment = self._newest.get(line, (0, 0, 0))
         if not generation_id or any(entry.id == generation_id for entry in lineage):
@@ -263,6 +266,7 @@ class Trio:
 
     def on_stored(self, node: Node, before: VolumeRecord, after: VolumeRecord) -> None:
         """A new generation is durable on this node."""
+        self._returns.on_stored(node, before, after)
         generation = after.generation
         was_provisional = bool(before.lineage and before.generation.former)
         if generation.primary == node.node_id and before.is_follower:

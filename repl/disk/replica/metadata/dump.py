@@ -148,6 +148,8 @@ def _generation_line(entry: dict[str, Any]) -> str:
     )
     if entry["rollback_to"]:
         line += f" rollback to snapshot {entry['rollback_to']:016x}"
+    if entry.get("records_grants"):
+        line += " records grants"
     if entry.get("former"):
         line += f" provisional in place of {entry['former']}"
     if entry["standby"]:

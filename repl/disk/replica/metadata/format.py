@@ -36,7 +36,13 @@ FORMAT_VERSION = 14
 FORMAT_VERSION_MIN = 1
 #: A generation's keys that are stored only with another value than this. So a long lineage that
 #: fitted into the record of an older version still fits.
-_OPTIONAL_MARKS = {"follower": 0, "second_holder": "", "shared_number": 0, "former": 0}
+_OPTIONAL_MARKS = {
+    "follower": 0,
+    "second_holder": "",
+    "shared_number": 0,
+    "former": 0,
+    "records_grants": False,
+}
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
 PIECE_BYTES = 64 << 10
 #: The unit that a disk writes atomically. The marker and the intent pages rely on that.
@@ -309,6 +315,8 @@ def _migrate(fields: Any, version: int) -> None:
         _add_to_each(record.get("peers"), {"is_copy_resumable": False})
     if version < 12 and isinstance(record := fields.get("facts"), dict):
         record["peer_name"] = ""
+    if version < 14 and isinstance(record := fields.get("facts"), dict):
+        record["armed_position"] = []
     if isinstance(record := fields.get("facts"), dict):
         _add_unused_marks(record.get("lineage"))
 

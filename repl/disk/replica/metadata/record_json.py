@@ -11,6 +11,7 @@ import dataclasses
 import enum
 from typing import Any, TypeVar
 
+from repl.core.model.failover import LogPosition
 from repl.core.model.holder import are_marks_possible
 from repl.core.model.lineage import Generation
 from repl.core.model.record import VolumeRecord
@@ -65,6 +66,9 @@ def _check_record(fields: dict[str, Any], where: str) -> None:
     guarded = fields["guarded"]
     if len(guarded) % 2 or list(guarded) != sorted(guarded):
         raise FormatError(f"{where}.guarded is not a list of ascending ranges")
+    position = fields["armed_position"]
+    if position and len(position) != 1 + len(LogPosition._fields):
+        raise FormatError(f"{where}.armed_position is not a position of a log")
     names = [peer.name for peer in fields["peers"]]
     if "" in names or len(set(names)) != len(names):
         raise FormatError(f"{where}.peers has an empty or a repeated name")
