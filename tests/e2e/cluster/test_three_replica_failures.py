@@ -374,6 +374,27 @@ def test_the_primary_pairs_with_the_follower_when_the_link_between_the_members_i
         assert scene.judge() == (primary, follower, secondary)
 
 
+def test_the_two_others_take_over_from_a_primary_whose_links_are_cut(scene):
+    primary, secondary, follower = scene.roles
+    for other in (secondary, follower):
+        scene.lab.cut(primary, other, replication_only=True)
+    wait_pair(secondary, follower)
+    assert primary.volume()["role"] == "secondary"
+    scene.judge_survivors(secondary, follower)
+    with sending_only_changes(secondary, primary):
+        assert scene.judge() == (secondary, follower, primary)
+
+
+def test_a_primary_whose_links_are_cut_keeps_a_client_that_would_be_stranded(scene):
+    primary, secondary, follower = scene.roles
+    with scene.writing() as writers:
+        for other in (secondary, follower):
+            scene.lab.cut(primary, other, replication_only=True)
+        primary.wait_volume(lambda v: v["replicas"]["members"] == [primary.name], "is alone")
+        writers.wait_served_by(primary)
+    assert scene.judge().primary is primary
+
+
 def test_the_primary_drops_the_follower_when_their_link_is_cut(scene):
     primary, secondary, follower = scene.roles
     with scene.writing() as writers:

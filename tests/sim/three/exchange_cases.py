@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable
 
 from repl.core import actions as commands
+from repl.core.membership import former_member
 from repl.core.membership.promotion import PromoteRequest
 from tests.sim.arbiter import Path
 from tests.sim.arbiter_log import Restore
@@ -112,7 +113,7 @@ def the_swap_is_not_recorded_in_a_restored_etcd(three: Three) -> None:
 def without_etcd_the_former_member_ends_the_wait(three: Three) -> None:
     a, b = three.a, three.b
     _begin_exchange(three)
-    three.until(lambda: not a.core.record.generation.former)
+    three.until(lambda: not former_member.may_take_over(a.core.state))
     three.part(b, a, three.c)
     three.write(a)
     three.run(FAILOVER_S)
