@@ -113,7 +113,7 @@ class AutomaticFailover(Failover):
     # The claims of a node that need not be armed.
 
     def wanted_claim(self) -> Claim | None:
-        if self._recording.is_wanted:
+        if self._recording.is_wanted and not self._volume.health.disk_trouble:
             return Claim.RECORD_GRANT
         claim = super().wanted_claim()
         if claim is Claim.TAKE_OVER and self._two_of_three.is_due:
