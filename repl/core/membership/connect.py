@@ -159,7 +159,7 @@ class Session:
         volume.lane.recall()
         was, progress = peer.phase, peer.progress
         has_newer_generation = identity.has_newer_generation(peer)
-        if has_newer_generation:
+        if has_newer_generation and not identity.is_only_provisionally_ahead(peer):
             identity.mark_superseded(volume)
         returns = has_newer_generation or was in (Phase.ESTABLISHED, Phase.JOINING)
         peer.move(Phase.DOWN)

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from repl.core.handshake.decision import AWAITED, SOURCE_ACTIONS, Action, Decision
 from repl.core.handshake.hello import Hello
-from repl.core.model.lineage import FORCED_ORIGINS, Relation, relate, within
+from repl.core.model.lineage import FORCED_ORIGINS, Relation, relate, since, within
 from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
 from repl.core.model.record import TOKENS_KEPT, PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
@@ -102,6 +102,13 @@ def has_newer_generation(peer: Peer) -> bool:
 def shows_other_replica(peer: Peer) -> bool:
     """Whether the handshake in progress shows another replica than the one on record."""
     return peer.their_hello is not None and peer.their_hello.node_id != peer.node_id
+
+
+def is_only_provisionally_ahead(peer: Peer) -> bool:
+    """Whether the peer's newer generations are provisional, so that this node may still claim."""
+    assert peer.their_hello is not None
+    newer = since(peer.their_hello.lineage, peer.volume.record.generation.id)
+    return all(entry.former for entry in newer)
 
 
 def may_still_report(peer: Peer, since_s: float) -> bool:

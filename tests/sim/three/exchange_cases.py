@@ -134,6 +134,17 @@ def an_operator_ends_the_wait_for_a_dead_former_member(three: Three) -> None:
 
 
 @case
+def the_former_member_takes_over_beside_a_primary_that_has_restarted(three: Three) -> None:
+    a, b = three.a, three.b
+    _begin_exchange(three)
+    three.power_off(three.c)
+    three.power_off(a)
+    three.world.network.reset(three.world.network.between(a.name, b.name))
+    a.start()
+    three.write(b)
+
+
+@case
 def all_three_lose_power_in_a_provisional_generation(three: Three) -> None:
     _begin_exchange(three)
     nodes = (three.a, three.b, three.c)
