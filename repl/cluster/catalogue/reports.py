@@ -35,6 +35,8 @@ PERIODS_LEVEL: Final = 4
 STANDBYS_LEVEL: Final = 4
 #: The one from which it moves its snapshots to a changed `snapshot_dir`.
 SNAPSHOT_DIR_LEVEL: Final = 4
+#: The one from which it completes a release that a switch has interrupted.
+PENDING_RELEASES_LEVEL: Final = 4
 #: What a node of this release reports as its `feature_level`.
 FEATURE_LEVEL: Final = PERIODS_LEVEL
 
@@ -394,6 +396,11 @@ class ClusterView:
         """Return those of these nodes that would lose their snapshots to a new `snapshot_dir`."""
         levels = {node: report.feature_level for node, report in self.reports.items()}
         return [node for node in nodes if levels.get(node, 0) < SNAPSHOT_DIR_LEVEL]
+
+    def lacking_pending_releases(self, nodes: Iterable[str]) -> list[str]:
+        """Return those of these nodes that would keep a hold if a switch interrupts its release."""
+        levels = {node: report.feature_level for node, report in self.reports.items()}
+        return [node for node in nodes if levels.get(node, 0) < PENDING_RELEASES_LEVEL]
 
     def lacking_renames(self, nodes: Iterable[str]) -> list[str]:
         """Return those of these nodes that have not reported a release that follows a rename."""

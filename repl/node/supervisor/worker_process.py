@@ -206,7 +206,7 @@ class WorkerProcess:
         self.on_status: Callable[[], None] = lambda: None
         #: Returns whether something needs a status every 0.5 s, even from an idle worker.
         self.is_followed: Callable[[], bool] = lambda: False
-        #: Who gave the last `Promote` that was granted. Its reader clears it.
+        #: Who gave the last `Promote` that was granted during a hold. Its reader clears it.
         self.promoted_by = ""
         #: Further functions that are called like `on_status`.
         self.watchers: list[Callable[[], None]] = []
@@ -449,7 +449,8 @@ class WorkerProcess:
         """Have the worker run a command within its declared time; see `request`."""
         result = await self.request(command.verb, vars(command), command.timeout_s, caller_fd)
         if isinstance(command, Promote):
-            self.promoted_by = command.operator
+            is_held = bool(result.get("volume", {}).get("holder"))
+            self.promoted_by = command.operator if is_held else ""
         return result
 
     async def request(

@@ -1,4 +1,4 @@
-"""The rule by which a primary returns to its holder's node."""
+"""The rule by which a primary moves to its holder's node."""
 
 from dataclasses import replace
 
@@ -13,6 +13,7 @@ AWAY = replace(HOME, generation=2, is_primary=True)
 DOWN = replace(AWAY, is_ready=False)
 CHOSEN = replace(AWAY, is_chosen=True)
 MIGRATED = replace(AWAY, has_migrated=True)
+AGAIN = replace(AWAY, number=1)
 
 
 def attempts(sights, until_s=200):
@@ -27,33 +28,49 @@ def attempts(sights, until_s=200):
 
 
 CASES = {
+    "attached on the secondary": ({0: AWAY, 2: HOME}, [1]),
+    "a failover": ({0: HOME, 1: DOWN, 10: AWAY, 12: HOME}, [11]),
+    "attached beside a resync": ({0: DOWN, 10: AWAY, 12: HOME}, [11]),
+    "never ready": ({0: HOME, 1: DOWN}, []),
+    "no attempt works": ({0: AWAY}, [1, 62, 183]),
+    "unsteady": ({at: AWAY if at % 25 else DOWN for at in range(200)}, [2]),
+    "a second failover": ({0: AWAY, 2: HOME, 50: AWAY, 111: HOME}, [1, 110]),
+    "a new hold after a crash": ({0: AWAY, 2: HOME, 9: DOWN, 20: AGAIN, 81: HOME}, [1, 80]),
+    "a new hold after an orderly end": ({0: AWAY, 2: HOME, 9: None, 20: AGAIN, 22: HOME}, [1, 21]),
+    "a choice outlasts an absence": ({0: HOME, 1: CHOSEN, 2: DOWN, 9: AWAY}, []),
+    "a choice ends with the role": ({0: CHOSEN, 1: HOME, 10: AWAY, 12: HOME}, [11]),
+    "a choice ends with the hold": ({0: CHOSEN, 10: AGAIN, 12: HOME}, [11]),
+    "released": ({0: DOWN, 1: AWAY, 2: None}, []),
+    "migrated to the secondary": ({0: None, 10: MIGRATED, 12: HOME}, [11]),
+    "a choice after a migration": ({0: MIGRATED, 1: replace(MIGRATED, is_chosen=True)}, []),
+}
+BESIDE_AN_OLDER_NODE = {
+    "attached on the secondary": ({0: AWAY}, []),
     "a failover": ({0: HOME, 1: DOWN, 10: AWAY, 41: HOME}, [40]),
     "one between two looks": ({0: HOME, 1: AWAY, 32: HOME}, [31]),
-    "attached beside a resync": ({0: DOWN, 10: AWAY, 41: HOME}, [40]),
-    "attached on the secondary": ({0: AWAY}, []),
-    "never ready": ({0: HOME, 1: DOWN}, []),
-    "unsteady": ({at: AWAY if at % 25 else DOWN for at in range(200)}, []),
     "a second failover": ({0: DOWN, 1: AWAY, 32: HOME, 50: AWAY, 111: HOME}, [31, 110]),
-    "a choice outlasts an absence": ({0: HOME, 1: CHOSEN, 2: DOWN, 9: AWAY}, []),
-    "a choice ends with the role": ({0: CHOSEN, 1: HOME, 10: AWAY, 41: HOME}, [40]),
-    "a choice ends with the hold": ({0: CHOSEN, 1: None, 2: DOWN, 10: AWAY, 41: HOME}, [40]),
-    "released": ({0: DOWN, 1: AWAY, 20: None}, []),
     "migrated to the secondary": ({0: None, 10: MIGRATED, 41: HOME}, [40]),
     "a further migration begins": ({0: MIGRATED, 20: None}, []),
-    "a choice after a migration": ({0: MIGRATED, 5: replace(MIGRATED, is_chosen=True)}, []),
     "another holder": ({0: DOWN, 1: replace(AWAY, holder="gamma")}, []),
 }
 
 
 @pytest.mark.parametrize(("sights", "expected"), CASES.values(), ids=CASES)
-def test_a_primary_returns_only_after_a_steady_time(sights, expected):
+def test_a_primary_follows_its_holder_at_once_and_then_ever_later(sights, expected):
     assert attempts(sights) == expected
+
+
+@pytest.mark.parametrize("case", BESIDE_AN_OLDER_NODE)
+def test_beside_an_older_node_only_a_displaced_primary_returns_after_a_steady_time(case):
+    sights, expected = BESIDE_AN_OLDER_NODE[case]
+    older = {at: each and replace(each, has_older_node=True) for at, each in sights.items()}
+    assert attempts(older) == expected
 
 
 def test_the_wait_has_a_limit_and_is_forgotten():
     late_s = 20_000 + int(FORGET_S)
     *_, one, two, last = attempts({0: DOWN, 1: AWAY, 20_000: HOME, late_s: AWAY}, late_s + 40)
-    assert (two - one, last) == (STEADY_MAX_S + 1, late_s + 30)
+    assert (two - one, last) == (STEADY_MAX_S + 1, late_s + 1)
 
 
 def test_only_an_active_node_with_a_replica_takes_a_volume_that_nothing_else_places():

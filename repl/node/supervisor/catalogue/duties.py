@@ -234,9 +234,16 @@ class Duties:
             replicas = status.get("replicas")
             has_data = not replicas or holder["node"] in replicas["in_sync"]
             is_ready = _is_sound(status) and has_data and may_take(view, entry, holder["node"])
-            generation = status["generation"]["counter"]
-            has_migrated = status.get("has_migrated", False)
-            sight = Sight(holder["node"], generation, is_primary, is_chosen, is_ready, has_migrated)
+            sight = Sight(
+                holder["node"],
+                status["generation"]["counter"],
+                is_primary,
+                is_chosen,
+                is_ready,
+                has_migrated=status.get("has_migrated", False),
+                number=holder["number"],
+                has_older_node=bool(view.lacking_pending_releases(entry.nodes)),
+            )
         if not homing.observe(now_s, sight) or name in self.running:
             return
         verify = unfinished_verify(status)
