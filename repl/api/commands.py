@@ -315,6 +315,7 @@ class Release(
 
     node: Annotated[str, "the node that is to hold the volume no longer"] = ""
     number: Annotated[int, "the number of the hold to end, or 0 for any"] = 0
+    volume_id: Annotated[str, "if given, only a volume with this `volume_id` is changed"] = ""
 
 
 class Fence(Command, verb="fence", result="volume", runs_in=BOTH, timeout_s=40, needs_caller=True):

@@ -45,6 +45,7 @@ CAUSES: Final = {
     "two-of-three": "Two of three replicas are in sync, so the volume is still redundant.",
     "two-holders": "Two nodes have had the volume attached for longer than a live migration "
     "should take.",
+    "handover": "A client or a device keeps a move or a drain from switching the primary.",
     "no-failover": "An automatic failover would not work now.",
     "no-forwarding": "The peer takes no forwarded requests.",
     "standby": "A standby gets no new backups.",

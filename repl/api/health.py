@@ -137,6 +137,11 @@ def _node(node: NodeStatus) -> Findings:
     for problem in filter(None, problems):
         level = CRITICAL if problem["code"] == "WATCHDOG_STARVED" else DEGRADED
         yield from_problem(level, "node", problem)
+    for release in node.get("pending_releases", ()):
+        name = release["volume"]
+        why = f"the release of {name} on {node['node']} is pending: {release['why']}"
+        advice = Step("the daemon completes it; if that takes long", f"replctl status {name}")
+        yield Finding(DEGRADED, "node", why, advice, code="RELEASE_PENDING")
     config = node.get("config")
     if config and (failure := config["failure"]):
         level, sentence = NOTE, "the last reload was refused"

@@ -53,6 +53,15 @@ class DetachVolume(Job):
 
 
 @dataclass(frozen=True)
+class CompleteRelease(Job):
+    """Take the steps of a pending release that need no wait. `node` is this node."""
+
+    task = "release the volume"
+    volume: str
+    node: str
+
+
+@dataclass(frozen=True)
 class MountVolume(Job):
     """Mount the volume unless that is done, even over files. The result is a `Mounted`."""
 

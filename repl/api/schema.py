@@ -902,6 +902,9 @@ class VolumeStatus(TypedDict):
         Annotated[ReplicaChange, "Only while one of three replicas is added, removed or replaced."]
     ]
     recovery: NotRequired[Annotated[RecoveryStatus, "Only while it needs a recovery."]]
+    blocked_handover: NotRequired[
+        Annotated[ProblemStatus, "Only while a client keeps a move or a drain from switching it."]
+    ]
     answered_by: NotRequired[
         Annotated[str, "Only from a node without a replica: the node whose status this is."]
     ]
@@ -1239,6 +1242,15 @@ class HoldStatus(TypedDict):
     frozen: Annotated[str, "Why its requests wait or fail; empty if they do not."]
 
 
+class PendingReleaseStatus(TypedDict):
+    """A hold of this node that its daemon will end as soon as it can."""
+
+    volume: Annotated[Word, "The volume's name."]
+    volume_id: Annotated[str, "The volume's `volume_id`."]
+    number: Annotated[int, "The number of the hold."]
+    why: Annotated[str, "What the release waits for."]
+
+
 class SnapshotDeviceStatus(TypedDict):
     """A read-only device of a snapshot on this node."""
 
@@ -1268,6 +1280,9 @@ class NodeStatus(TypedDict):
     uptime_s: Annotated[float, "How long the daemon has run."]
     events: Annotated[EventCounts, "The counters of events."]
     volumes: Annotated[list[VolumeStatus], "The configured volumes."]
+    pending_releases: NotRequired[
+        Annotated[list[PendingReleaseStatus], "The releases that could not finish yet."]
+    ]
     snapshot_devices: NotRequired[
         Annotated[list[SnapshotDeviceStatus], "The snapshots that are attached on this node."]
     ]

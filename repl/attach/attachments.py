@@ -27,6 +27,8 @@ from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.attach.host.release import BUSY_S, Release
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
+from repl.attach.pending.rule import Device
+from repl.attach.pending.store import PendingReleases
 from repl.attach.registry import (
     ATTEMPT_SIGNAL,
     FORCE_SIGNAL,
@@ -55,6 +57,8 @@ HELD_TIMEOUT_S: Final = 0.5
 CLOSE_TIMEOUT_S: Final = 1.0
 #: The same while udev has it open, and runs programs that probe it.
 UDEV_TIMEOUT_S: Final = 5.0
+#: How long a command waits for a holder's frozen device. That is enough for a switch.
+THAW_TIMEOUT_S: Final = 5.0
 #: How long the sync of one filesystem may take before the daemon restarts.
 SYNC_TIMEOUT_S: Final = 20.0
 POLL_PAUSE_S: Final = 0.05
@@ -126,6 +130,7 @@ class Attachments:
         self._run = run
         self._host = host
         self._start = start
+        self.pending = PendingReleases(run)
 
     def folder(self, volume: str) -> Folder:
         """Return the files of the volume's attachment."""
@@ -179,6 +184,41 @@ class Attachments:
             no_partitions=record.no_partitions,
             snapshot_id=record.snapshot_id,
         )
+
+    def device_of(self, volume: str) -> Device | None:
+        """Describe the volume's device without touching it. None if there is no record."""
+        folder = self.folder(volume)
+        record = folder.load()
+        if record is None:
+            return None
+        is_monitored = record.guardian.alive
+        # The number of a device that has gone with its monitor may be another program's by now.
+        exists = bool(record.device) and (
+            is_monitored or self._driver_of(folder, record).owns(Path(record.device))
+        )
+        is_in_use = exists and bool(
+            self._holders(record) or usage.usage_of(self._host, record.device).steps
+        )
+        return Device(
+            record.guardian,
+            is_changing=is_monitored and record.phase is not Phase.ATTACHED,
+            is_in_use=is_in_use,
+            is_frozen=is_monitored and bool(record.frozen),
+        )
+
+    def await_thaw(self, volume: str, why: str) -> str:
+        """Return why the volume's device is still frozen, or "". `why` is what the caller has seen.
+
+        A holder's device gets a moment to resume, because its primary may move at any time.
+        """
+        deadline_s = time.monotonic() + THAW_TIMEOUT_S
+        while why and time.monotonic() < deadline_s:
+            record = self.folder(volume).load()
+            if record is None or not record.holder:
+                break
+            why = record.frozen
+            time.sleep(POLL_PAUSE_S)
+        return why
 
     def left_with(self, mount: Mount) -> Leftover | None:
         """Return the crashed attachment under a mount; None if it is monitored or not ours."""
@@ -295,8 +335,8 @@ class Attachments:
             self._await_closed(record)
             self._force(record)
             return
-        if record.frozen:
-            raise frozen_refusal(volume, record.frozen, f"replctl detach {volume}")
+        if why := self.await_thaw(volume, record.frozen):
+            raise frozen_refusal(volume, why, f"replctl detach {volume}")
         self._await_closed(record)
         if not self._attempt_detach(record):
             raise still_open(record, self._holders(record))

@@ -18,8 +18,12 @@ from repl.api.schema import HolderStatus
 from repl.api.status import holders_of, is_in_sync, read_node, read_volume
 from repl.attach.attachments import after_sync
 from repl.attach.daemon_volumes import DaemonVolumes
+from repl.attach.host.processes import ProcessId
 from repl.attach.monitor.history import Generation, Lineage
 from repl.attach.monitor.holder_link import Replica
+from repl.attach.monitor.tunnel import volume_id_in
+from repl.attach.pending.rule import PendingRelease
+from repl.attach.pending.store import PendingReleases
 from repl.attach.registry import Folder, Record
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.fences import FENCED
@@ -62,7 +66,7 @@ class AnyVolumes(DaemonVolumes):
         self.spin = False
 
     def _folder(self, volume: str) -> Folder:
-        return Folder(Path(self._client.socket_path).absolute().parent, volume)
+        return Folder(_run_of(self._client), volume)
 
     def _has_device(self, volume: str) -> bool:
         record = self._folder(volume).load()
@@ -151,7 +155,7 @@ class AnyVolumes(DaemonVolumes):
 
     def _release(self, volume: str, holder: HolderStatus) -> None:
         release = Release(node=holder["node"], number=holder["number"])
-        after_sync(lambda: self._client.run(release, volume))
+        after_sync(lambda: _at_the_primary(lambda: self._client.run(release, volume)))
 
     def other_clients(
         self, volume: str, own_pid: int, own_clients: int, *, demoting: bool = False
@@ -167,7 +171,8 @@ class AnyVolumes(DaemonVolumes):
     def release_unused(self, volume: str, last_number: int = 0) -> bool:
         """End this node's hold if it has no device, as after a crash. Return whether it had one.
 
-        The caller must have the volume's lock. Raises ReplError.
+        The caller must have the volume's lock. Raises ReplError, and then leaves the release of a
+        hold that it has found to the daemon.
 
         last_number: the hold of a device that has just gone, or 0.
         """
@@ -182,8 +187,19 @@ class AnyVolumes(DaemonVolumes):
             own = {"node": self._client.status()["node"], "number": last_number}
         if own is None:
             return False
-        self._release(volume, own)
+        pending = PendingReleases(_run_of(self._client))
+        try:
+            self._release(volume, own)
+        except ReplError:
+            if volume_id := status.get("volume_id"):
+                pending.add(PendingRelease(volume, volume_id, own["number"], monitor=None))
+            raise
+        pending.remove(volume)
         return True
+
+
+def _run_of(client: Client) -> Path:
+    return Path(client.socket_path).absolute().parent
 
 
 def _hold_of(node: str, holders: list[HolderStatus]) -> HolderStatus | None:
@@ -230,6 +246,7 @@ class Hold:
         self._force = force
         self._stale = stale
         self._beside = beside
+        self._volume_id = ""
 
     def route(self) -> tuple[TlsFiles | None, list[Replica]]:
         return route_to(self._client, self._volume)
@@ -249,13 +266,22 @@ class Hold:
         else:
             command = Acquire(node=self._node, stale=stale, force=self._force)
         found = _at_the_primary(lambda: self._client.run(command, self._volume))
+        self._volume_id = volume_id_in(found["ticket"])
         return found["number"], found["ticket"]
 
     def release(self, number: int) -> None:
+        """End the hold. Raises ReplError, and then leaves that to the daemon."""
         if self._keep:
             return
         release = Release(node=self._node, number=number)
-        _at_the_primary(lambda: self._client.run(release, self._volume, RELEASE_S))
+        try:
+            _at_the_primary(lambda: self._client.run(release, self._volume, RELEASE_S))
+        except ReplError:
+            if number:
+                monitor = ProcessId.of(os.getpid())
+                pending = PendingRelease(self._volume, self._volume_id, number, monitor)
+                PendingReleases(_run_of(self._client)).add(pending)
+            raise
 
     def lineage(self, volume: str) -> Lineage:
         return Lineage(1, [Generation(1, 1)])

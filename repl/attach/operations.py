@@ -33,13 +33,16 @@ from repl.attach.monitor_start import start_monitor, volumes_with_services
 from repl.attach.mount.mount import Mounted, Mounting
 from repl.attach.mount.request import MountRequest
 from repl.attach.mount.unmount import Unmounting
-from repl.attach.registry import is_snapshot
+from repl.attach.pending.rule import PendingRelease
+from repl.attach.registry import Phase, Record, is_snapshot
 from repl.attach.snapshots import require_local_copy
 from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.steps import Advice
 
 SERVICES_WAIT_S = 60.0
 CREATION_WAIT_S = 10.0
 POLL_PAUSE_S = 0.1
+_DAEMON_COMPLETES = "the daemon completes the release as soon as it can"
 
 #: Shows a line to the operator at once.
 Tell = Callable[[str], None]
@@ -97,6 +100,7 @@ def attach(
         if beside:
             # The search for partitions has cached blocks that the other holder may still change.
             page_cache.drop(found.device)
+        here.pending.remove(volume)
         return found
 
 
@@ -153,26 +157,85 @@ def detach(
     force: bool = False,
     release: bool = False,
     keep_hold: bool = False,
+    deferred: bool = False,
 ) -> dict[str, Any]:
-    """Remove the volume's device, and end this node's hold. Return the command's JSON."""
+    """Remove the volume's device, and end this node's hold. Return the command's JSON.
+
+    If a holder cannot finish that now, the daemon does so later, unless the device is in use.
+
+    deferred: also if it is in use. A release that is left to the daemon is then no error.
+    """
     here = attachments(client)
     here.check_allowed()
     record = here.folder(volume).load()
+    ends_hold = not keep_hold and not is_snapshot(volume)
+    result: dict[str, Any] = {"volume": volume, "detached": True}
     if release and not force and volume in here.recorded():
         _release_all(here, [volume])
     else:
         with here.locked(volume, force=force):
+            record = here.folder(volume).load()
             try:
-                here.detach(volume, force=force)
-            except Refused as refusal:
-                may_hold = not keep_hold and not is_snapshot(volume)
-                is_left = refusal.code == "NOT_ATTACHED" and may_hold
-                if not (is_left and _release_after_crash(client, volume)):
+                _remove_device(client, volume, force=force, ends_hold=ends_hold)
+            except ReplError as error:
+                if not (ends_hold and _defer(client, volume, record, error, even_in_use=deferred)):
                     raise
-    result: dict[str, Any] = {"volume": volume, "detached": True}
-    if record is not None and record.holder and not keep_hold:
-        result["warnings"] = _release_left_hold(client, volume, record.holder)
+                error.advice = Advice(_DAEMON_COMPLETES, error.advice)
+                if not deferred or error.code == "WRITES_LOST":
+                    raise
+                return result | {
+                    "detached": here.folder(volume).load() is None,
+                    "pending": error.to_json(),
+                    "warnings": [_pending_warning(volume, error)],
+                }
+    if record is not None and record.holder and ends_hold:
+        result |= _release_left_hold(client, record)
     return result
+
+
+def _remove_device(client: Client, volume: str, *, force: bool, ends_hold: bool) -> None:
+    """Detach the volume. Without a device, `ends_hold` ends a hold that a crash has left."""
+    try:
+        attachments(client).detach(volume, force=force)
+    except Refused as refusal:
+        is_left = refusal.code == "NOT_ATTACHED" and ends_hold
+        if not (is_left and _release_after_crash(client, volume)):
+            raise
+
+
+def _defer(
+    client: Client, volume: str, record: Record | None, error: ReplError, *, even_in_use: bool
+) -> bool:
+    """Leave a detach that has failed to the daemon. Return whether its release is pending now."""
+    here = attachments(client)
+    if record is None:
+        return here.pending.find(volume) is not None
+    if not record.holder:
+        return False
+    if not even_in_use:
+        device = here.device_of(volume)
+        if error.code == "DEVICE_IN_USE" or (device is not None and device.is_in_use):
+            return False
+    return _add_pending(client, record)
+
+
+def _add_pending(client: Client, record: Record) -> bool:
+    """Leave the release of a device's hold to the daemon. Return False if it cannot be named."""
+    volume_id = record.volume_id
+    if not volume_id:
+        with contextlib.suppress(ReplError):
+            volume_id = read_volume(client.volume(record.volume)).get("volume_id", "")
+    # Until the device exists, its record may lack the number.
+    if not volume_id or record.phase is Phase.ATTACHING:
+        return False
+    pending = PendingRelease(record.volume, volume_id, record.holder, record.guardian)
+    attachments(client).pending.add(pending)
+    return True
+
+
+def _pending_warning(volume: str, error: ReplError) -> str:
+    why = f"{error.what.rstrip('.')}: {error.why}"
+    return f"This node may still hold {volume} ({why}), but {_DAEMON_COMPLETES}."
 
 
 def detach_all(client: Client, unit: str | None, tell: Tell) -> list[str] | None:
@@ -218,7 +281,9 @@ def mount(
     volumes = AnyVolumes(client, take_over=take_over, promote=request.promote, keep=keep_hold)
     mounting = Mounting(attachments(client, volumes), volumes, Host(), _undisturbed, tell)
     with _ended_by_signals():
-        return mounting.mount(request, check_locked)
+        mounted = mounting.mount(request, check_locked)
+    attachments(client).pending.remove(request.volume)
+    return mounted
 
 
 def umount(
@@ -228,24 +293,32 @@ def umount(
     here = attachments(client)
     unmounting = Unmounting(here, AnyVolumes(client), Host())
     here.check_allowed()
-    held = {name: it.holder for name in here.recorded() if (it := here.folder(name).load())}
+    held = {name: here.folder(name).load() for name in here.recorded()}
     with _ended_by_signals():
         done = unmounting.umount(directory, demote=demote, force=force)
     result = dataclasses.asdict(done)
-    if done.detached and held.get(done.volume):
-        result["warnings"] = _release_left_hold(client, done.volume, held[done.volume])
+    record = held.get(done.volume)
+    if done.detached and record is not None and record.holder:
+        result |= _release_left_hold(client, record)
     return result
 
 
-def _release_left_hold(client: Client, volume: str, number: int) -> list[str]:
-    """Release the hold `number` if its monitor could not. Return a warning if that fails too."""
+def _release_left_hold(client: Client, record: Record) -> dict[str, Any]:
+    """End the hold of a device that is gone, if its monitor has not. Return fields of the JSON."""
+    volume = record.volume
     try:
         with attachments(client).locked(volume):
-            AnyVolumes(client).release_unused(volume, last_number=number)
+            try:
+                AnyVolumes(client).release_unused(volume, last_number=record.holder)
+            except ReplError as error:
+                if not _add_pending(client, record):
+                    raise
+                return {"pending": error.to_json(), "warnings": [_pending_warning(volume, error)]}
     except ReplError as error:
         why = f"{error.what.rstrip('.')}: {error.why}"
-        return [f"This node may still hold {volume} ({why}). Later, run:  replctl detach {volume}"]
-    return []
+        warning = f"This node may still hold {volume} ({why}). Later, run:  replctl detach {volume}"
+        return {"warnings": [warning]}
+    return {"warnings": []}
 
 
 def _release_after_crash(client: Client, volume: str) -> bool:

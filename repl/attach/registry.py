@@ -6,10 +6,13 @@
     RUN/attached/VOL/grow.sock      where the monitor takes requests to grow the device
     RUN/attached/VOL/...            the driver's sockets and mount points
     RUN/attached/.locks/VOL         held by a command that changes the attachment
+    RUN/attached/.locks/.daemon-VOL shared by such commands, and held alone by the daemon's job
+                                    that completes a pending release
     RUN/attached/.locks/.directory-DEV-INODE
                                     held by a command that mounts on that directory
     RUN/attached/.logs/VOL          the monitor's log, kept after it exits
     RUN/attached/.lost/VOL          the record of the last force-detached device, with the reason
+    RUN/attached/.pending/VOL       a release that could not finish (`PendingRelease`)
     RUN/attached/.uses/DIGEST       a path that a pod has got, and the monitor of its first device
     RUN/devices/VOL                 a symbolic link to the device, while it is attached
 
@@ -33,6 +36,7 @@ import os
 import shlex
 import shutil
 import signal
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -52,6 +56,9 @@ UNMOUNT_NAME = "umount.json"
 FORCE_SIGNAL = signal.SIGRTMIN
 #: Makes a monitor detach its device now, or keep it if it is open elsewhere.
 ATTEMPT_SIGNAL = signal.SIGRTMAX
+#: How long a command waits for the job that completes a pending release. That flushes the device.
+DAEMON_WAIT_S = 60.0
+LOCK_PAUSE_S = 0.05
 
 
 def is_snapshot(name: str) -> bool:
@@ -105,6 +112,8 @@ class Record:
     no_partitions: bool = False
     #: The id of the snapshot that the device has. Empty for a volume.
     snapshot_id: str = ""
+    #: The id of the volume that it holds. Empty for a monitor of release 0.5 or older.
+    volume_id: str = ""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self) | {"phase": self.phase.value, "force_signal": self.force_signal.name}
@@ -130,6 +139,7 @@ class Record:
             is_attempt=bool(fields.get("is_attempt", False)),
             no_partitions=bool(fields.get("no_partitions", False)),
             snapshot_id=str(fields.get("snapshot_id", "")),
+            volume_id=str(fields.get("volume_id", "")),
         )
 
 
@@ -174,9 +184,29 @@ class Folder:
         except OSError as error:
             raise self._not_written(error) from error
 
-    def locked(self) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
         """Hold the volume's lock; raises Refused (ATTACH_BUSY) if another command has it."""
-        return _locked(self._attached, self.volume, self.volume, self._busy)
+        with self.keeping_daemon_out(DAEMON_WAIT_S), self._lock(self.volume):
+            yield
+
+    def keeping_daemon_out(self, wait_s: float) -> contextlib.AbstractContextManager[None]:
+        """Wait for the daemon's attempt at a pending release, and prevent the next one.
+
+        Raises Refused (ATTACH_BUSY) after `wait_s`.
+        """
+        return self._lock(f".daemon-{self.volume}", fcntl.LOCK_SH, wait_s)
+
+    @contextlib.contextmanager
+    def locked_for_daemon(self) -> Iterator[None]:
+        """Do as `locked`, but have commands wait instead of fail. Raises Refused (ATTACH_BUSY)."""
+        with self._lock(f".daemon-{self.volume}"), self._lock(self.volume):
+            yield
+
+    def _lock(
+        self, name: str, mode: int = fcntl.LOCK_EX, wait_s: float = 0.0
+    ) -> contextlib.AbstractContextManager[None]:
+        return _locked(self._attached, name, self.volume, self._busy, mode, wait_s)
 
     def _busy(self) -> Refused:
         unmount = self.unmount()
@@ -351,16 +381,32 @@ def locked_directory(run: Path, directory: str) -> contextlib.AbstractContextMan
 
 
 @contextlib.contextmanager
-def _locked(attached: Path, name: str, what: str, busy: Callable[[], Refused]) -> Iterator[None]:
+def _locked(
+    attached: Path,
+    name: str,
+    what: str,
+    busy: Callable[[], Refused],
+    mode: int = fcntl.LOCK_EX,
+    wait_s: float = 0.0,
+) -> Iterator[None]:
     descriptor = _open_lock(attached, name, what)
     try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise busy() from None
+        deadline_s = time.monotonic() + wait_s
+        while not _try_lock(descriptor, mode):
+            if time.monotonic() >= deadline_s:
+                raise busy()
+            time.sleep(LOCK_PAUSE_S)
         yield
     finally:
         os.close(descriptor)
+
+
+def _try_lock(descriptor: int, mode: int) -> bool:
+    try:
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def _open_lock(attached: Path, name: str, what: str) -> int:

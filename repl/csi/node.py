@@ -20,6 +20,7 @@ from repl.attach.growth_request import grow_attachment
 from repl.attach.host import immutable, mounts, stack, thawing
 from repl.attach.host.mounts import Mount
 from repl.attach.mount.filesystems import EXT
+from repl.attach.pending.store import PendingReleases
 from repl.attach.registry import Folder, Phase, Record, folders, forget_use, note_use
 from repl.config.constants import NAME_PATTERN
 from repl.csi import arguments
@@ -73,6 +74,9 @@ class NodeService:
             if holder is None or holder["node"] != self._cluster.own_node():
                 text = f"{name} is not published on this node."
                 raise CallFailed(StatusCode.FAILED_PRECONDITION, text)
+            self._programs.replctl("attach", name, "--keep-hold")
+        elif PendingReleases(self._run).find(name) is not None:
+            # An operator's `detach` could not finish. An attach cancels it.
             self._programs.replctl("attach", name, "--keep-hold")
         if filesystem := arguments.filesystem_for([capability]):
             with arguments.hiding(capability.mount.mount_flags):

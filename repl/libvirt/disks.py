@@ -22,7 +22,14 @@ from repl.libvirt import virsh
 from repl.libvirt.arrivals import Arrival
 from repl.libvirt.domain import Domain
 from repl.libvirt.tokens import new_token, store_token, token_path
-from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.errors import (
+    DaemonUnreachable,
+    NoSuchThing,
+    Refused,
+    ReplError,
+    UsageError,
+    from_json,
+)
 from repl.messages.fences import describe_hold
 from repl.messages.steps import Advice, Step
 
@@ -98,10 +105,12 @@ class GuestDisks:
 
         The XML has the disks that were plugged in later, and the claims have those that were
         unplugged. The devices of other guests stay, and so do those that are no holds.
+        libvirt never repeats this call, so the daemon completes what cannot finish now.
         """
-        volumes = [
+        claimed = [
             folder.volume for folder in folders(self._run) if _guest_of(folder) == self._domain.uuid
         ]
+        volumes = list(claimed)
         # With such an XML, `attach` has made no device.
         with contextlib.suppress(UsageError):
             volumes += [each for each in self.volumes() if each not in volumes]
@@ -112,7 +121,8 @@ class GuestDisks:
             except Refused:
                 continue
             try:
-                self._detach(volume)
+                # A device that is in use without a claim may be why the guest has failed to start.
+                self._detach(volume, deferred=volume in claimed)
             except NoSuchThing:
                 continue
             except ReplError as error:
@@ -299,14 +309,16 @@ class GuestDisks:
             code="HOLD_LOST",
         )
 
-    def _detach(self, volume: str) -> None:
+    def _detach(self, volume: str, *, deferred: bool = False) -> None:
         """Remove this node's device and its hold, if it has them."""
         try:
-            result = operations.detach(self._client, volume)
+            result = operations.detach(self._client, volume, deferred=deferred)
         except Refused as refusal:
             if refusal.code == "NOT_ATTACHED":
                 return
             raise
+        if "pending" in result and not result["detached"]:
+            raise from_json(result["pending"])
         for warning in result.get("warnings", ()):
             raise ReplError(
                 f"{volume} is detached, but not released.",

@@ -105,6 +105,9 @@ async def _shake_hands(
         if is_done:
             return
         data = await loop.sock_recv(sock, RECEIVE_BYTES)
+        if not data and is_first and not session.server_side:
+            # It has not begun TLS, so its certificates are not the cause.
+            raise LinkFailure(causes.UNANSWERED.code, causes.UNANSWERED.why)
         if not data:
             raise LinkFailure("LINK_CLOSED", "it closed the connection during the TLS handshake")
         if is_first and data.startswith(wire.MAGIC):

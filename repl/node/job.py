@@ -34,6 +34,12 @@ def perform(client: Client, job: jobs.Job) -> dict[str, Any]:
             from repl.attach.operations import detach
 
             return detach(client, job.volume, force=job.force, release=job.release)
+        case jobs.CompleteRelease():
+            from repl.attach.completion import complete_release
+            from repl.attach.operations import attachments
+
+            complete_release(client, attachments(client), job.volume, job.node)
+            return {"volume": job.volume}
         case jobs.MountVolume():
             from repl.attach.mount.request import MountRequest
             from repl.attach.operations import mount

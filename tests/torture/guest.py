@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import random
 import subprocess
 import threading
@@ -12,6 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from repl.api.client import Client
 from repl.api.commands import Release
+from repl.api.status import holders_of, read_volume
+from repl.attach.registry import Folder
 from repl.messages.errors import ReplError
 from tests.e2e.holder.scene import DEADLINE_S, DeviceWriter
 from tests.support.attached import BY_FUSE
@@ -22,6 +25,8 @@ from tests.support.nodes import ClusterNode, Nodes
 GUEST = "guest"
 #: How a migration can end. The source of a fenced one keeps its device, and tries to write.
 ENDINGS = ("migration", "cancelled migration", "fenced migration")
+#: How often a device is still open when its node is told to leave.
+LATE_EXIT_SHARE = 0.3
 
 
 class Guest:
@@ -52,7 +57,7 @@ class Guest:
         ending = self._dice.choice(ENDINGS)
         device = _attach(target, "--beside", source.name)
         if not device or ending == "cancelled migration":
-            self._leave(target)
+            self._leave(target, device)
             return ending if device else "refused migration"
         self._stop_writer()
         former_device = self._device
@@ -61,7 +66,8 @@ class Guest:
         self._writer = self._start_writer()
         if ending == "fenced migration":
             self._fence(source, former_device)
-        self._leave(source)
+            former_device = ""
+        self._leave(source, former_device)
         return ending
 
     def _fence(self, source: ClusterNode, device: str) -> None:
@@ -81,13 +87,32 @@ class Guest:
 
         wait_for(is_released, 2 * DEADLINE_S, f"a primary releases {node.name}")
 
-    def _leave(self, node: ClusterNode) -> None:
-        node.ctl("detach", GUEST, deadline_s=2 * DEADLINE_S)
-        self._release(node)
+    def _leave(self, node: ClusterNode, device: str) -> None:
+        """Detach once, as a hypervisor does, and sometimes before its program has exited."""
+        with contextlib.ExitStack() as program:
+            if device and self._dice.random() < LATE_EXIT_SHARE:
+                program.callback(os.close, os.open(device, os.O_RDONLY))
+            node.ctl("detach", GUEST, "--deferred", deadline_s=2 * DEADLINE_S)
+        if device:
+            wait_for(lambda: self._is_released(node), 2 * DEADLINE_S, f"{node.name} has left")
+        else:
+            # A failed attach may have got a hold whose number its node never learned.
+            self._release(node)
+
+    def _is_released(self, node: ClusterNode) -> bool:
+        """Return whether a primary shows no hold of the node, and the node has no device."""
+        if Folder(node.folder, GUEST).load() is not None:
+            return False
+        for each in self._nodes.all:
+            with contextlib.suppress(ReplError):
+                volume = read_volume(Client(str(each.control)).volume(GUEST))
+                if volume["serving"]:
+                    return all(hold["node"] != node.name for hold in holders_of(volume))
+        return False
 
     def shut_down(self) -> None:
         self._stop_writer()
-        self._leave(self._host)
+        self._leave(self._host, self._device)
 
 
 def _attach(node: ClusterNode, *options: str) -> str:

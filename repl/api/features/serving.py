@@ -97,7 +97,14 @@ def _two_holders(volume: VolumeStatus) -> Findings:
         yield Finding(DEGRADED, "two-holders", what, Advice(advice, take_over), why)
 
 
-RULES: Final = (_worker, _service, _recovery, _two_holders)
+def _handover(volume: VolumeStatus) -> Findings:
+    if problem := volume.get("blocked_handover"):
+        what = "a move or a drain waits for a switch"
+        finding = from_problem(DEGRADED, "handover", problem)
+        yield replace(finding, sentence=what, why=problem["why"])
+
+
+RULES: Final = (_worker, _service, _recovery, _two_holders, _handover)
 
 
 def absent_worker(volume: VolumeStatus) -> str:

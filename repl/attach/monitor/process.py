@@ -307,7 +307,9 @@ class Monitor:
         try:
             if tunnel is not None:
                 await tunnel.open()
-                self._record = replace(self._record, holder=tunnel.number)
+                self._record = replace(
+                    self._record, holder=tunnel.number, volume_id=tunnel.volume_id
+                )
             # A relay encrypts by itself, but cannot start before the size is known.
             offer = await self._connection.open(
                 lambda: bool(relay and tunnel and tunnel.has_tls("monitor"))

@@ -50,6 +50,11 @@ class Holds(Protocol):
     def release(self, number: int) -> None: ...
 
 
+def volume_id_in(ticket: str) -> str:
+    """Return the id of the volume that a holder's ticket is for, as the status spells it."""
+    return ticket.partition("-")[0].zfill(16)
+
+
 class Tunnel:
     """One hold on a volume, from `open` to `close`. It listens on `path`, if there is one."""
 
@@ -76,6 +81,11 @@ class Tunnel:
         self._is_routing = False
         self._tasks: set[asyncio.Task[Any]] = set()
         self._server: asyncio.AbstractServer | None = None
+
+    @property
+    def volume_id(self) -> str:
+        """The id of the volume that it holds; "" if it holds none."""
+        return volume_id_in(self._ticket) if self.number else ""
 
     async def open(self) -> None:
         """Acquire the volume, and listen. Raises ReplError or OSError; call `close` in any case."""

@@ -155,8 +155,8 @@ class Mounting:
                 code="ALREADY_MOUNTED",
             )
         self._attachments.check_unused(found.device, volume)
-        if found.frozen:
-            raise frozen_refusal(volume, found.frozen, f"replctl detach {volume}")
+        if why := self._attachments.await_thaw(volume, found.frozen):
+            raise frozen_refusal(volume, why, f"replctl detach {volume}")
 
     def _promote(self, request: MountRequest, role: str, undo: Undo) -> bool:
         if role == "primary":

@@ -77,9 +77,9 @@ class Unmounting:
                 self._attachments.detach(volume, force=True)
                 detached = True
             else:
-                if attachment.frozen:
+                if why := self._attachments.await_thaw(volume, attachment.frozen):
                     command = f"{_command(given, demote)} --force"
-                    raise frozen_refusal(volume, attachment.frozen, command)
+                    raise frozen_refusal(volume, why, command)
                 self._unmount(volume, directory, attachment.device, demote)
                 # A directory can have several mounts of the device on top of each other.
                 is_shared = bool(usage_of(self._host, attachment.device).steps)

@@ -212,18 +212,33 @@ def _hiding_warnings(found: Attachment) -> list[str]:
     is_flag=True,
     help="Unmount it first. If it is still in use after 10 s, sync it and force-detach it.",
 )
+@click.option(
+    "--deferred",
+    is_flag=True,
+    help="If this node holds VOL and cannot detach it now, even because it is in use, succeed "
+    "with a warning. The daemon detaches it once it is closed, unless VOL is attached again.",
+)
 @keep_hold_option
 @pass_session
-def detach(session: Session, volume: str, force: bool, release: bool, keep_hold: bool) -> None:
+def detach(
+    session: Session, volume: str, force: bool, release: bool, deferred: bool, keep_hold: bool
+) -> None:
     """Remove the block device of VOL, or of its snapshot, from this node.
 
     Refused while the device is mounted, or a process has it open. With --force, unflushed writes
-    are lost.
+    are lost. If this node holds VOL and the primary is away, the daemon completes the release
+    later.
     """
+    if deferred and keep_hold:
+        why = "--deferred ends the hold, and --keep-hold keeps it"
+        raise UsageError(
+            "--deferred cannot be combined with --keep-hold.", why, "leave out one of the two"
+        )
     result = operations.detach(
-        session.client, volume, force=force, release=release, keep_hold=keep_hold
+        session.client, volume, force=force, release=release, keep_hold=keep_hold, deferred=deferred
     )
-    session.done(result, f"{volume} is detached.")
+    state = "detached" if result["detached"] else "still attached"
+    session.done(result, f"{volume} is {state}.")
 
 
 @click.command("detach-all")

@@ -84,6 +84,11 @@ CODES = {
         remedy="Treat it as a crash: mount the volume again, and let the filesystem and the "
         "applications recover.",
     ),
+    "RELEASE_PENDING": Code(
+        problem="This node could not end its hold on a volume yet. Its daemon keeps trying.",
+        remedy="Remove the cause that the status names: close the device, or bring the volume's "
+        "primary back. To keep the volume on this node instead, attach it again.",
+    ),
     "HOLDER_CHANGED": Code(
         event=("info", "A node has acquired the volume, and no other client is served.")
     ),

@@ -26,6 +26,7 @@ from typing import Any, Final, TypeVar
 import repl
 from repl.api import health
 from repl.api.client import holder_socket_path
+from repl.api.commands import Acquire
 from repl.api.declaration import Command
 from repl.api.finding import Level
 from repl.api.headline import judge_node
@@ -60,6 +61,7 @@ from repl.node.supervisor.monitoring.page_replicas import PageReplicas
 from repl.node.supervisor.nbd_listener import NbdListener, mkfs_socket_path
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_listener import PeerListener
+from repl.node.supervisor.pending_releases import ReleaseCompleter
 from repl.node.supervisor.present_holds import node_with_present_holds, with_present_holds
 from repl.node.supervisor.relay import Relay
 from repl.node.supervisor.reload.listeners import Listeners
@@ -123,6 +125,7 @@ class Supervisor:
         self.reloader.follow(self._hook.reconfigure)
         self._watchdog = Watchdog(config, self._holdings, self._emit)
         self.reloader.follow(self._watchdog.reconfigure)
+        self._releases = ReleaseCompleter(config.node.name, Path(config.node.control), self.volume)
         #: None without a `[cluster]` table.
         self._member: Member | None = None
         if config.cluster is not None:
@@ -268,6 +271,8 @@ class Supervisor:
             self._member.etcd_remedy = self._volumes.arbiter.remedy
             self._volumes.arbiter.search.node_addresses = self._member.node_addresses
             self._member.open(self._volumes.arbiter.client)
+            self._stack.push_async_callback(self._releases.close)
+            self._releases.open()
 
     def _serve_privately(self, serve: Serve, path: str, lack: str) -> None:
         """Listen for this node's own programs. If that fails, log `lack` and go on."""
@@ -397,6 +402,12 @@ class Supervisor:
         return await with_present_holds(volume, self.remote_nodes)
 
     async def run(self, command: Command, name: str = "", caller_fd: int | None = None) -> Message:
+        if isinstance(command, Acquire) and command.node == self._config.node.name:
+            async with self._releases.activation(name):
+                return await self._run_anywhere(command, name, caller_fd)
+        return await self._run_anywhere(command, name, caller_fd)
+
+    async def _run_anywhere(self, command: Command, name: str, caller_fd: int | None) -> Message:
         if relay := self._relay(name, unless_joined=not command.is_local):
             return await relay.run(command, caller_fd)
         return await self.run_here(command, name, caller_fd)
@@ -490,6 +501,7 @@ class Supervisor:
             "events": self._event_counts(),
             "hook": self._hook.status(),
             "watchdog": self._watchdog.status(),
+            "pending_releases": self._releases.status(),
             "volumes": [],
         }
         if isinstance(self._volumes.arbiter, EtcdArbiter):
@@ -531,6 +543,8 @@ class Supervisor:
     def _shown(self, volume: VolumeStatus) -> VolumeStatus:
         """Complete a status, and add the cluster's advice. The node's report must not have that."""
         volume = self._completed(volume)
+        if self._member is not None and (told := self._member.with_waits(volume)) is not volume:
+            volume = _with_health(told)
         advice = self._member.known_advice(volume["name"]) if self._member else None
         if advice is None or not volume.get("in_catalogue"):
             return volume

@@ -38,6 +38,8 @@ class Host:
         self.attached = {}
         #: The volumes whose `detach` is refused.
         self.busy = set()
+        #: Whether each volume's last `detach` was left to the daemon even if it is in use.
+        self.deferred = {}
         monkeypatch.setattr(operations, "attach", self._attach)
         monkeypatch.setattr(operations, "detach", self._detach)
         #: The tokens that the hook has sent to libvirt.
@@ -76,7 +78,8 @@ class Host:
         self.attached[volume] = options
         self.add_device(volume)
 
-    def _detach(self, _client, volume):
+    def _detach(self, _client, volume, deferred):
+        self.deferred[volume] = deferred
         if volume in self.busy:
             raise Refused(f"{volume} is in use.", code="DEVICE_IN_USE")
         if volume not in self.devices():
@@ -239,6 +242,13 @@ def test_release_detaches_plugged_and_unplugged_disks(host):
     host.add_device("b")
     assert host.hook("release", host.xml("b")).exit_status == 0
     assert host.devices() == []
+
+
+def test_release_defers_only_the_open_devices_that_were_made_for_the_guest(host):
+    host.hook("prepare", host.xml("a"))
+    host.add_device("b")
+    host.hook("release")
+    assert host.deferred == {"a": True, "b": False}
 
 
 def test_release_continues_after_a_failure_and_reports_it(host):

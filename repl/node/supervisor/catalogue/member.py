@@ -54,7 +54,7 @@ from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import holds_on
 from repl.node.supervisor.backups.deletion_marks import DeletionMarker
-from repl.node.supervisor.catalogue import reporting
+from repl.node.supervisor.catalogue import reporting, waits
 from repl.node.supervisor.catalogue.copy import Copy, random_id
 from repl.node.supervisor.catalogue.disks import Disks
 from repl.node.supervisor.catalogue.duties import SWITCHES, Duties, Run
@@ -278,6 +278,15 @@ class Member:
         return reporting.with_move_advice(
             status, node=self.node, is_newcomer=self.is_newcomer(name), successor=successor
         )
+
+    def with_waits(self, status: VolumeStatus) -> VolumeStatus:
+        """Add what holds up a volume's move or handover. The node's report has that already."""
+        name = status["name"]
+        status = waits.with_blocked_handover(status, self._duties.troubles.get(name))
+        if not (self.is_newcomer(name) and self.copy.is_fresh):
+            return status
+        entry = self._reconciler.held[name]
+        return waits.with_waiting_move(status, self.copy.view(), entry, self.node)
 
     async def try_again(self, names: Collection[str]) -> None:
         """Give the blocked work on these volumes a new start. Return once the report says so."""

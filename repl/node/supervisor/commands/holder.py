@@ -117,6 +117,8 @@ def _check_migration(call: Call, command: Acquire, what: str) -> None:
 @handles(Release)
 async def release(call: Call, command: Release) -> JsonObject:
     def ending(status: VolumeStatus) -> list[HolderStatus]:
+        if command.volume_id not in ("", status.get("volume_id")):
+            return []
         own = (each for each in holders_of(status) if each["node"] == command.node)
         return [each for each in own if command.number in (0, each["number"])]
 

@@ -8,7 +8,7 @@ from repl.api.commands import Acquire, Admit, Fence, JsonObject, Release
 from repl.api.status import is_holder_client
 from repl.core import actions
 from repl.core.model.holder import Hold
-from repl.core.model.verdict import Verdict, refused
+from repl.core.model.verdict import Verdict, granted, refused
 from repl.messages.errors import UsageError
 from repl.messages.wording.reasons import reason
 from repl.node.worker import tickets
@@ -45,7 +45,14 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
 @handles(Release)
 async def release(call: Call, command: Release) -> JsonObject:
     action = actions.Release(command.node, command.number)
-    verdict = await retry(lambda: call.ask(action), call.is_wanted)
+
+    async def attempt() -> Verdict:
+        volume_id = f"{call.volume.stored_record.volume_id:016x}"
+        if call.volume.is_primary and command.volume_id not in ("", volume_id):
+            return granted()  # the hold was on an earlier volume of this name
+        return await call.ask(action)
+
+    verdict = await retry(attempt, call.is_wanted)
     require_granted(f"Cannot release {call.served.name} from {command.node}", verdict)
     return {}
 

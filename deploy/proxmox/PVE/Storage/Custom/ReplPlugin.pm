@@ -45,6 +45,8 @@ my $CREATE_WAIT_S = 35;
 my $DELETE_WAIT_S = 5;
 # How long a guest's start waits for a primary, as after a boot of the whole cluster.
 my $ACTIVATE_WAIT_S = 90;
+# How long a deactivation waits for a daemon that restarts, or for another command.
+my $DEACTIVATE_WAIT_S = 30;
 my $GROW_WAIT_S = 60;
 my $SNAPSHOT_LIST_TIMEOUT_S = 40;
 
@@ -293,7 +295,9 @@ sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
         $daemon->replctl('attach', $name, '--no-partitions', @options);
         return $daemon->device_path($name);
     };
-    return patiently($ACTIVATE_WAIT_S, \@UNSETTLED, $attach);
+
+    # The daemon may complete a pending release after `acquire` has found that hold.
+    return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'NOT_ATTACHED'], $attach);
 }
 
 # Make this node a holder of the disk. Return the further options that its device needs.
@@ -422,13 +426,15 @@ sub refuse_held ($disk, @holds) {
 
 sub deactivate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my $daemon = daemon($scfg);
-    my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$volname};
-    return 1 if !$disk;
-    if ($snapname) {
-        detach($daemon, with_snapshot(volume_of($disk), $snapname));
-    } else {
-        leave($daemon, volume_of($disk));
-    }
+    my $deactivate = sub {
+        my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$volname} or return;
+        my $volume = volume_of($disk);
+        return detach($daemon, with_snapshot($volume, $snapname)) if $snapname;
+
+        # Proxmox never repeats this call, so the daemon completes what cannot finish now.
+        return leave($daemon, $volume, '--deferred');
+    };
+    patiently($DEACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY'], $deactivate);
     return 1;
 }
 
@@ -437,7 +443,7 @@ sub unmap_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 }
 
 # Remove this node's devices of the volume, and end its hold. Another node's hold stays.
-sub leave ($daemon, $volume) {
+sub leave ($daemon, $volume, @options) {
 
     # After a clone, Proxmox leaves a snapshot active. No other node could then delete it.
     for my $snapshot (attached_snapshots($daemon, $volume)) {
@@ -445,9 +451,18 @@ sub leave ($daemon, $volume) {
     }
 
     # This also ends the hold, but only warns if that fails.
-    detach($daemon, $volume);
+    my $result = detach($daemon, $volume, @options);
+    return report_pending($result) if @options && $result && $result->{pending};
     my ($own) = holds($daemon, $volume);
     $daemon->post("volumes/$volume/release", $own->%{qw(node number)}) if $own;
+    return;
+}
+
+# A disk that is in use is still an error to Proxmox. A release that waits for the cluster is none.
+sub report_pending ($result) {
+    my $cause = $result->{pending};
+    fail($cause->@{qw(code what why next)}) if $cause->{code} eq 'DEVICE_IN_USE';
+    warn "repl: $_\n" for $result->{warnings}->@*;
     return;
 }
 
@@ -464,8 +479,8 @@ sub attached_snapshots ($daemon, $volume) {
     return map { /\A\Q$volume\E\@($SNAPSHOT_NAME)\z/ } readdir $links;
 }
 
-sub detach ($daemon, $name) {
-    return unless_code(['NOT_ATTACHED'], sub { $daemon->replctl('detach', $name) });
+sub detach ($daemon, $name, @options) {
+    return unless_code(['NOT_ATTACHED'], sub { $daemon->replctl('detach', $name, @options) });
 }
 
 # The unflushed writes of such a device were lost with its hold.
@@ -616,7 +631,10 @@ sub volume_import ($class, $scfg, $storeid, $stream, $volname, $format, $snapsho
 
     my $fill = sub {
         receive_device($stream, $class->map_volume($storeid, $scfg, $made), $size_bytes);
-        $class->deactivate_volume($storeid, $scfg, $made);
+
+        # Only a detach that has finished has flushed the data.
+        my $daemon = daemon($scfg);
+        leave($daemon, volume_of(disk_in($daemon->get('cluster/owned'), $storeid, $made)));
     };
     return "$storeid:$made" if eval { $fill->(); 1 };
     my $error = $@;

@@ -1,0 +1,48 @@
+"""What a volume's status says while a move or a drain waits for a handover of the primary role."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from repl.api.problems import problem_status
+from repl.api.schema import VolumeStatus
+from repl.cluster.catalogue.entries import Trouble, VolumeEntry
+from repl.cluster.catalogue.reports import ClusterView
+from repl.messages.steps import Advice, Step
+
+#: The refusals of a switch that last until an operator acts.
+_BY_A_USER: Final = ("DEMOTE_CLIENTS", "DEVICE_IN_USE")
+
+
+def with_blocked_handover(status: VolumeStatus, trouble: Trouble | None) -> VolumeStatus:
+    """Name the client or the device that keeps the primary here. `trouble` is the last duty's."""
+    if trouble is None or trouble.code not in _BY_A_USER or status["role"] != "primary":
+        return status
+    advice = trouble.advice
+    if trouble.code == "DEMOTE_CLIENTS":
+        dropping = [step for step in advice if step.loses]
+        advice = Advice(Step("stop them; the switch then follows by itself"), *dropping)
+    return status | {"blocked_handover": problem_status(trouble.code, trouble.why, advice)}
+
+
+def with_waiting_move(
+    status: VolumeStatus, view: ClusterView, entry: VolumeEntry, node: str
+) -> VolumeStatus:
+    """Explain why a move has not begun to copy to this node.
+
+    Until then the staying node closes this node's connections, which is no fault of the link.
+    """
+    if entry.move is None or entry.move.newcomer.node != node or len(status["peers"]) != 1:
+        return status
+    (peer,) = status["peers"]
+    problem = peer.get("link_problem")
+    reports = {each.node: view.report_of(entry.name, each) for each in entry.replicas}
+    staying = reports.get(peer["name"])
+    if not (problem and problem["code"] == "LINK_CLOSED" and staying and staying.move == "waiting"):
+        return status
+    leaving = reports.get(entry.move.leaving)
+    cause = leaving.trouble.why if leaving and leaving.trouble else staying.move_why
+    return status | {
+        "why": f"The move to {node} waits: {cause.rstrip('.')}.",
+        "peers": [peer | {"link_problem": None, "last_failure": ""}],
+    }
