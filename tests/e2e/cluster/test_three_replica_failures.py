@@ -312,6 +312,8 @@ def test_a_member_and_the_follower_serve_after_all_three_have_lost_power(scene, 
     with scene.writing():
         scene.lab.power_off(*scene.roles)
     scene.lab.boot(member, follower)
+    member.wait_volume(lambda volume: volume["role"] == "primary", "serves")
+    follower.wait_volume(lambda volume: "replicas" in volume, "has started its worker")
     wait_pair(member, follower)
     scene.judge_survivors(member, follower)
     assert scene.judge() == (member, follower, absent)
