@@ -28,8 +28,10 @@ def install(node, tree):
         shutil.copy(library, node.root)
     for package in ("nbdserver", "repl"):
         shutil.copytree(tree / package, unpacked)
-        shutil.rmtree(node.root / package, ignore_errors=True)
-        unpacked.rename(node.root / package)
+        # The old code cannot be deleted in place, because running processes add bytecode to it.
+        if (installed := node.root / package).exists():
+            installed.rename(node.folder / f"former-{package}")
+        unpacked.rename(installed)
 
 
 def upgrade(node):
