@@ -18,6 +18,14 @@ def other_replicas(volume: VolumeStatus) -> list[PeerStatus]:
     return [*volume["peers"], third] if third else list(volume["peers"])
 
 
+def swapped_out(volume: VolumeStatus) -> list[str]:
+    """Return the node that a move has replaced as the peer, if any. It may still take over."""
+    move = volume.get("move")
+    if move is None or all(peer["name"] != move["to"] for peer in volume["peers"]):
+        return []
+    return [move["from"]]
+
+
 def is_follower(volume: VolumeStatus) -> bool:
     """Return whether this node's replica is the follower, or was that last."""
     replicas = volume.get("replicas")

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from repl.api.commands import Continue, Demote, Promote
-from repl.api.replicas import other_replicas, third_of
+from repl.api.replicas import other_replicas, swapped_out, third_of
 from repl.api.schema import PeerStatus, VolumeStatus, conform
 from repl.api.status import failover_blockers, is_worker_silent, read_volume
 from repl.api.usage import dropping
@@ -224,6 +224,7 @@ def peer_dead_statement(session: Session, volume: str, given: str) -> str:
     """Return the statement that `--peer-dead` confirms. Raises NoSuchThing for an unknown node."""
     found = _known_volume(session, volume)
     removed = [conform(PeerStatus, member) for member in found.get("removed_members", ())]
+    removed += [conform(PeerStatus, {"name": name}) for name in swapped_out(found)]
     peers = {peer["name"]: peer for peer in (*other_replicas(found), *removed)}
     if (third := third_of(found)) is not None and found["role"] != "primary":
         # This node hears of the third only through the primary, so that contact counts.

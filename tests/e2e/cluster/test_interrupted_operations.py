@@ -92,6 +92,24 @@ def test_the_primary_dies_in_the_swap_of_a_move(nodes, ledger, step):
     assert_backings_equal(nodes, VOLUME, count=2)
 
 
+def test_the_advice_works_if_etcd_and_the_leaving_node_are_lost_in_a_swap(nodes, ledger):
+    primary, secondary = create_pair(nodes)
+    stepping.arm(primary.folder, 1)
+    ctl(secondary, "move", VOLUME, f"--from={secondary.name}", "--to=gamma", "--background")
+    wait_for(lambda: stepping.halted_at(primary.folder), DEADLINE_S, "the worker halts")
+    stepping.disarm(primary.folder)
+    secondary.kill()
+    nodes.voters.kill(0, 1, 2)
+    primary.thaw()
+    command = ["promote", VOLUME, "--peer-dead", secondary.name]
+    primary.wait_volume(lambda v: " ".join(command) in v["next"], "advises a command", VOLUME)
+    primary.ctl_ok(*command)
+    uris = [primary.uri(VOLUME)]
+    with RestingClient(ledger, uris, reconnect=True, flush_every=25) as client:
+        client.wait_acknowledged(50)
+    assert_no_error_reached(client)
+
+
 @pytest.mark.parametrize("step", [1, 2])
 def test_the_new_primary_dies_in_a_switch(nodes, ledger, step):
     primary, secondary = create_pair(nodes)

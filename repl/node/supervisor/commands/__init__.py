@@ -7,7 +7,7 @@ import time
 from repl.api.cluster_commands import OrderCommand
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command, Names, arguments_of
-from repl.api.replicas import other_replicas
+from repl.api.replicas import other_replicas, swapped_out
 from repl.messages.errors import NoSuchThing, Refused
 from repl.node.supervisor.catalogue import advising
 from repl.node.supervisor.commands import primary
@@ -46,6 +46,8 @@ def _check_name(call: Call, node: str, names: Names) -> None:
     if settings.newcomer or settings.others:  # only the worker knows which node is its peer
         linked = [peer["name"] for peer in other_replicas(volume)]
         known = list(dict.fromkeys([*linked, *settings.others]))
+    if names is Names.MEMBER:
+        known += swapped_out(volume)
     if names is Names.NODE:
         kind, known = "node", [call.config.node.name, *known]
     removed = volume.get("removed_members", ()) if names is Names.MEMBER else ()
