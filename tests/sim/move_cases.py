@@ -40,14 +40,18 @@ class Moving(Directed):
         self.write(self.staying, 0)
         self.flush(self.staying)
 
-    def let_leaving_node_take_over(self) -> None:
-        """The primary dies in the provisional generation, and the newcomer does not reach etcd."""
+    def begin_swap(self) -> None:
+        """The new pair stores the provisional generation, and from then on does not reach etcd."""
         self.write(self.staying, 0)
         self.hide_etcd(self.newcomer)
         self.world.mover.begin(self.staying, is_replacement=False, is_zeroes=True)
         self.until(lambda: self.staying.core.record.generation.former, 60.0)
         self.hide_etcd(self.staying)
         self.until(lambda: self.newcomer.is_armed)
+
+    def let_leaving_node_take_over(self) -> None:
+        """The primary dies in the provisional generation, and the newcomer does not reach etcd."""
+        self.begin_swap()
         self.power_off(self.staying)
         self.until(lambda: self.leaving.core.state.is_changing_role)
         self.hide_etcd(self.leaving)
@@ -222,6 +226,92 @@ def the_newcomer_does_not_take_over_in_a_restored_etcd(moving: Moving) -> None:
     moving.run(FAILOVER_S)
     if moving.newcomer.core.is_primary:
         raise Violation(Rule.TWO_PRIMARIES, f"{moving.newcomer.name} serves too")
+
+
+def _force_newcomer_without_etcd(moving: Moving) -> None:
+    """The staying node is down. The leaving node runs, and is the first to reach etcd again."""
+    world = moving.world
+    moving.run(FAILOVER_S)
+    world.promote(moving.newcomer, PromoteRequest(peer_dead=moving.staying.name))
+    moving.run(FAILOVER_S)
+    if moving.newcomer.serving:
+        moving.write(moving.newcomer)
+    world.register.set_path(moving.leaving.name, Path.UP)
+    moving.write(moving.leaving)
+
+
+@case
+def peer_dead_on_the_newcomer_does_not_rule_out_the_leaving_node(moving: Moving) -> None:
+    moving.begin_swap()
+    moving.hide_etcd(moving.leaving)
+    moving.power_off(moving.staying)
+    _force_newcomer_without_etcd(moving)
+
+
+@case
+def a_promotion_grant_does_not_rule_out_the_leaving_node(moving: Moving) -> None:
+    moving.begin_swap()
+    moving.hide_etcd(moving.leaving)
+    moving.staying.stop()
+    moving.until(lambda: moving.newcomer.core.record.holds_release)
+    _force_newcomer_without_etcd(moving)
+
+
+@case
+def lose_data_promotes_the_newcomer_without_etcd(moving: Moving) -> None:
+    moving.begin_swap()
+    moving.power_off(moving.staying)
+    moving.power_off(moving.leaving)
+    moving.run(FAILOVER_S)
+    moving.world.promote(moving.newcomer, LOSE_DATA)
+    moving.write(moving.newcomer)
+
+
+@case
+def peer_dead_on_the_newcomer_works_if_etcd_records_it(moving: Moving) -> None:
+    world = moving.world
+    world.was_paused = True
+    moving.staying.pause_failover(True, lambda _verdict: None)
+    moving.run(3.0)
+    moving.begin_swap()
+    moving.power_off(moving.staying)
+    world.register.heal()
+    moving.run(FAILOVER_S)
+    world.promote(moving.newcomer, PromoteRequest(peer_dead=moving.staying.name))
+    moving.write(moving.newcomer)
+
+
+@case
+def the_newcomer_serves_if_its_primary_is_demoted_in_the_swap(moving: Moving) -> None:
+    moving.begin_swap()
+    moving.staying.demote(lambda _verdict: None)
+    moving.write(moving.newcomer)
+
+
+@case
+def a_demotion_in_the_swap_does_not_rule_out_the_leaving_node(moving: Moving) -> None:
+    world = moving.world
+    moving.begin_swap()
+    world.network.isolated.add(moving.leaving.name)
+    moving.staying.demote(lambda _verdict: None)
+    moving.until(lambda: moving.leaving.core.state.is_changing_role)
+    moving.hide_etcd(moving.leaving)
+    moving.write(moving.leaving)
+    moving.expect_no_primary()
+
+
+@case
+def a_restarted_primary_names_the_node_for_which_it_waits(moving: Moving) -> None:
+    staying = moving.staying
+    moving.begin_swap()
+    moving.power_off(moving.leaving)
+    staying.crash()
+    staying.start()
+    moving.run(FAILOVER_S)
+    if f"--peer-dead {moving.leaving.name}" not in (advice := staying.core.status()["next"]):
+        raise Violation(Rule.CONVERGENCE, f"{staying.name} advises: {advice}")
+    moving.world.promote(staying, PromoteRequest(peer_dead=moving.leaving.name))
+    moving.write(staying)
 
 
 def play(name: str, *, verbose: bool = False) -> None:

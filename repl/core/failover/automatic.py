@@ -89,7 +89,11 @@ class AutomaticFailover(Failover):
             is_met and not self._forcing.is_under_way
         ):
             return None  # a daemon that runs has no arming to take up again
-        return self._forcing.refusal(is_allowed=promotion.judge(volume, request).verdict.ok)
+        is_allowed = promotion.judge(volume, request).verdict.ok
+        # The newcomer of a move has never met the leaving node, so `--peer-dead` cannot name it.
+        is_unnamed = former_member.may_take_over(volume) and not former_member.name(volume)
+        needs_claim = is_unnamed and not request.lose_data
+        return self._forcing.refusal(is_allowed=is_allowed, needs_claim=needs_claim)
 
     def on_record_stored(self) -> None:
         self.arbiter.on_record_stored()

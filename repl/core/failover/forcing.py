@@ -14,7 +14,7 @@ from typing import Final
 
 from repl.core.failover.register import RegisterArbiter
 from repl.core.failover.restart import AWAY_MAX_S
-from repl.core.membership import identity
+from repl.core.membership import former_member, identity
 from repl.core.model.contact import REPEAT_S_MAX
 from repl.core.model.verdict import Verdict, refused
 from repl.core.state.volume_state import VolumeState
@@ -42,10 +42,11 @@ class Forcing:
         if not self.is_under_way or self._volume.contact.handshakes_decided != self._handshakes:
             self._arbiter.end_forced_claim()
 
-    def refusal(self, *, is_allowed: bool) -> Verdict | None:
+    def refusal(self, *, is_allowed: bool, needs_claim: bool = False) -> Verdict | None:
         """Return why the promotion must not begin now, or None.
 
         is_allowed: no other rule refuses it. Otherwise only the time counts, and None is returned.
+        needs_claim: a node that was not confirmed down may be armed, so no wait is long enough.
         """
         volume = self._volume
         if not self.is_under_way:
@@ -58,6 +59,9 @@ class Forcing:
         if not is_allowed:
             return None
         has_outlasted = volume.now - self._since_s >= FORCED_WAIT_S
+        if needs_claim and has_outlasted and not self._arbiter.has_forced_claim:
+            self._end()
+            return refused("PROMOTE_NO_EVIDENCE", volume.reason("leaving-node-armed"))
         if self._arbiter.has_forced_claim or has_outlasted or not self._may_peer_be_armed():
             self._end()
             return None
@@ -69,6 +73,8 @@ class Forcing:
 
     def _may_peer_be_armed(self) -> bool:
         volume = self._volume
+        if former_member.may_take_over(volume):
+            return True
         is_manual = [peer.terms.shares_arbiter is False for peer in volume.peers.values()]
         return bool(identity.possibly_newer(volume.record)) and not any(is_manual)
 

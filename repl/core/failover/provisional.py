@@ -22,6 +22,7 @@ from repl.core.model.states import Ending
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.feature import Feature, PollTime
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Fields
 from repl.messages.wording.reasons import Reason
 
 #: If the arbiter has not recorded the swap after this time, the primary asks the former member.
@@ -51,6 +52,8 @@ class Provisional(Feature):
         #: The connection that the former member had at the swap is still open, but carries nothing.
         self._is_line_open = False
         self._has_asked_arbiter = False
+        #: The connection on which the successor was last told that the former member is ruled out.
+        self._told_on: tuple[str, int] | None = None
 
     @property
     def is_possible(self) -> bool:
@@ -109,12 +112,29 @@ class Provisional(Feature):
         elif entries and self._generations.may_renew:
             current = volume.record.generation
             self._generations.renew(current.rollback_to, current.standby, lambda: None)
+        elif entries and not volume.is_primary and not former_member.may_take_over(volume):
+            self._tell_successor(entries[-1].id)
+
+    def _tell_successor(self, swap_id: int) -> None:
+        """Pass the outcome on. Only a primary ends the swap, and this node may stand back."""
+        for member in self._volume.established_members():
+            connection = (member.name, member.connection_number)
+            if member.is_in_sync and connection != self._told_on:
+                self._told_on = connection
+                member.send_status({"decided_swap": swap_id})
+
+    def on_status(self, peer: Peer, fields: Fields) -> None:
+        entries = lineage.provisional(self._volume.record.lineage)
+        swap_id = fields.number("decided_swap") if fields.has("decided_swap") else 0
+        if entries and swap_id == entries[-1].id:
+            former_member.rule_out(self._volume)
 
     def _end(self) -> None:
         # A move closes that connection itself, with the news that the replica is retired.
         if self._volume.third is not None:
             self._close_line()
         self._is_line_open = False
+        self._told_on = None
         self._freezes.thaw(_FREEZE)
 
     def _close_line(self) -> None:
@@ -175,10 +195,19 @@ class Provisional(Feature):
 
     # Status.
 
+    @property
+    def _is_last_obstacle(self) -> bool:
+        """Whether this node has made the swap, and could be promoted but for the former member."""
+        volume = self._volume
+        is_asked = former_member.is_asked_here(volume) and not former_member.is_overtaken(volume)
+        return is_asked and bool(volume.members()) and self._has_successor_joined
+
     def situation(self) -> list[Reason]:
         """Return why clients wait, once that takes longer than an ordinary swap."""
         volume = self._volume
-        if not (volume.is_primary and former_member.may_take_over(volume)):
+        if not former_member.may_take_over(volume):
+            return []
+        if not (volume.is_primary or self._is_last_obstacle):
             return []
         if volume.now - self._since_s < 2 * ASK_AFTER_S:
             return []

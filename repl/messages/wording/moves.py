@@ -36,6 +36,17 @@ TEMPLATES: dict[str, Template | str] = {
     "member-replaced": "{peer} takes its place as the secondary",
     "swap-undecided": "{node} is taking the place of the secondary, which may still take over "
     "→ try again in a few seconds",
+    "leaving-node-armed": Template(
+        "etcd has not recorded the promotion, and the node whose place {node} is taking in a move "
+        "may take over as soon as it reaches etcd",
+        Step("start a majority of etcd's voters", where="the voters"),
+        Step(
+            "or power off both other nodes of the move, and then",
+            LOSE_DATA,
+            node="{node}",
+            loses="any write that one of them acknowledged alone",
+        ),
+    ),
     "swap-overtaken": Template(
         "etcd shows that another node has taken over while {volume} was changing its secondary",
         Step("bring that node back", where="that node"),

@@ -74,6 +74,22 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Moves._settle", "if self._is_overtaken and", "if False and"),
         rules=_OUTAGE,
     ),
+    _move_bug(
+        "force-the-newcomer-beside-the-leaving-node",
+        "peer_dead_on_the_newcomer_does_not_rule_out_the_leaving_node",
+        Edit("Forcing.refusal", "if needs_claim and", "if False and"),
+    ),
+    _move_bug(
+        "a-grant-excuses-the-forced-claim",
+        "a_promotion_grant_does_not_rule_out_the_leaving_node",
+        Edit("Forcing._may_peer_be_armed", "if former_member.may_take_over(volume):", "if False:"),
+    ),
+    _move_bug(
+        "tell-the-successor-too-soon",
+        "a_demotion_in_the_swap_does_not_rule_out_the_leaving_node",
+        Edit("Provisional.poll", "self._seek_evidence()", "self._tell_successor(entries[-1].id)"),
+        rules=frozenset({Rule.MOVE}),
+    ),
     _bug(
         "the-primary-always-claims-first",
         "two_connected_replicas_win_against_their_primary",
