@@ -69,9 +69,9 @@ class AutomaticFailover(Failover):
             super().promote(number, request)
 
     def _names_former_member(self, request: PromoteRequest) -> bool:
-        """Return whether `--peer-dead` names the replaced member for which this node waits."""
+        """Return whether `--peer-dead` names the member that a provisional generation replaces."""
         volume = self._volume
-        if not former_member.may_take_over(volume) or former_member.is_overtaken(volume):
+        if former_member.is_overtaken(volume):
             return False
         return bool(request.peer_dead) and request.peer_dead == former_member.name(volume)
 
@@ -79,12 +79,15 @@ class AutomaticFailover(Failover):
         """Apply the forcing rule, if the request forces this node to serve without its peer."""
         volume = self._volume
         if self._names_former_member(request):
-            return self._forcing.refusal(is_allowed=True)
+            # The worker repeats the command if the promotion that follows has to wait.
+            is_decided = not former_member.may_take_over(volume)
+            return None if is_decided else self._forcing.refusal(is_allowed=True)
         if volume.is_primary:
             if not request.peer_dead or self.wanted_claim() is not Claim.CONTINUE:
                 return None
             return self._forcing.refusal(is_allowed=self._why_not_dead(request) is None)
         is_met = any(peer.their_hello is not None for peer in volume.peers.values())
+        is_met = is_met and not former_member.may_take_over(volume)
         if not (request.peer_dead or request.lose_data) or (
             is_met and not self._forcing.is_under_way
         ):

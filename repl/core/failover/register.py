@@ -497,6 +497,11 @@ class RegisterArbiter:
         if record.claimed_by not in (0, self._volume.record.node_id):
             # Without the peer's claim, nothing else would keep the engine from taking over.
             self.disarm(self._reason("claim-overruled").why)
+            # Two of three need no arming, also after a restart. The next read repeats the claim.
+            self._volume.change_record(self._volume.record.end_recording())
+            shared = self._volume.commits.stored.last_shared
+            if shared is not None and shared.records_grants:
+                return
 
         def done(result: RegisterResult) -> None:
             if result.swapped:

@@ -55,9 +55,7 @@ class TwoOfThree:
             return False
         if volume.is_provisional:
             return False
-        shared = next(
-            (entry for entry in record.lineage if entry.members != (record.node_id,)), None
-        )
+        shared = record.last_shared
         if shared is None or not shared.records_grants:
             return False
         has_lost_cache = record.cache_lost and not record.alone

@@ -150,6 +150,11 @@ class VolumeRecord:
         return bool(self.lineage) and self.lineage[0].members == (self.node_id,)
 
     @property
+    def last_shared(self) -> Generation | None:
+        """The newest generation that has another member than this node."""
+        return next((entry for entry in self.lineage if entry.members != (self.node_id,)), None)
+
+    @property
     def is_follower(self) -> bool:
         """Whether this replica is the follower of its current generation."""
         return bool(self.lineage) and self.lineage[0].follower == self.node_id
@@ -324,9 +329,13 @@ class VolumeRecord:
         return replace(self, lineage=mark_answered(self.lineage, answered))
 
     def end_recording(self) -> VolumeRecord:
-        """Record that the peer may use a promotion grant of this generation unseen."""
-        unmarked = replace(self.generation, records_grants=False)
-        return replace(self, lineage=(unmarked, *self.lineage[1:]))
+        """Record that the peer may have continued unseen from the last generation with it."""
+        shared = self.last_shared
+        if shared is None or not shared.records_grants:
+            return self
+        unmarked = replace(shared, records_grants=False)
+        entries = tuple(unmarked if entry is shared else entry for entry in self.lineage)
+        return replace(self, lineage=entries)
 
     def learn_lines(self, theirs: Lineage) -> VolumeRecord:
         """Take the lines that this node did not store while it ran 0.3."""

@@ -31,6 +31,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("is_recorded", "recorded is None", "True"),
     ),
     _bug(
+        "two-return-on-an-interrupted-commands-claim",
+        "an_interrupted_forced_promotion_does_not_lift_that_bar",
+        Edit("RegisterArbiter._write_forced_claim", ".end_recording()", ""),
+        Edit("RegisterArbiter._write_forced_claim", "shared is not None and", "False and"),
+    ),
+    _bug(
         "two-return-after-a-restore",
         "a_restored_etcd_bars_the_two",
         Edit("TwoOfThree._keep_position", "volume.third is None", "True"),

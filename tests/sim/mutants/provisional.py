@@ -59,6 +59,15 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Provisional.on_hello", "if theirs.dismisses_former and", "if False and"),
     ),
     _bug(
+        "force-the-successor-without-a-claim",
+        "a_forced_promotion_of_the_successor_bars_the_former_member",
+        Edit(
+            "AutomaticFailover._forcing_refusal",
+            "is_met and not former_member",
+            "is_met or not former_member",
+        ),
+    ),
+    _bug(
         "final-generation-unanswered",
         "without_etcd_the_former_member_ends_the_wait",
         Edit("make_final", "return mark_answered((", "return (("),

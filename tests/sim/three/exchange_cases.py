@@ -134,6 +134,25 @@ def an_operator_ends_the_wait_for_a_dead_former_member(three: Three) -> None:
 
 
 @case
+def a_forced_promotion_of_the_successor_bars_the_former_member(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    _begin_exchange(three)
+    three.hide_etcd(b)
+    three.part(b, a, c)
+    a.command(commands.Demote(True, ""))
+    three.until(lambda: not a.core.is_primary)
+    three.run(1.0)
+    _show_etcd(three, c)
+    three.world.promote(c, PromoteRequest(lose_data=True))
+    three.until(lambda: c.core.is_primary)
+    three.hide_etcd(c)
+    _show_etcd(three, b)
+    three.run(FAILOVER_S)
+    if b.core.is_primary:
+        raise Violation(Rule.TWO_PRIMARIES, f"{b.name} has taken over beside {c.name}")
+
+
+@case
 def the_former_member_takes_over_beside_a_primary_that_has_restarted(three: Three) -> None:
     a, b = three.a, three.b
     _begin_exchange(three)

@@ -14,7 +14,7 @@ from repl.core import actions
 from repl.core.handshake.hello import FAILOVER_LEVEL
 from repl.core.membership.promotion import PromoteRequest
 from tests.sim import failover
-from tests.sim.arbiter import Path
+from tests.sim.arbiter import Path, claimant
 from tests.sim.arbiter_log import Restore
 from tests.sim.directed import AT
 from tests.sim.disk import BLOCK_BYTES, Loss
@@ -192,6 +192,29 @@ def a_claim_of_the_absent_member_bars_the_two(three: Three) -> None:
     _take_over_alone(three)
     _start(three.a, three.c)
     _expect_wait(three, three.a, three.c)
+
+
+@case
+def an_interrupted_forced_promotion_does_not_lift_that_bar(three: Three) -> None:
+    """The command replaces the absent member's claim with this node's own."""
+    a, b, register = three.a, three.b, three.world.register
+    three.part(b, three.c)
+    three.power_off(a, Loss.ALL)
+    three.until(lambda: b.core.state.is_changing_role)
+    three.hide_etcd(b)
+    _write_durably(three, b)
+    _cut_power(three)
+    a.start()
+    three.run(RETURN_S)
+    for _ in range(20):
+        if claimant(register.value) != a.node_id:
+            a.command(actions.Promote(PromoteRequest(lose_data=True)))
+            three.run(0.2)
+    if claimant(register.value) != a.node_id or a.serving:
+        raise Violation(Rule.LIVENESS, "the command was not interrupted just after its claim")
+    three.power_off(a)
+    _start(a, three.c)
+    _expect_wait(three, a, three.c)
 
 
 @case
