@@ -57,6 +57,7 @@ def test_the_message_of_the_first_release_reads_back_unchanged():
     assert message["volume"].pop("iops_limit") == 0
     assert message["volume"].pop("bandwidth_bytes_max") == 0
     assert message["volume"].pop("snapshot_dir") == ""
+    assert message["volume"].pop("unlinked") == ""
     assert (message["volume"].pop("may_create"), message["volume"].pop("volume_id")) == (True, 0)
     assert not any(map(message["volume"].pop, ("is_replacement", "is_move_cancelled")))
     assert message["timeouts"].pop("disk_timeout_s") == 10
