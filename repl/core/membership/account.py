@@ -221,7 +221,7 @@ def _explain_side(volume: VolumeState, side: Side) -> Reason:
 def choices(volume: VolumeState, found: Sides) -> Reason:
     """Return, for each side, the steps that keep it and discard all others."""
     steps = [step for kept in found for step in _keep(volume, kept, found)]
-    return volume.reason("side-choices", steps=steps)
+    return volume.reason("choose-side", steps=steps)
 
 
 def _keep(volume: VolumeState, kept: Side, found: Sides) -> list[Reason]:

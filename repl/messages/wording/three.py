@@ -149,7 +149,7 @@ TEMPLATES: dict[str, Template | str] = {
     "side-unflushed": "the last writes that {writers: or } has acknowledged in generation "
     f"{{counter}}, if they were not flushed, {_ONLY_ON}",
     "discarded-primary": "a former primary",
-    "side-choices": Template("", StepsOf("steps")),
+    "choose-side": Template("", StepsOf("steps")),
     "keep-side": Template(
         "", Step("to keep {kept: and }, first copy what you need from {lost: and }", node="{at}")
     ),
