@@ -50,17 +50,27 @@ LOSS = re.compile(
 )
 
 #: These name the loss themselves. Their callers give the harmless way.
-CLAUSES = {"repl/api/usage.py:dropping", "peer-dead", "peer-dead-after-release", "peers-dead"}
+CLAUSES = {
+    "repl/api/usage.py:dropping",
+    "peer-dead",
+    "peer-dead-after-release",
+    "peers-dead",
+    "rest-dead",
+    "no-better-replica",
+}
 #: These name the loss, and are appended to the harmless way. `tests/core/test_status.py` checks the
 #: advice that a status makes of such templates.
 ENDINGS = {
     "awaits-grant",
+    "discard-side",
     "give-up-both",
+    "give-up-none",
     "give-up-peer",
     "keep-failed",
     "keep-failed-of-three",
     "serve-instead",
     "serve-on-peer",
+    "third-promoted",
     "repl/node/supervisor/waiting_clients.py:with_waiting_clients",
 }
 #: Functions and templates that are a bare command. The strings that use them are checked.

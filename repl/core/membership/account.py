@@ -7,8 +7,6 @@ own side reports in STATUS. No decision depends on them.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
 from repl.core.handshake.decision import Action
 from repl.core.handshake.hello import Hello
 from repl.core.model import lineage
@@ -208,12 +206,11 @@ def explain(volume: VolumeState, found: Sides) -> Reason:
 
 
 def _explain_side(volume: VolumeState, side: Side) -> Reason:
-    since = datetime.fromtimestamp(side.since_s, UTC).isoformat(sep=" ")
     return volume.reason(
         f"side-{side.beginning.value}",
         nodes=list(side.nodes),
         writers=list(side.writers) or volume.reason("discarded-primary"),
-        since=since,
+        since_s=side.since_s,
         counter=side.counter,
     )
 

@@ -6,7 +6,7 @@ use these:
 - `{cause}`: the sentence of a nested reason. `StepsOf("cause")` gives its steps.
 - `{cause:advice}`: its advice as text, for a frame that holds only a sentence.
 - `{names:, }`: a list, joined by the text after the colon.
-- `{count:size}`, `{count:rate}` and `{by:operator}`: see `_FORMATS`.
+- `{count:size}`, `{count:rate}`, `{since_s:time}` and `{by:operator}`: see `_FORMATS`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import string
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from repl.messages.steps import Advice, Step, Steps
@@ -126,6 +127,7 @@ def _has_value(field: object, word: str) -> bool:
 
 
 _FORMATS: Final[dict[str, Callable[[Any], str]]] = {
+    "time": lambda seconds: datetime.fromtimestamp(seconds, UTC).isoformat(sep=" "),
     "size": format_size,
     "rate": format_rate,
     "operator": operator,

@@ -73,7 +73,12 @@ TEMPLATES: dict[str, Template | str] = {
         ),
     ),
     "give-up-none": Template(
-        "", StepsOf("resort", "to serve this replica, because no other is better")
+        "",
+        StepsOf(
+            "resort",
+            "to serve this replica, because no other is better",
+            loses="any write that it lacks",
+        ),
     ),
     "give-up-both": Template(
         "",
@@ -142,10 +147,10 @@ TEMPLATES: dict[str, Template | str] = {
     ),
     # A split-brain.
     "sides": "the replicas have diverged, and all are kept. {sides:sentences}",
-    "side-continued": "the writes that {writers: or } has acknowledged since {since} (generation "
-    f"{{counter}}) {_ONLY_ON}",
+    "side-continued": "the writes that {writers: or } has acknowledged since {since_s:time} "
+    f"(generation {{counter}}) {_ONLY_ON}",
     "side-forced": "the writes that {writers: or } has acknowledged since the forced promotion at "
-    f"{{since}} (generation {{counter}}) {_ONLY_ON}",
+    f"{{since_s:time}} (generation {{counter}}) {_ONLY_ON}",
     "side-unflushed": "the last writes that {writers: or } has acknowledged in generation "
     f"{{counter}}, if they were not flushed, {_ONLY_ON}",
     "discarded-primary": "a former primary",

@@ -87,7 +87,7 @@ def test_reason_advises(cause: Reason, next_step: str) -> None:
 
 
 class Anything(str):
-    """A field that fits every format but those for sizes and rates."""
+    """A field that fits every format but those for sizes, rates and times."""
 
     advice = "STEP"
 
@@ -97,7 +97,9 @@ class Anything(str):
 
 
 def test_every_template_can_be_filled() -> None:
-    numbers = re.findall(r"\{(\w+):(?:size|rate)\}", " ".join(map(text_of, TEMPLATES.values())))
+    numbers = re.findall(
+        r"\{(\w+):(?:size|rate|time)\}", " ".join(map(text_of, TEMPLATES.values()))
+    )
     fields = defaultdict(Anything, dict.fromkeys(numbers, 1), sizes=(1, 2), parts=[])
     for name in TEMPLATES:
         cause = Reason(name, fields)

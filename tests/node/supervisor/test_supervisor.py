@@ -217,6 +217,7 @@ def test_worker_gets_its_settings_and_its_events_reach_the_log(tmp_path: Path) -
                     "volume_id": 0,
                     "is_replacement": False,
                     "is_move_cancelled": False,
+                    "unlinked": "",
                 }
                 assert settings["peer"] == {
                     "name": "beta",

@@ -198,7 +198,7 @@ def _play(stage: Stage, case: Case, recovered: set[str], *, is_traced: bool) -> 
     except Violation as error:
         result.rule = error.rule.value
         result.failure = str(error)
-    except Exception as error:
+    except Exception as error:  # a crash of the product is the failure of this one case
         last = traceback.extract_tb(error.__traceback__)[-1]
         result.rule = type(error).__name__
         result.failure = f"{result.rule}: {error} (at {Path(last.filename).name}:{last.lineno})"
