@@ -66,7 +66,8 @@ def test_the_advice_names_the_newcomer_after_the_primary_has_died_in_the_swap():
         ctl(alpha, "resync", "db", "pause")
         ctl(alpha, "move", "db", "--from=beta", "--background")
         wait_for(lambda: names_on(gamma) and alpha.volume("db")["move"], what="the move has begun")
-        nodes.voters.kill()  # so that the newcomer is not armed
+        nodes.voters.kill()  # so that the swap needs a release, and the newcomer is not armed
+        alpha.wait_volume(lambda v: v["failover"]["blockers"], "has lost etcd", "db")
         ctl(alpha, "resync", "db", "resume")
         alpha.wait_volume(lambda v: v["move"]["state"] == "done", "has swapped", "db", 60)
         transfer(alpha, "db", DATA)
