@@ -32,7 +32,9 @@ def code_of(node, *arguments):
 
 def follow(nodes, advice, number=1):
     """Run one command of an advice, on the node that it names, or else on any that runs."""
-    named = [node for node in nodes if advice.startswith(f"on {node.name}:")]
+    words = advice.split("replctl ")[number - 1]
+    named = [node for node in nodes if words.endswith(f"on {node.name}:  ")]
+    named += [node for node in nodes if advice.startswith(f"on {node.name}:")]
     command = advice.split("replctl ")[number].partition("   ")[0].removesuffix(" && ")
     return ctl(next(iter(named or (n for n in nodes if n.process))), *command.split())
 

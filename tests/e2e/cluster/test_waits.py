@@ -73,7 +73,7 @@ def test_the_advice_names_the_newcomer_after_the_primary_has_died_in_the_swap():
         transfer(alpha, "db", DATA)
         alpha.kill()
         nodes.voters.start()
-        advice = wait_listed(beta, "db", lambda v: v["next"].startswith("on gamma:"))["next"]
+        advice = wait_listed(beta, "db", lambda v: "on gamma:" in v["next"])["next"]
         beta.wait_volume(lambda v: v["next"] == advice, "gives the same advice", "db")
         assert code_of(beta, "promote", "db", "--peer-dead=alpha") == "OTHER_REPLICA_HAS_DATA"
         follow(nodes, advice)
