@@ -24,11 +24,12 @@ class TwoOfThree:
     def __init__(self, volume: VolumeState, arbiter: RegisterArbiter) -> None:
         self._volume = volume
         self._arbiter = arbiter
-        #: Since when the follower has vouched without a break; infinite otherwise.
+        #: Since when each answer of the follower has vouched; infinite otherwise.
         self._since_s = math.inf
 
     def tick(self) -> None:
-        if self.applies and self._is_vouched_for:
+        # An answer can be lost when its sender closes the connection, so its age does not count.
+        if self.applies and _vouches(self._last_answer):
             self._since_s = min(self._since_s, self._volume.now)
         else:
             self._since_s = math.inf
@@ -62,20 +63,21 @@ class TwoOfThree:
         return has_lost_cache or not (self._arbiter.is_armed or record.holds_release)
 
     @property
-    def _answer(self) -> FollowerAnswer | None:
-        """The follower's last answer, unless it has had time for another since."""
-        volume = self._volume
-        answer = volume.contact.vouches.answer
-        if answer is None or answer.epoch != promotion.epoch(volume):
+    def _last_answer(self) -> FollowerAnswer | None:
+        """The follower's last answer in this epoch."""
+        answer = self._volume.contact.vouches.answer
+        if answer is None or answer.epoch != promotion.epoch(self._volume):
             return None
-        return answer if volume.now - answer.at_s <= volume.timeouts.meeting_s else None
+        return answer
 
     @property
-    def _is_vouched_for(self) -> bool:
-        answer = self._answer
-        if answer is None or answer.objection is not None:
-            return False
-        return answer.vouch is Vouch.TWO_OF_THREE
+    def _answer(self) -> FollowerAnswer | None:
+        """That answer, unless the follower has had time for another since."""
+        volume = self._volume
+        answer = self._last_answer
+        if answer is None or volume.now - answer.at_s > volume.timeouts.meeting_s:
+            return None
+        return answer
 
     @property
     def _left_s(self) -> float:
@@ -84,7 +86,7 @@ class TwoOfThree:
     @property
     def is_coming(self) -> bool:
         """Whether nothing but the wait for the third replica keeps this node from claiming."""
-        return self.applies and self._is_vouched_for and not self._arbiter.why_no_outage_claim()
+        return self.applies and _vouches(self._answer) and not self._arbiter.why_no_outage_claim()
 
     @property
     def is_due(self) -> bool:
@@ -102,3 +104,10 @@ class TwoOfThree:
             return follower.reason("follower-needed")
         cause = answer.objection or self._arbiter.why_no_outage_claim()
         return follower.reason("two-cannot-serve", cause=cause or follower.reason("follower-waits"))
+
+
+def _vouches(answer: FollowerAnswer | None) -> bool:
+    """Return whether the follower backs a return of two replicas with this answer."""
+    if answer is None or answer.objection is not None:
+        return False
+    return answer.vouch is Vouch.TWO_OF_THREE

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from repl.core import actions
+from repl.core.failover.two_of_three import THIRD_WAIT_S
 from repl.core.handshake.hello import FAILOVER_LEVEL
 from repl.core.membership.promotion import PromoteRequest
 from tests.sim import failover
@@ -136,6 +137,19 @@ def a_primary_that_was_stopped_cleanly_serves_if_its_grant_is_unused(three: Thre
     _cut_power(three)
     _start(three.a, three.c)
     _expect_service(three, three.a)
+
+
+@case
+def lost_answers_of_the_follower_do_not_restart_the_wait(three: Three) -> None:
+    b, c = three.b, three.c
+    _write_durably(three, three.a)
+    _cut_power(three)
+    _start(b, c)
+    three.until(lambda: b.core.parts.failover.serves_soon)
+    three.part(b, c)
+    _expect_wait(three, b)
+    three.rejoin(b, c)
+    three.until(lambda: b.core.is_primary, THIRD_WAIT_S - 1.0)
 
 
 @case
