@@ -190,6 +190,8 @@ class Provisional(Feature):
         if theirs.outdated or theirs.inconsistent:
             former_member.rule_out(volume)
             return False
+        if peer is volume.third and not volume.is_primary:
+            return False  # `Third` declines it too, and notes for the advice that this node runs
         peer.drop(self._news.why)
         return True
 

@@ -20,7 +20,7 @@ from typing import Final
 from repl.core.failover import restart
 from repl.core.failover.arbiter import Claim, Claimant
 from repl.core.failover.arbiter_record import ArbiterRecord, decode, encode
-from repl.core.membership import former_member, succession
+from repl.core.membership import former_member, revalidation, succession
 from repl.core.model.contact import RecordedGeneration
 from repl.core.model.failover import (
     Arming,
@@ -459,12 +459,27 @@ class RegisterArbiter:
     def _may_record_swap(self, record: ArbiterRecord) -> bool:
         """Whether this primary may bar the former member, by naming the provisional generation."""
         volume = self._volume
-        if not (self.is_armed and former_member.is_asked_here(volume)):
+        if not former_member.is_asked_here(volume):
+            return False
+        if not (self.is_armed or self._shows_no_takeover(record)):
             return False
         if volume.is_changing_generation or record.claimed_by == volume.record.generation.former:
             return False
         is_behind = self._is_in_lineage(record) and not self._is_current(record)
         return is_behind and all(member.is_in_sync for member in volume.members())
+
+    def _shows_no_takeover(self, record: ArbiterRecord) -> bool:
+        """Whether the record rules the former member out although a restart has ended the arming.
+
+        The evidence is that of the two-of-three rule.
+        """
+        volume = self._volume
+        if volume.third is None or not (volume.members() and former_member.must_record(volume)):
+            return False
+        if revalidation.awaits_follower(volume) or succession.refusal(volume) is not None:
+            return False
+        # A forced claim of the new pair may have replaced that of the former member.
+        return not record.claimed_by and self.why_no_outage_claim() is None
 
     def _record_swap(self, record: ArbiterRecord) -> None:
         generation = self._volume.commits.stored.generation

@@ -29,6 +29,13 @@ def name(volume: VolumeState) -> str:
     return volume.name_of(former_id) if former_id else ""
 
 
+def must_record(volume: VolumeState) -> bool:
+    """Return whether the recording rule applies to the generation in which that member was left."""
+    entries = volume.record.lineage
+    older = entries[len(lineage.provisional(entries)) :]
+    return bool(older) and older[0].records_grants
+
+
 def inheritance(volume: VolumeState, origin: Origin) -> tuple[Lineage, int]:
     """Return the ancestors of a new generation, and its mark `former`."""
     entries = volume.record.lineage

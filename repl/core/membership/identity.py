@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from repl.core.handshake.decision import AWAITED, SOURCE_ACTIONS, Action, Decision
 from repl.core.handshake.hello import Hello
-from repl.core.model.lineage import FORCED_ORIGINS, Relation, relate, since, within
+from repl.core.model.lineage import FORCED_ORIGINS, Relation, common_ancestor, relate, since, within
 from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
 from repl.core.model.record import TOKENS_KEPT, PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
@@ -105,10 +105,11 @@ def shows_other_replica(peer: Peer) -> bool:
 
 
 def is_only_provisionally_ahead(peer: Peer) -> bool:
-    """Whether the peer's newer generations are provisional, so that this node may still claim."""
+    """Whether the peer's newer generations are provisional, so that this node may still serve."""
     assert peer.their_hello is not None
-    newer = since(peer.their_hello.lineage, peer.volume.record.generation.id)
-    return all(entry.former for entry in newer)
+    theirs = peer.their_hello.lineage
+    ancestor = common_ancestor(peer.volume.record.lineage, theirs)
+    return ancestor is not None and all(entry.former for entry in since(theirs, ancestor.id))
 
 
 def may_still_report(peer: Peer, since_s: float) -> bool:

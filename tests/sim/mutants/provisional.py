@@ -45,7 +45,12 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "record-the-swap-unarmed",
         "the_swap_is_not_recorded_in_a_restored_etcd",
-        Edit("RegisterArbiter._may_record_swap", "self.is_armed and ", ""),
+        Edit("RegisterArbiter._may_record_swap", "self.is_armed or ", "True or "),
+    ),
+    _bug(
+        "after-a-power-cut-record-the-swap-in-a-restored-etcd",
+        "the_new_pair_waits_after_a_power_cut_if_etcd_was_restored",
+        Edit("RegisterArbiter._shows_no_takeover", "self.why_no_outage_claim() is None", "True"),
     ),
     _bug(
         "arm-on-the-successors-pong",

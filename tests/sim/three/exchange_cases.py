@@ -14,8 +14,10 @@ from repl.core.membership import former_member
 from repl.core.membership.promotion import PromoteRequest
 from tests.sim.arbiter import Path
 from tests.sim.arbiter_log import Restore
+from tests.sim.disk import Loss
 from tests.sim.ledger import OpKind
 from tests.sim.node import Node
+from tests.sim.three.advised_cases import follow_advice
 from tests.sim.three.cases import FAILOVER_S, Three, in_sync
 from tests.sim.violation import Rule, Violation
 
@@ -173,6 +175,60 @@ def all_three_lose_power_in_a_provisional_generation(three: Three) -> None:
         node.start()
     three.until(lambda: three.world.primary() is not None)
     three.write(three.world.primary())
+
+
+def _return_after_a_power_cut(three: Three, *nodes: Node) -> None:
+    for node in three.world.every.values():
+        three.power_off(node, Loss.ALL)
+    three.world.register.restart()
+    _end(three)
+    for node in nodes:
+        node.start()
+
+
+@case
+def the_new_pair_serves_after_a_power_cut(three: Three) -> None:
+    _begin_exchange(three)
+    _return_after_a_power_cut(three, three.a, three.c)
+    three.until(lambda: three.world.primary() is not None)
+    three.write(three.world.primary())
+
+
+def _expect_the_new_pair_to_wait(three: Three) -> None:
+    _return_after_a_power_cut(three, three.a, three.c)
+    three.run(FAILOVER_S)
+    _expect_no_service(three, three.a)
+    _expect_no_service(three, three.c)
+
+
+@case
+def the_new_pair_waits_after_a_power_cut_if_the_former_member_has_claimed(three: Three) -> None:
+    _let_former_member_take_over(three)
+    three.flush(three.b)
+    _expect_the_new_pair_to_wait(three)
+
+
+@case
+def the_new_pair_waits_after_a_power_cut_if_etcd_was_restored(three: Three) -> None:
+    register = three.world.register
+    _let_former_member_take_over(three)
+    three.flush(three.b)
+    register.restore(len(register.history) - 2, Restore.NEW_TOKEN)
+    _expect_the_new_pair_to_wait(three)
+
+
+@case
+def the_advice_joins_the_primary_and_the_former_member(three: Three) -> None:
+    _begin_exchange(three)
+    _return_after_a_power_cut(three, three.a, three.b)
+    follow_advice(three, three.a, three.b)
+
+
+@case
+def the_advice_joins_the_successor_and_the_former_member(three: Three) -> None:
+    _begin_exchange(three)
+    _return_after_a_power_cut(three, three.b, three.c)
+    follow_advice(three, three.b, three.c)
 
 
 # The majority rule.
