@@ -20,6 +20,8 @@ from tests.sim.clock import Clock
 
 #: A connection that breaks is noticed by its ends within this time.
 NOTICED_S = 0.3
+#: The chance that a close loses some of what is still on its way.
+CLOSE_LOSES = 0.5
 EOF = "eof"
 RESET = "reset"
 
@@ -285,7 +287,7 @@ class Socket:
         self.closed = True
         self.incoming.target = None
         choice, coming = self._network.choice, self.outgoing.coming
-        if coming and choice.random() < 0.5:
+        if coming and choice.random() < CLOSE_LOSES:
             self.outgoing.end(RESET, choice.randint(0, coming))
         else:
             self.outgoing.end(EOF)

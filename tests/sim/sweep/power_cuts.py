@@ -15,6 +15,7 @@ from functools import partial
 from itertools import permutations
 from unittest import mock
 
+from repl.core import actions as commands
 from repl.core.model.record import VolumeRecord
 from tests.sim.arbiter import Path, claimant, parse
 from tests.sim.ledger import Op, OpKind
@@ -31,6 +32,8 @@ ALONE_S = 6.0
 TWO_SERVE_S = 16.0
 #: Nodes without a primary keep declining each other. They dial about as often as daemons do.
 DIAL_S = 1.0
+#: Each answer that a close loses costs a dial. At the usual chance, ten in a row can be lost.
+CLOSE_LOSES = 0.15
 #: The nodes by their roles when the operation begins: primary, secondary, follower.
 ORDERS = tuple("".join(order) for order in permutations("abc"))
 
@@ -74,6 +77,29 @@ def _withdraw(stage: Stage, path: Path) -> Script:
     yield from _await_all(stage)
 
 
+def _kill(stage: Stage, role: str) -> Script:
+    node = getattr(stage, role)
+    node.crash()
+    node.end_daemon()
+    yield lambda: stage.world.primary() and stage.is_ready()
+    node.start()
+    yield from _await_all(stage)
+
+
+def _take_over_in_exchange(stage: Stage, loser: str) -> Script:
+    """The primary dies in the provisional generation, and only one of the others reaches etcd."""
+    stage.a.command(commands.Exchange())
+    yield lambda: stage.a.core.record.generation.former
+    for node in (stage.a, getattr(stage, loser)):
+        stage.register.set_path(node.name, Path.DOWN)
+    yield lambda: stage.c.laws.record.generation.former
+    stage.a.crash()
+    stage.a.end_daemon()
+    yield lambda: stage.world.primary() and stage.world.established()
+    stage.a.start()
+    yield from _await_all(stage)
+
+
 OPERATIONS = (
     Operation("nothing", 3, _nothing),
     Operation("stop-primary", 3, partial(_restart, roles="a")),
@@ -85,6 +111,10 @@ OPERATIONS = (
     Operation("withdrawal-without-etcd", 3, partial(_withdraw, path=Path.DOWN)),
     Operation("switch", 3, operations.switch),
     Operation("exchange", 3, operations.exchange),
+    Operation("kill-primary", 3, partial(_kill, role="a")),
+    Operation("kill-secondary", 3, partial(_kill, role="b")),
+    Operation("former-member-takes-over", 3, partial(_take_over_in_exchange, loser="c")),
+    Operation("successor-takes-over", 3, partial(_take_over_in_exchange, loser="b")),
 )
 
 
@@ -107,12 +137,14 @@ def _must_serve(stage: Stage, first: Node, second: Node) -> bool:
     mine, theirs = (node.stored_facts() for node in (first, second))
     if mine.generation.id != theirs.generation.id or mine.inconsistent or theirs.inconsistent:
         return False
+    recorded_id = parse(stage.register.value)["generation"]["id"]
+    is_known = any(entry.id == recorded_id for entry in mine.lineage)
     if mine.is_follower or theirs.is_follower:
         member, follower = (theirs, mine) if mine.is_follower else (mine, theirs)
         is_free = claimant(stage.register.value) in (0, member.node_id)
-        recorded_id = parse(stage.register.value)["generation"]["id"]
-        is_known = any(entry.id == recorded_id for entry in member.lineage)
         return may_return(member, follower) and is_free and is_known and _have_met(member, follower)
+    if mine.generation.former:
+        return is_known and not claimant(stage.register.value)
     return True
 
 
@@ -177,7 +209,10 @@ def _play(stage: Stage, order: str) -> None:
 def _outcome(stage: Stage, order: str, *, is_traced: bool) -> Result:
     result = Result()
     try:
-        with mock.patch("tests.sim.world.DIAL_INTERVAL_S", DIAL_S):
+        with (
+            mock.patch("tests.sim.world.DIAL_INTERVAL_S", DIAL_S),
+            mock.patch("tests.sim.network.CLOSE_LOSES", CLOSE_LOSES),
+        ):
             _play(stage, order)
     except Exception as error:  # the child process must report every failure
         result.failure = f"{type(error).__name__}: {error}"
