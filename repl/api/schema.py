@@ -901,6 +901,9 @@ class VolumeStatus(TypedDict):
     replica_change: NotRequired[
         Annotated[ReplicaChange, "Only while one of three replicas is added, removed or replaced."]
     ]
+    moving_to: NotRequired[
+        Annotated[str, "Only on the node that a move takes the replica from: the new node."]
+    ]
     recovery: NotRequired[Annotated[RecoveryStatus, "Only while it needs a recovery."]]
     blocked_handover: NotRequired[
         Annotated[ProblemStatus, "Only while a client keeps a move or a drain from switching it."]

@@ -220,7 +220,11 @@ class Lines:
 
     def _is_spared(self, node: Node, source: Node) -> bool:
         """Whether a third replica loses nothing by following the source. Its line goes on."""
-        return self._world.trio is not None and node.ledger.has_no_more(node.name, source.ledger)
+        world = self._world
+        others = (each for each in world.every.values() if each not in (node, source))
+        goes_on = any(each.serving and each.ledger is node.ledger for each in others)
+        is_third = world.trio is not None or goes_on
+        return is_third and node.ledger.has_no_more(node.name, source.ledger)
 
     def _ordered(self, node: Node, source: Node) -> bool:
         for order in self._orders:

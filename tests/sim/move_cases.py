@@ -258,6 +258,26 @@ def a_promotion_grant_does_not_rule_out_the_leaving_node(moving: Moving) -> None
 
 
 @case
+def a_forced_leaving_node_and_a_cut_off_newcomer_both_keep_their_writes(moving: Moving) -> None:
+    world = moving.world
+    sides = (moving.leaving, moving.newcomer)
+    moving.begin_swap()
+    moving.hide_etcd(moving.leaving)
+    moving.power_off(moving.staying)
+    moving.run(FAILOVER_S)
+    world.promote(moving.leaving, PromoteRequest(peer_dead=moving.staying.name))
+    moving.write(moving.leaving)
+    world.register.set_path(moving.newcomer.name, Path.UP)
+    moving.write(moving.newcomer)
+    images = [bytes(node.data.image) for node in sides]
+    world.register.heal()
+    moving.staying.start()
+    moving.run(2 * FAILOVER_S)
+    if [bytes(node.data.image) for node in sides] != images:
+        raise Violation(Rule.KEPT, "one side is overwritten without an operator")
+
+
+@case
 def lose_data_promotes_the_newcomer_without_etcd(moving: Moving) -> None:
     moving.begin_swap()
     moving.power_off(moving.staying)

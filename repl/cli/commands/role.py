@@ -260,13 +260,23 @@ def peer_dead_statement(session: Session, volume: str, given: str) -> str:
 
 
 def _keep_others_off(volume: VolumeStatus) -> list[str]:
-    """Return the warning that the other two of three replicas can serve by themselves."""
+    """Return the warning that a move's new replica, or two of three, can serve by themselves."""
     if third_of(volume) is None:
-        return []
+        return _keep_newcomer_off(one_line(volume.get("moving_to", "")))
     names = " and ".join(sorted(one_line(peer["name"]) for peer in other_replicas(volume)))
     return [
         f"If etcd does not answer now, keep {names} off until they can reach this node. Otherwise "
         "the two may serve the volume too. Both sides then keep their data until you choose one."
+    ]
+
+
+def _keep_newcomer_off(newcomer: str) -> list[str]:
+    if not newcomer:
+        return []
+    return [
+        f"This replica was moving to {newcomer}, which may have taken its place. If {newcomer} "
+        "does not answer now, keep it off until this node reaches etcd. Otherwise it may serve the "
+        "volume too. Both sides then keep their data until you choose one."
     ]
 
 

@@ -110,6 +110,18 @@ def test_the_advice_works_if_etcd_and_the_leaving_node_are_lost_in_a_swap(nodes,
     assert_no_error_reached(client)
 
 
+def test_a_forced_promotion_of_the_leaving_node_warns_of_the_newcomer(nodes):
+    primary, secondary = create_pair(nodes)
+    stepping.arm(primary.folder, 1)
+    ctl(secondary, "move", VOLUME, f"--from={secondary.name}", "--to=gamma", "--background")
+    wait_for(lambda: stepping.halted_at(primary.folder), DEADLINE_S, "the worker halts")
+    nodes.voters.kill(0, 1, 2)
+    primary.kill()
+    nodes["gamma"].kill()
+    result = secondary.ctl("promote", VOLUME, "--peer-dead", primary.name, deadline_s=DEADLINE_S)
+    assert "moving to gamma" in " ".join(result.stderr.split())
+
+
 @pytest.mark.parametrize("step", [1, 2])
 def test_the_new_primary_dies_in_a_switch(nodes, ledger, step):
     primary, secondary = create_pair(nodes)

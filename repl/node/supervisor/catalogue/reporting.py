@@ -284,6 +284,8 @@ def with_move_advice(
     successor: the newcomer that is to take this node's place in a move.
     """
     name, problem = status["name"], status["problem"]
+    if successor:
+        status = status | {"moving_to": successor}
     if problem is not None and problem["code"] == "BACKING_UNKNOWN":
         advice: Steps = Advice(
             Step(
