@@ -32,6 +32,7 @@ CAUSES: Final = {
     "one-copy": "Only one of three replicas is in sync.",
     "peer-away": "The peer is not connected.",
     "peer-behind": "The peer is connected, and not in sync.",
+    "replica-slow": "A replica is in sync, but it or its link keeps clients waiting for seconds.",
     "peer-slow": "The peer is slow to answer.",
     "local-replica": "This node's replica is not up-to-date.",
     "clients-wait": "Clients on this node wait for the volume.",
@@ -47,6 +48,7 @@ CAUSES: Final = {
     "should take.",
     "handover": "A client or a device keeps a move or a drain from switching the primary.",
     "no-failover": "An automatic failover would not work now.",
+    "replica-unstable": "A replica keeps dropping out, although it may be in sync now.",
     "no-forwarding": "The peer takes no forwarded requests.",
     "standby": "A standby gets no new backups.",
     "snapshots": "Snapshots are damaged, were deleted to free space, are short of space, or are "

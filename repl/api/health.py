@@ -22,6 +22,7 @@ from repl.api.features import (
     replication,
     services,
     serving,
+    sick_replicas,
     snapshots,
     three,
 )
@@ -52,6 +53,7 @@ _FEATURES: Final = (
     serving,
     replication,
     three,
+    sick_replicas,
     disks,
     failover,
     services,

@@ -257,6 +257,9 @@ class PeerStatus(TypedDict):
     stopped: NotRequired[
         Annotated[bool, "True if this node saw it stop cleanly, and it has not connected since."]
     ]
+    silent_s: NotRequired[
+        Annotated[float | None, "While disconnected: for how long this worker has not heard it."]
+    ]
     slow_s: NotRequired[Annotated[float | None, "While it is slow: how long a request has waited."]]
     slow_why: NotRequired[Annotated[str, "While it is slow: which request is outstanding."]]
     dropped_after_s: NotRequired[
@@ -281,6 +284,15 @@ class PeerStatus(TypedDict):
     ]
     enabled: NotRequired[Annotated[bool, "While disconnected: false after `replctl disconnect`."]]
     encrypted: NotRequired[Annotated[bool, "True if every connection to it uses TLS."]]
+
+
+class DropoutStatus(TypedDict):
+    """A replica that keeps dropping out."""
+
+    node: Annotated[Word, "Its node."]
+    seen_by: Annotated[Word, "The node that has counted the dropouts, while it was primary."]
+    count: Annotated[int, "The dropouts of the last 24 hours."]
+    unusable_s: Annotated[float, "Their total time, as it counts towards `replace_after`."]
 
 
 class ReplicasStatus(TypedDict):
@@ -873,6 +885,10 @@ class VolumeStatus(TypedDict):
     disk_io: NotRequired[Annotated[DiskIoStatus, "How the worker reads and writes the backing."]]
     lane: NotRequired[Annotated[LaneStatus, "Its native path for ordinary requests."]]
     io_limits: NotRequired[Annotated[IoLimitsStatus, "Its I/O limits, and the waits for them."]]
+    dropouts: NotRequired[Annotated[list[DropoutStatus], "The replicas that keep dropping out."]]
+    slow_replicas: NotRequired[
+        Annotated[list[str], "On a primary: the nodes that keep its clients waiting for seconds."]
+    ]
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]
     spin: NotRequired[Annotated[bool, "Whether its worker and its devices may busy-poll."]]
     spun_s: NotRequired[Annotated[float, "The total time spent busy-polling."]]

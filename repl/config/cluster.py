@@ -59,7 +59,8 @@ class ClusterSettings:
     replace_after_s: float = setting(
         kinds.seconds(1, 30 * 86400, or_off=True),
         "For the volumes whose primary is this node: how long another replica may be unusable "
-        "before it is rebuilt elsewhere. 0 means never.",
+        "before it is rebuilt elsewhere. If it keeps dropping out, its absences of the last day "
+        "add up. 0 means never.",
         name="replace_after",
         default=1800.0,
         default_text='`"30m"`',

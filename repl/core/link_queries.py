@@ -1,7 +1,8 @@
-"""What the data path asks the core, through `Volume.query`, to keep its send queues short."""
+"""What the data path asks the core, through `Volume.query`, about the load on its links."""
 
 from __future__ import annotations
 
+from repl.core.model import delays
 from repl.core.model.link_load import LinkLoad
 from repl.core.model.states import AGREED, Phase
 from repl.core.model.throttle import ResyncPriority
@@ -43,6 +44,30 @@ def newcomer_of_writes(parts: Parts) -> str:
     if guest is None or guest.source is None or not guest.mirroring:
         return ""
     return guest.name if guest.source.is_keeping_up else ""
+
+
+def receivers_in_sync(parts: Parts) -> list[str]:
+    """Return the other replicas that are in sync with this primary."""
+    return parts.state.nodes_in_sync()[1:] if parts.state.is_primary else []
+
+
+def receivers_behind(parts: Parts) -> list[str]:
+    """Return the other replicas that requests wait for now, unless they wait for this node too."""
+    state = parts.state
+    if not state.is_primary or state.health.disk_wait_s >= delays.LATE_S:
+        return []
+    peers = state.named()
+    syncing = [
+        peer.name
+        for peer in peers
+        if (since_s := peer.live.unsynced_since_s) is not None
+        and state.now - since_s >= delays.LATE_S
+    ]
+    # The local part of a write begins only when the secondary has received it.
+    unreceived = sum(len(peer.unreceived.writes()) for peer in peers)
+    own_writes = max(0, parts.writes.unapplied - unreceived)
+    writes = {peer.name: peer.sent_seq - peer.acked_seq for peer in peers}
+    return syncing or delays.furthest_behind(own_writes, writes)
 
 
 def may_outrun_receiver(parts: Parts) -> bool:

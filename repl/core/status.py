@@ -245,6 +245,7 @@ def _peer_status(session: Session) -> dict[str, Any]:
     decision = peer.decision
     lost_s, lost_before_s = identity.lost_at(peer)
     slow = slowness(peer)
+    is_apart = peer.phase in (Phase.DOWN, Phase.HANDSHAKE)
     return {
         "name": peer.name,
         "connection_state": connection_state(peer).value,
@@ -258,6 +259,7 @@ def _peer_status(session: Session) -> dict[str, Any]:
         "split_brain": is_in_split_brain(peer),
         "member": peer.is_member,
         "stopped": peer.absence.has_stopped,
+        "silent_s": round(volume.now - peer.heard_s, 1) if is_apart else None,
         "slow_s": None if slow is None else round(slow.for_s, 1),
         "slow_why": "" if slow is None else slow.what.why,
         "dropped_after_s": None if slow is None else slow.limit_s,

@@ -14,7 +14,10 @@ from repl.cli.output import Session, pass_session
 @click.argument("peer", metavar="[PEER]", type=parameters.NODE, required=False)
 @pass_session
 def connect(session: Session, volume: str, peer: str | None) -> None:
-    """Let VOL connect to its peers again, or only to PEER."""
+    """Let VOL connect to its peers again, or only to PEER.
+
+    This node also forgets how often they have dropped out, which ends REPLICA_UNSTABLE.
+    """
     reply = session.client.run(Connect(peer=peer), volume)
     session.done(reply, f"{volume} connects to {peer or 'its peers'}.")
 

@@ -66,6 +66,8 @@ class Primary:
     absences: Mapping[str, Stall] = field(default_factory=dict)
     #: What the volume follows; None if it is an ordinary one.
     standby: Standby | None = None
+    #: By the node of each replica that keeps dropping out: its unusable time of the last day.
+    unstable_s: Mapping[str, float] = field(default_factory=dict)
 
 
 def decide(
@@ -91,7 +93,9 @@ def decide(
     leaving = [each.node for each in volume.replicas if view.is_unwanted(each)]
     if leaving and report.is_in_sync:
         return begin_move(view, volume, leaving[0], random_id, is_replacement=False)
-    return awaits_peer(view, volume, other, primary) if leaving else None
+    if leaving:
+        return awaits_peer(view, volume, other, primary)
+    return move_unstable(view, volume, primary, random_id) if report.is_in_sync else None
 
 
 def may_decide(view: ClusterView, volume: VolumeEntry, primary: Primary) -> bool:
@@ -156,6 +160,7 @@ def _go_on(
     if move.is_cancelled:
         return retire(volume, move.newcomer, primary) if report.move == "cancelled" else None
     is_wanted = move.is_ordered or view.is_unwanted(leaving)
+    is_wanted = is_wanted or leaving.node in too_unstable(view, volume, primary)
     is_back = move.is_replacement and report.is_in_sync and not is_wanted
     if is_back or view.is_unwanted(move.newcomer):
         return replace(volume, move=replace(move, is_cancelled=True))
@@ -389,17 +394,59 @@ def replace_lost(
     random_id: RandomId,
 ) -> VolumeEntry | Trouble | None:
     """Begin to rebuild a lost replica, or return why that waits."""
-    is_ordered = view.is_unwanted(lost)
-    waits = f"the replica of {volume.name} on {lost.node} is not replaced"
-    if primary.report.is_failover_paused and not is_ordered:
+    if not view.is_unwanted(lost) and (trouble := _why_kept(view, volume, lost.node, primary)):
+        return trouble
+    return begin_move(view, volume, lost.node, random_id, is_replacement=True)
+
+
+def _why_kept(
+    view: ClusterView, volume: VolumeEntry, lost: str, primary: Primary
+) -> Trouble | None:
+    """Return why only an operator may replace the replica on the node `lost` now."""
+    waits = f"the replica of {volume.name} on {lost} is not replaced"
+    if primary.report.is_failover_paused:
         return Trouble("HEALING_WAITS", f"{waits}: failover is paused", "replctl failover resume")
     nodes = [n for n in view.catalogue.nodes if view.state_of(n) is not NodeState.REMOVED]
     down = sorted(node for node in nodes if not view.is_up(node))
-    if not is_ordered and len(down) > max(1, DOWN_SHARE_MAX * len(nodes)):
+    if len(down) > max(1, DOWN_SHARE_MAX * len(nodes)):
         why = f"{waits}: {len(down)} of {len(nodes)} nodes are down, so the network may be at fault"
-        advice = f"if {lost.node} is gone for good:  replctl node remove {lost.node}"
+        advice = f"if {lost} is gone for good:  replctl node remove {lost}"
         return Trouble("HEALING_WAITS", why, advice)
-    return begin_move(view, volume, lost.node, random_id, is_replacement=True)
+    return None
+
+
+def too_unstable(view: ClusterView, volume: VolumeEntry, primary: Primary) -> list[str]:
+    """Return the nodes whose dropouts have added up to `replace_after`, the worst first.
+
+    A drained node is left to its operator.
+    """
+    if not primary.replace_after_s:
+        return []
+    nodes = [
+        node
+        for node in volume.nodes_without(primary.node)
+        if primary.unstable_s.get(node, 0.0) >= max(primary.replace_after_s, DOWN_AFTER_S)
+        and view.state_of(node) is NodeState.ACTIVE
+    ]
+    return sorted(nodes, key=lambda node: -primary.unstable_s[node])
+
+
+def move_unstable(
+    view: ClusterView, volume: VolumeEntry, primary: Primary, random_id: RandomId
+) -> VolumeEntry | None:
+    """Begin to move a replica that keeps dropping out. All replicas must be in sync.
+
+    An obstacle is not returned as a trouble. That would hide the finding that names the node, and
+    would end the commands that wait for this volume, although it is redundant.
+    """
+    if view.state_of(primary.node) is not NodeState.ACTIVE:
+        return None  # a move would keep the primary role on this drained node
+    for node in too_unstable(view, volume, primary):
+        if _why_kept(view, volume, node, primary) is None:
+            moved = begin_move(view, volume, node, random_id, is_replacement=False)
+            if isinstance(moved, VolumeEntry):
+                return moved
+    return None
 
 
 def begin_move(

@@ -86,7 +86,7 @@ def _besides(volume: VolumeEntry, node: str) -> list[PlacedReplica]:
 def _maintain(
     view: ClusterView, volume: VolumeEntry, primary: Primary, random_id: RandomId
 ) -> Decision:
-    """Begin to rebuild a lost replica, or to move one whose place is to be emptied."""
+    """Begin to rebuild a lost replica, or to move one that is unwanted or unstable."""
     others = _besides(volume, primary.node)
     is_unreachable = not any(view.is_up(each.node) or view.is_unwanted(each) for each in others)
     if volume.lacks_second and is_unreachable:
@@ -106,7 +106,9 @@ def _maintain(
     for node in leaving:
         if may_leave(volume, node, primary.report):
             return rebuilding.begin_move(view, volume, node, random_id, is_replacement=False)
-    return _awaits_staying(view, volume, leaving[0], primary) if leaving else None
+    if leaving:
+        return _awaits_staying(view, volume, leaving[0], primary)
+    return rebuilding.move_unstable(view, volume, primary, random_id) if len(in_sync) == 3 else None
 
 
 # Leaving.
@@ -174,6 +176,7 @@ def _go_on(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary)
     if move.is_cancelled:
         return _call_off(volume, move, primary)
     is_wanted = move.is_ordered or view.is_unwanted(leaving)
+    is_wanted = is_wanted or leaving.node in rebuilding.too_unstable(view, volume, primary)
     is_back = move.is_replacement and leaving.node in report.in_sync and not is_wanted
     if is_back or view.is_unwanted(move.newcomer):
         return replace(volume, move=replace(move, is_cancelled=True))

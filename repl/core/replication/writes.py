@@ -517,6 +517,11 @@ class ClientWrites:
         begun = len(self.in_flight) + self.locks.in_lane
         return held + queued + trims + begun + len(self.replies.held)
 
+    @property
+    def unapplied(self) -> int:
+        """The number of launched writes that have yet to reach the local backing."""
+        return len(self._applying)
+
     def unsent_bytes(self) -> int:
         """Return the payload of the writes that are held or queued, or wait for their intents."""
         locks = self.locks

@@ -26,6 +26,17 @@ CODES = {
     "REPLICAS_IN_SYNC": Code(
         event=("info", "All replicas are in sync again, after one of three was missing.")
     ),
+    "REPLICA_UNSTABLE": Code(
+        event=("warning", "A replica has dropped out at least three times within a day."),
+        remedy="Check that node and its link. After the repair, run `replctl connect VOL` on the "
+        "node that reports it. In a cluster with a spare node, the replica moves there once its "
+        "absences add up to `replace_after`.",
+    ),
+    "REPLICA_SLOW": Code(
+        problem="Writes or flushes take seconds, and wait for another replica or the link to it.",
+        remedy="Check that node's disk, and the speed and load of the link. To do without that "
+        "node, run `replctl move VOL --from NODE`, or `replctl disconnect VOL` on it.",
+    ),
     "LOG_LINES_LOST": Code(
         event=("warning", "The log cannot be written, so the daemon drops its log messages."),
         remedy="Find what should read the daemon's stderr: `systemctl status systemd-journald`, a "

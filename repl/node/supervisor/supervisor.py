@@ -133,6 +133,7 @@ class Supervisor:
             self._member = Member(self.reloader, self._volumes, self._completed, self.run, inquiry)
             self.locate = self._member.locate
             self._member.own_problem = self._own_problem
+            self._volumes.dropouts.follow(self._member.copy)
             is_copied = partial(temporaries.may_be_copied, self._member.copy)
             self._volumes.snapshots.temporaries.may_be_copied = is_copied
         cluster = None if self._member is None else partial(read_cluster, self._member)
@@ -517,6 +518,7 @@ class Supervisor:
             "backup": self._volumes[name].backups.status(),
             "snapshot_failure": self._volumes.snapshots.failure_of(name),
             "usage": self._volumes.usage.usage_of(name),
+            "dropouts": self._volumes.dropouts.status(name),
             "in_catalogue": bool(settings and settings.entry_id),
             "entry_id": f"{settings.entry_id:016x}" if settings and settings.entry_id else "",
             "is_creating": bool(settings and settings.is_creating),

@@ -27,6 +27,7 @@ from repl.node.supervisor.fencing.device_syncs import DeviceSyncs
 from repl.node.supervisor.follower_links import FollowerLinks
 from repl.node.supervisor.launcher import Launcher
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
+from repl.node.supervisor.monitoring.dropouts import Dropouts
 from repl.node.supervisor.monitoring.redundancy import RedundancyEvents
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_calls import PeerHandlers
@@ -84,6 +85,7 @@ class SupervisedVolumes:
         self.sentinels = Sentinels(self.workers, self._run_on_peer)
         self.follower_links = FollowerLinks(self._node, self._with_three_replicas, run_on)
         self.usage = UsageMeter(self._node, self._state_dir, self._settings)
+        self.dropouts = Dropouts(self._node, self.emit)
         self._backup_turns = asyncio.Semaphore(SCHEDULED_MAX)
         self.standbys = Standbys(Path(config.node.control), self.workers, self.emit)
         for name in config.volumes:
@@ -217,6 +219,7 @@ class SupervisedVolumes:
         lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
         worker.watchers.append(RedundancyEvents(worker.last_volume, emit).on_status)
         worker.watchers.append(lambda: self.usage.on_status(worker.last_volume()))
+        worker.watchers.append(lambda: self.dropouts.on_status(worker.last_volume()))
         self.workers[name] = worker
         self._volumes[name] = SupervisedVolume(settings, worker, lifecycle, backups)
         return self[name]
@@ -299,6 +302,7 @@ class SupervisedVolumes:
             await self.arbiter.remove(name)
         del self._volumes[name], self.workers[name]
         self.usage.forget(name)
+        self.dropouts.forget(name)
 
     async def remove(self, name: str, by: str, delete_data: bool) -> str:
         """Forget a stopped volume. Return a note on its data for the operator."""

@@ -24,6 +24,7 @@ from nbdserver.terms import Terms
 from repl.api.schema import HistogramStatus, LatencyStatus, VolumeNbdStatus
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.latency import IS_MEASURED, ReplicaLatency
+from repl.node.worker.slow_replicas import SlowReplicas
 
 _COUNTERS: Final = tuple(field.name for field in dataclasses.fields(TransmissionCounters))
 #: A client is stalled when it has had requests in flight this long, and none has completed.
@@ -68,6 +69,7 @@ class VolumeClients:
         self._budget = ByteBudget(self.limits.total_bytes)
         self._counters = TransmissionCounters()
         self._latency = RequestLatency()
+        self.slow_replicas = SlowReplicas(self._latency)
         self._stalled = StalledClients()
         #: The number of clients refused because the `clients` limit was reached.
         self._over_limit = 0

@@ -605,6 +605,7 @@ class ServedVolume:
             self._poll_undo(self._engine)
             self._limit_snapshots(self._engine.volume)
             self._poll_shortage(self._engine)
+            self._clients.slow_replicas.sample(self._engine.volume)
             self._engine.volume.set_bound_clients(are_any_bound(self._connections(), self.settings))
         self._links.poll()
         self._tally.report(self.client_names(), time.monotonic())
@@ -692,6 +693,7 @@ class ServedVolume:
             },
             "lane": self._lane_report.status(core.now, lane.unavailable, lane.is_enabled),
             "io_limits": self._io_limits_status(self._engine.limiter),
+            "slow_replicas": self._clients.slow_replicas.nodes,
             "slow_turns": self._engine.turns.slow_count,
             "spin": self.settings.volume.spin,
             "spun_s": self._engine.spin.spun_s,

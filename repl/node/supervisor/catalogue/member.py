@@ -567,6 +567,7 @@ class Member:
             move=self._watches[name].move,
             is_resync_paused=bool(throttle and throttle["paused"]),
             absences=self._watches[name].absences,
+            unstable_s={each["node"]: each["unusable_s"] for each in status.get("dropouts", ())},
             standby=standbys.of_status(status.get("standby")),
         )
 
@@ -693,6 +694,7 @@ class Member:
             or entry.lacks_second
             or entry.standby != self._primaries[name].standby
             or third_replica.has_work(entry, report)
+            or bool(rebuilding.too_unstable(view, entry, self._primaries[name]))
             or any(each.is_replacement for each in entry.setbacks)
             or report.size_bytes > entry.size_bytes
             or any(view.is_unwanted(each) for each in entry.replicas)

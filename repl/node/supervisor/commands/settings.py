@@ -80,6 +80,8 @@ async def keep_disconnect(
             f"{call.name} has three replicas, and a node {command.verb}s both its links together",
             Step(f"for both links of {command.peer}", whole, node=command.peer),
         )
+    if isinstance(command, commands.Connect):
+        call.volumes.dropouts.forget(call.name)
     result = await call.forward(command)
     worker.remember_disconnect(result["volume"]["cut_by"])
     return result
