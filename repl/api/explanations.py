@@ -38,6 +38,8 @@ _INDEPENDENT = (
     "growth",
     "space-low",
     "two-holders",
+    "replica-slow",
+    "replica-unstable",
     "snapshots",
     "schedule",
     "backup",

@@ -98,6 +98,14 @@ def _file_of(volume, node):
     return os.path.basename(backing) if backing else f"{volume['name']}.*"
 
 
+def forget_dropouts(nodes):
+    """Do what an operator does after a repair. A node that a test keeps killing is unstable."""
+    for node in nodes:
+        for volume in node.status()["volumes"]:
+            if volume.get("dropouts"):
+                ctl(node, "connect", volume["name"])
+
+
 def judge_cluster(nodes, ledgers):
     """Wait until the cluster is at rest with exactly these volumes, and judge every replica.
 
@@ -106,6 +114,7 @@ def judge_cluster(nodes, ledgers):
     by_name = {node.name: node for node in nodes}
 
     def at_rest():
+        forget_dropouts(nodes)
         volumes = listed(nodes[0])
         assert volumes.keys() == ledgers.keys(), volumes
         for name, each in volumes.items():

@@ -38,8 +38,8 @@ def _slow(volume: VolumeStatus) -> Findings:
     nodes = [each for each in volume.get("slow_replicas", ()) if each in in_sync]
     if not nodes:
         return
-    if len(nodes) == 1:
-        (node,) = nodes
+    if len(nodes) == 1 or not copies.nodes_in_sync(volume):
+        node = nodes[0]
         sentence = f"{node} or the link to it keeps clients waiting for seconds"
         advice = Advice(
             Step(f"check the disk of {node}, and the speed and load of its link", node=node),
@@ -47,7 +47,7 @@ def _slow(volume: VolumeStatus) -> Findings:
             _disconnect(volume, node),
         )
     else:
-        primary = volume["export"]["primary"]
+        primary = copies.nodes_in_sync(volume)[0]
         sentence = f"the links from {primary} to {listed(nodes)} keep clients waiting for seconds"
         advice = Advice(
             Step(f"check the speed and load of the network port of {primary}", node=primary),

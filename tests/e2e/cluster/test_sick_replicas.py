@@ -79,11 +79,17 @@ def without_link(lab: ClusterLab) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def rebooting(lab: ClusterLab) -> Iterator[None]:
-    lab.node("delta").stop()
+def without_power(lab: ClusterLab) -> Iterator[None]:
     lab.power_off("delta")
     yield
     lab.boot("delta")
+
+
+@contextlib.contextmanager
+def rebooting(lab: ClusterLab) -> Iterator[None]:
+    lab.node("delta").stop()
+    with without_power(lab):
+        yield
 
 
 @contextlib.contextmanager
@@ -128,6 +134,15 @@ def test_short_dropouts_keep_the_volume_degraded_until_the_advised_step() -> Non
         assert lab.alpha.ctl("status", "--check").returncode == 10
         take_step(lab, volume, "connect")
         assert "delta" in wait_ok(lab)["nodes"]
+
+
+def test_a_follower_that_keeps_crashing_is_named_until_its_node_is_resumed() -> None:
+    with cluster(FOLLOWER, replace_after="1h") as lab:
+        repeat(lab, without_power, away_s=2)
+        wait_named(lab, "delta keeps dropping out")
+        ctl(lab.beta, "node", "drain", "delta")
+        ctl(lab.beta, "node", "resume", "delta")
+        wait_ok(lab)
 
 
 @pytest.mark.parametrize("nodes", [SECONDARY, SECONDARY_OF_THREE])

@@ -4,7 +4,7 @@ import itertools
 
 from repl.csi.warden.objects import is_ready
 from tests.e2e.csi.kubernetes import BUSYBOX, until
-from tests.support.listing import is_healthy, listed
+from tests.support.listing import forget_dropouts, is_healthy, listed
 
 DEFAULT = "/api/v1/namespaces/default"
 #: It copies what it finds, and then appends numbered lines. No error stops it from trying.
@@ -48,6 +48,7 @@ def wait_settled(lab):
         pods = lab.api.items("/api/v1/pods", fieldSelector="metadata.namespace!=default")
         ready = [p for p in pods if is_ready(p) and "deletionTimestamp" not in p["metadata"]]
         assert len(ready) == 9, [each["metadata"]["name"] for each in ready]
+        forget_dropouts(lab.nodes)
         volumes = [each for node in lab.nodes for each in listed(node).values()]
         assert all(is_healthy(each) and each["level"] == "ok" for each in volumes), volumes
         return not volumes or all(node.ctl_ok("failover", "status") for node in lab.nodes)

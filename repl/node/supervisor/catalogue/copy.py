@@ -71,6 +71,13 @@ class Copy:
         """Whether etcd has answered lately."""
         return self._etcd is not None and time.monotonic() - self._etcd.polled_s < DOWN_AFTER_S
 
+    def running_nodes(self, within_s: float) -> set[str] | None:
+        """Return the nodes with a heartbeat; None unless etcd has answered within this time."""
+        if self._etcd is None or time.monotonic() - self._etcd.polled_s > within_s:
+            return None
+        silences = self._etcd.silent_s(list(self.catalogue.nodes))
+        return {node for node, silent_s in silences.items() if silent_s < DOWN_AFTER_S}
+
     def view(self, since_s: float = -math.inf) -> ClusterView:
         """Return the cluster as last read. Without etcd, every other node counts as down.
 

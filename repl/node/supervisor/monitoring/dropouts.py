@@ -9,16 +9,14 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from repl.api import copies
 from repl.api.replicas import other_replicas
 from repl.api.schema import DropoutStatus, PeerStatus, VolumeStatus
 from repl.api.status import has_diverged, is_connected, is_in_charge, is_peer_in_sync
 from repl.cluster.catalogue.dropouts import History, Presence
-from repl.cluster.catalogue.entries import NodeState
-from repl.cluster.catalogue.reports import DOWN_AFTER_S
-from repl.node.supervisor.catalogue.copy import Copy
+from repl.cluster.catalogue.entries import Catalogue, NodeState
 
 #: A replica without a connection is lost after this much silence, if the primary has continued
 #: without it. A deliberate reconnection takes less.
@@ -29,6 +27,14 @@ SILENT_S: Final = 5.0
 POLLED_S: Final = 3.0
 #: The link problems that an operator has caused on the other node.
 _REQUESTED: Final = ("LINK_DISABLED", "LINK_PEER_STOPPED")
+
+
+class Cluster(Protocol):
+    """What this node knows of the others. Its `Copy` of the catalogue implements it."""
+
+    catalogue: Catalogue
+
+    def running_nodes(self, within_s: float) -> set[str] | None: ...
 
 
 @dataclass(slots=True)
@@ -72,12 +78,12 @@ class Dropouts:
         self._emit = emit
         self._now_s = now_s
         self._volumes: defaultdict[str, _Volume] = defaultdict(_Volume)
-        self._copy: Copy | None = None
+        self._cluster: Cluster | None = None
         self._drained: set[str] = set()
 
-    def follow(self, copy: Copy) -> None:
+    def follow(self, cluster: Cluster) -> None:
         """Use the catalogue, which tells of drains and of the contact with other nodes."""
-        self._copy = copy
+        self._cluster = cluster
 
     def on_status(self, status: VolumeStatus) -> None:
         """Take a worker's status. Call it whenever that may have changed."""
@@ -133,24 +139,22 @@ class Dropouts:
 
     def _reaches_others(self, lost: str) -> bool:
         """Return False if the fault may be this node's: it has lost etcd, or all its links."""
-        copy = self._copy
-        if copy is None:
+        if self._cluster is None:
             return True
-        if not copy.is_fresh or self._now_s() - copy.etcd.polled_s > POLLED_S:
+        running = self._cluster.running_nodes(POLLED_S)
+        if running is None:
             return False
         # etcd may be on another network than the replication.
-        unreached = set()
+        unreached = set[str]()
         for volume in self._volumes.values():
-            for node, is_up in volume.links.items():
-                if is_up:
-                    return True
-                unreached.add(node)
-        silent_s = copy.etcd.silent_s(())
-        return all(silent_s.get(node, DOWN_AFTER_S) >= DOWN_AFTER_S for node in unreached - {lost})
+            if any(volume.links.values()):
+                return True
+            unreached |= volume.links.keys()
+        return running.isdisjoint(unreached - {lost})
 
     def _follow_drains(self) -> None:
         """Note the drained nodes, and forget the dropouts of one that an operator has resumed."""
-        nodes = self._copy.catalogue.nodes if self._copy is not None else {}
+        nodes = self._cluster.catalogue.nodes if self._cluster is not None else {}
         drained = {name for name, each in nodes.items() if each.state is not NodeState.ACTIVE}
         for node in self._drained - drained:
             for volume in self._volumes.values():
