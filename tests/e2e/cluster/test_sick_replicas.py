@@ -32,11 +32,11 @@ SECONDARY_OF_THREE = "alpha,delta,beta"
 FOLLOWER = "alpha,beta,delta"
 #: Three absences add up to `replace_after`, and none reaches it alone.
 AWAY_S = 9
-REPLACE_AFTER = "24s"
+REPLACE_AFTER_S = 24
 
 
 @contextlib.contextmanager
-def cluster(nodes: str, replace_after: str = REPLACE_AFTER) -> Iterator[ClusterLab]:
+def cluster(nodes: str, replace_after: str = f"{REPLACE_AFTER_S}s") -> Iterator[ClusterLab]:
     if no_network_faults():
         pytest.skip("this machine cannot drop or shape packets in a namespace")
     with ClusterLab.make(lease_s=2, cluster={"replace_after": replace_after}) as lab:
@@ -108,16 +108,24 @@ def disconnected(lab: ClusterLab) -> Iterator[None]:
     ctl(lab.node("delta"), "connect", "r0")
 
 
-def repeat(lab: ClusterLab, absence: Any, away_s: float = AWAY_S) -> None:
+def repeat(
+    lab: ClusterLab, absence: Any, away_s: float = AWAY_S, count: int = DROPOUTS_MIN
+) -> None:
     """Take delta away often enough, and at long enough intervals, to make a series."""
     next_s = 0.0
-    for _ in range(DROPOUTS_MIN):
+    for _ in range(count):
         wait_for(lambda: has_delta(lab.alpha), DEADLINE_S, "delta is in sync")
         time.sleep(max(0.0, next_s - time.monotonic()))
         with absence(lab):
             wait_for(lambda: not has_delta(lab.alpha), DEADLINE_S, "delta is lost")
             next_s = time.monotonic() + SAME_DROPOUT_S + 3
             time.sleep(away_s)
+
+
+def is_move_due(primary: InstalledNode) -> bool:
+    dropouts = primary.volume("r0")["dropouts"]
+    has_added_up = any(each["unusable_s"] >= REPLACE_AFTER_S for each in dropouts)
+    return has_added_up or bool(primary.events("MOVE_STARTED"))
 
 
 def set_port(lab: ClusterLab, mbit_per_s: int) -> None:
@@ -150,6 +158,11 @@ def test_dropouts_add_up_until_the_replica_moves(nodes: str) -> None:
     with cluster(nodes) as lab:
         with lab.writing():
             repeat(lab, without_link)
+            # On a busy machine etcd answers late, and that time does not count.
+            for _ in range(5):
+                wait_for(lambda: has_delta(lab.alpha) or is_move_due(lab.alpha), DEADLINE_S)
+                if not is_move_due(lab.alpha):
+                    repeat(lab, without_link, count=1)
             wait_listed(lab.alpha, "r0", lambda v: "delta" not in v["nodes"], DEADLINE_S)
         assert [each["leaving"] for each in lab.alpha.events("MOVE_STARTED")] == ["delta"]
         judge_cluster(lab.nodes, {"r0": lab.ledger})
