@@ -101,9 +101,8 @@ class Provisional(Feature):
         if not volume.is_provisional:
             self._end()
             return
-        recorded = volume.contact.recorded
         entries = lineage.provisional(volume.record.lineage)
-        if recorded is not None and any(entry.id == recorded.id for entry in entries):
+        if self._is_recorded(entries):
             former_member.rule_out(volume)
         if volume.is_primary and former_member.is_overtaken(volume):
             self._roles.step_down("another node has taken over during a change of the secondary")
@@ -145,6 +144,12 @@ class Provisional(Feature):
         self._is_line_open = False
 
     # The evidence: the arbiter's record, or the former member's word.
+
+    def _is_recorded(self, entries: Lineage) -> bool:
+        recorded = self._volume.contact.recorded
+        if recorded is None or self._arbiter is None or not self._arbiter.is_log_checked:
+            return False
+        return any(entry.id == recorded.id for entry in entries)
 
     @property
     def _has_successor_joined(self) -> bool:

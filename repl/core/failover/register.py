@@ -124,6 +124,8 @@ class RegisterArbiter:
         self._has_seen_restore = False
         #: The claims in a row whose results had no position.
         self._blind_claims = 0
+        #: The same for all results in a provisional generation.
+        self._blind_results = 0
         self._unarmed_why = f"it has not been in sync with its peer since it could read {name}"
         #: The value last read or written, and the record in it.
         self._value: str | None = None
@@ -233,7 +235,9 @@ class RegisterArbiter:
         self._awaited = _Awaited(self._number, volume.now, value is not None, then)
         key = f"{volume.record.volume_id:016x}"
         expected = None if value is None else self._value
-        request = RegisterRequest(self._number, key, expected, value, needs_fresh_position)
+        # The record of a provisional generation counts as much as a claim.
+        is_fresh = needs_fresh_position or volume.is_provisional
+        request = RegisterRequest(self._number, key, expected, value, is_fresh)
         volume.outbox.add_message(request)
 
     def on_result(self, result: RegisterResult) -> None:
@@ -284,6 +288,8 @@ class RegisterArbiter:
         """Take in the register's value and position, and disarm if the register has lost data."""
         remembered = self._serial, self._position
         self._observed_s = self._volume.now
+        is_blind = position is None and self._volume.is_provisional
+        self._blind_results = self._blind_results + 1 if is_blind else 0
         before = self._record
         record = before if value == self._value else decode(value)
         self._value, self._record, self._has_read = value, record, True
@@ -351,7 +357,7 @@ class RegisterArbiter:
             self._write_forced_claim(record)
         elif claim is not None:
             self._claim(claim)
-        elif record is not None and self._may_record_swap(record):
+        elif record is not None and self._may_record_swap(record) and self.is_log_checked:
             self._record_swap(record)
         elif record is not None and self._hides_this_primary(record):
             self._swap(replace(record, claimed_by=self._volume.record.node_id), lambda _: None)
@@ -455,6 +461,12 @@ class RegisterArbiter:
         self._has_lent_position = True
         self._arm()
         self._read()  # the result of an earlier read may be older than the primary's
+
+    @property
+    def is_log_checked(self) -> bool:
+        """Whether the last result rules out a restore that has erased the former member's claim."""
+        awaits_position = 0 < self._blind_results <= BLIND_CLAIMS_MAX
+        return self.is_record_trusted and not awaits_position
 
     def _may_record_swap(self, record: ArbiterRecord) -> bool:
         """Whether this primary may bar the former member, by naming the provisional generation."""

@@ -7,6 +7,7 @@ from tests.sim.violation import Rule
 
 _TWO_SERVE = frozenset({*FORK, Rule.LEASE, Rule.FOLLOWER})
 _OUTAGE = frozenset({Rule.CONVERGENCE})
+_TRUST_ANY_LOG = Edit("RegisterArbiter.is_log_checked", "self.is_record_trusted and ", "")
 
 
 def _bug(
@@ -46,11 +47,24 @@ MUTANTS: tuple[Mutant, ...] = (
         "record-the-swap-unarmed",
         "the_swap_is_not_recorded_in_a_restored_etcd",
         Edit("RegisterArbiter._may_record_swap", "self.is_armed or ", "True or "),
+        _TRUST_ANY_LOG,
     ),
     _bug(
         "after-a-power-cut-record-the-swap-in-a-restored-etcd",
         "the_new_pair_waits_after_a_power_cut_if_etcd_was_restored",
         Edit("RegisterArbiter._shows_no_takeover", "self.why_no_outage_claim() is None", "True"),
+        _TRUST_ANY_LOG,
+    ),
+    _bug(
+        "record-the-swap-without-a-position",
+        "a_lost_position_hides_no_restore_after_a_power_cut",
+        Edit("RegisterArbiter.is_log_checked", " and not awaits_position", ""),
+        Edit("RegisterArbiter._request", " or volume.is_provisional", ""),
+    ),
+    _bug(
+        "count-a-swap-that-follows-a-restore",
+        "a_swap_does_not_count_if_etcd_was_restored_after_its_read",
+        _TRUST_ANY_LOG,
     ),
     _bug(
         "arm-on-the-successors-pong",

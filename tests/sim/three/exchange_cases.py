@@ -6,12 +6,15 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
 from collections.abc import Callable
+from unittest import mock
 
 from repl.core import actions as commands
 from repl.core.membership import former_member
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.failover import RegisterRequest
 from tests.sim.arbiter import Path
 from tests.sim.arbiter_log import Restore
 from tests.sim.disk import Loss
@@ -109,6 +112,56 @@ def the_swap_is_not_recorded_in_a_restored_etcd(three: Three) -> None:
     three.power_off(three.a)
     three.run(FAILOVER_S)
     _expect_no_service(three, three.c)
+
+
+@case
+def a_lost_position_hides_no_restore_from_the_swap(three: Three) -> None:
+    register = three.world.register
+    _let_former_member_take_over(three)
+    register.restore(len(register.history) - 2, Restore.NEW_TOKEN)
+    restored = register.value
+    register.failing_measurements[three.a.name] = 1
+    _show_etcd(three, three.a)
+    three.run(5.0)
+    _expect_no_service(three, three.a)
+    if register.value != restored:
+        raise Violation(Rule.TWO_PRIMARIES, "the swap is recorded over an erased claim")
+
+
+@case
+def a_swap_does_not_count_if_etcd_was_restored_after_its_read(three: Three) -> None:
+    a, b = three.a, three.b
+    register = three.world.register
+    send = register.request
+    held = []
+
+    def hold_swaps(node: Node, request: RegisterRequest) -> None:
+        if node is a and request.value is not None:
+            held.append(request)
+        else:
+            send(node, request)
+
+    _begin_exchange(three)
+    three.part(b, a, three.c)
+    three.run(2.0)
+    backup = len(register.history) - 1
+    with mock.patch.object(register, "request", hold_swaps):
+        _show_etcd(three, a)
+        three.write(b)
+    three.hide_etcd(b)
+    register.restore(backup, Restore.NEW_TOKEN)
+    send(a, held[-1])
+    three.run(5.0)
+    _expect_no_service(three, a)
+
+
+@case
+def the_swap_is_recorded_in_an_etcd_that_gives_no_position(three: Three) -> None:
+    _begin_exchange(three)
+    three.power_off(three.b)
+    three.world.register.failing_measurements[three.a.name] = math.inf
+    _show_etcd(three, three.a)
+    three.write(three.a)
 
 
 @case
@@ -215,6 +268,21 @@ def the_new_pair_waits_after_a_power_cut_if_etcd_was_restored(three: Three) -> N
     three.flush(three.b)
     register.restore(len(register.history) - 2, Restore.NEW_TOKEN)
     _expect_the_new_pair_to_wait(three)
+
+
+@case
+def a_lost_position_hides_no_restore_after_a_power_cut(three: Three) -> None:
+    register = three.world.register
+    _let_former_member_take_over(three)
+    three.flush(three.b)
+    register.restore(len(register.history) - 2, Restore.NEW_TOKEN)
+    _return_after_a_power_cut(three, three.a, three.c)
+    three.hide_etcd(three.a)
+    three.run(FAILOVER_S)
+    register.failing_measurements[three.a.name] = 1
+    _show_etcd(three, three.a)
+    three.run(FAILOVER_S)
+    _expect_no_service(three, three.a)
 
 
 @case
