@@ -23,12 +23,16 @@ AT = 40 * BLOCK_BYTES
 
 @contextlib.contextmanager
 def quiet_scenario(
-    features: tuple[str, ...], *, verbose: bool = False, snapshot_bytes: int = 0
+    features: tuple[str, ...],
+    *,
+    verbose: bool = False,
+    snapshot_bytes: int = 0,
+    lease_s: float = 4.0,
 ) -> Iterator[Scenario]:
     """Yield a scenario with these features and the default timeouts, without clients or faults."""
     geometry = Geometry(size_bytes=2 * MIB)
     drawn = plan_of(2, features)
-    policy = replace(drawn.policies[0], lease_s=4.0, prefer="")
+    policy = replace(drawn.policies[0], lease_s=lease_s, prefer="")
     plan = replace(
         drawn,
         geometry=geometry,

@@ -23,6 +23,9 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import Peer, VolumeState
 
 PINGS_PER_LEASE: Final = 4
+#: With three replicas. The lease counts from a ping, so an older one would shorten the head start
+#: that the majority rule gives to the secondary.
+PING_INTERVAL_MAX_S: Final = 1.0
 
 
 class _Ping(NamedTuple):
@@ -60,13 +63,17 @@ class Lease:
         """Send the pings that are due, and start the peer-loss rule for reads that wait."""
         volume = self._volume
         for peer in () if volume.lease.is_resting else volume.peers_and_guest():
-            if volume.now - self._pinged_s[peer.name] >= self.length_s(peer) / PINGS_PER_LEASE:
+            if volume.now - self._pinged_s[peer.name] >= self._ping_interval_s(peer):
                 self.ping(peer)
         self.update()
         if volume.is_primary and self._writes.awaits_lease:
             for peer in volume.members():
                 if self.has_lapsed(peer) and not peer.is_established:
                     peer.note_needed()
+
+    def _ping_interval_s(self, peer: Peer) -> float:
+        interval_s = self.length_s(peer) / PINGS_PER_LEASE
+        return interval_s if self._volume.third is None else min(interval_s, PING_INTERVAL_MAX_S)
 
     def ping(self, peer: Peer) -> None:
         """Ask the peer for a renewal, if its handshake has ended in an agreement."""
