@@ -11,6 +11,7 @@ from repl.cluster.catalogue import (
     owners,
     recovery,
     redundancy,
+    split_moves,
     standbys,
     survivors,
     usage,
@@ -168,10 +169,15 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         if entry.has_three:  # a plain demotion would only make that side's secondary serve
             follow = f"decide which data to keep, then follow:  replctl status {entry.name}"
             found |= Advice(follow).to_json()
+        elif sides := split_moves.choice(view, entry, primaries):
+            found |= sides.to_json()
         elif choice := _choice_after_swap(view, entry, primaries):
             found |= Advice(choice).to_json()
     elif advice is not None:
         found |= {"level": "critical", "why": advice.why, **advice.advice.to_json()}
+    if primaries and (apart := split_moves.wrong_peer(view, entry)):
+        why, restart = apart
+        found |= {"level": "critical", "why": why, **restart.to_json()}
     if entry.awaited_image and len(primaries) <= 1:
         # Its nodes tell only of a restore, or of nothing. No data of a client is at risk.
         waiting = imports.trouble_of(entry)
