@@ -111,7 +111,7 @@ def test_advice_turns_digests_on(kind):
         wait_for(lambda: check(node) == 0)
         advice = ctl(node, "verify", "r0", "--alone", exit_status=5)["error"]["next"]
         if kind == "files":
-            line, advice = re.search(r"\(.*?  (.*?)  (.*)\)", advice).groups()
+            line, advice = re.search(r"set (\w+ = \w+) in (.*)", advice).groups()
             node.volumes = (replace(node.volumes[0], options=(line,)),)
             node.write_config()
         follow(node, advice)
