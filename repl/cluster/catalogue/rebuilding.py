@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from repl.cluster.catalogue import keys, placement, standbys
+from repl.cluster.catalogue import keys, placement, split_moves, standbys
 from repl.cluster.catalogue.entries import (
     Move,
     NodeState,
@@ -152,6 +152,9 @@ def _go_on(
     assert leaving is not None and staying is not None
     if node == move.newcomer.node and has_not_joined(view, move, primary):
         return adopted_data_trouble(move)
+    is_lone_newcomer = node == move.newcomer.node and not report.is_in_sync
+    if is_lone_newcomer and split_moves.has_old_pair(view, volume):
+        return None  # that pair may have writes of its own, and be between two primaries
     if node == move.newcomer.node or (node == staying.node and report.move == "done"):
         replicas = tuple(move.newcomer if each is leaving else each for each in volume.replicas)
         return retire(replace(volume, replicas=replicas, setbacks=()), leaving, primary)

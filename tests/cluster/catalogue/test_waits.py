@@ -105,6 +105,20 @@ def test_the_advice_after_a_death_in_a_move_depends_on_the_newcomer(newcomer, pr
     assert forced == ([promoted] if promoted else [])
 
 
+@pytest.mark.parametrize(("down", "does_end"), [("", False), ("a", True)])
+def test_a_lone_newcomer_ends_its_move_unless_the_old_pair_runs(down, does_end):
+    scene = in_sync()
+    scene.order_move()
+    scene.states["a"] = {"is_whole": True, "peer": "b"}
+    scene.states["c"] = {"is_serving": True, "is_whole": True, "peer": "a"}
+    scene.down = down
+    primary = rebuilding.Primary(
+        "c", scene.report("c"), (1,), Stall(), is_degraded=True, replace_after_s=0
+    )
+    decided = rebuilding.decide(scene.view, scene.volume, primary, scene.random_id)
+    assert (decided is not None and decided.move is None) == does_end
+
+
 @pytest.mark.parametrize("is_drained", [False, True])
 def test_a_move_that_becomes_a_rebuild_by_itself_is_not_to_be_cancelled(is_drained):
     """A cancellation would discard what the newcomer has copied."""
