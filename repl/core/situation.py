@@ -177,6 +177,9 @@ def _of_a_refusal(other: Peer, cause: Reason) -> list[Reason]:
     remaining = next(each for each in volume.others() if each is not other)
     if remaining.phase in (Phase.TARGET_STARTING, Phase.TARGET):
         return []
+    if cause.name == "unrelated" and (sides := account.unrelated_sides(other)):
+        # One replica of a pair would only be resynced by its partner again.
+        return [reason("unrelated", advice=account.choices(volume, sides))]
     is_unheard = remaining.phase in _AWAY and not _has_unfit_replica(remaining)
     whole = _with_all_steps(other, cause)
     if is_unheard and cause.name in _OF_INCONSISTENCY:

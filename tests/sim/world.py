@@ -326,7 +326,10 @@ class World:
         if one_line and not self.complete(other):
             # What only this copy had is given up by name: the other one is the truth now.
             other.data.sync()
+            is_discarded_too = other.name in self.lines.discarded and other.stored_facts().fresh
             self.lines.fork(other, lacks=False, reason="an operator discarded the better copy")
+            if is_discarded_too:
+                self.lines.discarded.add(other.name)
         self.new_identity(node, loses_snapshots=former is None)
         if blank:
             node.data.wipe()

@@ -34,6 +34,7 @@ NEVER_QUICK = (
     "orders/",
     "sim/snapshots/test_shortage.py",
     "sim/sweep/",
+    "sim/three/test_unrelated.py",
     "node/supervisor/wastebasket/test_shortage.py",
     "node/worker/datapath/lane/test_shortage.py",
     "deploy/test_c_modules.py",

@@ -72,6 +72,27 @@ def seen_sides(volume: VolumeState) -> Sides:
     return tuple(sorted(_describe(group, groups, names) for group in groups))
 
 
+def unrelated_sides(other: Peer) -> Sides:
+    """Return the sides if this replica and that one share no history, and one has a partner."""
+    volume = other.volume
+    replicas = _known_replicas(volume)
+    theirs = replicas.get(other.name)
+    if theirs is None or not theirs.lineage or volume.record.fresh:
+        return ()
+    if theirs.inconsistent or volume.record.inconsistent:
+        return ()  # no side to keep, and a full resync spares its snapshots
+    groups = [{volume.node: replicas[volume.node]}, {other.name: theirs}]
+    remaining = next(each for each in volume.others() if each is not other)
+    if remaining.is_established:
+        groups[0][remaining.name] = replicas[remaining.name]
+    elif theirs.is_primary and len(theirs.lineage[0].members) > 1:
+        groups[1][remaining.name] = ShownReplica(0, theirs.lineage)
+    else:
+        return ()
+    names = _names_by_id(volume, replicas)
+    return tuple(sorted(_describe(group, groups, names) for group in groups))
+
+
 def _has_split(other: Peer) -> bool:
     return other.decision is not None and other.decision.action is Action.SPLIT_BRAIN
 

@@ -23,8 +23,10 @@ import enum
 
 from repl.core.handshake.hello import Hello
 from repl.core.membership.roles import Roles
+from repl.core.membership.survivors import recent_sighting
 from repl.core.model import lineage
 from repl.core.model.lineage import Relation
+from repl.core.model.peer_facts import ShownReplica
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.undo import UndoCause, keep_version
@@ -51,6 +53,9 @@ def judge(volume: VolumeState, peer_name: str) -> FullResyncMethod | Verdict:
     """Return how the comparison can be started, or the refusal. Has no side effects."""
     if _is_declined_as_unrelated(volume, peer_name):
         return _local_refusal(volume) or FullResyncMethod.RESET
+    for other in volume.others():
+        if other.name == peer_name and (shown := _shown_in_refusal(other)) is not None:
+            return _local_refusal(volume) or _shown_refusal(other, shown) or FullResyncMethod.RESET
     peer = volume.peers.get(peer_name)
     if peer is None:
         cause = reason("no-such-peer", peer=peer_name, known=[*volume.peers])
@@ -77,6 +82,22 @@ def _is_declined_as_unrelated(volume: VolumeState, name: str) -> bool:
         return False
     decisions = [each.decision for each in volume.others() if each.name == name]
     return any(each is not None and each.rule == "unrelated" for each in decisions)
+
+
+def _shown_in_refusal(other: Peer) -> ShownReplica | None:
+    """Return what one of three has just shown, in a declined handshake that needs a reset."""
+    sighting = recent_sighting(other)
+    if sighting is None or other.decision is None:
+        return None
+    return sighting.replica if other.decision.rule in RULES_NEEDING_RESET else None
+
+
+def _shown_refusal(source: Peer, shown: ShownReplica) -> Verdict | None:
+    """Like `_source_refusal`, for a source that keeps no connection open."""
+    if shown.inconsistent or shown.outdated:
+        state = "inconsistent" if shown.inconsistent else "outdated"
+        return refused("RESYNC_SOURCE", source.reason("source-unfit", state=state))
+    return _newer_refusal(source, shown, is_refused=True)
 
 
 def _local_refusal(volume: VolumeState) -> Verdict | None:
@@ -110,16 +131,17 @@ def _source_refusal(volume: VolumeState, peer: Peer) -> Verdict | None:
         return refused("RESYNC_SOURCE", peer.reason("source-unfit", state=state))
     if peer.phase not in _COMPARABLE and peer.phase is not Phase.REFUSED:
         return refused("RESYNC_SOURCE", peer.reason("source-is-target"))
-    return _newer_refusal(volume, peer, theirs)
-
-
-def _newer_refusal(volume: VolumeState, peer: Peer, theirs: Hello) -> Verdict | None:
     if peer.phase is Phase.ESTABLISHED:
         return None
+    return _newer_refusal(peer, theirs, is_refused=peer.phase is Phase.REFUSED)
+
+
+def _newer_refusal(peer: Peer, theirs: Hello | ShownReplica, *, is_refused: bool) -> Verdict | None:
+    volume = peer.volume
     relation = lineage.relate(volume.record.lineage, theirs.lineage)
     if relation in (Relation.DESCENDANT, Relation.FORKED):
         return refused("RESYNC_NEWER", peer.reason("source-older"))
-    if peer.phase is Phase.REFUSED and theirs.cache_lost and not volume.record.cache_lost:
+    if is_refused and theirs.cache_lost and not volume.record.cache_lost:
         return refused("RESYNC_NEWER", peer.reason("source-lost-cache"))
     return None
 
