@@ -148,7 +148,7 @@ def node_row(cluster: ClusterStatus, node: ListedNode) -> tuple[str, ...]:
     return (
         node["name"],
         ", ".join(states),
-        node["address"],
+        ", ".join(node.get("addresses") or [node["address"]]),
         node["zone"] or "-",
         usage_view.size_cell(node.get("used_bytes") if is_current else None),
         units.format_size(node["room_bytes"]) if node["up"] and is_current else "-",

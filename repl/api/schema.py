@@ -961,7 +961,7 @@ class NodeNbdStatus(NegotiationStatus):
 
 
 class ListenerStatus(TypedDict):
-    """One of `[node] listen`, `[node] metrics`, `[node] web` and `[nbd] listen`, if it is set."""
+    """An address from `listen`, `addresses`, `metrics` or `web` in `[node]`, or `[nbd] listen`."""
 
     setting: Annotated[str, "The configuration key."]
     address: Annotated[str, "Its value."]
@@ -1068,6 +1068,7 @@ class ListedNode(TypedDict):
 
     name: Annotated[Word, "The node's name."]
     address: Annotated[str, "Where its peers connect."]
+    addresses: NotRequired[Annotated[list[str], "All its addresses, in order of preference."]]
     zone: Annotated[str, "Its `[cluster] zone`; empty without one."]
     state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
     up: Annotated[bool, "False once its heartbeat has not changed for 10 s."]

@@ -34,7 +34,7 @@ def _each(effect: Effect, table: str, keys: str) -> dict[str, Effect]:
 #: The effect of every key. `*` stands for a name. A table's own entry is for adding or removing it.
 EFFECTS: Final[Mapping[str, Effect]] = {
     **_each(Effect.DAEMON, "node", "name state_dir control"),
-    **_each(Effect.LIVE, "node", "listen metrics metrics_public insecure status_group"),
+    **_each(Effect.LIVE, "node", "listen addresses metrics metrics_public insecure status_group"),
     # Attached devices reconnect to the socket. The TLS proxies get their settings when they start.
     **_each(Effect.DAEMON, "nbd", "socket tls tls_verify_clients"),
     **_each(Effect.LIVE, "nbd", "listen when_secondary"),

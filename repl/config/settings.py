@@ -76,6 +76,13 @@ class NodeSettings:
         "file describes both nodes.",
         default=None,
     )
+    addresses: tuple[Address, ...] = setting(
+        kinds.ADDRESSES,
+        "On [several networks](../operations/networks.md): all addresses of this node, in order "
+        "of preference. Peers can connect on each. With `[cluster]`, the other nodes learn them.",
+        default=(),
+        default_text="only `listen`",
+    )
     metrics: Address | None = setting(
         kinds.address(kinds.METRICS_PORT),
         "The address that serves `GET /metrics` for Prometheus.",
@@ -181,7 +188,7 @@ class PeerSettings:
         name="address",
         default=(),
         alternative=Key(
-            "addresses", kinds.ADDRESSES, "Several addresses of the peer, tried in turn."
+            "addresses", kinds.ADDRESSES, "Several addresses of the peer, in order of preference."
         ),
     )
     fingerprint: str = setting(
@@ -534,6 +541,18 @@ class Config:
         default=None,
     )
 
+    @property
+    def main_address(self) -> Address | None:
+        """The address that identifies this node. Without `[cluster]`, it may be a wildcard."""
+        return (self.cluster and self.cluster.address) or self.node.listen
+
+    @property
+    def further_listeners(self) -> list[Address]:
+        """Those of `[node] addresses` that do not lead to `[node] listen`."""
+        listen = self.node.listen
+        others = [each for each in self.node.addresses if each != self.main_address]
+        return [each for each in others if listen is None or not each.collides(listen)]
+
 
 SCHEMA = Table.of(Config)
 
@@ -559,6 +578,7 @@ def load_config(path: str | os.PathLike[str], node: str | None = None) -> Config
         check(config, contents)
     _check_failover(config, contents)
     _check_cluster(config, contents)
+    _check_own_addresses(config, contents)
     _check_backups(config, contents)
     _check_web(config.node, contents)
     check_services({name: volume.start for name, volume in config.volumes.items()}, contents)
@@ -712,7 +732,7 @@ def _check_cluster(config: Config, contents: FileContents) -> None:
     if config.tls is None and not config.node.insecure:
         # Also on loopback, where every local user could give this node commands as root.
         contents.report(("cluster",), "needs a [tls] table, or [node] insecure = true")
-    address = config.cluster.address or config.node.listen
+    address = config.main_address
     if config.node.listen is None:
         contents.report(("node", "listen"), 'required by [cluster]; add  listen = "HOST:7790"')
     elif address is not None and address.is_wildcard:
@@ -720,6 +740,27 @@ def _check_cluster(config: Config, contents: FileContents) -> None:
             ("cluster", "address"),
             f'required; add  address = "HOST:{address.port}", with this node\'s own address',
         )
+
+
+def _check_own_addresses(config: Config, contents: FileContents) -> None:
+    path = ("node", "addresses")
+    addresses = config.node.addresses
+    main = config.main_address
+    if addresses and main is None:
+        contents.report(path, "has a meaning only with [node] listen")
+    elif addresses and main is not None and not main.is_wildcard and main not in addresses:
+        contents.report(path, f"must include this node's main address, {main}")
+    for index, address in enumerate(addresses):
+        if address.is_wildcard:
+            contents.report(path, f"{address} is not the address of one machine")
+            continue
+        if any(map(address.collides, addresses[:index])):
+            contents.report(path, f"{address} is given twice")
+        if config.tls is None:
+            _check_plaintext(config, contents, path, address)
+        for peer in config.peers.values():
+            if any(map(address.collides, peer.addresses)):
+                contents.report(path, f"{address} is the address of {peer.name}")
 
 
 def _check_backups(config: Config, contents: FileContents) -> None:

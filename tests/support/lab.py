@@ -296,6 +296,18 @@ class BaseLab(Pair):
             if other is not self.machine(machine):
                 self.cut(machine, other)
 
+    def cut_network(self, network, *, at=None, above_bytes=0):
+        """Lose the packets on one of `NETWORKS`, until `mend`.
+
+        at: only those from and to this machine. above_bytes: only those that are larger.
+        """
+        for name, machine in self.machines.items():
+            is_hit = at is None or machine is self.machine(at)
+            source = f"{network}.0/24" if is_hit else f"{network}.{self.machine(at).number}"
+            rule = f'iifname != "lo" ip saddr {source} meta length > {above_bytes}'
+            self._drop_rules[name].append(rule)
+            machine.drop_arriving(self._drop_rules[name])
+
     def mend(self):
         for name, rules in self._drop_rules.items():
             if rules:

@@ -8,6 +8,9 @@
         lab.cut(alpha, beta); lab.mend()
         lab.wipe(beta); lab.reinstall(beta)
 
+    with ClusterLab.make(second_network=True) as lab:
+        lab.cut_network(REPLICATION); lab.mend()  # or MANAGEMENT, which etcd is on
+
 `BaseLab` has the faults. Its methods that judge a pair of replicas do not apply.
 """
 
@@ -19,7 +22,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +31,7 @@ from repl.cluster.setup.description import REPLICATION_PORT
 from tests.support.cluster import install_programs
 from tests.support.daemon import ROOT
 from tests.support.lab import BLOCK_BYTES, VOLUME, BaseLab, LabNode
+from tests.support.lab_machine import MANAGEMENT, REPLICATION
 from tests.support.ledger import Ledger
 from tests.support.listing import wait_all_up
 from tests.support.preloaded import CLI, DAEMON
@@ -92,11 +96,16 @@ class ClusterLab(BaseLab):
         node_count: int = 4,
         voter_count: int = 3,
         root: Path = ROOT,
+        second_network: bool = False,
+        networks: Sequence[str] = (REPLICATION, MANAGEMENT),
+        packages: bool = False,
     ) -> Iterator[ClusterLab]:
         """Yield a running cluster without volumes. `cluster` has texts for keys of `[cluster]`.
 
         can_step: the daemons are those of `tests.support.stepping`, with their nodes' folders.
         The first `voter_count` nodes are the voters. root: the checkout whose daemons run.
+        second_network: the machines have two networks, and the cluster is set up on `networks`.
+        packages: give the machines the servers of `lab_packages`.
         """
         names = NAMES[:node_count]
         with contextlib.ExitStack() as stack:
@@ -111,9 +120,9 @@ class ClusterLab(BaseLab):
             lab = cls(folder, *nodes[:2])
             lab.all, lab.voters, lab._keys = nodes, {}, dict(cluster or {})
             lab.ledger = Ledger(VOLUME.size_bytes // BLOCK_BYTES, seed=28)
-            lab._build(stack, names, 1, packages=False)
+            lab._build(stack, names, 2 if second_network else 1, packages)
             try:
-                lab._install_all(lease_s, voter_count)
+                lab._install_all(lease_s, voter_count, networks if second_network else [MANAGEMENT])
                 yield lab
             except BaseException:
                 lab.print_logs()
@@ -131,14 +140,18 @@ class ClusterLab(BaseLab):
     def node(self, who: object) -> InstalledNode:
         return self.all[NAMES.index(self.machine(who).name)]
 
-    def _install_all(self, lease_s: float, voter_count: int) -> None:
+    def argument(self, node: InstalledNode, networks: Sequence[str]) -> str:
+        """Return NODE=IP,IP for the `cluster` commands."""
+        return f"{node.name}=" + ",".join(f"{each}.{node.machine.number}" for each in networks)
+
+    def _install_all(self, lease_s: float, voter_count: int, networks: Sequence[str]) -> None:
         for node in self.all:
             node.machine = self.machines[node.name]
             node.machine.boot()
-        machines = [f"{node.name}={node.machine.address}" for node in self.all]
-        first = machines[:3]
+        machines = [self.argument(node, networks) for node in self.all]
+        first = [*machines[:2], self.argument(self.all[2], networks[-1:])]
         self.alpha.ctl_ok("cluster", "init", str(self.directory), *first, f"--lease={lease_s}s")
-        for added in (NAMES[2], *machines[3:]):
+        for added in machines[2:]:
             self.alpha.ctl_ok("cluster", "add", added, f"--dir={self.directory}")
         if further_voters := [f"--voter={name}" for name in NAMES[3:voter_count]]:
             self.alpha.ctl_ok("cluster", "rebuild", *further_voters, f"--dir={self.directory}")

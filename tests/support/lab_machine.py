@@ -26,6 +26,8 @@ from tests.support.loop_devices import freeing_loop_devices
 CLONE_NEWPID = 0x20000000
 #: The first three bytes of the addresses on eth0 and eth1.
 NETWORKS = ("10.0.0", "10.0.1")
+#: With two networks, etcd uses the first, and replication prefers the second.
+MANAGEMENT, REPLICATION = NETWORKS
 
 #: `$1` is the host name, `$2` the machine's folder, `$3` the project's and `$4` the folder for
 #: temporary files. `$5` is `PACKAGES`, or empty. A copy of another test's mount would keep that

@@ -99,6 +99,9 @@ def init(
     The first two machines hold the data. A third one is the witness, which only votes unless you
     give --three-nodes. Without it, an operator decides on a failover. DIR also gets the CA keys, so
     keep it safe. With a witness, `cluster add` adds further nodes.
+
+    A node on several networks takes up to four addresses in order of preference, as in
+    alpha=10.0.1.1,10.0.0.1. Replication uses the first that works. etcd uses only the last.
     """
     from repl.cluster.setup import directory
     from repl.cluster.setup.description import Cluster, InitialVolume, Machine, first_roles, new_id
@@ -119,11 +122,11 @@ def init(
         if three_nodes and len(addresses) != 3:
             raise ValueError(f"--three-nodes needs three machines, not {len(addresses)}")
         first = []
-        for index, (name, address) in enumerate(addresses.items()):
+        for index, (name, own) in enumerate(addresses.items()):
             roles = first_roles(index, len(addresses))
             roles["is_node"] |= three_nodes
             roles["zone"] = zone_of.get(name, "")
-            first.append(Machine(name, address, new_id(), **roles))
+            first.append(Machine(name, own[-1], new_id(), **roles).at(own))
         described = Cluster(
             id=new_id(),
             serial=1,
@@ -243,13 +246,23 @@ def add(session: Session, machine: str, zone: str | None, folder: Path) -> None:
 
     If NAME is the witness, that machine becomes a data node too. Any other new node runs no voter
     (etcd member). The command needs no running machine, and it can be repeated.
+
+    IP may be a list in order of preference, as in gamma=10.0.1.4,10.0.0.4. For an existing node,
+    the list replaces its addresses, and must include the one with which it has joined.
     """
     from repl.cluster.setup import directory
 
-    name, address = _named(machine, "add NODE=ADDRESS")
-    described = directory.add(folder, name, address, zone)
-    _list_bundles(session, folder, described, [described.machine(name)])
+    name, addresses = _named(machine, "add NODE=ADDRESS")
+    described = directory.add(folder, name, addresses, zone)
+    if not described.has_voters:  # without a catalogue, the peer's file has the addresses
+        _list_bundles(session, folder, described, described.pair)
+        session.say(_JOIN_EACH)
+        return
+    node = described.machine(name)
+    _list_bundles(session, folder, described, [node])
     session.say(f"On {name}, run:  replctl cluster join {name}.tgz")
+    if node.addresses or node in described.pair:
+        session.say("If it has joined before, add --overwrite.")
 
 
 @cluster.command()
@@ -264,8 +277,8 @@ def replace(session: Session, machine: str, folder: Path) -> None:
     from repl.cluster.setup import directory
     from repl.cluster.setup.files import FRAGMENTS
 
-    name, address = _named(machine, "replace NODE=ADDRESS")
-    described, has_moved = directory.replace(folder, name, address)
+    name, addresses = _named(machine, "replace NODE=ADDRESS")
+    described, has_moved = directory.replace(folder, name, addresses)
     new = described.machine(name)
     is_in_files = new.is_voter or new in described.pair
     others = [each for each in described.nodes if each != new and has_moved and is_in_files]
@@ -404,17 +417,20 @@ def _pairs(texts: Sequence[str], form: str) -> dict[str, str]:
     return {name: value for name, _, value in pairs}
 
 
-def _addresses(texts: Sequence[str]) -> dict[str, str]:
+def _addresses(texts: Sequence[str]) -> dict[str, list[str]]:
     from repl.cluster.setup.description import normal_address
 
-    return {name: normal_address(text) for name, text in _pairs(texts, "NAME=IP").items()}
+    return {
+        name: [normal_address(each) for each in text.split(",")]
+        for name, text in _pairs(texts, "NAME=IP").items()
+    }
 
 
-def _named(text: str, usage: str) -> tuple[str, str | None]:
-    """Split NAME[=IP]."""
+def _named(text: str, usage: str) -> tuple[str, list[str]]:
+    """Split NAME[=IP[,IP]...]."""
     name = text.partition("=")[0]
     try:
-        return name, _addresses([text])[name] if "=" in text else None
+        return name, _addresses([text])[name] if "=" in text else []
     except ValueError as failure:
         raise _invalid(failure, usage) from failure
 

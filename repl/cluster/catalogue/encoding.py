@@ -38,13 +38,15 @@ def encode(record: Any, version: int = FORMAT_VERSION) -> str:
     """Return a dataclass as ASCII text."""
     if isinstance(record, VolumeEntry):
         version = record.format
-    fields = dataclasses.asdict(record, dict_factory=_without_empty_steps) | {"format": version}
+    fields = dataclasses.asdict(record, dict_factory=_without_unused) | {"format": version}
     return json.dumps(fields, default=lambda member: member.value, separators=(",", ":"))
 
 
-def _without_empty_steps(fields: list[tuple[str, Any]]) -> dict[str, Any]:
-    """An entry has no steps, and must be encoded exactly as release 0.5 encodes it."""
-    return {name: value for name, value in fields if value or name != "next_steps"}
+def _without_unused(fields: list[tuple[str, Any]]) -> dict[str, Any]:
+    """An entry that uses no later field must be encoded exactly as release 0.5 encodes it."""
+    return {
+        name: value for name, value in fields if value or name not in ("next_steps", "addresses")
+    }
 
 
 def decode(kind: type[T], text: str, *versions: int) -> T:
@@ -83,7 +85,8 @@ def decode_entry(key: str, text: str) -> Entry:
             raise Unreadable("its replicas do not fit together")
     else:
         try:
-            parse_address(entry.address)
+            for address in (entry.address, *entry.addresses):
+                parse_address(address)
         except ValueError as error:
             raise Unreadable("its address is not valid") from error
     if entry.key != key or not all(map(NAME_PATTERN.fullmatch, names)):

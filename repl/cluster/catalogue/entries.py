@@ -68,6 +68,8 @@ class NodeEntry:
     #: Random for each write. It decides between two copies with the same counter.
     nonce: int = 0
     drained_disks: tuple[DrainedDisk, ...] = ()
+    #: `[node] addresses`. If release 0.5 drops them in a write, the node enters them again.
+    addresses: tuple[str, ...] = ()
 
     @property
     def key(self) -> str:

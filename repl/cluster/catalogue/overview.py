@@ -93,6 +93,7 @@ def of_node(view: ClusterView, node: str, volumes: list[dict[str, Any]]) -> dict
     return {
         "name": node,
         "address": entry.address,
+        "addresses": list(entry.addresses or [entry.address]),
         "zone": entry.zone,
         "state": entry.state.value,
         "up": view.is_up(node),

@@ -68,7 +68,8 @@ def join_cloned(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> 
     with files.reported(root), files.locked_machine(root):
         conversion = _stored(root) or _plan(bundle, root)
         if conversion is not None:
-            host.check_address(bundle.machine, [])
+            for address in bundle.machine.all_addresses:
+                host.check_address(bundle.machine.at([address]), [])
             check_certificates(bundle)
             _set_aside(conversion, root)
     # The units may be those of another release. Everything else has been set aside.

@@ -22,13 +22,13 @@ def merged(
     cluster: Cluster,
     node: Machine,
     prefix: str = "",
-    former_address: str = "",
+    former: Cluster | None = None,
     *,
     keeps_lease: bool = False,
 ) -> Table:
     """Return `existing` with the keys that the cluster decides.
 
-    `prefix` goes before every absolute path. `former_address` is that of the last join.
+    `prefix` goes before every absolute path. `former` is the description of the last join.
     With `keeps_lease`, `lease_s` stays as the operator has set it.
     """
     table = copy.deepcopy(existing)
@@ -36,12 +36,20 @@ def merged(
     own["name"] = node.name
     if not _has_address(own.get("listen"), node.address, may_be_wildcard=True):
         own["listen"] = node.replication_address
+    # A list that the operator has written stays, unless the bundle has one.
+    had_several = {each.name for each in former.machines if each.addresses} if former else set()
+    if node.addresses:
+        own["addresses"] = node.replication_addresses
+    elif node.name in had_several:
+        own.pop("addresses", None)
     # Relative paths stay right under any root.
     names = files.tls_names(os.path.relpath(files.NODE_TLS, files.SETTINGS), node.name)
     table["tls"] = dict(zip(("certificate", "key", "authority"), names, strict=True))
     if peer := cluster.peer_of(node):
         # A second link stays. A pinned fingerprint goes, because the bundle may be a renewal.
         addresses = table.setdefault("peers", {}).get(peer.name, {}).get("addresses")
+        if not cluster.has_voters and (peer.addresses or peer.name in had_several):
+            addresses = peer.replication_addresses if peer.addresses else None
         table["peers"][peer.name] = (
             {"addresses": addresses}
             if isinstance(addresses, list) and any(_has_address(a, peer.address) for a in addresses)
@@ -59,7 +67,7 @@ def merged(
             table["failover"].pop(key, None)
         member = table.setdefault("cluster", {"backings": f"{prefix}/{files.BACKINGS}"})
         member.update({"zone": node.zone} if node.zone else {})
-        if former_address and _has_address(member.get("address"), former_address):
+        if former and _has_address(member.get("address"), former.machine(node.name).address):
             member["address"] = node.replication_address
         if not _has_address(own["listen"], node.address):  # a wildcard
             member.setdefault("address", node.replication_address)
@@ -67,6 +75,17 @@ def merged(
         del table["failover"]
         table.pop("cluster", None)
     return table
+
+
+def without_paths(table: Table) -> Table:
+    """Return the keys apart from the addresses that a reload can change."""
+    rest = copy.deepcopy(table)
+    rest.get("node", {}).pop("addresses", None)
+    for peer in rest.get("peers", {}).values():
+        if isinstance(peer, dict):
+            peer.pop("address", None)
+            peer.pop("addresses", None)
+    return rest
 
 
 def _has_address(value: object, host: str, *, may_be_wildcard: bool = False) -> bool:

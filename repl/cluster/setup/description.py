@@ -11,6 +11,7 @@ import ipaddress
 import json
 import re
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,8 +21,9 @@ from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.system.typed_json import JsonReader
 
 #: Format 1 has two nodes and perhaps a witness, and lacks the fields `_ROLES`. A cluster of that
-#: shape is still written in it, so that release 0.2 can read it.
-FORMAT = 2
+#: shape is still written in it, so that release 0.2 can read it. Format 2 lacks `addresses`, and
+#: is written unless a node has several.
+FORMAT = 3
 _ROLES = ("is_node", "is_voter", "zone")
 VOTER_COUNTS = (3, 5)
 REPLICATION_PORT = 7790
@@ -53,6 +55,7 @@ class Machine:
     """A data node, a voter, or both. A witness is only a voter."""
 
     name: str
+    #: The main address. The voter uses it, and it tells the machine from a clone.
     address: str
     #: Changes whenever the machine's voter must start without its earlier data.
     voter_id: str
@@ -62,18 +65,56 @@ class Machine:
     is_voter: bool = True
     #: A node's `[cluster] zone`. If it is empty, the operator's stays.
     zone: str = ""
+    #: If the node has several addresses: all of them, in order of preference.
+    addresses: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         _check_name(self.name)
         if self.name.lower() == "ca" or numeric_host(self.name) is not None:
             raise ValueError(f"a machine named {self.name} cannot have a certificate")
-        if normal_address(self.address) != self.address:
-            raise ValueError(f"{self.address!r} is not in its shortest form")
+        self._check_addresses()
         _check_id(self.voter_id)
         if self.zone:
             _check_name(self.zone)
         if not self.is_node and (self.zone or not self.is_voter):
             raise ValueError(f"{self.name} holds no data, so it is a voter and has no zone")
+
+    def _check_addresses(self) -> None:
+        for address in self.all_addresses:
+            if normal_address(address) != address:
+                raise ValueError(f"{address!r} is not in its shortest form")
+        if self.address not in self.all_addresses:
+            raise ValueError(f"the addresses of {self.name} lack {self.address}")
+        if len(self.addresses) > kinds.ADDRESSES_PER_PEER_MAX:
+            raise ValueError(f"{self.name} has more than {kinds.ADDRESSES_PER_PEER_MAX} addresses")
+        if self.addresses and not self.is_node:
+            raise ValueError(
+                f"{self.name} only votes, and etcd uses one network; give it one address, on the "
+                "network of each node's last address"
+            )
+
+    @property
+    def all_addresses(self) -> tuple[str, ...]:
+        return self.addresses or (self.address,)
+
+    def at(self, addresses: Sequence[str]) -> Machine:
+        """Return the machine with these addresses. If they lack its main one, the last is that."""
+        main = self.address if self.address in addresses else addresses[-1]
+        several = tuple(addresses) if len(addresses) > 1 else ()
+        return dataclasses.replace(self, address=main, addresses=several)
+
+    def moved(self, addresses: Sequence[str]) -> Machine:
+        """Do as `at`, but a single address replaces only the main one, and none changes nothing."""
+        if len(addresses) != 1:
+            return self.at(addresses or self.all_addresses)
+        (main,) = addresses
+        others = [each for each in self.all_addresses if each != main or each == self.address]
+        wanted = [main if each == self.address else each for each in others]
+        return self.at([main]).at(wanted)
+
+    @property
+    def replication_addresses(self) -> list[str]:
+        return [str(Address(each, REPLICATION_PORT)) for each in self.all_addresses]
 
     @property
     def replication_address(self) -> str:
@@ -140,10 +181,11 @@ class Cluster:
         if not LEASE_S_MIN <= self.lease_s <= LEASE_S_MAX:
             raise ValueError(f"the lease must be {LEASE_S_MIN:g} to {LEASE_S_MAX:g} seconds")
         check_distinct("name", [each.name.lower() for each in self.machines])
-        check_distinct("address", [each.address for each in self.machines])
+        addresses = [address for each in self.machines for address in each.all_addresses]
+        check_distinct("address", addresses)
         check_distinct("volume", [each.name for each in self.volumes])
         check_distinct("directory", [each.mount for each in self.volumes if each.mount])
-        if len({each.is_on_loopback for each in self.machines}) > 1:
+        if len({ipaddress.ip_address(each).is_loopback for each in addresses}) > 1:
             raise ValueError("other machines cannot reach a loopback address; use all or none")
 
     @property
@@ -222,15 +264,22 @@ def _check_id(text: str) -> None:
 
 def encode(cluster: Cluster, machine: str = "") -> bytes:
     """Return the JSON of a cluster, with the name of the machine that the copy is for."""
-    described, version = dataclasses.asdict(cluster), FORMAT
-    if cluster.nodes == cluster.pair and not any(each.zone for each in cluster.pair):
-        version = 1
-        described["machines"] = [
-            {key: value for key, value in each.items() if key not in _ROLES}
-            for each in described["machines"]
-        ]
+    described = dataclasses.asdict(cluster)
+    version = _oldest_format(cluster)
+    unknown = {1: ("addresses", *_ROLES), 2: ("addresses",)}.get(version, ())
+    described["machines"] = [
+        {key: value for key, value in each.items() if key not in unknown}
+        for each in described["machines"]
+    ]
     fields = {"format": version, "machine": machine, "cluster": described}
     return (json.dumps(fields, indent=2) + "\n").encode()
+
+
+def _oldest_format(cluster: Cluster) -> int:
+    if any(each.addresses for each in cluster.machines):
+        return FORMAT
+    is_plain_pair = cluster.nodes == cluster.pair and not any(each.zone for each in cluster.pair)
+    return 1 if is_plain_pair else 2
 
 
 def decode(data: bytes) -> tuple[Cluster, str]:
@@ -247,8 +296,10 @@ def decode(data: bytes) -> tuple[Cluster, str]:
             "machine": str(machine),
             "cluster": {"machines": list(machines), "volumes": list()} as cluster,
         }:
-            for index, each in enumerate(machines if version == 1 else ()):
-                if isinstance(each, dict):
+            for index, each in enumerate(machines):
+                if isinstance(each, dict) and version <= 2:
+                    each["addresses"] = []
+                if isinstance(each, dict) and version == 1:
                     each.update(first_roles(index, len(machines)))
             return _READER.read(Cluster, cluster, "cluster"), machine
     raise ValueError("it does not describe a cluster")

@@ -69,27 +69,32 @@ def create(folder: Path, cluster: Cluster, hosts: Sequence[str] = ()) -> None:
             files.write_all(folder, _issued(folder, cluster, everyone, hosts))
 
 
-def add(folder: Path, name: str, address: str | None, zone: str | None) -> Cluster:
-    """Write the bundle of one more node, or of the witness as a node. It can be repeated."""
+def add(folder: Path, name: str, addresses: Sequence[str], zone: str | None) -> Cluster:
+    """Write the bundle of one more node, of the witness as a node, or of a changed node.
+
+    It can be repeated. Without `addresses`, a known machine keeps its own.
+    """
     with _opened(folder) as old:
         known = next((each for each in old.machines if each.name == name), None)
         with _arguments():
-            if not old.has_voters:
+            if not old.has_voters and (known is None or not addresses):
                 raise ValueError(
                     "a third node needs voters, and this cluster has no witness; first run "
                     "`cluster init` for a new directory with all three machines"
                 )
-            if known is not None and address not in (None, known.address):
+            if known is not None and addresses and known.address not in addresses:
                 raise ValueError(
-                    f"{name} has the address {known.address}; `cluster replace` gives it another"
+                    f"{name} has the address {known.address}; `cluster replace` gives it another. "
+                    f"To add one, list both:  {name}={addresses[0]},{known.address}"
                 )
-            if known is None and address is None:
+            if known is None and not addresses:
                 raise ValueError(f"a new node needs its address, as in {name}=ADDRESS")
             for each in old.machines:
-                if each.address == address and each != known:
-                    raise ValueError(f"the machine at {address} is named {each.name}")
-            new = known or Machine(name, str(address), new_id(), is_voter=False)
+                if each != known and (taken := set(addresses) & set(each.all_addresses)):
+                    raise ValueError(f"the machine at {min(taken)} is named {each.name}")
+            new = known or Machine(name, addresses[-1], new_id(), is_voter=False)
             new = dataclasses.replace(new, is_node=True, zone=new.zone if zone is None else zone)
+            new = new.at(addresses or new.all_addresses)
             cluster = old if new == known else old.changed(new)
         hosts = _hosts_of(folder, old)
         with _arguments():
@@ -101,14 +106,12 @@ def add(folder: Path, name: str, address: str | None, zone: str | None) -> Clust
         return cluster
 
 
-def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool]:
-    """Renew a lost machine. Return the new description, and whether its address has changed."""
+def replace(folder: Path, name: str, addresses: Sequence[str]) -> tuple[Cluster, bool]:
+    """Renew a lost machine. Return the new description, and whether others' files change."""
     with _opened(folder) as old:
         with _arguments():
             lost = old.machine(name)
-            new = dataclasses.replace(
-                lost, address=address or lost.address, voter_id=new_id(), is_founder=False
-            )
+            new = dataclasses.replace(lost.moved(addresses), voter_id=new_id(), is_founder=False)
             cluster = old.changed(new)
         voters = _current_voters(folder, old)
         others = [each for each in voters if each != lost]
@@ -124,7 +127,8 @@ def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool
             files.write(folder / DESCRIPTION, description.encode(old))
             asyncio.run(replace_member(old, others, lost, new, _voter_tls(folder, others[0])))
         files.write_all(folder, issued)
-        return cluster, new.address != lost.address
+        has_new_paths = new.addresses != lost.addresses and not cluster.has_voters
+        return cluster, new.address != lost.address or has_new_paths
 
 
 def _current_voters(folder: Path, cluster: Cluster) -> tuple[Machine, ...]:
@@ -150,7 +154,9 @@ def _still_in_files(
     return tuple(each for each in cluster.volumes if each.name not in names)
 
 
-def rebuild(folder: Path, addresses: dict[str, str], voters: Collection[str] = ()) -> Cluster:
+def rebuild(
+    folder: Path, addresses: Mapping[str, Sequence[str]], voters: Collection[str] = ()
+) -> Cluster:
     """Write bundles whose voters found an empty etcd cluster.
 
     `addresses` has those that change, and `voters` the nodes that become voters too. A witness
@@ -170,8 +176,7 @@ def rebuild(folder: Path, addresses: dict[str, str], voters: Collection[str] = (
         with _arguments():
             machines = tuple(
                 dataclasses.replace(
-                    each,
-                    address=addresses.get(each.name, each.address),
+                    each.moved(addresses.get(each.name, ())),
                     voter_id=new_id(),
                     is_founder=True,
                     is_voter=each.name in names,

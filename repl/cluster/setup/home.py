@@ -40,7 +40,7 @@ def save(config: Config, home: Home) -> None:
 
 def address_of(config: Config) -> Address | None:
     """Return where the other nodes connect, if the configuration says so."""
-    address = (config.cluster and config.cluster.address) or config.node.listen
+    address = config.main_address
     return None if address is None or address.is_wildcard else address
 
 

@@ -109,6 +109,11 @@ def _check_machine(plan: JoinPlan) -> None:
     if bundle.is_for_node and not (plan.root / files.CONFIGURATION).exists():
         ports.append(REPLICATION_PORT)
     host.check_address(machine, ports)
+    # A network that is down must not keep a node from renewing its certificates.
+    known = plan.installed.machine(machine.name).addresses if plan.installed else ()
+    for address in machine.addresses:
+        if address not in known:
+            host.check_address(machine.at([address]), [])
     check_certificates(bundle)
     if files.VOTER_UNIT in plan.units:
         _check_voter(plan)

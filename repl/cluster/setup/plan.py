@@ -48,7 +48,7 @@ class JoinPlan:
     folders: list[str] = field(default_factory=list)
     #: The units to run, and whether a running one has to be restarted.
     units: dict[str, bool] = field(default_factory=dict)
-    #: Whether a daemon that keeps running has to load new certificates.
+    #: Whether a daemon that keeps running has to load new certificates or addresses.
     reloads: bool = False
     #: Whether the voter starts without data.
     is_voter_new: bool = False
@@ -115,7 +115,8 @@ def make_plan(bundle: Bundle, root: Path, ask_moved: Callable[[], Listing | None
         is_changed = [_plan_configuration(plan), _plan_daemon_units(plan)]
         _check_configuration(plan)
         units[files.DAEMON_UNIT] = any(is_changed) or _has_lost_track(plan)
-        plan.reloads = has_new_keys and not units[files.DAEMON_UNIT]
+        has_news = has_new_keys or files.CONFIGURATION in plan.writes
+        plan.reloads = has_news and not units[files.DAEMON_UNIT]
     if _has_vote(plan):
         plan.units[files.VOTER_UNIT] = _plan_voter(plan) or has_new_voter_keys
     elif bundle.cluster.has_voters and (root / files.VOTER_SCRIPT).exists():
@@ -242,6 +243,7 @@ def _plan_daemon_units(plan: JoinPlan) -> bool:
 
 
 def _plan_configuration(plan: JoinPlan) -> bool:
+    """Add the configuration. Return whether a running daemon has to restart for it."""
     cluster, node = plan.bundle.cluster, plan.bundle.machine
     peer, path = cluster.peer_of(node), plan.root / files.CONFIGURATION
     if path.exists():
@@ -252,14 +254,13 @@ def _plan_configuration(plan: JoinPlan) -> bool:
         everything = existing = configuration.initial(plan.prefix)
         present = None
     contents = {}
-    former = plan.installed.machine(node.name).address if plan.installed else ""
     # After the first join the lease is the operator's, because no cluster command changes it.
     is_rejoining = plan.installed is not None and plan.installed.id == cluster.id
     keeps_lease = is_rejoining and "lease_s" in everything.get("failover", {})
 
     def merged(table: Table) -> Table:
         return configuration.merged(
-            table, cluster, node, plan.prefix, former, keeps_lease=keeps_lease
+            table, cluster, node, plan.prefix, plan.installed, keeps_lease=keeps_lease
         )
 
     if merged(everything) != everything:
@@ -287,7 +288,9 @@ def _plan_configuration(plan: JoinPlan) -> bool:
         if volume.name not in everything.get("volumes", {}) and not (plan.root / name).exists():
             contents[name] = configuration.fragment_text(volume, peer, plan.prefix).encode()
             plan.folders += [volume.mount.lstrip("/")] if volume.mount else []
-    return plan.want(contents)
+    rest = configuration.without_paths(everything)
+    is_reloadable = is_rejoining and configuration.without_paths(merged(everything)) == rest
+    return plan.want(contents) and not is_reloadable
 
 
 def _main_file(plan: JoinPlan, table: Table, present: bytes | None) -> bytes:

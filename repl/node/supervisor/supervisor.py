@@ -34,6 +34,8 @@ from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
 from repl.cluster.catalogue.entries import NodeState, Trouble
 from repl.cluster.etcd import moved_votes
+from repl.config.addresses import Address
+from repl.config.kinds import ADDRESSES_PER_PEER_MAX
 from repl.config.settings import Config
 from repl.messages.errors import NoSuchThing, ReplError
 from repl.messages.events import ERROR, INFO, WARNING, event
@@ -198,6 +200,9 @@ class Supervisor:
         self._stack.push_async_callback(self._listeners.close)
         self._listeners.add("[nbd] listen", lambda config: config.nbd.listen, self._serve_nbd)
         self._listeners.add("[node] listen", lambda config: config.node.listen, self._serve_peers)
+        for index in range(ADDRESSES_PER_PEER_MAX):
+            further = partial(_further_listener, index)
+            self._listeners.add("[node] addresses", further, self._serve_peers, is_optional=True)
         self._listeners.add(
             "[node] metrics", lambda config: config.node.metrics, self._serve_metrics
         )
@@ -576,6 +581,11 @@ class Supervisor:
                 "replctl status",
             )
         return worker
+
+
+def _further_listener(index: int, config: Config) -> Address | None:
+    addresses = config.further_listeners
+    return addresses[index] if index < len(addresses) else None
 
 
 def _with_health(volume: VolumeStatus) -> VolumeStatus:

@@ -54,7 +54,7 @@ from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import holds_on
 from repl.node.supervisor.backups.deletion_marks import DeletionMarker
-from repl.node.supervisor.catalogue import reporting, waits
+from repl.node.supervisor.catalogue import addresses, reporting, waits
 from repl.node.supervisor.catalogue.copy import Copy, random_id
 from repl.node.supervisor.catalogue.disks import Disks
 from repl.node.supervisor.catalogue.duties import SWITCHES, Duties, Run
@@ -150,6 +150,7 @@ class Member:
         self._usage_published_s = -math.inf
         self._forget_s = 0.0
         reloader.follow(lambda _config: self._measure_now.set())
+        reloader.check = lambda old, new: addresses.check_reload(old, new, self.copy.catalogue)
 
     async def load(self) -> None:
         """Declare the volumes of the stored catalogue. It needs no etcd."""
@@ -329,7 +330,11 @@ class Member:
         found += [k.trouble for k in report.wastebasket if k.trouble and k.trouble.is_final]
         if not (self._reconciler.is_informed and self.copy.is_fresh):
             found.append(self._etcd_trouble())
-        return [*found, *report.troubles]
+        return [*self._address_troubles(), *found, *report.troubles]
+
+    def _address_troubles(self) -> list[Trouble]:
+        owners = addresses.taken(self._reloader.config, self.copy.catalogue)
+        return addresses.troubles_of(self.node, owners)
 
     def _etcd_trouble(self) -> Trouble:
         if self._reconciler.is_informed:
@@ -497,7 +502,7 @@ class Member:
             files={n: each for n, each in self._files.items() if not reconciler.is_running(n)},
             paths=self._paths,
             troubles=(*unreadable, *unusable),
-            problem=self.own_problem(),
+            problem=next(iter(self._address_troubles()), None) or self.own_problem(),
             wastebasket=self.wastebasket.reports(),
             stored_digest=reconciler.stored_digest,
             state_id=reconciler.state_id,
@@ -591,7 +596,8 @@ class Member:
         listed = view.catalogue.nodes.get(self.node)
         if listed is not None and not await self.check_listing(listed.address):
             return
-        if (entry := self._own_entry(view)) != listed:
+        entry = self._own_entry(view)
+        if entry != listed and addresses.may_enter(self._reloader.config, view.catalogue):
             await copy.change(self._own_entry)
         if entry.counter:
             await self._publish()
@@ -622,10 +628,11 @@ class Member:
         config = self._reloader.config
         assert config.cluster is not None
         entry = view.catalogue.nodes.get(self.node) or NodeEntry(self.node, "")
-        address = str(config.cluster.address or config.node.listen)
+        address = str(config.main_address)
         if entry.counter and entry.address != address and self._is_name_taken():
             return entry
-        return replace(entry, address=address, zone=config.cluster.zone)
+        several = tuple(map(str, config.node.addresses))
+        return replace(entry, address=address, addresses=several, zone=config.cluster.zone)
 
     def _is_name_taken(self) -> bool:
         """Return whether another running machine has this name, so that neither fights for it."""

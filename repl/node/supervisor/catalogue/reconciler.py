@@ -20,11 +20,10 @@ from nbdserver.linux.shortage import is_shortage, retrying
 from repl.cluster.catalogue import degraded, forgetting, keys, renaming
 from repl.cluster.catalogue.encoding import Unreadable
 from repl.cluster.catalogue.entries import Catalogue, PlacedReplica, Trouble, VolumeEntry
-from repl.config.addresses import parse_address
 from repl.config.settings import PeerSettings, VolumeSettings
 from repl.messages.errors import ReplError
 from repl.node.supervisor import file_work
-from repl.node.supervisor.catalogue import disks, removal, stored
+from repl.node.supervisor.catalogue import addresses, disks, removal, stored
 from repl.node.supervisor.catalogue.copy import Copy
 from repl.node.supervisor.catalogue.renamed_files import rename_files
 from repl.node.supervisor.catalogue.reporting import accepting
@@ -261,10 +260,7 @@ class Reconciler:
         catalogue = self.copy.catalogue
         needed = {each.node for entry in self.held.values() for each in entry.placed}
         # A removed node that returns must ask for the proof by which its replicas go.
-        found = {
-            name: PeerSettings(name, (parse_address(node.address),))
-            for name, node in catalogue.nodes.items()
-        }
+        found = addresses.peers_of(catalogue, self._node)
         # A node whose entry is unreadable can still connect to this one.
         found |= {name: PeerSettings(name) for name in needed - found.keys()}
         return {name: peer for name, peer in found.items() if name != self._node}

@@ -54,6 +54,8 @@ class Reloader:
         #: The volumes and peers that the files define, and those that the catalogue adds.
         self.file_volumes, self._file_peers = set(config.volumes), config.peers
         self._catalogue: tuple[dict[str, VolumeSettings], dict[str, PeerSettings]] = {}, {}
+        #: Gets the old and the new configuration, also in a dry run. It may raise ReplError.
+        self.check: Callable[[Config, Config], None] = lambda _old, _new: None
         self._texts: reading.Texts = {}
         self._volumes = volumes
         self._listeners = listeners
@@ -97,7 +99,13 @@ class Reloader:
     def _with_catalogue(self, config: Config, file_peers: dict[str, PeerSettings]) -> Config:
         volumes, peers = self._catalogue
         own = {name: each for name, each in config.volumes.items() if not each.entry_id}
-        return replace(config, volumes=own | volumes, peers=peers | file_peers)
+        merged = peers | file_peers
+        for name in peers.keys() & file_peers.keys():
+            # `cluster join` writes the peer's main address, which must not hide its others.
+            written = file_peers[name].addresses
+            if len(written) == 1 and written[0] in peers[name].addresses:
+                merged[name] = replace(file_peers[name], addresses=peers[name].addresses)
+        return replace(config, volumes=own | volumes, peers=merged)
 
     async def forget_file_volume(self, name: str) -> None:
         """Note that the table of an imported volume was removed from the files."""
@@ -159,6 +167,7 @@ class Reloader:
             files, texts = await reading.read_whole(file, load, self._texts)
             wanted = self._with_catalogue(files, files.peers)
             await file_work.run(plans.check_backings, self.config, wanted)
+        self.check(self.config, wanted)
         plan = plans.make_plan(self.config, wanted, self._last_volumes())
         for name in {order.create, order.remove} & self._catalogue[0].keys():
             what, why = f"{name} is a volume of the catalogue.", "it is not in this node's files"
