@@ -84,6 +84,8 @@ def sentence(cluster: ClusterStatus) -> str:
     ):
         if names := [each.subject for each in findings if each.cause == cause]:
             sentences.append(_say(names, singular, plural))
+    if any(each.cause == "path" for each in findings):
+        sentences.append("A network path is faulty.")
     return " ".join([*sentences, *_of_volumes(cluster, messages)])
 
 

@@ -69,6 +69,7 @@ CAUSES: Final = {
     "stray": "Of the cluster: an old copy of the catalogue names a forgotten volume.",
     "stranger": "A machine has the identity of a node, and is not at that node's address.",
     "node": "Something is wrong with the node apart from its volumes. `code` says what.",
+    "path": "A network path to another node is down or keeps failing, and another one works.",
     "none": "Nothing is wrong.",
 }
 _RANKS: Final = {cause: rank for rank, cause in enumerate(CAUSES)}

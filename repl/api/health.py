@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from repl.api import copies
+from repl.api import copies, network_paths
 from repl.api.features import (
     backups,
     disks,
@@ -126,6 +126,7 @@ def _node(node: NodeStatus) -> Findings:
         yield from_problem(CRITICAL, "stranger" if held["code"] == "STRANGER" else "node", held)
     for stranger in node.get("strangers", ()):
         yield from_problem(DEGRADED, "stranger", stranger)
+    yield from network_paths.of_node(node)
     for listener in node["listeners"]:
         if listener["waiting"]:
             why, step = listener["why"], Advice.from_json(listener)
@@ -163,7 +164,14 @@ def of_cluster(cluster: ClusterStatus) -> list[Finding]:
     """Return the findings about the cluster's volumes, nodes and voters, the worst first."""
     if why := cluster["stale"]:  # a volume would look critical only because no node is heard
         return [Finding(DEGRADED, "stale", why, _step_without_etcd(cluster))]
-    return ranked([*_volumes(cluster), *_nodes(cluster), *_voters(cluster)])
+    return ranked(
+        [
+            *_volumes(cluster),
+            *_nodes(cluster),
+            *_voters(cluster),
+            *network_paths.of_cluster(cluster),
+        ]
+    )
 
 
 def parts_lacking(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
@@ -233,7 +241,7 @@ def _nodes(cluster: ClusterStatus) -> Findings:
             yield Finding(DEGRADED, "node-unknown", why, step, subject=name, part=part)
         elif (problem := node.get("problem")) and problem["code"] == "STRANGER":
             yield replace(from_problem(DEGRADED, "stranger", problem), subject=name)
-        elif problem:
+        elif problem and problem["code"] != network_paths.CODE:
             step = Advice.from_json(problem).on(name)
             yield replace(from_problem(DEGRADED, "node", problem), steps=step, subject=name)
         for disk in node.get("disks", ()) if node["up"] else ():

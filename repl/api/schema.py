@@ -295,6 +295,14 @@ class DropoutStatus(TypedDict):
     unusable_s: Annotated[float, "Their total time, as it counts towards `replace_after`."]
 
 
+class ConnectionStatus(TypedDict):
+    """An open connection of a volume to another node."""
+
+    peer: Annotated[Word, "That node's name."]
+    kind: Annotated[Word, "`replication` or `forwarding`."]
+    remote: Annotated[str, "The address that this node has dialled, or the host that has dialled."]
+
+
 class ReplicasStatus(TypedDict):
     """The replicas of a volume that has three, as this node knows them."""
 
@@ -901,6 +909,7 @@ class VolumeStatus(TypedDict):
         Annotated[str, "`stopped`, `starting`, `running`, `silent`, `restarting` or `stopping`."]
     ]
     worker_starts_total: NotRequired[Annotated[int, "How often its worker was started."]]
+    connections: NotRequired[Annotated[list[ConnectionStatus], "Its connections to other nodes."]]
     strangers: NotRequired[
         Annotated[list[StrangerStatus], "The machines that have lately posed as its peer."]
     ]
@@ -970,6 +979,19 @@ class ListenerStatus(TypedDict):
     why: Annotated[str, "Why it waits; empty unless it does."]
     next: Annotated[str, "What to run; empty unless it waits."]
     next_steps: NotRequired[_Steps]
+
+
+class PathStatus(TypedDict):
+    """The network path to one address of another node."""
+
+    peer: Annotated[Word, "That node's name."]
+    address: Annotated[str, "The address. Those of one node are listed in order of preference."]
+    state: Annotated[Word, "`up`, `down`, `recovering`, or `unknown` while no path answers."]
+    volumes: Annotated[list[str], "The volumes that replicate or forward over it."]
+    why: Annotated[str, "While it is down or recovering: how its last probe has failed."]
+    is_flapping: Annotated[bool, "True while it recovers from a repeated failure."]
+    recovers_in_s: Annotated[float | None, "While it is recovering: the time until it is `up`."]
+    ping_bytes: Annotated[int, "If it loses large packets: the payload of such a ping. Else 0."]
 
 
 class VoterStatus(TypedDict):
@@ -1296,6 +1318,7 @@ class NodeStatus(TypedDict):
     build: Annotated[Word, "`compiled` with the C modules, or `interpreted` without them."]
     nbd: Annotated[NodeNbdStatus, "The NBD listener."]
     listeners: Annotated[list[ListenerStatus], "The TCP listeners."]
+    paths: NotRequired[Annotated[list[PathStatus], "For the nodes with several addresses."]]
     config: NotRequired[Annotated[ConfigStatus, "The configuration in use."]]
     uptime_s: Annotated[float, "How long the daemon has run."]
     events: Annotated[EventCounts, "The counters of events."]

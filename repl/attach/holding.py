@@ -301,6 +301,7 @@ def route_to(client: Client, volume: str) -> tuple[TlsFiles | None, list[Replica
             each["fingerprint"],
             bytes.fromhex(each["preamble"]),
             local_path if each["node"] == found["node"] else "",
+            [(host, port) for host, port in each.get("leave", ())],
         )
         for each in found["replicas"]
     ]

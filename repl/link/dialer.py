@@ -21,6 +21,7 @@ from repl.link.origin import Origin
 from repl.link.preamble import Preamble
 from repl.link.tls import refusal_in
 from repl.system.background import spawn
+from repl.system.racing import HEAD_START_S, race
 from repl.system.tls.stream import TlsSocket
 
 #: Runs the TLS handshake after the preamble has been sent. Raises LinkFailure or OSError.
@@ -35,7 +36,7 @@ ADDRESSES_MAX = 8
 
 
 class Dialer:
-    """The dialer for one peer. It tries the configured `addresses` in rotation.
+    """The dialer for one peer. Each attempt takes the first of `addresses` that answers.
 
     With `offer_s`, a connection counts only if the peer sends `preamble.TAKEN` within that time.
     `failed` gets the address and the cause of each failed attempt. `origin_on` gives the preamble's
@@ -75,6 +76,19 @@ class Dialer:
         self._task: asyncio.Task[None] | None = None
         self._is_backing_off = False
         self._attempts = 0
+        #: The address of the last attempt that has got a TCP connection.
+        self.address: Address | None = None
+        #: When it got that; None once the connection has proved usable, or has been judged.
+        self._engaged_s: float | None = None
+        #: The addresses whose connections were of no use, oldest first. They are tried last.
+        self._suspects: list[Address] = []
+        self._ranking: Sequence[str] = ()
+
+    def rank(self, addresses: Sequence[str]) -> None:
+        """Try the addresses in this order, which probes have found. Empty if they have not."""
+        if addresses != self._ranking:
+            self._ranking = addresses
+            self._suspects.clear()
 
     def start(self) -> None:
         """Start dialling, unless that is already in progress."""
@@ -90,7 +104,7 @@ class Dialer:
 
     def hurry(self) -> None:
         """Cut short the backoff delay, because the peer is known to be reachable."""
-        self.established()
+        self._backoff_s = self._backoff_min_s
         if self._task is not None and self._is_backing_off:
             self.stop()
             self.start()
@@ -98,39 +112,54 @@ class Dialer:
     def established(self) -> None:
         """Reset the backoff delay. Call it when the connection has proved usable."""
         self._backoff_s = self._backoff_min_s
+        self._engaged_s = None
+        self._suspects.clear()
 
     async def connect_once(self) -> socket.socket | TlsSocket:
         """Try each address once, without `start`. Raises LinkFailure with the plainest cause."""
-        found = []
-        for resolver in self._resolvers:
-            self.is_engaged = False
-            try:
-                return await self._connect(resolver, 0)
-            except (OSError, LinkFailure) as error:
-                cause = self._cause(error, resolver)
-                found.append(cause.after(f"connecting to {resolver.address} failed"))
-        cause = min(found, key=lambda each: each.rank)
+        failures: dict[Address, LinkCause] = {}
+        while left := [each for each in self._resolvers if each.address not in failures]:
+            if (sock := await self._attempt(left, failures)) is not None:
+                return sock
+        cause = min(failures.values(), key=lambda each: each.rank)
         raise LinkFailure(cause.code, cause.why, cause.refusal)
 
     async def _dial(self) -> None:
         while True:
+            self._suspect_last_address()
             self._is_backing_off = True
             await asyncio.sleep(self._backoff_s)
             self._is_backing_off = False
             self._backoff_s = min(self._backoff_s * 2, self._backoff_max_s)
-            turn, index = divmod(self._attempts, len(self._resolvers))
-            resolver = self._resolvers[index]
+            failures: dict[Address, LinkCause] = {}
+            sock = await self._attempt(sorted(self._resolvers, key=self._place_of), failures)
             self._attempts += 1
-            try:
-                sock = await self._connect(resolver, turn)
-            except (OSError, LinkFailure) as error:
-                cause, address = self._cause(error, resolver), str(resolver.address)
-                self.is_engaged = False
-                self._failed(address, cause.after(f"connecting to {address} failed"))
+            if sock is None:
+                for address, cause in failures.items():
+                    self._failed(str(address), cause)
                 continue
             self._task, self.is_engaged = None, False
             self._connected(sock)
             return
+
+    def _suspect_last_address(self) -> None:
+        """Give the other addresses a turn, if the last connection has not proved usable.
+
+        Each address is then first within `Timeouts.meeting_s`. But a prompt end on a probed path is
+        the peer's own refusal, as while its volume opens, and another path would not change it.
+        """
+        if self.address is None or self._engaged_s is None:
+            return
+        is_prompt = self._loop.time() - self._engaged_s < self._connect_timeout_s / 2
+        self._engaged_s = None
+        if not (is_prompt and self._ranking):
+            others = [each for each in self._suspects if each != self.address]
+            self._suspects = [*others, self.address]
+
+    def _place_of(self, resolver: Resolver) -> tuple[int, int]:
+        address = resolver.address
+        suspicion = self._suspects.index(address) if address in self._suspects else -1
+        return suspicion, [*self._ranking, str(address)].index(str(address))
 
     def _cause(self, error: OSError | LinkFailure, resolver: Resolver) -> LinkCause:
         if isinstance(error, LinkFailure):
@@ -144,14 +173,51 @@ class Dialer:
             return LinkCause("LINK_ADDRESS", f"no answer from the name service {within}")
         return LinkCause("LINK_TIMEOUT", f"no answer {within}")
 
-    async def _connect(self, resolver: Resolver, turn: int) -> socket.socket | TlsSocket:
+    async def _attempt(
+        self, resolvers: Sequence[Resolver], failures: dict[Address, LinkCause]
+    ) -> socket.socket | TlsSocket | None:
+        """Return a connection, or else None after adding to `failures`.
+
+        Only the winner of the race gets the preamble, so the peer never has to choose.
+        """
+        deadline_s = self._loop.time() + self._connect_timeout_s
+
+        def note(resolver: Resolver, error: OSError | LinkFailure) -> None:
+            context = f"connecting to {resolver.address} failed"
+            failures[resolver.address] = self._cause(error, resolver).after(context)
+
+        async def reach(resolver: Resolver) -> socket.socket | None:
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    return await self._reach(resolver)
+            except (OSError, LinkFailure) as error:
+                note(resolver, error)
+                return None
+
+        head_start_s = min(HEAD_START_S, self._connect_timeout_s / (len(resolvers) + 1))
+        won = await race(resolvers, reach, socket.socket.close, head_start_s)
+        if won is None:
+            return None
+        resolver, sock = won
+        self.is_engaged = True
+        self.address = resolver.address
+        self._engaged_s = self._loop.time()
+        try:
+            return await self._open(sock, deadline_s)
+        except (OSError, LinkFailure) as error:
+            note(resolver, error)
+            self.is_engaged = False
+            return None
+
+    async def _reach(self, resolver: Resolver) -> socket.socket:
+        endpoints = await resolver.resolve(self._connect_timeout_s / 4)
+        first = self._attempts * ADDRESSES_MAX % len(endpoints)
+        return await self._first_to_answer((endpoints[first:] + endpoints[:first])[:ADDRESSES_MAX])
+
+    async def _open(self, sock: socket.socket, deadline_s: float) -> socket.socket | TlsSocket:
         with contextlib.ExitStack() as undo:
-            async with asyncio.timeout(self._connect_timeout_s):
-                endpoints = await resolver.resolve(self._connect_timeout_s / 4)
-                first = turn * ADDRESSES_MAX % len(endpoints)
-                endpoints = (endpoints[first:] + endpoints[:first])[:ADDRESSES_MAX]
-                sock = undo.enter_context(await self._first_to_answer(endpoints))
-                self.is_engaged = True
+            undo.enter_context(sock)
+            async with asyncio.timeout_at(deadline_s):
                 hello = replace(self._hello, origin=self._origin_on(sock))
                 await self._loop.sock_sendall(sock, preamble.encode(hello))
                 ready = sock if self._encrypt is None else await self._encrypt(sock)

@@ -33,6 +33,8 @@ _FLAGS = (FLAG_TLS, FLAG_FORWARDING, FLAG_CALL, FLAG_DEVICE, FLAG_QUESTION)
 NO_VOLUME = "*"
 #: In the same place, in a call that only says that the sender is a stranger with that name.
 FROM_STRANGER = "*stranger"
+#: In the same place, in a question that tests a path. Release 0.5 takes it for any question.
+PROBE = "*probe"
 #: What the node whose name sorts lower sends first on a connection that the other node has dialled.
 TAKEN = b"REPLTAKE"
 

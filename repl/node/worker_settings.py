@@ -125,6 +125,8 @@ class WorkerSettings:
     is_switching: bool = False
     #: See `WorkerProcess.suspend_limits`.
     are_limits_suspended: bool = False
+    #: By peer: its addresses in the order in which to dial them, if probes have found one.
+    path_ranking: dict[str, list[str]] = dataclasses.field(default_factory=dict)
     #: The supervisor's run id, and the host of `[node] listen`. See `repl.link.origin`.
     run_id: int = 0
     listen_peer_host: str = ""

@@ -150,8 +150,45 @@ def test_addresses_are_tried_in_turn() -> None:
             caller.dialer.start()
             await accept(server)
             await until(lambda: caller.sockets)
-            assert len(caller.failures) == 2
+            assert str(caller.dialer.address) == f"127.0.0.1:{address(server)[1]}"
             caller.close()
+
+    play(script)
+
+
+async def winners(caller: Caller, count: int, *, is_usable: bool) -> list[int]:
+    """Return the ports of so many connections in a row."""
+    ports = []
+    for number in range(1, count + 1):
+        caller.dialer.start()
+        await until(lambda: len(caller.sockets) == number)  # noqa: B023
+        assert caller.dialer.address is not None
+        ports.append(caller.dialer.address.port)
+        if is_usable:
+            caller.dialer.established()
+    caller.close()
+    return ports
+
+
+@pytest.mark.parametrize(("is_usable", "expected"), [(True, [0, 0, 0]), (False, [0, 1, 0])])
+def test_the_first_address_is_preferred_unless_its_connection_was_useless(
+    is_usable: bool, expected: list[int]
+) -> None:
+    async def script() -> None:
+        with listener() as first, listener() as second:
+            places = [address(first), address(second)]
+            ports = await winners(Caller(*places), 3, is_usable=is_usable)
+            assert ports == [places[index][1] for index in expected]
+
+    play(script)
+
+
+def test_a_refusal_by_the_peer_does_not_turn_the_dialer_from_a_probed_path() -> None:
+    async def script() -> None:
+        with listener() as first, listener() as second:
+            caller = Caller(address(first), address(second), timeout_s=60)
+            caller.dialer.rank([f"127.0.0.1:{address(each)[1]}" for each in (second, first)])
+            assert await winners(caller, 2, is_usable=False) == [address(second)[1]] * 2
 
     play(script)
 

@@ -308,6 +308,11 @@ class BaseLab(Pair):
             self._drop_rules[name].append(rule)
             machine.drop_arriving(self._drop_rules[name])
 
+    def use_jumbo_frames(self, network):
+        """Give one of `NETWORKS` an MTU of 9000, on each machine until its next boot."""
+        for machine in self.machines.values():
+            self.switch.set_mtu(machine, network, 9000)
+
     def mend(self):
         for name, rules in self._drop_rules.items():
             if rules:

@@ -199,6 +199,11 @@ class Switch:
         _configure(self.pid, ["ip", "-batch", "-"], ports)
         _configure(machine.pid, ["ip", "-batch", "-"], devices)
 
+    def set_mtu(self, machine, network, mtu):
+        index = NETWORKS.index(network)
+        _configure(self.pid, ["ip", "-batch", "-"], [f"link set {machine.name}{index} mtu {mtu}"])
+        _configure(machine.pid, ["ip", "-batch", "-"], [f"link set eth{index} mtu {mtu}"])
+
     def unplug(self, machine):
         lines = [f"link set {machine.name}{index} down" for index, _ in self._networks]
         lines += [f"link delete {machine.name}{index}" for index, _ in self._networks]

@@ -32,11 +32,18 @@ class Replica:
     """A node with a replica, and the bytes that open a connection to it."""
 
     node: str
+    #: The best path comes first.
     addresses: Sequence[tuple[str, int]]
     fingerprint: str
     preamble: bytes
     #: The Unix socket of its daemon, if it is this node. A daemon of release 0.3 does not listen.
     local_path: str = ""
+    #: Those of `addresses` that are down, or worse than one that is up.
+    leave: Sequence[tuple[str, int]] = ()
+
+    def is_wanted(self, address: tuple[str, int] | None) -> bool:
+        """Return whether a connection should stay on the path to this address."""
+        return address in self.addresses and address not in self.leave
 
 
 class ReplicaLink:
@@ -48,6 +55,8 @@ class ReplicaLink:
         self._relay: Relay | None = None
         #: The TCP socket, if the relay of the `fuse` driver encrypts.
         self._wire: socket.socket | None = None
+        #: Which of the replica's addresses it uses. None for the Unix socket.
+        self.path: tuple[str, int] | None = None
         #: The address that was dialled, if the connection has TLS.
         self.tls_address: tuple[str, int] | None = None
 

@@ -22,6 +22,8 @@ from repl.attach.client.handshake import HandshakeCause, HandshakeFailed, refusa
 from repl.attach.host import stack
 from repl.attach.monitor.holder_link import Replica, ReplicaLink, dial, dial_locally
 from repl.messages.errors import Refused, ReplError
+from repl.system.damping import Damper
+from repl.system.racing import race
 from repl.system.tls.files import Contexts, TlsFiles
 
 #: How long one search for the primary lasts, and the pause before a node is asked again.
@@ -33,6 +35,8 @@ FIRST_SEARCH_S: Final = 20.0
 PATIENCE_S: Final = 1.0
 #: How often the primary is asked in any case. Its reply has the volume's size.
 CHECK_S: Final = 5.0
+#: The first pause between two changes of path that no stalled request has forced.
+RETURN_PAUSE_S: Final = 60.0
 CHUNK_BYTES: Final = 1 << 20
 
 _log = logging.getLogger("repl.attach")
@@ -79,6 +83,7 @@ class Tunnel:
         #: The last connection of each user.
         self._links: dict[object, ReplicaLink] = {}
         self._is_routing = False
+        self._returns = Damper()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._server: asyncio.AbstractServer | None = None
 
@@ -154,6 +159,7 @@ class Tunnel:
         self._links[user] = link
         if relay is not None and (direct := await self._dial_again(link, relay)):
             link.cut()
+            direct.path = link.path
             self._links[user] = link = direct
         return link.sock.dup()
 
@@ -221,7 +227,7 @@ class Tunnel:
     # The primary.
 
     async def _watch(self) -> None:
-        """Leave a node that has been replaced. One that hangs never closes its connections."""
+        """Leave a node that has been replaced, or a bad path. Neither closes its connections."""
         checked_s, progress = time.monotonic(), None
         while True:
             await asyncio.sleep(PATIENCE_S)
@@ -234,6 +240,29 @@ class Tunnel:
                 self._renew_route()
                 if link := await self._search(SEARCH_S):
                     link.cut()
+                    self._change_path(link, is_stalled=is_stalled)
+
+    def _change_path(self, found: ReplicaLink, *, is_stalled: bool) -> None:
+        """Cut the connections that would do better on the path on which a search has succeeded."""
+        now_s = time.monotonic()
+        replica = found.replica
+        may_return = replica.is_wanted(found.path) and not self._returns.left_s(
+            now_s, RETURN_PAUSE_S
+        )
+        # A device reconnects. A command on the Unix socket would fail.
+        users = [
+            user
+            for user, link in self._links.items()
+            if link.path not in (None, found.path) and not isinstance(user, asyncio.StreamWriter)
+            if is_stalled or (may_return and not replica.is_wanted(link.path))
+        ]
+        if found.path is None or not users:
+            return
+        _log.info("%s changes to the path to %s.", self._volume, found.path[0])
+        if not is_stalled:
+            self._returns.note(now_s, RETURN_PAUSE_S)
+        for user in users:
+            self._cut(user)
 
     async def _search(self, timeout_s: float) -> ReplicaLink | None:
         """Return a connection to the node that admits the ticket, and cut those to any other."""
@@ -267,7 +296,8 @@ class Tunnel:
     def _follow(self, primary: Replica) -> None:
         if self._primary is None or self._primary.node != primary.node:
             _log.info("%s is served by %s.", self._volume, primary.node)
-        self._primary, self._failures = primary, {}
+        self._primary = self._as_routed(primary)
+        self._failures = {}
         for user, link in list(self._links.items()):
             if link.replica.node != primary.node:
                 self._cut(user)
@@ -293,6 +323,11 @@ class Tunnel:
         if self._replicas and nodes and nodes != sorted(each.node for each in self._replicas):
             _log.info("%s now has its replicas on %s.", self._volume, ", ".join(nodes))
         self._replicas = replicas or self._replicas
+        self._primary = self._primary and self._as_routed(self._primary)
+
+    def _as_routed(self, replica: Replica) -> Replica:
+        """Return the replica with the newest order of its addresses."""
+        return next((each for each in self._replicas if each.node == replica.node), replica)
 
     def _why_unserved(self) -> str:
         told = (f"{it.node}: {self._failures.get(it.node, 'no answer')}" for it in self._replicas)
@@ -305,12 +340,32 @@ class Tunnel:
             with self._noting_failure(replica):
                 async with asyncio.timeout(SEARCH_S):
                     return await self._admitted(local)
-        else:
-            for address in replica.addresses:
-                with self._noting_failure(replica):
-                    async with asyncio.timeout(SEARCH_S / len(replica.addresses)):
-                        return await self._admitted(await dial(replica, address))
+        elif (link := await self._try_paths(replica)) is not None:
+            return link
         await asyncio.sleep(RETRY_PAUSE_S)
+        return None
+
+    async def _try_paths(self, replica: Replica) -> ReplicaLink | None:
+        left = list(replica.addresses)
+        timeout_s = SEARCH_S / max(1, len(left))
+
+        async def reach(address: tuple[str, int]) -> ReplicaLink | None:
+            with self._noting_failure(replica):
+                async with asyncio.timeout(timeout_s):
+                    return await dial(replica, address)
+            return None
+
+        while won := await race(left, reach, ReplicaLink.cut):
+            address, link = won
+            link.path = address
+            left.remove(address)
+            with self._noting_failure(replica):
+                try:
+                    async with asyncio.timeout(timeout_s):
+                        return await self._admitted(link)
+                except ReplError:
+                    left.clear()  # the node itself has answered, and would do so on any path
+                    raise
         return None
 
     @contextlib.contextmanager

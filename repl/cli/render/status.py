@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TextIO
 
-from repl.api import copies, explanations, headline, health, progress, summaries
+from repl.api import copies, explanations, headline, health, network_paths, progress, summaries
 from repl.api.features import replication, serving
 from repl.api.finding import Finding, Level
 from repl.api.schema import NodeStatus, PeerStatus, VolumeStatus
@@ -58,6 +58,7 @@ def render_status(
     if verbose:
         _add_lines(page, cells, details.of_node(node))
     _add_lines(page, cells, explanations.of_node(node))
+    _add_lines(page, cells, (("Path", network_paths.line(each)) for each in node.get("paths", ())))
     _add_lines(page, cells, _snapshot_devices(node))
     volumes = node["volumes"]
     if worst_first:

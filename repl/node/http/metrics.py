@@ -681,7 +681,8 @@ METRICS: Final = (
     _NODE.metric(
         "repl_listener_waiting",
         "1 while the daemon cannot listen on a configured TCP address.",
-        lambda node: {each["setting"]: each["waiting"] for each in node["listeners"]},
+        # Of the listeners of one setting, a waiting one comes last and counts.
+        lambda node: dict(sorted((each["setting"], each["waiting"]) for each in node["listeners"])),
         by="setting",
     ),
     _VOLUME.metric(

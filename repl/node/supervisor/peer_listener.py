@@ -25,7 +25,7 @@ from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected
 from repl.config.addresses import Address
 from repl.config.settings import Config
-from repl.link import preamble
+from repl.link import preamble, probe
 from repl.link.causes import LinkCause, LinkFailure, code_of_refusal
 from repl.link.origin import address_of
 from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
@@ -45,6 +45,8 @@ from repl.system.background import spawn
 
 #: The time allowed from accept until the worker has the socket, including a worker restart.
 PREAMBLE_TIMEOUT_S: Final = 5.0
+#: Less than that, so that the probes on a broken path leave no lines in the log.
+PROBE_TIMEOUT_S: Final = 4.0
 #: The most connections without a verified preamble. Beyond this, the oldest is closed. A real peer
 #: sends its preamble at once, so a flood of silent connections cannot lock it out.
 UNVERIFIED_CONNECTIONS_MAX: Final = 64
@@ -260,6 +262,10 @@ class PeerListener:
     async def _answer_question(self, sock: socket.socket, asked: Preamble, host: str) -> None:
         if refusal := self._wrong_node(asked) or self._wrong_tls(asked, host):
             await _send_last(sock, preamble.encode_refusal(*refusal))
+        elif asked.volume == preamble.PROBE:
+            with contextlib.suppress(OSError):  # the prober reports a failure
+                async with asyncio.timeout(PROBE_TIMEOUT_S):
+                    await probe.answer(sock, self.recognition.reply_to(asked, sock))
         else:
             await _send_last(sock, self.recognition.reply_to(asked, sock))
 

@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import math
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, cast
 
@@ -20,6 +20,7 @@ from repl.api.client import RESPONSE_BYTES_MAX
 from repl.api.commands import JsonObject, caller_gone
 from repl.api.declaration import Command
 from repl.api.schema import NodeStatus, VolumeStatus
+from repl.config.addresses import Address
 from repl.config.settings import Config, PeerSettings
 from repl.link.calls import CallConnection
 from repl.link.causes import LinkCause, LinkFailure
@@ -46,10 +47,17 @@ NOT_RUN: Final = frozenset({"NODE_UNREACHABLE", "NODE_REFUSES", "NO_SUCH_PEER"})
 class RemoteNodes:
     """The nodes in `peers` of the current configuration. Each method raises ReplError.
 
-    The callee answers for its own replicas only, and passes no call on.
+    The callee answers for its own replicas only, and passes no call on. `ranked` gives the order
+    in which to dial a node's addresses.
     """
 
-    def __init__(self, config: Callable[[], Config], tls: CallTls) -> None:
+    def __init__(
+        self,
+        config: Callable[[], Config],
+        tls: CallTls,
+        ranked: Callable[[PeerSettings], Sequence[Address]] = lambda peer: peer.addresses,
+    ) -> None:
+        self._ranked = ranked
         self._config = config
         self._tls = tls
         self._slots = defaultdict[str, asyncio.Semaphore](
@@ -137,7 +145,7 @@ class RemoteNodes:
         """Return a connection that the callee has taken. Raises LinkFailure."""
         has_tls, timeout_s = config.tls is not None, config.timeouts.connect_timeout_s
         may_leave = has_tls or config.node.insecure
-        addresses = [each for each in peer.addresses if may_leave or each.is_loopback]
+        addresses = [each for each in self._ranked(peer) if may_leave or each.is_loopback]
         if not addresses:
             why = "plaintext is only allowed on loopback, and this node has no [tls] table"
             raise LinkFailure("LINK_PLAINTEXT", why)

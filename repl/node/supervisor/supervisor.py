@@ -61,6 +61,7 @@ from repl.node.supervisor.monitoring.log_losses import dropped_lines, reporting_
 from repl.node.supervisor.monitoring.page import Page
 from repl.node.supervisor.monitoring.page_replicas import PageReplicas
 from repl.node.supervisor.nbd_listener import NbdListener, mkfs_socket_path
+from repl.node.supervisor.network_paths import NetworkPaths
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_listener import PeerListener
 from repl.node.supervisor.pending_releases import ReleaseCompleter
@@ -107,7 +108,11 @@ class Supervisor:
         self.reloader = Reloader(config, self._volumes, self._listeners, self._emit)
         self._nbd_listener: NbdListener | None = None
         call_tls = CallTls(lambda: self._config)
-        self.remote_nodes = RemoteNodes(lambda: self._config, call_tls)
+        self._paths = NetworkPaths(
+            lambda: self._config, self._volumes, self._is_removed, self._emit
+        )
+        self.reloader.follow(self._paths.reconfigure)
+        self.remote_nodes = RemoteNodes(lambda: self._config, call_tls, self._paths.ranked)
         #: Returns the nodes that hold a volume of the catalogue, the serving primary first.
         self.locate: Callable[[str], Sequence[str]] = lambda _name: ()
         self._remote_callers = RemoteCallers(self, call_tls)
@@ -254,6 +259,8 @@ class Supervisor:
                 self._nbd_listener.serve_mkfs, mkfs_socket_path(node.control), lack
             )
         await self._listeners.start()
+        self._stack.push_async_callback(self._paths.close)
+        self._paths.open()
         if nbd_unix is not None:
             self._accept(self._nbd_listener.serve, nbd_unix)
         self._stack.push_async_callback(self._volumes.stop_services)
@@ -455,6 +462,7 @@ class Supervisor:
             self.volume_here,
             self.remote_nodes,
             member=self._member,
+            paths=self._paths,
         )
         return await commands.run(call, command)
 
@@ -499,6 +507,7 @@ class Supervisor:
             "build": build.kind(),
             "nbd": exports,
             "listeners": self._listeners.status(),
+            "paths": self._paths.status(),
             "config": self.reloader.status(),
             "missing_volumes": self._peer_listener.missing.problems(self.locate),
             "strangers": self._peer_listener.strangers.problems(),

@@ -75,6 +75,7 @@ class SupervisedVolumes:
         self._volumes: dict[str, SupervisedVolume] = {}
         #: The listeners share this dictionary, and so see added and removed volumes.
         self.workers: dict[str, WorkerProcess] = {}
+        self._path_ranking: dict[str, list[str]] = {}
         self.arbiter: EtcdArbiter | PacemakerLink | None = None
         #: Returns the configuration with which the named volume starts now.
         self.config_for_start: Callable[[str], Config] = lambda _name: config
@@ -183,6 +184,12 @@ class SupervisedVolumes:
             settings = WorkerSettings.of(config, config.volumes[name])
             worker.reconfigure(settings, self._times_of(config))
 
+    def rank_paths(self, ranking: dict[str, list[str]]) -> None:
+        """Pass the order of each peer's addresses to the workers, also those of later volumes."""
+        self._path_ranking = ranking
+        for worker in self.workers.values():
+            worker.rank_paths(ranking)
+
     async def reopen(self, name: str, by: str) -> None:
         """Restart a volume that could not be opened, so that it tries its new settings."""
         lifecycle = self[name].lifecycle
@@ -210,6 +217,7 @@ class SupervisedVolumes:
         settings, emit = config.volumes[name], partial(self.emit, name)
         times, record = self._times_of(config), partial(self._record, name)
         worker = WorkerProcess(WorkerSettings.of(config, settings), self._launcher, times, record)
+        worker.rank_paths(self._path_ranking)
         subject = partial(self._subject_of, name)
         backups = Backups(
             name, settings.entry_id, subject, lambda: self._config, self._backup_turns

@@ -252,11 +252,23 @@ class WorkerProcess:
             settings,
             volume=volume,
             is_switching=before.is_switching,
+            path_ranking=before.path_ranking,
             are_limits_suspended=bool(self._limit_suspensions),
         )
         if (run := self._run) is not None:
             run.has_old_settings |= self._settings != before or run.takes_settings or not run.up
             self._send_settings(run)
+
+    def rank_paths(self, ranking: dict[str, list[str]]) -> None:
+        """Tell this worker and later ones in which order to dial each peer's addresses."""
+        if ranking != self._settings.path_ranking:
+            self._settings = replace(self._settings, path_ranking=ranking)
+            self.reconfigure(self._settings, self._times)
+
+    def leave_path(self, peer: str, remote: str) -> None:
+        """Have the worker replace those of its `connections` that match."""
+        if self._run is not None:
+            self._run.channel.send({"kind": "leave-path", "peer": peer, "remote": remote})
 
     def set_switching(self, is_switching: bool) -> None:
         """Keep a move from retiring the peer while this node takes the volume from that peer."""

@@ -24,7 +24,7 @@ from repl.link.causes import LinkCause
 from repl.link.challenge import Outcome, Signs
 from repl.link.diagnosis import INCOMING
 from repl.link.dialer import Dialer
-from repl.link.origin import Origin, origin_on
+from repl.link.origin import Origin, origin_on, plain_host
 from repl.link.preamble import Preamble
 from repl.node.worker.peer_tls import PeerTls
 from repl.node.worker_settings import WorkerSettings
@@ -79,6 +79,8 @@ class Connector:
         self._accepts = self._dials = False
         #: The socket that `connected` has got last.
         self._current: socket.socket | TlsSocket | None = None
+        #: Its other end: the configured address that was dialled, or the host that has dialled.
+        self.remote = ""
         #: The newest incoming connection that is not in use yet. On the chooser, it is an offer.
         self._waiting: socket.socket | TlsSocket | None = None
         self._ping: _Ping | None = None
@@ -89,7 +91,7 @@ class Connector:
         assert peer is not None
         # The chooser may first have to time out a connection that this node has lost.
         offer_s = timeouts.peer_timeout_s + timeouts.connect_timeout_s
-        return Dialer(
+        dialer = Dialer(
             self._loop,
             self._preamble,
             [(address.host, address.port) for address in peer.addresses],
@@ -101,6 +103,8 @@ class Connector:
             offer_s=None if self.is_chooser else offer_s,
             origin_on=self._origin_on,
         )
+        dialer.rank(self._settings.path_ranking.get(peer.name, ()))
+        return dialer
 
     def _origin_on(self, sock: socket.socket) -> Origin | None:
         settings = self._settings
@@ -116,6 +120,7 @@ class Connector:
         if (old.peer, old.timeouts) != (settings.peer, settings.timeouts):
             self._dialer.stop()
             self._dialer = self._new_dialer()
+        self._dialer.rank(settings.path_ranking.get(self._preamble.expected, ()))
         self.update()
 
     def allow(self, *, accepts: bool, dials: bool) -> None:
@@ -255,6 +260,10 @@ class Connector:
 
     def _use(self, sock: socket.socket | TlsSocket, *, is_dialled: bool) -> None:
         self._current = sock
+        if is_dialled:
+            self.remote = str(self._dialer.address)
+        else:
+            self.remote = plain_host(tcp.host) if (tcp := tcp_state.sample(sock)) else ""
         self._ping = None
         self._connected(sock, is_dialled)
 

@@ -116,6 +116,8 @@ class Worker:
             volume.take_ailments(ailments_in(message))
         elif kind == "rest":
             volume.take_rest(message)
+        elif kind == "leave-path":
+            volume.leave_path(message["peer"], message["remote"])
         elif kind == "reconfigure":
             volume.reconfigure(WorkerSettings.from_message(message))
         elif kind == "stop":

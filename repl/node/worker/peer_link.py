@@ -100,6 +100,12 @@ class PeerLink:
         """Take an incoming connection whose preamble the supervisor has checked."""
         self._connector.take(sock)
 
+    def reconnect(self) -> None:
+        """End the connection, and dial the best path without a delay."""
+        if self._engine is not None:
+            self._connector.established()
+            self._engine.peers.drop(self._peer.name, "the volume changes to a better network path")
+
     def on_volume_changed(self) -> None:
         """Note the progress of the handshake."""
         if self._engine is None or not self._is_connected():
@@ -129,6 +135,11 @@ class PeerLink:
             self.on_volume_changed()
         elif self._engine is not None and self._connector.is_offering:
             self._engine.volume.peer_holds_offer(self._peer.name)
+
+    @property
+    def remote(self) -> str:
+        """`Connector.remote`; "" without a connection."""
+        return self._connector.remote if self._is_connected() else ""
 
     def _is_connected(self) -> bool:
         return self._current is not None and not self._current[0].closed

@@ -41,6 +41,11 @@ class PeerLinks:
         """The nodes that have a link."""
         return list(self._links)
 
+    @property
+    def remotes(self) -> dict[str, str]:
+        """By node: the other end of the connection to it, if there is one."""
+        return {name: link.remote for name, link in self._links.items() if link.remote}
+
     def use(self, engine: DataPath | None) -> None:
         """Connect `engine` from now on. With None, neither dial nor accept a connection."""
         self._engine = engine
@@ -80,6 +85,9 @@ class PeerLinks:
             self._links[sender].take(sock)
         else:
             sock.close()
+
+    def reconnect(self, name: str) -> None:
+        self._links[name].reconnect()
 
     def on_volume_changed(self) -> None:
         """Note the progress of the handshakes, and which nodes the core wants."""

@@ -25,7 +25,7 @@ from nbdserver.connection import Connection
 from nbdserver.linux.shortage import is_shortage
 from repl.api import standby
 from repl.api.placeholders import closed_volume
-from repl.api.schema import IoLimitsStatus, SpaceStatus, UndoStatus, VolumeStatus
+from repl.api.schema import ConnectionStatus, IoLimitsStatus, SpaceStatus, UndoStatus, VolumeStatus
 from repl.config.snapshots import default_limit_bytes
 from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
@@ -554,6 +554,22 @@ class ServedVolume:
             raise self._problem
         return self._engine
 
+    def leave_path(self, peer: str, remote: str) -> None:
+        """End the connections on one path, so that new ones take the best."""
+        if self._engine is None or self._stopping:
+            return
+        if self._links.remotes.get(peer) == remote:
+            self._links.reconnect(peer)
+        forwarding = self.forwarding
+        if forwarding is not None and (forwarding.peer_name, forwarding.remote) == (peer, remote):
+            forwarding.reconnect()
+
+    def _peer_connections(self) -> list[ConnectionStatus]:
+        found = [(peer, "replication", remote) for peer, remote in self._links.remotes.items()]
+        if self.forwarding is not None and self.forwarding.remote:
+            found.append((self.forwarding.peer_name, "forwarding", self.forwarding.remote))
+        return [{"peer": peer, "kind": kind, "remote": remote} for peer, kind, remote in found]
+
     def enable_link(self, enabled: bool, by: str) -> None:
         """Let the volume connect to its peer, or disconnect it."""
         engine = self.require_open()
@@ -670,6 +686,7 @@ class ServedVolume:
         return status | {
             "clients": len(names),
             "client_names": names[:32],
+            "connections": self._peer_connections(),
             "forwarding": None if forwarding is None else forwarding.report.status(self._stopping),
             "export": {
                 "serving": core.serving and not self._stopping,

@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from repl.api import copies, explanations, headline, health, progress, usage_view
+from repl.api import copies, explanations, headline, health, network_paths, progress, usage_view
 from repl.api.cluster_view import VOLUME_HEADS
 from repl.api.commands import JsonObject
 from repl.api.features import replication
 from repl.api.finding import Finding, Level
-from repl.api.schema import NodeStatus, PeerStatus, VolumeStatus, VoterStatus
+from repl.api.schema import NodeStatus, PathStatus, PeerStatus, VolumeStatus, VoterStatus
 from repl.api.status import is_connected, is_split_brain
 from repl.messages import units
 from repl.node.http.web.tables import row, table
@@ -53,6 +53,7 @@ def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
         "advice": [*advice, *explanations.of_node(node)],
         "here": _machine(node["node"], [copies.own_role(volume) for volume in volumes]),
         "links": [_link(name, volumes) for name in peer_names],
+        "paths": table(network_paths.HEADS, map(_path, node.get("paths", ()))),
         "witness": _witness(volumes, node.get("voters", [])),
         "volumes": [
             card_of(node["node"], volume, explained.own.get(volume["name"], []))
@@ -102,6 +103,13 @@ def _row(node: str, volume: VolumeStatus, verdict: Finding) -> JsonObject:
         ", ".join(states),
     )
     return row(cells, level, "" if verdict.level is Level.OK else verdict.sentence)
+
+
+def _path(path: PathStatus) -> JsonObject:
+    level = {"up": "ok", "recovering": "info"}.get(path["state"], "unknown")
+    if network_paths.is_faulty(path):
+        level = "degraded"
+    return row(network_paths.cells(path), level, path["why"])
 
 
 def _answers(peer: PeerStatus) -> bool:

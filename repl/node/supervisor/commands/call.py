@@ -18,6 +18,7 @@ from repl.node.clock import volume_now_s
 from repl.node.handlers import Handlers
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.lifecycle import Lifecycle
+from repl.node.supervisor.network_paths import NetworkPaths
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.remote_nodes import RemoteNodes
 from repl.node.supervisor.volumes import SupervisedVolumes
@@ -39,6 +40,7 @@ class Call:
     remote_nodes: RemoteNodes
     #: None without a `[cluster]` table.
     member: Member | None = None
+    paths: NetworkPaths | None = None
 
     @property
     def config(self) -> Config:

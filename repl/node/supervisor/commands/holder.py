@@ -181,14 +181,17 @@ async def route(call: Call, command: Route) -> JsonObject:
     nodes = list(call.member.locate(command.volume) if call.member else ())
     if (here := config.volumes.get(command.volume)) is not None:
         nodes += [me, *here.peers]
+    paths = call.paths
+    assert paths is not None
     replicas = [
         {
             "node": node,
             "addresses": [
                 [each.host, each.port]
-                for each in known[node].addresses
+                for each in paths.ranked(known[node])
                 if has_tls or config.node.insecure or each.is_loopback
             ],
+            "leave": [[each.host, each.port] for each in paths.to_leave(node)],
             "fingerprint": known[node].fingerprint,
             "preamble": preamble.encode(
                 preamble.Preamble(command.volume, me, node, has_tls, device=True)

@@ -124,6 +124,16 @@ class Forwarding:
         self._connector = self._new_connector(settings)
         self._update_connector()
 
+    @property
+    def remote(self) -> str:
+        """`Connector.remote`; "" without a link."""
+        return self._connector.remote if self._connector and self.backend.link else ""
+
+    def reconnect(self) -> None:
+        """Replace the link. The requests that it leaves unanswered are sent again."""
+        self.backend.drop_link()
+        self._update_connector()
+
     def enable_link(self, is_enabled: bool) -> None:
         """Allow the link, or close it and keep it closed."""
         self._is_enabled = is_enabled

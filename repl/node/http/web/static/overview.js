@@ -27,6 +27,10 @@ export function showOverview(view, cluster) {
     show("nodes", cluster?.nodes.rows.length ? nodeTable(view, cluster) : links(view));
     showVolumes(volumesOf(view, cluster), view, cluster);
   }
+  const hasPaths = view.paths.rows.length > 0;
+  document.getElementById("paths").parentElement.hidden = !hasPaths;
+  show("paths-title", `Network paths from ${view.node}`);
+  show("paths", hasPaths && table("paths", view.paths, { levelHead: "STATE", remark: () => "", folded: NODES_FOLDED }));
   const hasDisks = cluster?.disks.rows.length > 0;
   document.getElementById("disks").parentElement.hidden = !hasDisks;
   show("disks", hasDisks && table("disks", cluster.disks, { folded: NODES_FOLDED }));
