@@ -130,6 +130,8 @@ class PeerPaths:
 
     def find(self, remote: str) -> Path | None:
         """Return a connection's path, by the address that was dialled or the host that dialled."""
+        if remote == "127.0.0.1":
+            return None  # Linux dials every loopback address from there
         known = (*self.paths, *self.former)
         found = [
             each for each in known if remote in (str(each.address), each.host or each.address.host)

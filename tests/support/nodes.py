@@ -36,6 +36,8 @@ class ClusterNode(Node):
     more_disks: tuple[Path, ...] = ()
     #: Whether only its daemon sees what that mounts, as on a machine of its own. Needs root.
     hides_mounts: bool = False
+    #: The hosts of `[node] addresses`, which must include 127.0.0.1.
+    hosts: tuple[str, ...] = ()
 
     @property
     def backings(self) -> Path:
@@ -49,6 +51,8 @@ class ClusterNode(Node):
         lines = [super().config_text()]
         if self.cluster is not None and self.tls_folder is None:
             lines[0] = lines[0].replace("[node]\n", "[node]\ninsecure = true\n")
+        if addresses := [f"{host}:{self.peer_port}" for host in self.hosts]:
+            lines[0] = lines[0].replace("[node]\n", f"[node]\naddresses = {addresses}\n")
         for name, port in self.known.items():
             if self.peer is None or name != self.peer[0]:
                 lines += [f"[peers.{name}]", f'address = "127.0.0.1:{port}"', ""]

@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+from repl.system.files import replace_file
 from tests.support.attached import own_mounts
 from tests.support.cloning import held_back, running_clone
 from tests.support.daemon import wait_for
@@ -50,7 +51,7 @@ CLONED_SHARE = 0.3
 RENAMED_SHARE = 0.4
 RENAMED = "renamed"
 #: More than the commands that can run beside one round's faults.
-BESIDE_MAX = 16
+BESIDE_MAX = 17
 
 
 class Round:
@@ -130,6 +131,14 @@ class Round:
             words = ("set", name, *settings, "--timeout=8")
             is_done = self.give(dice.choice(self._nodes.all), dice.uniform(0, 2), words)
             self.done["change of limits"] += is_done
+
+    def change_paths(self, dice: random.Random) -> None:
+        """Reverse the order of a node's addresses, so that its connections change their path."""
+        node = dice.choice(self._nodes.all)
+        node.hosts = node.hosts[::-1]
+        # A fault may start the daemon at any moment.
+        replace_file(node.config_path, node.config_text().encode(), 0o600)
+        self.done["change of paths"] += self.give(node, dice.uniform(0, 2), ("config", "reload"))
 
     def strike(self, may_wipe: bool) -> None:
         dice, voters = self._dice, self._nodes.voters
@@ -284,6 +293,9 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
         priorities.short_resyncs_paced(),
         Nodes.make(4, cluster=("replace_after = 2",), lease_s=2) as nodes,
     ):
+        for node in nodes:
+            node.hosts = ("127.0.0.2", "127.0.0.1")
+            node.write_config()
         nodes.start()
         wait_all_up(nodes.all)
         ledgers = {name: Ledger(1024, seed=seed, block_bytes=4096) for name in VOLUMES}
@@ -340,6 +352,8 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                     limit_dice = random.Random(f"{seed}/{number}/limits")
                     if limit_dice.random() < io_limits.LIMITED_SHARE:
                         given.append(pool.submit(this.change_limits, limit_dice))
+                    path_dice = random.Random(f"{seed}/{number}/paths")
+                    given.append(pool.submit(this.change_paths, path_dice))
                     changed = pool.submit(this.change_replicas, change) if change else None
                     # Only a first fault meets two replicas of each volume, so that one may go.
                     for count in range(dice.randint(1, 2)):
