@@ -146,6 +146,8 @@ def node_row(cluster: ClusterStatus, node: ListedNode) -> tuple[str, ...]:
     """Return the cells under `NODE_HEADS`."""
     is_current = is_known(cluster, node)
     states = [("up" if node["up"] else "down") if is_current else UNKNOWN]
+    if node.get("answers_at"):
+        states = ["no etcd"]
     states += [node["state"]] if node["state"] != "active" else []
     return (
         node["name"],

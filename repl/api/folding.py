@@ -164,6 +164,8 @@ def _what_happened(cluster: ClusterStatus, cause: Finding, now_s: float | None) 
     name = cause.subject
     if cause.cause == "node-down":
         node = next(each for each in cluster["nodes"] if each["name"] == name)
+        if address := node.get("answers_at"):
+            return f"{name} does not report to etcd, but answers at {address}"
         when = moment(node.get("down_since_s"), now_s)
         to_the_minute = when.rpartition(":")[0] if when else ""
         return f"{name} is down since {to_the_minute}" if when else f"{name} is down"

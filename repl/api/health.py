@@ -232,8 +232,12 @@ def _nodes(cluster: ClusterStatus) -> Findings:
     for node in cluster["nodes"]:
         name = node["name"]
         part = _node_part(name)
-        if not node["up"]:
-            step: Steps = _step_for_down(cluster, node)
+        if address := node.get("answers_at"):
+            why = f"it does not report to etcd, but answers at {address}"
+            step: Steps = Step("check its network to etcd", "replctl status", node=name)
+            yield Finding(DEGRADED, "node-down", why, step, subject=name, part=part)
+        elif not node["up"]:
+            step = _step_for_down(cluster, node)
             yield Finding(DEGRADED, "node-down", "it is down", step, subject=name, part=part)
         elif not node.get("is_confirmed", True):
             why = "it has not reported lately"

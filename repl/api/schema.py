@@ -1094,6 +1094,7 @@ class ListedNode(TypedDict):
     zone: Annotated[str, "Its `[cluster] zone`; empty without one."]
     state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
     up: Annotated[bool, "False once its heartbeat has not changed for 10 s."]
+    answers_at: NotRequired[Annotated[str, "If it is not `up`: an address that still answers."]]
     down_since_s: NotRequired[
         Annotated[int | None, "While it is down: its last heartbeat, by its own clock, if known."]
     ]

@@ -93,6 +93,14 @@ class NetworkPaths:
         known = self._peers.get(peer) or PeerPaths()
         return [each.address for each in known.paths if known.should_leave(each)]
 
+    def answering(self) -> dict[str, str]:
+        """Return the best address of each peer that has answered the last round of probes."""
+        return {
+            name: str(paths[0].address)
+            for name, known in self._peers.items()
+            if known.is_reachable and (paths := known.ranked())
+        }
+
     @property
     def _pause_s(self) -> float:
         return min(max(self._config().timeouts.peer_timeout_s, PAUSE_S_MIN), PAUSE_S_MAX)

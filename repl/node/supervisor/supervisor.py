@@ -141,6 +141,7 @@ class Supervisor:
             self.locate = self._member.locate
             self._member.own_problem = self._own_problem
             self._volumes.dropouts.follow(self._member.copy)
+            self._member.answering = self._paths.answering
             is_copied = partial(temporaries.may_be_copied, self._member.copy)
             self._volumes.snapshots.temporaries.may_be_copied = is_copied
         cluster = None if self._member is None else partial(read_cluster, self._member)

@@ -82,6 +82,7 @@ def run_on(machine, *command):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.covers("field/failed-path")
 def test_replication_and_forwarding_leave_a_dead_network_and_return():
     with cluster("export=any") as lab, writing(lab, lab.beta) as client:
         wait_on(lab.alpha, REPLICATION, 2)
@@ -144,7 +145,9 @@ def test_a_mount_is_in_service_after_the_loss_of_a_network_with_the_default_time
 def test_a_primary_that_alone_loses_the_network_of_etcd_keeps_serving():
     with cluster() as lab, writing(lab, lab.alpha) as client:
         lab.cut_network(MANAGEMENT, at=lab.alpha)
-        wait_for(lambda: not cluster_of(lab.beta)["nodes"][0]["up"])
+        wait_for(lambda: cluster_of(lab.beta)["nodes"][0].get("answers_at"))
+        wait_for(lambda: listed(lab.beta, "r0")["level"] == "degraded")
+        assert "node remove" not in lab.beta.ctl("list").stdout
         client.wait_acknowledged(30)
         lab.mend()
 

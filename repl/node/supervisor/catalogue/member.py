@@ -103,6 +103,8 @@ class Member:
         self.voters: Callable[[], list[VoterStatus]] = list
         #: The supervisor sets this too: what to do if etcd cannot be used, or "".
         self.etcd_remedy: Callable[[], Steps] = str
+        #: And this: by node with several addresses, one at which it has just answered.
+        self.answering: Callable[[], dict[str, str]] = dict
         #: Takes the catalogue's address of this node. Returns whether this machine is the node.
         self.check_listing: Callable[[str], Awaitable[bool]] = _accept_listing
         self._has_looked = asyncio.Event()

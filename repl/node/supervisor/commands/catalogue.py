@@ -19,6 +19,7 @@ from repl.attach.mount.filesystems import MAKERS
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import (
     consequences,
+    cut_off,
     effects,
     expiry,
     imports,
@@ -91,6 +92,8 @@ async def read_cluster(member: Member) -> JsonObject:
     stale = stale or await ordering.await_first_heartbeats(member)
     found = {"node": member.node, "stale": stale, "voters": member.voters()}
     found |= overview.of_cluster(member.view_with_own_node() if stale else member.copy.view())
+    if not stale:
+        cut_off.amend(found, member.copy.view(), member.answering())
     return found | folding.to_json(cast(ClusterStatus, found))
 
 
