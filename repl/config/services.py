@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.config.files import FileContents
 from repl.config.schema import KeyPosition, Kind, expect, shown
 
@@ -45,6 +46,13 @@ class ServiceSettings:
     #: For a command: whether it knows the word `monitor`. Another may take that for `stop`.
     monitor: bool = False
     monitor_timeout_s: float = MONITOR_TIMEOUT_S
+    #: For a mount: the other volume that it mounts. Empty for the volume that lists it.
+    volume: str = ""
+
+    @property
+    def attaches_own_volume(self) -> bool:
+        """Whether it makes a block device of the volume that lists it."""
+        return self.kind in ("mount", "device") and not self.volume
 
     def to_entry(self) -> dict[str, Any]:
         """Return the table that `parse_service` reads as these settings."""
@@ -52,13 +60,15 @@ class ServiceSettings:
         entry: dict[str, Any] = dict(zip(_TABLE_KEYS, values, strict=True))
         if self.monitor:  # release 0.2 reads the entry after a downgrade, and refuses these keys
             entry |= {"monitor": True, "monitor_timeout_s": self.monitor_timeout_s}
+        if self.volume:
+            entry["volume"] = self.volume
         return entry
 
 
 def parse_service(entry: Any) -> ServiceSettings:
     """Read one entry, which is a text or a table. Raises ValueError."""
     table = entry if isinstance(entry, dict) else {"service": entry}
-    keys = (*_TABLE_KEYS, *_MONITOR_KEYS)
+    keys = (*_TABLE_KEYS, *_MONITOR_KEYS, "volume")
     for key in table:
         if key not in keys:
             raise ValueError(f"unknown key {shown(key)}; the keys are {', '.join(keys)}")
@@ -86,7 +96,24 @@ def parse_service(entry: Any) -> ServiceSettings:
         options,
         monitor,
         _timeout(table, "monitor_timeout_s", MONITOR_TIMEOUT_S),
+        _other_volume(table, kind),
     )
+
+
+def other_mounts(services: Sequence[ServiceSettings]) -> dict[str, str]:
+    """Return the mount point of each other volume that a `start` list mounts, in its order."""
+    return {each.volume: each.words[0] for each in services if each.volume}
+
+
+def _other_volume(table: Mapping[str, Any], kind: str) -> str:
+    if "volume" not in table:
+        return ""
+    name = table["volume"]
+    if kind != "mount":
+        raise ValueError("only a mount can name another volume")
+    if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
+        raise ValueError(f"volume must be a volume's name, which is {NAME_RULE}")
+    return name
 
 
 def _timeout(table: Mapping[str, Any], key: str, default_s: float) -> float:
@@ -188,10 +215,15 @@ def check_services(lists: Mapping[str, Sequence[ServiceSettings]], contents: Fil
     owners: dict[tuple[str, ...], str] = {}
     for volume, services in lists.items():
         path = ("volumes", volume, "start")
-        if sum(service.kind == "mount" for service in services) > 1:
+        if sum(service.kind == "mount" and not service.volume for service in services) > 1:
             contents.report(path, "has more than one mount; a volume is mounted in one place")
-        elif sum(service.kind in ("mount", "device") for service in services) > 1:
+        elif sum(service.attaches_own_volume for service in services) > 1:
             contents.report(path, 'attaches the volume twice; keep one "device" or one mount')
+        others = [service.volume for service in services if service.volume]
+        if volume in others:
+            contents.report(path, f"names {volume} itself; leave `volume` out of its own mount")
+        for name in sorted({each for each in others if others.count(each) > 1}):
+            contents.report(path, f"mounts {name} twice; a volume is mounted in one place")
         for service in (each for each in services if each.words):
             claim = exclusive_resource(service) or (volume, *service.words)
             if claim in owners:

@@ -30,7 +30,7 @@ from repl.config.failover import FailoverSettings, check_failover, check_pacemak
 from repl.config.files import FileContents, KeyPath, misnamed_files, read_files
 from repl.config.monitoring import COMMAND, HookSettings, read_token, web_context
 from repl.config.schema import Key, KeyPosition, NamedTables, Table, did_you_mean, setting
-from repl.config.services import SERVICES, ServiceSettings, check_services
+from repl.config.services import SERVICES, ServiceSettings, check_services, other_mounts
 from repl.config.snapshots import SCHEDULE, Schedule
 from repl.config.watchdog import WatchdogSettings
 from repl.messages.errors import ConfigMistake
@@ -395,7 +395,8 @@ class VolumeSettings:
         SERVICES,
         "The [services](../operations/services.md) that run where the volume is primary: "
         '`"mount:DIR"`, `"device"`, `"unit:NAME"`, `"ip:ADDRESS/PREFIX"` and '
-        '`"command:PROGRAM"`. They start in this order and stop in reverse.',
+        '`"command:PROGRAM"`. They start in this order and stop in reverse. '
+        'In the catalogue, `{ service = "mount:DIR", volume = "NAME" }` mounts another volume.',
         default=(),
         default_text="none",
     )
@@ -581,6 +582,7 @@ def load_config(path: str | os.PathLike[str], node: str | None = None) -> Config
     _check_own_addresses(config, contents)
     _check_backups(config, contents)
     _check_web(config.node, contents)
+    _check_own_mounts(config, contents)
     check_services({name: volume.start for name, volume in config.volumes.items()}, contents)
     if problems := contents.problems:
         counted = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
@@ -781,6 +783,16 @@ def _check_backups(config: Config, contents: FileContents) -> None:
             contents.report((*path, "backup", "store"), problem)
         if volume.snapshot_bytes_max == 0:
             contents.report((*path, "backup"), "needs a snapshot, but snapshot_size is 0")
+
+
+def _check_own_mounts(config: Config, contents: FileContents) -> None:
+    for name, volume in config.volumes.items():
+        for other in other_mounts(volume.start):
+            contents.report(
+                ("volumes", name, "start"),
+                f"only a volume of the cluster's catalogue can mount another; take the mount of "
+                f"{other} out, run `replctl import {name}`, and add it with `replctl set`",
+            )
 
 
 def _check_web(node: NodeSettings, contents: FileContents) -> None:

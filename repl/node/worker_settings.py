@@ -226,7 +226,7 @@ class WorkerSettings:
             service_addresses=tuple(
                 each.words[0].partition("/")[0] for each in volume.start if each.kind == "ip"
             ),
-            has_service_device=any(each.kind in ("mount", "device") for each in volume.start),
+            has_service_device=any(each.attaches_own_volume for each in volume.start),
             tls=config.tls,
             listen_peer_port=None if config.node.listen is None else config.node.listen.port,
             listen_peer_host="" if config.node.listen is None else config.node.listen.host,

@@ -265,7 +265,7 @@ def check(volume: VolumeEntry, others: Iterable[VolumeEntry]) -> None:
 
 def needs_device(volume: VolumeEntry) -> bool:
     """Return whether a service attaches the volume on its primary."""
-    return any(each.kind in ("mount", "device") for each in parsed(volume).start)
+    return any(each.attaches_own_volume for each in parsed(volume).start)
 
 
 def refused_by(node: NodeReport, name: str, keys: Keys) -> dict[str, str]:

@@ -164,7 +164,7 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
 def _require_filesystem(name: str, settings: Mapping[str, Any], creation: Creation) -> None:
     """Refuse a volume that is to be mounted and would be blank, because it could never start."""
     volume = keys.parsed(VolumeEntry(0, name, 0, (), settings))
-    is_mounted = any(each.kind == "mount" for each in volume.start)
+    is_mounted = any(each.kind == "mount" and not each.volume for each in volume.start)
     if is_mounted and not (creation.filesystem or creation.source):
         raise Refused(
             f"Cannot create {name}.",

@@ -54,9 +54,7 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
         if call.worker.is_closing:
             why = "it is being deleted or renamed"
         raise Refused(what, why, f"replctl list {name}", code="VOLUME_BUSY")
-    if own := [
-        each.name for each in config.volumes[name].start if each.kind in ("mount", "device")
-    ]:
+    if own := [each.name for each in config.volumes[name].start if each.attaches_own_volume]:
         why = f"its service {own[0]} attaches it on its primary, {me}"
         advice = f"use it on {me}, or take that service out of its `start`"
         raise Refused(what, why, advice, code="VOLUME_HELD")

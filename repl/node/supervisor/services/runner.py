@@ -613,8 +613,9 @@ class Runner:
 
 
 def mount_point_of(services: Sequence[ServiceSettings]) -> str:
-    """Return the directory of a list's `mount:`, or ""."""
-    return next((each.words[0] for each in services if each.kind == "mount"), "")
+    """Return the directory on which a list mounts its own volume, or ""."""
+    own = (each for each in services if each.kind == "mount" and not each.volume)
+    return next((each.words[0] for each in own), "")
 
 
 async def _limited(service: Service, verb: str, step: Awaitable[None], timeout_s: float) -> None:
