@@ -218,6 +218,10 @@ def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
         verb = "rebuilding" if move["is_replacement"] else "moving"
         states.append(f"{verb} from {move['leaving']} to {move['to']}")
     states += [f"{volume['percent']} %"] if volume["percent"] is not None else []
+    if (group := volume.get("group")) and group["leader"] == volume["name"]:
+        states.append(f"mounts {' and '.join(group['mounted'])}")
+    elif group:
+        states.append(f"mounted by {group['leader']}")
     if holder := volume["holder"]:
         second = volume.get("second_holder")
         states.append(describe_hold(f"{holder} and {second}" if second else holder))

@@ -40,6 +40,8 @@ class AttachVolume(Job):
 
     task = "attach the volume"
     volume: str
+    #: Become its only holder, and fence any other.
+    takes_hold: bool = False
 
 
 @dataclass(frozen=True)
@@ -73,6 +75,8 @@ class MountVolume(Job):
     mkfs: str = ""
     #: The NBD socket to use in place of the one for users.
     address: str = ""
+    #: Fail if the volume has no device here, and make none.
+    is_attached: bool = False
 
 
 @dataclass(frozen=True)

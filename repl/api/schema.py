@@ -681,6 +681,15 @@ class ServiceStatus(TypedDict):
     state: Annotated[Word, "`stopped`, `starting`, `running`, `stopping`, `failed` or `unknown`."]
     start_timeout_s: Annotated[float, "The time limit of its start."]
     stop_timeout_s: Annotated[float, "The time limit of its stop."]
+    volume: NotRequired[Annotated[Word, "Only for the mount of another volume: its name."]]
+
+
+class GroupStatus(TypedDict):
+    """The [volumes of one service](../operations/services.md#a-service-on-several-volumes)."""
+
+    leader: Annotated[Word, "The volume that lists the services."]
+    leader_id: Annotated[str, "That volume's `id` in the catalogue."]
+    mounted: Annotated[list[str], "The other volumes, which those services mount."]
 
 
 class ServicesStatus(TypedDict):
@@ -689,7 +698,8 @@ class ServicesStatus(TypedDict):
     state: Annotated[
         Word,
         "On this node: `stopped`, `starting`, `running`, `stopping`, `failed`, `unformatted`, "
-        "`held` by `replctl services stop`, or `none` without a `start` list.",
+        "`held` by `replctl services stop`, `waiting` for the other volumes of its group, or "
+        "`none` without a `start` list.",
     ]
     peer_state: Annotated[str | None, "The same on the peer; null while it is not known."]
     error: Annotated[ErrorStatus | None, "The last failure on this node, until a retry."]
@@ -923,6 +933,7 @@ class VolumeStatus(TypedDict):
     in_catalogue: NotRequired[Annotated[bool, "True if the catalogue defines it, not a file."]]
     entry_id: NotRequired[Annotated[str, "Its `id` in the catalogue; empty for one of the files."]]
     is_creating: NotRequired[Annotated[bool, "True until its creation admits clients."]]
+    group: NotRequired[Annotated[GroupStatus, "Only if it mounts others, or another mounts it."]]
     replica_change: NotRequired[
         Annotated[ReplicaChange, "Only while one of three replicas is added, removed or replaced."]
     ]
@@ -1200,6 +1211,7 @@ class ListedVolume(TypedDict):
     move: Annotated[ListedMove | None, "Null unless a replica moves."]
     pvc: NotRequired[Annotated[ListedPvc | None, "Its claim in Kubernetes, if it has one."]]
     owner: NotRequired[Annotated[str, "The label by which Proxmox knows it; may be empty."]]
+    group: NotRequired[Annotated[GroupStatus | None, "Null unless it is one of a group."]]
     standby: NotRequired[Annotated[ListedStandby | None, "Null unless it is a standby."]]
     volume_ids: NotRequired[
         Annotated[list[str], "Its `volume_id`, after those from before each restore of its loss."]

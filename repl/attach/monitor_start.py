@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from repl.api.client import Client
+from repl.api.schema import ServiceStatus
 from repl.api.status import read_node
 from repl.attach.host import systemd
 from repl.attach.host.host import logs_to_journal
@@ -26,7 +27,7 @@ def start_monitor(control: Path, settings: dict[str, Any]) -> subprocess.Popen[b
     has_services = (
         systemd.is_running()
         and not is_snapshot(settings["volume"])
-        and volume in volumes_with_services(Client(str(control)))
+        and _is_used_by_services(Client(str(control)), volume)
     )
     process = systemd.start_in_scope(
         _spawn, command, volume, listener_pid(str(control)), has_services=has_services
@@ -39,13 +40,25 @@ def start_monitor(control: Path, settings: dict[str, Any]) -> subprocess.Popen[b
 
 def volumes_with_services(client: Client) -> list[str]:
     """Return the volumes that have services on this node; none if the daemon does not answer."""
+    return list(_services_by_volume(client))
+
+
+def _is_used_by_services(client: Client, volume: str) -> bool:
+    lists = _services_by_volume(client)
+    mounted = {each.get("volume") for entries in lists.values() for each in entries}
+    return volume in lists or volume in mounted
+
+
+def _services_by_volume(client: Client) -> dict[str, list[ServiceStatus]]:
     try:
         volumes = read_node(client.status())["volumes"]
     except ReplError:
-        return []
-    return [
-        each["name"] for each in volumes if (found := each.get("services")) and found["entries"]
-    ]
+        return {}
+    return {
+        each["name"]: found["entries"]
+        for each in volumes
+        if (found := each.get("services")) and found["entries"]
+    }
 
 
 def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from repl.api.client import Client
 from repl.api.commands import ServicesStop, SnapshotList
@@ -265,8 +265,12 @@ def mount(
     *,
     take_over: bool = False,
     keep_hold: bool = False,
+    is_attached: bool = False,
 ) -> Mounted:
-    """Mount a volume. A failure or an ending signal undoes the steps that were taken."""
+    """Mount a volume. A failure or an ending signal undoes the steps that were taken.
+
+    is_attached: use only the device that exists, because a new one would take a new hold.
+    """
     is_by_creation = bool(request.address)
 
     def check_locked() -> None:
@@ -279,11 +283,20 @@ def mount(
         _await_creation(client, request.volume)
     _await_own_services(client, request.volume)
     volumes = AnyVolumes(client, take_over=take_over, promote=request.promote, keep=keep_hold)
-    mounting = Mounting(attachments(client, volumes), volumes, Host(), _undisturbed, tell)
+    here = attachments(client, volumes)
+    if is_attached:
+        here = Attachments(Path(absolute(client.socket_path)).parent, Host(), _refuse_new_device)
+    mounting = Mounting(here, volumes, Host(), _undisturbed, tell)
     with _ended_by_signals():
         mounted = mounting.mount(request, check_locked)
     attachments(client).pending.remove(request.volume)
     return mounted
+
+
+def _refuse_new_device(settings: dict[str, Any]) -> NoReturn:
+    volume = settings["volume"]
+    why = "its device has gone meanwhile"
+    raise Refused(f"{volume} is not mounted.", why, f"replctl status {volume}", code="NOT_ATTACHED")
 
 
 def umount(

@@ -29,7 +29,8 @@ def perform(client: Client, job: jobs.Job) -> dict[str, Any]:
         case jobs.AttachVolume():
             from repl.attach.operations import attach
 
-            return {"device": attach(client, job.volume).device}
+            found = attach(client, job.volume, take_over=job.takes_hold, hold=job.takes_hold)
+            return {"device": found.device}
         case jobs.DetachVolume():
             from repl.attach.operations import detach
 
@@ -53,7 +54,8 @@ def perform(client: Client, job: jobs.Job) -> dict[str, Any]:
                 allow_nonempty=True,
                 address=job.address,
             )
-            return dataclasses.asdict(mount(client, request, partial(print, file=sys.stderr)))
+            tell = partial(print, file=sys.stderr)
+            return dataclasses.asdict(mount(client, request, tell, is_attached=job.is_attached))
         case jobs.UnmountVolume():
             from repl.attach.operations import umount
 

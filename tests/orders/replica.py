@@ -26,6 +26,7 @@ from repl.core.status import is_forced, is_solitary
 from repl.disk.replica.open import adopt_replica, open_replica
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step
+from repl.node.supervisor.services.group import Cluster, Group
 from tests.orders.runtime import require_alive
 
 TAKEOVER_S = 3.0
@@ -44,11 +45,19 @@ class Services:
     def __init__(self, replica):
         self._replica = replica
         self.site = replica.node.site
+        self.group = Group(replica.node.name, replica, self._cluster, self._entry_id)
         self.started_s = None
         self.holds = 0
         #: A process that is no service keeps the mount busy.
         self.is_busy = False
         self.stop_s = replica.world.dice.choice([0.2, 0.2, 3, 25])
+
+    def _cluster(self):
+        member = self._replica.node.member
+        return Cluster(member.copy.view, member.inquiry.answers)
+
+    def _entry_id(self):
+        return self._replica.settings.entry_id
 
     @property
     def has_started(self):

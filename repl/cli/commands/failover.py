@@ -13,6 +13,7 @@ from repl.api.commands import FailoverPause, FailoverResume, FailoverShow
 from repl.api.explanations import for_any_volume
 from repl.api.features.failover import takes_part
 from repl.api.finding import Level
+from repl.api.placeholders import error_status, unknown_volume
 from repl.api.schema import VolumeStatus
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
@@ -37,13 +38,16 @@ def status(session: Session, volume: str | None) -> int:
 
     The exit status is 0 if a failover would work, and 10 otherwise. On the follower of a volume
     with three replicas, the answer is the primary's. A node without any replica answers for all
-    volumes of the cluster.
+    volumes of the cluster. For a service on several volumes, the answer covers all of them.
     """
     node, volumes = _volumes(session, volume)
     reports = _reports(session, node, volumes)
     if not volumes:
         for name in _names_on_other_nodes(session):
             reports += _reports(session, *_volumes(session, name))
+    leaders = {group["leader"] for each in volumes if (group := each.get("group"))}
+    for name in sorted(leaders - {each["name"] for each in volumes}):
+        reports += _reports_of_leader(session, node, name)
     is_ready = bool(reports) and all(report["ready"] for report in reports)
     session.object({"node": node, "ready": is_ready, "volumes": reports})
     told: dict[tuple[str, ...], str] = {}
@@ -94,6 +98,16 @@ def _names_on_other_nodes(session: Session) -> list[str]:
 
 def _reports(session: Session, node: str, volumes: list[VolumeStatus]) -> list[dict[str, Any]]:
     return [_report(*_as_a_member_sees_it(session, each, node)) for each in volumes]
+
+
+def _reports_of_leader(session: Session, node: str, name: str) -> list[dict[str, Any]]:
+    """Return the report on a volume that mounts one of those asked for, even if it is down."""
+    try:
+        return _reports(session, *_volumes(session, name))
+    except DaemonUnreachable:
+        raise
+    except ReplError as error:
+        return [_report(unknown_volume(name, 0, ()) | {"problem": error_status(error)}, node)]
 
 
 def _as_a_member_sees_it(

@@ -131,9 +131,11 @@ def _beside_owner(step: Step, volume: VolumeStatus) -> Step:
             step, words=f"stop its users with the cluster in maintenance, and {step.words}"
         )
     entries = services["entries"] if (services := volume.get("services")) else []
-    if not any(entry["service"].startswith("mount:") for entry in entries):
+    leader = group["leader"] if (group := volume.get("group")) else volume["name"]
+    is_mounted = any(e["service"].startswith("mount:") and "volume" not in e for e in entries)
+    if not is_mounted and leader == volume["name"]:
         return step
-    restart = f"replctl services stop {volume['name']} && replctl services start {volume['name']}"
+    restart = f"replctl services stop {leader} && replctl services start {leader}"
     words = f"{place}let the daemon grow it unmounted, which interrupts the services"
     return replace(step, words=words, command=restart)
 

@@ -230,6 +230,7 @@ def _onto(
     command = f"repeat the command with  --confirm {volume}"
     with same_volume(session.client, volume, confirm):
         previews.confirm(volume, confirm, command, describe_stake)
+    overwrites.warn_of_group(session, volume)
     done = apply_onto(store, manifest, Target.of(session.client, volume), Terminal(session))
     sentences = [f"{volume} holds {standby.amounts(manifest, done.written_bytes)}."]
     sentences += filter(None, [size_hint(session, volume, manifest.size_bytes)])

@@ -339,6 +339,7 @@ def rollback(
             command,
             lambda: overwrites.describe_stake(session.client, stake, check),
         )
+    overwrites.warn_of_group(session, volume)
     request = SnapshotRollback(name=name or "", abandon=abandon)
     with ProgressLine(plain=True) as line:
         while not (reply := session.client.run(request, volume))["done"]:

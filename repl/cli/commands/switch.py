@@ -6,7 +6,7 @@ import click
 
 from repl.api.commands import ServicesStart, ServicesStop, Switch
 from repl.api.services import act_on_services
-from repl.api.status import read_volume
+from repl.api.status import primary_services, read_volume
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.messages.sanitize import one_line
@@ -29,6 +29,8 @@ def switch(session: Session, volume: str, to: str | None, drop_clients: bool) ->
     sentence = f"{volume} is primary on {primary}{'' if reply.get('switched') else ' already'}."
     if reply.get("unformatted"):
         sentence += f" Its services wait for a filesystem:  replctl status {volume}"
+    elif primary_services(read_volume(reply.get("volume"))) == "waiting":
+        sentence += f" Its services wait:  replctl status {volume}"
     session.done(reply, sentence)
 
 

@@ -44,6 +44,16 @@ class Answer:
     activity: str = ""
     #: An operation that has begun and not ended, and may wait for an operator. Otherwise "".
     unfinished: str = ""
+    #: It serves clients, and has its lease.
+    takes_writes: bool = False
+    #: The node and the number of its first hold.
+    hold: tuple[str, int] | None = None
+    #: The id of the fork of its data. A forced promotion or an adoption begins another.
+    fork: str = ""
+    #: The id of its group's leader in that node's catalogue, or 0.
+    leader_id: int = 0
+    #: The first reason why it would not fail over, apart from the voters; or "".
+    failover_blocker: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 
 from repl.cluster.catalogue.entries import (
     FORMAT_VERSION,
+    GROUP_FORMAT,
     RENAMED_FORMAT,
     THREE_REPLICAS_FORMAT,
     Entry,
@@ -27,7 +28,8 @@ from repl.system.typed_json import JsonReader, Mismatch
 T = TypeVar("T")
 _READER = JsonReader()
 #: The formats of a volume's entry, and of a file that contains such entries.
-VOLUME_FORMATS: Final = (FORMAT_VERSION, THREE_REPLICAS_FORMAT, RENAMED_FORMAT)
+VOLUME_FORMATS: Final = (FORMAT_VERSION, THREE_REPLICAS_FORMAT, RENAMED_FORMAT, GROUP_FORMAT)
+_OMITTED: Final = ("next_steps", "addresses", "mounted", "fork")
 
 
 class Unreadable(ValueError):
@@ -43,10 +45,8 @@ def encode(record: Any, version: int = FORMAT_VERSION) -> str:
 
 
 def _without_unused(fields: list[tuple[str, Any]]) -> dict[str, Any]:
-    """An entry that uses no later field must be encoded exactly as release 0.5 encodes it."""
-    return {
-        name: value for name, value in fields if value or name not in ("next_steps", "addresses")
-    }
+    """Leave out the empty fields that an entry of release 0.5 lacks, to encode it as that does."""
+    return {name: value for name, value in fields if value or name not in _OMITTED}
 
 
 def decode(kind: type[T], text: str, *versions: int) -> T:
@@ -75,6 +75,7 @@ def decode_entry(key: str, text: str) -> Entry:
         nodes = [each.node for each in entry.placed]
         names += [*nodes, *(each.replica.node for each in entry.retired)]
         names += [each.name for each in entry.former_names]
+        names += [each.name for each in entry.mounted]
         is_move = entry.move is None or entry.move.leaving in entry.nodes
         is_set = len(entry.replicas) in (2, 3) and len(set(nodes)) == len(nodes)
         is_placed = all(each.id and each.backing.startswith("/") for each in entry.placed)

@@ -23,6 +23,8 @@ FORMAT_VERSION: Final = 1
 THREE_REPLICAS_FORMAT: Final = 2
 #: The same for a renamed volume, whose replicas an older release would not find.
 RENAMED_FORMAT: Final = 3
+#: The same for a volume that mounts others. Release 0.5 would run its services without those.
+GROUP_FORMAT: Final = 4
 #: An order on a stray raises its counter to a multiple of this, which outranks even a tombstone.
 #: A field would not do, because release 0.3 would drop it.
 COUNTER_LEAP: Final = 1 << 32
@@ -208,6 +210,17 @@ class Trial:
     former: tuple[Any, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class MountedVolume:
+    """Another volume that a volume's services mount. See `groups`."""
+
+    name: str
+    #: Its entry's id, so that the services never take a later volume of that name.
+    id: int
+    #: The id of the fork of its data on which the services may start. "" before their first start.
+    fork: str = ""
+
+
 @dataclass(frozen=True, slots=True, init=False)
 class Trouble:
     """Why a node does not do what the catalogue says."""
@@ -304,6 +317,10 @@ class VolumeEntry:
     excluded: str = ""
     #: Each name that a rename has taken from it, once. The first is the one it was made with.
     former_names: tuple[FormerName, ...] = ()
+    #: The other volumes that its `start` list mounts, or the list that returns after a `trial`.
+    mounted: tuple[MountedVolume, ...] = ()
+    #: While it mounts others: `MountedVolume.fork` for its own data.
+    fork: str = ""
     counter: int = 0
     nonce: int = 0
 
@@ -324,6 +341,8 @@ class VolumeEntry:
     @property
     def format(self) -> int:
         """The version of the format in which it is stored."""
+        if self.mounted:
+            return GROUP_FORMAT
         if self.former_names:
             return RENAMED_FORMAT
         return THREE_REPLICAS_FORMAT if self.has_three else FORMAT_VERSION
@@ -479,7 +498,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
     return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Catalogue:
     """All entries that are known: nodes by name, and volumes by id."""
 
@@ -494,6 +513,15 @@ class Catalogue:
         """The volumes that are not deleted, by name."""
         found = (each for each in self.volumes.values() if not each.is_deleted)
         return sorted(found, key=lambda each: (each.name, each.id))
+
+    @cached_property
+    def leaders(self) -> Mapping[int, list[VolumeEntry]]:
+        """By the id of a volume: those that have it in `mounted`. Every status asks for that."""
+        found: dict[int, list[VolumeEntry]] = {}
+        for leader in self.live:
+            for each in leader.mounted:
+                found.setdefault(each.id, []).append(leader)
+        return found
 
     @property
     def entries(self) -> list[Entry]:

@@ -13,6 +13,7 @@ from typing import Any
 
 from repl.cluster.catalogue import (
     degraded,
+    group_requests,
     keys,
     leftovers,
     owners,
@@ -158,7 +159,7 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
     creation = replace(creation, is_guarded=view.are_upgraded(ranked))
     # With its own volume id, a blank replica refuses the data of an earlier volume of its name.
     volume = replace(volume, replicas=tuple(replicas), creation=creation, volume_id=random_id())
-    return checked(view, volume)
+    return group_requests.with_mounted(view, checked(view, volume))
 
 
 def _require_filesystem(name: str, settings: Mapping[str, Any], creation: Creation) -> None:
@@ -315,6 +316,7 @@ def change(view: ClusterView, volume: VolumeEntry, changes: Sequence[str]) -> Vo
     """Edit a volume's settings. Services that it adds are on trial."""
     name = volume.name
     changed = checked(view, replace(volume, settings=keys.edited(name, volume.settings, changes)))
+    group_requests.require_no_second_user(view, volume, changed)
     reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
     holder = next((each.holder for each in reports if each.is_serving), "")
     if holder and keys.needs_device(changed):
@@ -328,7 +330,8 @@ def change(view: ClusterView, volume: VolumeEntry, changes: Sequence[str]) -> Vo
         return changed
     former = old if volume.trial is None else [e for e in new if e in volume.trial.former]
     is_tried = any(each not in former for each in new) and view.are_upgraded(volume.nodes)
-    return replace(changed, trial=Trial(tuple(former)) if is_tried else None, rejection=None)
+    changed = replace(changed, trial=Trial(tuple(former)) if is_tried else None, rejection=None)
+    return group_requests.with_mounted(view, changed)
 
 
 def change_with_replicas(
@@ -429,6 +432,8 @@ def tombstone(volume: VolumeEntry, deletion: Deletion) -> VolumeEntry:
         is_deleted=True,
         deletion=replace(deletion, was_unfilled=volume.is_unfilled),
         settings={},
+        mounted=(),
+        fork="",
         creation=None,
         retired=tuple(replace(each, generations=()) for each in volume.retired),
         trial=None,

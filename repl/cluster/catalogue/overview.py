@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from repl.cluster.catalogue import (
     forgetting,
+    groups,
     imports,
     lacks,
     owners,
@@ -206,6 +207,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         "source": entry.source,
         "pvc": pvc.to_json(entry.pvc),
         "owner": entry.owner,
+        "group": groups.to_json(view.catalogue, entry),
         "settings_from": entry.settings_from,
         "standby": standbys.to_json(entry.standby),
         "volume_ids": [f"{each:016x}" for each in (*entry.former_volume_ids, entry.volume_id)],
@@ -344,6 +346,7 @@ def _summary(
         "source": "",
         "pvc": None,
         "owner": "",
+        "group": None,
         "settings_from": "",
         "standby": None,
         "settings": {},

@@ -66,6 +66,8 @@ def misfit(
         return "its release knows no volumes with three replicas"
     if volume.former_names and view.lacking_renames([node]):
         return "its release knows no renamed volumes"
+    if (volume.mounted or volume.id in view.catalogue.leaders) and view.lacking_groups([node]):
+        return "its release knows no services on several volumes"
     if view.lacking_periods([node]) and _has_expiring_backups(view, volume):
         return (
             "it runs release 0.5 or older, which may at once delete the backups that are expiring"

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from repl.cluster.catalogue import keys, placement, split_moves, standbys
+from repl.cluster.catalogue import groups, keys, placement, split_moves, standbys
 from repl.cluster.catalogue.entries import (
     Move,
     NodeState,
@@ -68,6 +68,8 @@ class Primary:
     standby: Standby | None = None
     #: By the node of each replica that keeps dropping out: its unusable time of the last day.
     unstable_s: Mapping[str, float] = field(default_factory=dict)
+    #: The forks of its group that it has accepted, and that the entry lacks.
+    forks: groups.Forks = field(default_factory=dict)
 
 
 def decide(
@@ -115,12 +117,15 @@ def with_facts(volume: VolumeEntry, primary: Primary) -> VolumeEntry | None:
         return standbys.recorded(volume, primary.standby)
     if volume.lacks_second and not primary.is_solitary:
         return replace(volume, lacks_second=False)
+    if (recorded := groups.with_forks(volume, primary.forks)) != volume:
+        return recorded
     if volume.trial is not None and isinstance(primary.trial, Trouble):
         former = keys.with_services(volume, volume.trial.former)
         # The stored format of an entry has only the text of the advice.
-        return replace(former, trial=None, rejection=replace(primary.trial, next_steps=()))
+        rejection = replace(primary.trial, next_steps=())
+        return groups.without_unmounted(replace(former, trial=None, rejection=rejection))
     if volume.trial is not None and primary.trial:
-        return replace(volume, trial=None)
+        return groups.without_unmounted(replace(volume, trial=None))
     if primary.report.size_bytes > volume.size_bytes:
         return replace(volume, size_bytes=primary.report.size_bytes)
     return None

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from repl.cluster.catalogue import orders
+from repl.cluster.catalogue import group_requests, orders
 from repl.cluster.catalogue.answers import Answer, Answers, use_on
 from repl.cluster.catalogue.entries import Catalogue, NodeState, PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
@@ -60,6 +60,7 @@ def renamed(
 ) -> VolumeEntry:
     """Return the entry with the new name. `answers` are those of its replicas' nodes."""
     _require_unowned(volume)
+    group_requests.require_unmounted(view, volume, f"Cannot rename {volume.name}.")
     _require_free(view, volume, new_name)
     _require_upgraded(view, volume)
     _require_settled(view, volume)

@@ -37,6 +37,8 @@ STANDBYS_LEVEL: Final = 4
 SNAPSHOT_DIR_LEVEL: Final = 4
 #: The one from which it completes a release that a switch has interrupted.
 PENDING_RELEASES_LEVEL: Final = 4
+#: The one from which the services of a volume can mount others.
+GROUPS_LEVEL: Final = 4
 #: What a node of this release reports as its `feature_level`.
 FEATURE_LEVEL: Final = PERIODS_LEVEL
 
@@ -401,6 +403,11 @@ class ClusterView:
         """Return those of these nodes that would keep a hold if a switch interrupts its release."""
         levels = {node: report.feature_level for node, report in self.reports.items()}
         return [node for node in nodes if levels.get(node, 0) < PENDING_RELEASES_LEVEL]
+
+    def lacking_groups(self, nodes: Iterable[str]) -> list[str]:
+        """Return those of these nodes that cannot read the entry of a volume that mounts others."""
+        levels = {node: report.feature_level for node, report in self.reports.items()}
+        return [node for node in nodes if levels.get(node, 0) < GROUPS_LEVEL]
 
     def lacking_renames(self, nodes: Iterable[str]) -> list[str]:
         """Return those of these nodes that have not reported a release that follows a rename."""

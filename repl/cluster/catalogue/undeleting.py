@@ -11,6 +11,7 @@ from typing import Any
 
 from repl.cluster.catalogue import (
     chronology,
+    groups,
     kept_copies,
     keys,
     orders,
@@ -183,6 +184,8 @@ def _why_displaced(view: ClusterView, stray: VolumeEntry) -> str:
     for each in stray.placed:
         if user := used.get((each.node, each.backing)):
             return f"{user} has taken {each.backing} on {each.node}"
+    for other in stray.mounted:
+        return f"its services mount {other.name}, which may have another use by now"
     try:
         keys.check(stray, view.catalogue.live)
     except UsageError as error:
@@ -531,14 +534,23 @@ def _usable_settings(
             notes.append(f"Its {key} stays off, because {node} does not accept it: {why}.")
     for count, service in enumerate(services):
         tried = settings | {"start": services[: count + 1]}
-        try:
-            orders.checked(view, replace(volume, settings=tried))
-        except (Refused, UsageError) as error:
+        if why := _why_off(view, replace(volume, settings=tried)):
             # A later service depends on the earlier ones, as a database on its mount.
             off = ", ".join(map(keys.name_of, services[count:]))
-            notes.append(f"These services stay off: {off}. {keys.name_of(service)}: {error.why}.")
+            notes.append(f"These services stay off: {off}. {keys.name_of(service)}: {why}.")
             break
         settings = tried
     if "backup" in settings and old is not None and old.name == volume.name:
         notes.append("Its further backups begin a new fork. The old ones stay.")
     return settings, notes
+
+
+def _why_off(view: ClusterView, volume: VolumeEntry) -> str:
+    """Return why an undeleted volume cannot have these services, or ""."""
+    for name in groups.mounts_of(volume):
+        return f"it mounts {name}, which may have changed or got another use since the deletion"
+    try:
+        orders.checked(view, volume)
+    except (Refused, UsageError) as error:
+        return error.why
+    return ""

@@ -139,6 +139,23 @@ CODES = {
         remedy="Provide what the message names, on the node that reports it. If "
         "an interface has no carrier, check its cable.",
     ),
+    "SERVICES_WAITING": Code(
+        error="The services wait, because one of their volumes is not ready.",
+        event=("error", "The services wait, because one of their volumes is not ready."),
+        blocker="The services wait, because one of their volumes is not ready.",
+        remedy="If that volume has no primary, follow `replctl list`; the services then start by "
+        "themselves. After a forced promotion, check that the volumes fit together, and run "
+        "`replctl services start VOL`.",
+    ),
+    "GROUP_NOT_READY": Code(
+        blocker="Another volume that the services mount would not fail over, or cannot be mounted.",
+        remedy="Run `replctl failover status` for the volume that the message names.",
+    ),
+    "VOLUME_IN_GROUP": Code(
+        error="The services of another volume mount this one.",
+        remedy="Check the name. If those services no longer need it, take its mount out with "
+        "`replctl set VOL start-=mount:DIR`.",
+    ),
     "SERVICES_MISSING": Code(
         blocker="Only one of the nodes has a `start` list.", remedy=_SAME_LIST
     ),

@@ -85,6 +85,7 @@ SERVICES_STATES: Final = (
     "failed",
     "unformatted",
     "held",
+    "waiting",
     "none",
 )
 LANE_STATES: Final = ("on", "off", "unavailable")

@@ -71,6 +71,7 @@ from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.remote_callers import CallTls, RemoteCallers
 from repl.node.supervisor.remote_nodes import RemoteNodes
+from repl.node.supervisor.services.group import Cluster
 from repl.node.supervisor.snapshots import temporaries
 from repl.node.supervisor.sockets import listen_unix
 from repl.node.supervisor.state_dir import StateDirLock
@@ -139,6 +140,7 @@ class Supervisor:
             inquiry = Inquiry(config.node.name, self, self.remote_nodes)
             self._member = Member(self.reloader, self._volumes, self._completed, self.run, inquiry)
             self.locate = self._member.locate
+            self._volumes.cluster = Cluster(self._member.copy.view, inquiry.answers)
             self._member.own_problem = self._own_problem
             self._volumes.dropouts.follow(self._member.copy)
             self._member.answering = self._paths.answering

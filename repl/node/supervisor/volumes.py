@@ -32,6 +32,7 @@ from repl.node.supervisor.monitoring.redundancy import RedundancyEvents
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_calls import PeerHandlers
 from repl.node.supervisor.sentinels import Sentinels
+from repl.node.supervisor.services.group import Cluster, Group
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots.holder_freezes import HolderFreezes, RunOn
 from repl.node.supervisor.snapshots.snapshots import NodeSnapshots
@@ -77,6 +78,8 @@ class SupervisedVolumes:
         self.workers: dict[str, WorkerProcess] = {}
         self._path_ranking: dict[str, list[str]] = {}
         self.arbiter: EtcdArbiter | PacemakerLink | None = None
+        #: None without a `[cluster]` table.
+        self.cluster: Cluster | None = None
         #: Returns the configuration with which the named volume starts now.
         self.config_for_start: Callable[[str], Config] = lambda _name: config
         self._config = config
@@ -223,7 +226,7 @@ class SupervisedVolumes:
             name, settings.entry_id, subject, lambda: self._config, self._backup_turns
         )
         handlers = self._peer_handlers(worker, backups)
-        services = VolumeServices(config, settings, worker, emit, handlers)
+        services = VolumeServices(config, settings, worker, self._group_of(worker), emit, handlers)
         lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
         worker.watchers.append(RedundancyEvents(worker.last_volume, emit).on_status)
         worker.watchers.append(lambda: self.usage.on_status(worker.last_volume()))
@@ -231,6 +234,13 @@ class SupervisedVolumes:
         self.workers[name] = worker
         self._volumes[name] = SupervisedVolume(settings, worker, lifecycle, backups)
         return self[name]
+
+    def _group_of(self, worker: WorkerProcess) -> Group:
+        def cluster() -> Cluster:
+            assert self.cluster is not None, "only a volume of the catalogue mounts others"
+            return self.cluster
+
+        return Group(self._node, worker, cluster, lambda: self[worker.name].settings.entry_id)
 
     async def _before_start(self, name: str) -> None:
         """Give a stopped volume the settings that have waited for its start."""
@@ -243,7 +253,8 @@ class SupervisedVolumes:
         volume.worker.reconfigure(WorkerSettings.of(config, settings), self._times_of(config))
         emit = partial(self.emit, name)
         handlers = self._peer_handlers(volume.worker, volume.backups)
-        services = VolumeServices(config, settings, volume.worker, emit, handlers)
+        group = self._group_of(volume.worker)
+        services = VolumeServices(config, settings, volume.worker, group, emit, handlers)
         volume.lifecycle.services = services
         services.open()
         if self.arbiter is not None:

@@ -19,12 +19,20 @@ from typing import Final
 
 from repl.api.problems import problem_status
 from repl.api.progress_file import ProgressFile
-from repl.api.schema import MemberStatus, ReplicaChange, VolumeStatus, VoterStatus, conform
+from repl.api.schema import (
+    GroupStatus,
+    MemberStatus,
+    ReplicaChange,
+    VolumeStatus,
+    VoterStatus,
+    conform,
+)
 from repl.api.status import problem_code
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import (
     degraded,
     forgetting,
+    groups,
     handovers,
     orders,
     rebuilding,
@@ -272,12 +280,15 @@ class Member:
         return bool(entry and entry.move and entry.move.newcomer.node == self.node)
 
     def with_advice(self, status: VolumeStatus) -> VolumeStatus:
-        """Return the status of a catalogue's volume, with advice that knows of its move."""
+        """Return the status of a catalogue's volume, with its group and advice on its move."""
         name = status["name"]
         move = entry.move if (entry := self._reconciler.held.get(name)) else None
         successor = move.newcomer.node if move and move.leaving == self.node else ""
         if entry is not None and (change := redundancy.change_of(entry)):
             status = status | {"replica_change": conform(ReplicaChange, change)}
+        catalogue = self.copy.catalogue
+        if entry is not None and (group := groups.to_json(catalogue, catalogue.current(entry))):
+            status = status | {"group": conform(GroupStatus, group)}
         return reporting.with_move_advice(
             status, node=self.node, is_newcomer=self.is_newcomer(name), successor=successor
         )
@@ -576,6 +587,7 @@ class Member:
             absences=self._watches[name].absences,
             unstable_s={each["node"]: each["unusable_s"] for each in status.get("dropouts", ())},
             standby=standbys.of_status(status.get("standby")),
+            forks=self._volumes[name].lifecycle.services.group.unrecorded_forks(),
         )
 
     # etcd.
@@ -702,6 +714,7 @@ class Member:
             or bool(entry.move or entry.relocation or entry.trial or entry.revival)
             or entry.lacks_second
             or entry.standby != self._primaries[name].standby
+            or bool(self._primaries[name].forks)
             or third_replica.has_work(entry, report)
             or bool(rebuilding.too_unstable(view, entry, self._primaries[name]))
             or any(each.is_replacement for each in entry.setbacks)

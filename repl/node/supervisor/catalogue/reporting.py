@@ -247,6 +247,11 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
     if not is_same:
         return Answer()
     is_open = status["problem"] is None and status["disk_state"] != "diskless"
+    holder = status.get("holder")
+    line = status.get("line")
+    group = status.get("group")
+    # The voters are the same for all volumes.
+    blockers = (e for e in failover_blockers(status) if e["code"] not in health.VOTER_BLOCKERS)
     return Answer(
         report,
         generations_of(status),
@@ -257,7 +262,19 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
         is_forced=status.get("is_forced", True),
         activity=activity_of(status),
         unfinished=_unfinished_in(status),
+        takes_writes=is_open and _takes_writes(status),
+        hold=(holder["node"], holder["number"]) if holder else None,
+        fork=line["id"] if line else "",
+        leader_id=int(group["leader_id"], 16) if group else 0,
+        failover_blocker=next((each["why"] for each in blockers), ""),
     )
+
+
+def _takes_writes(status: VolumeStatus) -> bool:
+    failover = status.get("failover")
+    has_lease = failover is None or failover["has_lease"]
+    is_held_up = status.get("alone") or status.get("is_creating")
+    return status["serving"] and has_lease and not is_held_up
 
 
 def _unfinished_in(status: VolumeStatus) -> str:
@@ -373,6 +390,7 @@ def _user_of(status: VolumeStatus) -> str:
     is_service = any(
         each["service"].startswith(("mount:", "device")) and each["state"] != "stopped"
         for each in entries
+        if "volume" not in each
     )
     if status["clients"] > is_service:
         return f"clients hold it: {', '.join(status['client_names'][:8])}"
@@ -390,7 +408,8 @@ def _trouble_of(status: VolumeStatus, node: str) -> Trouble | None:
     if error is not None and is_opening(status) and error["code"] != "RESOURCE_SHORTAGE":
         error = None
     if error is None and services and status["serving"]:
-        error = services["error"] if services["state"] in ("failed", "unformatted") else None
+        is_down = services["state"] in ("failed", "unformatted", "waiting")
+        error = services["error"] if is_down else None
     if error is None:
         return None
     why = f"{error['what'].rstrip('.')}: {error['why']}"

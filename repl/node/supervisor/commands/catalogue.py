@@ -22,6 +22,8 @@ from repl.cluster.catalogue import (
     cut_off,
     effects,
     expiry,
+    group_requests,
+    groups,
     imports,
     keys,
     orders,
@@ -122,7 +124,17 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     if command.allow_degraded and not command.only_wait:
         ordering.require_name(command.name)
         silent = await _silent_nodes(member, decide)
-    entry, is_changed = await _ordered(member, command, lambda it: decide(it.with_down(silent)))
+    uses: dict[int, live.Answers] = {}
+    if not command.only_wait and _mounts_others(command):
+        view = await member.copy.settled()
+        uses = await _uses_of_added(member, view, decide(view.with_down(silent)))
+
+    def decide_if_unused(view: ClusterView) -> VolumeEntry:
+        planned = decide(view.with_down(silent))
+        group_requests.require_unused(view, planned, uses)
+        return planned
+
+    entry, is_changed = await _ordered(member, command, decide_if_unused)
 
     def lags_of(view: ClusterView) -> list[Lag]:
         current = view.catalogue.current(entry)
@@ -138,6 +150,20 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
         await _undo_creation(member, view.catalogue.current(entry), lags[0])
     view = member.copy.view()
     return ordering.result(view, entry, lags, is_changed, _notes_on_degraded_start(view, entry))
+
+
+def _mounts_others(command: commands.ClusterCreate) -> bool:
+    ordering.require_name(command.name)
+    settings = keys.edited(command.name, {}, command.settings.splitlines())
+    return bool(groups.mounts_of(VolumeEntry(0, command.name, 0, (), settings)))
+
+
+async def _uses_of_added(
+    member: Member, view: ClusterView, planned: VolumeEntry
+) -> dict[int, live.Answers]:
+    """Ask the nodes of each volume that a planned entry begins to mount."""
+    added = group_requests.added(view, planned)
+    return {each.id: await member.inquiry.answers(each) for each in added}
 
 
 async def _prepare_import(member: Member, command: commands.ClusterCreate) -> None:
@@ -307,10 +333,12 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
             changed = owners.labelled(view.catalogue, changed, command.owner)
         if command.pvc is not None:
             changed = orders.with_pvc(changed, command.pvc)
+        group_requests.require_no_second_user(view, volume, changed)
         return restored_settings.after_set(volume, changed, command.settings_from[:64])
 
     if command.dry_run:
         view, new = await previews.rehearse(member, _on_current(old, edited))
+        group_requests.require_unused(view, new, await _uses_of_added(member, view, new))
         backups = await forecast(member.inquiry, view, old, new)
         expiry.require_grace(view, old, new, backups)
         change = ChangeSettings.seen_in(view, old, new, backups)
@@ -324,9 +352,11 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
     if not command.confirm:
         await previews.require_harmless_shrink(member, old, new)
     backups = await forecast(member.inquiry, member.copy.view(), old, new)
+    uses = await _uses_of_added(member, member.copy.view(), new)
 
     def decide(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
         changed = edited(view, volume)
+        group_requests.require_unused(view, changed, uses)
         expiry.require_grace(view, volume, changed, backups)
         if not command.confirm:
             decided = ChangeSettings.seen_in(view, volume, changed, backups)

@@ -13,7 +13,15 @@ from typing import Final
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject, ServicesStart, ServicesStop, caller_gone
 from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import effects, encoding, kept_copies, orders, placement, undeleting
+from repl.cluster.catalogue import (
+    effects,
+    encoding,
+    group_requests,
+    kept_copies,
+    orders,
+    placement,
+    undeleting,
+)
 from repl.cluster.catalogue.answers import Answer, Answers
 from repl.cluster.catalogue.consequences import Delete
 from repl.cluster.catalogue.effects import Lag
@@ -51,7 +59,7 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
     if is_final and entry_id and not (command.is_live or command.here):
         orders.require_purgeable(view, entry)
     if not command.only_wait:
-        _require_uncopied(view, entry)
+        _require_unneeded(view, entry)
     if command.dry_run:
         if not (entry.is_deleted or command.despite_use):
             await _await_unused(member, entry)
@@ -80,8 +88,10 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
     return ordering.progress(lags, is_changed) | {"id": f"{entry.id:016x}", "notes": notes}
 
 
-def _require_uncopied(view: ClusterView, entry: VolumeEntry) -> None:
-    """Refuse the source of an unfinished copy. A deleted or stray namesake of it may go."""
+def _require_unneeded(view: ClusterView, entry: VolumeEntry) -> None:
+    """Refuse a mounted volume, or the source of an unfinished copy. A namesake of it may go."""
+    if not entry.is_deleted:
+        group_requests.require_unmounted(view, entry, f"Cannot delete {entry.name}.")
     named = view.catalogue.named(entry.name)
     if named is not None and named.id == entry.id:
         orders.require_uncopied(view, entry.name)
@@ -154,7 +164,7 @@ async def _commit(
                 what = f"{entry.name} is not deleted."
                 why = f"it was renamed to {current.name} meanwhile"
                 raise Refused(what, why, f"replctl list {current.name}", code="VOLUME_BUSY")
-            _require_uncopied(view, current)
+            _require_unneeded(view, current)
             return orders.tombstone(current, deletion)
 
         return await ordering.change(member, deleted)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import AsyncIterator
+
 from repl.api import standby
 from repl.api.commands import (
     HolderFreeze,
@@ -12,9 +15,12 @@ from repl.api.commands import (
     SnapshotList,
     SnapshotRollback,
 )
+from repl.api.groups import overwrite_warnings
 from repl.cluster.catalogue import consequences
 from repl.cluster.catalogue.consequences import Overwrite, Seen
-from repl.cluster.catalogue.preview import Overwritten
+from repl.cluster.catalogue.preview import Overwritten, Preview
+from repl.messages.errors import Refused
+from repl.messages.steps import Advice, Step
 from repl.node.supervisor.commands.call import Call, handles
 
 
@@ -38,24 +44,44 @@ async def thaw(call: Call, command: HolderThaw) -> JsonObject:
 @handles(SnapshotRollback)
 async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     call.require_up(command)
-    result = await call.volumes.snapshots.roll_back(call.name, command)
+    async with _naming_leader(call):
+        result = await call.volumes.snapshots.roll_back(call.name, command)
     if not command.dry_run:
         return result
     listed = (await call.worker.run(SnapshotList()))["snapshots"]
-    return _preview(call, consequences.rollback_to(call.name, command.name, listed))
+    return await _preview(call, consequences.rollback_to(call.name, command.name, listed))
 
 
 @handles(RestoreBegin)
 async def begin_restore(call: Call, command: RestoreBegin) -> JsonObject:
     call.require_up(command)
-    result = await call.volumes.snapshots.begin_restore(call.name, command)
+    async with _naming_leader(call):
+        result = await call.volumes.snapshots.begin_restore(call.name, command)
     if not command.dry_run:
         return result
     listed = (await call.worker.run(SnapshotList()))["snapshots"]
     leftovers = list(filter(standby.is_leftover, listed))
-    return _preview(call, Overwrite(Overwritten(call.name, "a backup"), leftovers))
+    return await _preview(call, Overwrite(Overwritten(call.name, "a backup"), leftovers))
 
 
-def _preview(call: Call, request: Overwrite) -> JsonObject:
+@contextlib.asynccontextmanager
+async def _naming_leader(call: Call) -> AsyncIterator[None]:
+    """Advise a stop of the services that hold the volume, because they would undo a `detach`."""
+    try:
+        yield
+    except Refused as refusal:
+        if refusal.code == "ROLLBACK_CLIENTS":
+            status = await call.status_of(call.name)
+            group = status.get("group")
+            holder = status.get("holder")
+            if group and holder and group["leader"] != call.name:
+                stop = Step(command=f"replctl services stop {group['leader']}", node=holder["node"])
+                refusal.advice = Advice(stop, refusal.advice.after("if it is still in use,"))
+        raise
+
+
+async def _preview(call: Call, request: Overwrite) -> JsonObject:
     """Return the result of a dry run that the primary has accepted, so the volume is unused."""
-    return consequences.of(request, Seen(uses={call.config.node.name: ""})).as_result()
+    preview = consequences.of(request, Seen(uses={call.config.node.name: ""}))
+    warnings = overwrite_warnings(await call.status_of(call.name))
+    return (preview + Preview(notes=warnings)).as_result()

@@ -38,7 +38,7 @@ async def force_off(site: Site) -> None:
         return
     if record.guardian.alive:
         record.guardian.signal(record.force_signal)
-    elif attachment_of(site.run, site.volume) is not None:  # it has outlived its monitor
+    elif site.device():  # it has outlived its monitor
         with contextlib.suppress(ReplError, TimeoutError):
             async with asyncio.timeout(FORCE_TIMEOUT_S):
                 await host_jobs.run(site, DetachVolume(site.volume, force=True))
@@ -62,9 +62,9 @@ async def thaw(site: Site) -> None:
 
 async def mount_points(site: Site) -> list[str]:
     """Return one mount point of each filesystem on the volume's local device."""
-    if (attachment := attachment_of(site.run, site.volume)) is None:
+    if not (device := site.device()):
         return []
-    found = await file_work.run(thawing.filesystems_on, Host(), attachment["device"])
+    found = await file_work.run(thawing.filesystems_on, Host(), device)
     return [each.point for each in found]
 
 
@@ -104,11 +104,11 @@ async def sync_device(site: Site, status: VolumeStatus) -> list[str]:
 
 async def try_sync(site: Site) -> str:
     """Sync the device, if there is one, in bounded time. Return why that failed, or ""."""
-    if (attachment := attachment_of(site.run, site.volume)) is None:
+    if not (device := site.device()):
         return ""
     try:
         async with asyncio.timeout(SYNC_TIMEOUT_S):
-            return await write_out(site.run, attachment["device"])
+            return await write_out(site.run, device)
     except TimeoutError:
         return f"the sync did not end within {SYNC_TIMEOUT_S:g} s"
     except OSError as error:

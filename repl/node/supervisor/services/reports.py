@@ -13,7 +13,7 @@ from typing import Any, Final, TypedDict, cast
 from repl.api.blockers import mount_stays
 from repl.api.placeholders import error_status
 from repl.api.problems import problem_status
-from repl.api.schema import ProblemStatus, ServicesStatus
+from repl.api.schema import ProblemStatus, ServicesStatus, ServiceStatus
 from repl.attach.registry import Folder
 from repl.core.model.fitness import Ailment
 from repl.messages.errors import ReplError
@@ -22,8 +22,9 @@ from repl.messages.steps import Advice, Step, Steps
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.peer_calls import shortened
+from repl.node.supervisor.services.group import WAITING
 from repl.node.supervisor.services.kinds.service import Service
-from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason
+from repl.node.supervisor.services.runner import BLAMELESS_CODES, Duty, Runner, State, StopReason
 from repl.node.supervisor.services.site import Site
 
 #: The state of a node whose volume has no `start` list.
@@ -31,7 +32,7 @@ NONE: Final = "none"
 #: A report must fit into one notice.
 BLOCKERS_MAX: Final = 3
 TEXT_CHARACTERS_MAX: Final = 500
-_CODES: Final = ("SERVICE_FAILED", "SERVICE_UNAVAILABLE", "UNFORMATTED")
+_CODES: Final = ("SERVICE_FAILED", "SERVICE_UNAVAILABLE", *BLAMELESS_CODES)
 _STATES: Final = (NONE, *(state.value for state in State))
 
 
@@ -66,7 +67,7 @@ def ailments_of(runner: Runner, site: Site) -> list[Ailment]:
     """
     if StopReason.CLOSING in runner.holds or (runner.duty is Duty.RUN and not runner.is_down):
         return []
-    found = [each for each in _own_blockers(runner, site) if each["code"] != "UNFORMATTED"]
+    found = [each for each in _own_blockers(runner, site) if each["code"] not in BLAMELESS_CODES]
     return [
         Ailment(each["code"], each["why"], Advice.from_json(each)) for each in found[:BLOCKERS_MAX]
     ]
@@ -160,18 +161,22 @@ def status_of(
         "state": runner.state.value if has_state else NONE,
         "peer_state": peer_state,
         "error": None if runner.error is None else error_status(runner.error),
-        "entries": [
-            {
-                "service": service.name,
-                "state": _shown_state(runner, service).value,
-                "start_timeout_s": service.settings.start_timeout_s,
-                "stop_timeout_s": service.settings.stop_timeout_s,
-            }
-            for service in runner.services
-        ],
+        "entries": [_entry_of(runner, service) for service in runner.services],
         "blockers": cast(list[ProblemStatus], blockers),
     }
     return cast(ServicesStatus, escaped_strings(status))
+
+
+def _entry_of(runner: Runner, service: Service) -> ServiceStatus:
+    entry: ServiceStatus = {
+        "service": service.name,
+        "state": _shown_state(runner, service).value,
+        "start_timeout_s": service.settings.start_timeout_s,
+        "stop_timeout_s": service.settings.stop_timeout_s,
+    }
+    if service.settings.volume:
+        entry["volume"] = service.settings.volume
+    return entry
 
 
 def _shown_state(runner: Runner, service: Service) -> State:
@@ -187,6 +192,7 @@ def _start_list(runner: Runner) -> Message:
     meanings, names = [], []
     for each in (service.settings for service in runner.services):
         words = {"mount": (), "ip": each.words[:1]}.get(each.kind, each.words)
+        words = (each.volume,) if each.volume else words
         meanings.append([each.kind, each.options, *map(_without_directories, words)])
         names.append(f"{each.name} ({each.options})" if each.options else each.name)
     digest = hashlib.sha256(json.dumps(meanings).encode()).hexdigest()
@@ -205,6 +211,8 @@ def _own_blockers(runner: Runner, site: Site) -> list[ProblemStatus]:
         is_blank = any("--mkfs" in each.command for each in error.advice)
         step = command if is_blank else 'use "command:PROGRAM" for it in place of "mount:DIR"'
         found.append(_blocker("UNFORMATTED", error, Advice(step).on(site.node)))
+    elif error is not None and error.code == WAITING:
+        found.append(_blocker(WAITING, error, error.advice))
     elif error is not None:
         cure = error.advice.on(site.node) or "remove the cause"
         retry = Advice(
@@ -218,7 +226,9 @@ def _own_blockers(runner: Runner, site: Site) -> list[ProblemStatus]:
         step = f"if it keeps running:  replctl services start {site.volume}"
         found.append(problem_status("SERVICE_UNAVAILABLE", why, step))
     return found + [
-        _blocker("SERVICE_UNAVAILABLE", each, each.advice.on(site.node))
+        _blocker(WAITING, each, each.advice)
+        if each.code == WAITING
+        else _blocker("SERVICE_UNAVAILABLE", each, each.advice.on(site.node))
         for each in runner.obstacles
         if error is None or each.why != error.why
     ]

@@ -15,19 +15,21 @@ import asyncio
 import contextlib
 import enum
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from repl.config.services import ServiceSettings
+from repl.config.services import ServiceSettings, other_mounts
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.backoff import Backoff
+from repl.node.supervisor.services.group import WAITING, Group
 from repl.node.supervisor.services.kinds.address import AddressService
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.command import CommandService
 from repl.node.supervisor.services.kinds.device import DeviceService
 from repl.node.supervisor.services.kinds.mount import MountService, is_mounted
 from repl.node.supervisor.services.kinds.needs import Prelude
+from repl.node.supervisor.services.kinds.other_mount import OtherMountService
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.kinds.unit import UnitService
 from repl.node.supervisor.services.leftovers import Leftovers
@@ -49,6 +51,8 @@ RESTARTS_SPAN_S: Final = 600.0
 REPEAT_PAUSES_S: Final = (5.0, 60.0)
 #: The same until a secondary forgets its failure. Two failing nodes pass the volume on this seldom.
 FORGET_PAUSES_S: Final = (120.0, 1920.0)
+#: The errors that the peer would meet too, so that they make no node unfit.
+BLAMELESS_CODES: Final = ("UNFORMATTED", WAITING)
 
 _KINDS: Final[Mapping[str, Callable[[ServiceSettings, Site], Service]]] = {
     "mount": MountService,
@@ -96,6 +100,8 @@ class State(enum.Enum):
     UNKNOWN = "unknown"
     #: Of all: an operator has stopped them on the primary.
     HELD = "held"
+    #: Of all: another volume that they mount has no primary, or an operator must accept a fork.
+    WAITING = "waiting"
 
 
 class Runner:
@@ -108,10 +114,14 @@ class Runner:
         self,
         settings: Sequence[ServiceSettings],
         site: Site,
+        group: Group,
         on_change: Callable[[], None],
         was_disturbed: Callable[[float], Awaitable[bool]],
     ) -> None:
-        self.services = [_KINDS[each.kind](each, site) for each in settings]
+        self._site = site
+        self._group = group
+        group.names = list(other_mounts(settings))
+        self.services = [self._make(each) for each in settings]
         self.duty = Duty.WAIT
         self.holds: set[StopReason] = set()
         #: The last failure. It stays until the step succeeds, a `retry`, or `_forgetting` ends.
@@ -125,7 +135,6 @@ class Runner:
         #: True once the list on trial has run for a while, or the error that has ended it.
         self.trial_outcome: ReplError | bool = False
         self._ordered = list(settings)
-        self._site = site
         self._emit = site.emit
         self._on_change = on_change
         self._was_disturbed = was_disturbed
@@ -159,6 +168,11 @@ class Runner:
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
+    def _make(self, settings: ServiceSettings) -> Service:
+        if settings.volume:
+            return OtherMountService(settings, self._site, self._group)
+        return _KINDS[settings.kind](settings, self._site)
+
     def open(self) -> None:
         """Take over what a crashed daemon has left, and start to follow the duty."""
         configured = [service.settings for service in self.services]
@@ -167,9 +181,7 @@ class Runner:
         self._must_restart = left != configured[: len(left)]
         for each in left:
             known = [service for service in self.services if service.settings == each]
-            self._started[known[0] if known else _KINDS[each.kind](each, self._site)] = (
-                State.UNKNOWN
-            )
+            self._started[known[0] if known else self._make(each)] = State.UNKNOWN
         if self.services or left:
             self._start_tasks()
 
@@ -203,10 +215,12 @@ class Runner:
             return State.STARTING
         if self._is_all_running:
             return State.RUNNING
-        if self.error is not None and self.error.code != "UNFORMATTED":
+        if self.error is not None and self.error.code not in BLAMELESS_CODES:
             return State.FAILED
         if self.holds - {StopReason.DEMOTION} and self.duty is Duty.RUN:
             return State.HELD
+        if self._is_waiting:
+            return State.WAITING
         return State.STOPPED if self.error is None else State.UNFORMATTED
 
     def state_of(self, service: Service) -> State:
@@ -229,8 +243,12 @@ class Runner:
         if self.duty is not Duty.RUN or self.holds - {StopReason.DEMOTION}:
             return False
         if self._has_given_up or self._is_repeating:
-            return self.error is not None and self.error.code != "UNFORMATTED"
-        return self._is_all_running and bool(self.obstacles)
+            return self.error is not None and self.error.code not in BLAMELESS_CODES
+        return self._is_all_running and any(each.code != WAITING for each in self.obstacles)
+
+    @property
+    def _is_waiting(self) -> bool:
+        return self.error is not None and self.error.code == WAITING
 
     @property
     def stop_timeout_s(self) -> float:
@@ -269,11 +287,12 @@ class Runner:
             self._forgetting.cancel()
         if duty is Duty.LEAVE:
             self.holds.discard(StopReason.OPERATOR)
+            self._group.forget_forks()
         if duty.lets_go:
             self._has_given_up = self._is_repeating = False
             self._next_start.reset()
             self._restarts_s.clear()
-            if self.error is not None and self.error.code == "UNFORMATTED":
+            if self.error is not None and self.error.code in BLAMELESS_CODES:
                 self.error = None
             if self.error is not None and not self._is_stop_failure:
                 self._forgetting.start()
@@ -311,12 +330,11 @@ class Runner:
         old, self._site.directory = self.services, mount_point_of(settings)
         if [each.settings for each in old] == list(settings):
             return
+        self._group.names = list(other_mounts(settings))
         same = 0
         while same < min(len(old), len(settings)) and old[same].settings == settings[same]:
             same += 1
-        self.services = old[:same] + [
-            _KINDS[each.kind](each, self._site) for each in settings[same:]
-        ]
+        self.services = old[:same] + [self._make(each) for each in settings[same:]]
         if same < len(old):
             kept = self._kept if self._must_restart else old
             self._must_restart, self._kept = True, [each for each in kept if each in old[:same]]
@@ -448,12 +466,26 @@ class Runner:
         if is_first and await self._has_lost_device():
             self._must_restart = True
             return
+        if not await self._is_group_ready():
+            return
         for service in self.services:
             if self.state_of(service) is not State.RUNNING and not await self._start(service):
                 return
         self.error, self.obstacles = None, []
         self._is_repeating = self._is_attended = False
         self._running_since_s = time.monotonic()
+
+    async def _is_group_ready(self) -> bool:
+        """Wait briefly for the other volumes that are to be mounted. No service starts without."""
+        due = [e for e in _other_mounts(self.services) if self.state_of(e) is not State.RUNNING]
+        try:
+            if due:
+                await self._group.await_clearance()
+        except ReplError as error:
+            if not self._reject_if_on_trial(due[-1], error):
+                self._give_up(due[-1], error)
+            return False
+        return True
 
     async def _has_lost_device(self) -> bool:
         """Return whether a crashed daemon has left services whose mount or device is gone."""
@@ -494,6 +526,9 @@ class Runner:
             self._is_repeating = False
             text = f"{service.name} waits for a filesystem: {error.why}; {error.advice}"
             self._emit("SERVICES_UNFORMATTED", text, service=service.name)
+        elif error.code == WAITING:
+            self._is_repeating = False
+            self._emit("SERVICES_WAITING", f"The services wait: {error.why}", service=service.name)
         else:
             self._next_start.start()
             self._report(service, error)
@@ -507,6 +542,8 @@ class Runner:
         self._next_stop.cancel()
         if not self._is_cut_off:  # the force-detach thaws by itself
             await local_device.thaw(self._site)
+            for each in filter(self._must_stop, _other_mounts(self._started)):
+                await each.prepare_stop()
         for service in reversed(list(self._started)):
             if service in self._kept and not self._must_stop(service):
                 break
@@ -544,7 +581,8 @@ class Runner:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CUT_OFF_TIMEOUT_S):
                 await asyncio.gather(*(service.cut_off() for service in self._started))
-        await local_device.force_off(self._site)
+        sites = [self._site, *(each.site for each in _other_mounts(self._started))]
+        await asyncio.gather(*map(local_device.force_off, sites))
 
     def _enter(self, service: Service, state: State) -> None:
         before = list(self._started)
@@ -563,6 +601,8 @@ class Runner:
 
     async def _watch(self) -> None:
         while True:
+            await self._group.look()
+            self._review_wait()
             await self.look_for_losses()
             if self._starting is None and not self._is_start_due:
                 await self.check(is_routine=True)
@@ -574,6 +614,19 @@ class Runner:
                 await asyncio.sleep(UNFORMATTED_PAUSE_S)
                 if self.state is State.UNFORMATTED and is_mounted(self._site):
                     self.retry()
+
+    def _review_wait(self) -> None:
+        """Start the services that wait if they may, or else keep their reason up to date."""
+        if not self._is_waiting:
+            return
+        hindrance = self._group.lasting_hindrance()
+        refusal = None if hindrance is None else self._group.refusal(hindrance)
+        if refusal is not None and refusal.code == WAITING:
+            self.error = refusal
+        elif refusal is not None or not self._group.hindrances():
+            self.error = None
+            self._has_given_up = False
+        self._notify()
 
     async def look_for_losses(self) -> None:
         """Have the first running service that has died restarted, with the ones after it."""
@@ -610,6 +663,10 @@ class Runner:
             self._must_restart, self._kept = True, earlier
             self._report(service, error)
         self._enter(service, State.FAILED)
+
+
+def _other_mounts(services: Iterable[Service]) -> list[OtherMountService]:
+    return [each for each in services if isinstance(each, OtherMountService)]
 
 
 def mount_point_of(services: Sequence[ServiceSettings]) -> str:

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from repl.attach.registry import Folder, Record
+from repl.attach.registry import Folder, Phase, Record
+from repl.node.supervisor.attachment_status import device_record
 
 
 @dataclass(slots=True)
@@ -29,6 +30,8 @@ class Site:
     backing: Path
     #: Whether `replctl set` changes its `start` list, and not the files.
     is_in_catalogue: bool = False
+    #: The volume whose services mount this one as its holder, or "".
+    leader: str = ""
 
     @property
     def run(self) -> Path:
@@ -39,12 +42,19 @@ class Site:
     def variables(self) -> dict[str, str]:
         """The environment variables for the programs of services."""
         return {
-            "REPL_VOLUME": self.volume,
+            "REPL_VOLUME": self.leader or self.volume,
             "REPL_NODE": self.node,
             "REPL_SOCKET": str(self.control),
         }
 
     def attachment(self) -> Record | None:
-        """Return the record of the volume's local block device, if it has one."""
+        """Return the record of the device on the local replica, or with `leader` of a holder's."""
         record = Folder(self.run, self.volume).load()
+        if record is not None and self.leader:
+            return record if record.holder or record.phase is Phase.ATTACHING else None
         return None if record is None or record.holder else record
+
+    def device(self) -> str:
+        """Return the path of that device while it exists, or else ""."""
+        record = device_record(self.run, self.volume)
+        return record.device if record and bool(record.holder) == bool(self.leader) else ""

@@ -40,6 +40,7 @@ from repl.messages.steps import Advice, Step, Steps
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.peer_calls import PeerCalls, PeerHandlers
+from repl.node.supervisor.services.group import WAITING
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.local_device import sync_device
 from repl.node.supervisor.services.runner import Runner, State, StopReason
@@ -284,6 +285,10 @@ class Switch:
             raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
         record = self._site.attachment()
         is_useless = self._runner.is_down or self._own_sickness(status) is not None
+        for obstacle in self._runner.obstacles:
+            if obstacle.code == WAITING and not is_useless:
+                why = f"its services could not stop cleanly, because {obstacle.why}"
+                raise Refused(what, why, obstacle.advice, code=WAITING)
         is_foreign = record is not None and not await self._is_of_service(record.guardian.pid)
         if record is not None and is_foreign and not (is_useless and drop_clients):
             raise self._device_in_use(to, record.device, command if is_useless else "")
@@ -428,6 +433,8 @@ class Switch:
         try:
             await self._runner.await_start()
         except ReplError as error:
+            if error.code == WAITING:
+                return {"unsynced": True}
             if error.code != "UNFORMATTED":
                 raise
             return {"unsynced": True, "unformatted": True}
@@ -448,6 +455,8 @@ class Switch:
             except ReplError as error:
                 if error.code == "UNFORMATTED":
                     return {"unformatted": True}
+                if error.code == WAITING:  # they would wait on the peer too
+                    return {}
                 if or_back and is_peer_in_sync(await self._status()):
                     with contextlib.suppress(ReplError):  # the peer finds this node still primary
                         await self._step_back(True, by, is_switch=False)

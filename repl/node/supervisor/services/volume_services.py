@@ -30,7 +30,7 @@ from repl.node.ipc import Message
 from repl.node.supervisor.peer_calls import PeerCalls, PeerHandlers
 from repl.node.supervisor.services import local_device, reports
 from repl.node.supervisor.services.backoff import Backoff
-from repl.node.supervisor.services.kinds.attached import AttachedService
+from repl.node.supervisor.services.group import Group
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.reports import ServicesReport
 from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason, mount_point_of
@@ -69,11 +69,13 @@ class VolumeServices:
         config: Config,
         volume: VolumeSettings,
         worker: WorkerProcess,
+        group: Group,
         emit: Callable[..., None],
         more_handlers: PeerHandlers | None = None,
     ) -> None:
         self._more_handlers = more_handlers or {}
         self._worker = worker
+        self.group = group
         self._peer = volume.peers[0] if volume.peers else ""
         #: Under Pacemaker, a mount without a `start` list may be one of its resources.
         self._moves_mounts = config.failover.engine == "etcd" and bool(self._peer)
@@ -93,7 +95,9 @@ class VolumeServices:
             backing=Path(volume.backing).absolute(),
             is_in_catalogue=bool(volume.entry_id),
         )
-        self._runner: Runner = Runner(volume.start, site, self._on_change, self._was_disturbed)
+        self._runner: Runner = Runner(
+            volume.start, site, group, self._on_change, self._was_disturbed
+        )
         self._runner.former = volume.former_start
         has_engine = config.failover.engine != "manual"
         self._tenure = Tenure(site, self._runner, has_engine, self._on_status)
@@ -135,7 +139,7 @@ class VolumeServices:
         self._tenure.close()
         for task in self._tasks:
             task.cancel()
-        closing = (self._switch.close(), self._calls.close())
+        closing = (self._switch.close(), self._calls.close(), self.group.close())
         await asyncio.gather(*self._tasks, *closing, return_exceptions=True)
         self._next_handover.cancel()
 
@@ -179,6 +183,8 @@ class VolumeServices:
                 each for each in failover["blockers"] if (each["node"], each["code"]) not in listed
             ]
             blockers += own
+            told = " ".join(each["why"] for each in own)
+            blockers += [each for each in self.group.failover_blockers() if each["why"] not in told]
             if self._moves_mounts:
                 blockers += reports.hand_mounts(self._runner, self._site, self._peer, self._theirs)
             volume = volume | {"failover": failover | {"blockers": blockers}}
@@ -204,7 +210,7 @@ class VolumeServices:
     async def naming_device(self, refusal: Refused, verb: str) -> Refused:
         """Return the DEMOTE_CLIENTS refusal of `demote` or `stop`, with the local device."""
         is_service = self.has_started and any(
-            isinstance(service, AttachedService) for service in self._runner.services
+            service.settings.attaches_own_volume for service in self._runner.services
         )
         return await local_device.naming_device(self._site, refusal, verb, is_service=is_service)
 
@@ -319,11 +325,13 @@ class VolumeServices:
 
     async def _on_retry(self, _command: RetryServices) -> Message:
         self._next_handover.reset()
+        await self.group.look()
+        self.group.accept_forks()
         self._runner.retry()
         await self._runner.look_for_losses()
         await self._runner.check()
         await self._runner.await_start()
-        if self._runner.is_down and self._runner.obstacles:
+        if self._runner.obstacles and (self._runner.is_down or self._runner.state is State.RUNNING):
             raise self._runner.obstacles[0]
         return {}
 
@@ -348,7 +356,7 @@ class VolumeServices:
 
     async def _was_disturbed(self, since_s: float) -> bool:
         await self._worker.ask_volume()
-        return self._disturbed_s >= since_s
+        return self._disturbed_s >= since_s or await self.group.was_disturbed(since_s)
 
     def _has_engine(self) -> bool:
         """Return whether an engine fails the volume over, and is not paused."""

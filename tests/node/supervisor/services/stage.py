@@ -4,6 +4,7 @@ import asyncio
 import functools
 
 from repl.config.services import parse_service
+from repl.node.supervisor.services.group import Group
 from repl.node.supervisor.services.runner import Runner, StopReason
 from repl.node.supervisor.services.site import Site
 from tests.support.services import Scripted
@@ -44,7 +45,9 @@ class Stage(Scripted):
             self._emit,
             self.folder / "r0.img",
         )
-        opened = Runner(settings, site, lambda: None, self._was_disturbed)
+        opened = Runner(
+            settings, site, Group(site.node, None, None, None), lambda: None, self._was_disturbed
+        )
         opened.open()
         return opened
 

@@ -10,6 +10,7 @@ from repl.config.services import SERVICES_MAX, parse_service
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import reports
+from repl.node.supervisor.services.group import Group
 from repl.node.supervisor.services.runner import Runner
 from repl.node.supervisor.services.site import Site
 
@@ -17,7 +18,13 @@ from repl.node.supervisor.services.site import Site
 def node(name, entries):
     """Return a runner that is not opened, and its site."""
     site = Site("r0", name, Path(f"/run/{name}/sock"), 3, "", bool, bool, print, Path("/r0.img"))
-    return Runner([parse_service(each) for each in entries], site, bool, None), site
+    return Runner(
+        [parse_service(each) for each in entries],
+        site,
+        Group("alpha", None, None, None),
+        bool,
+        None,
+    ), site
 
 
 def codes(ours, report):

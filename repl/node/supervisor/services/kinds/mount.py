@@ -110,15 +110,17 @@ class MountService(AttachedService):
         for tool in _TOOLS:
             if not host.has(tool):
                 return Lack(f"{tool} is not installed", tool_missing(tool).advice)
-        # A secondary has no block device, but its backing has the same content.
-        content = filesystems.probe(host, str(self._site.backing))
-        if content is None or not content.filesystem:
-            return None
-        kind = content.filesystem
-        if not filesystems.lacks_driver(host, kind):
+        kind = self._filesystem(host)
+        if not kind or not filesystems.lacks_driver(host, kind):
             return None
         why = f"{self._site.volume} holds {kind}, and this kernel has no driver for that"
         return Lack(why, f"install the kernel's modules, then:  modprobe {shlex.quote(kind)}")
+
+    def _filesystem(self, host: Host) -> str:
+        """Return the kind of the volume's filesystem, or "" if it is not known. Blocks."""
+        # A secondary has no block device, but its backing has the same content.
+        content = filesystems.probe(host, str(self._site.backing))
+        return "" if content is None else content.filesystem
 
     async def start(self) -> None:
         self._is_cut_off = False

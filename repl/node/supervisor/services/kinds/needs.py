@@ -44,8 +44,8 @@ class Lack:
 class Prelude:
     """What happens on this node before a service starts."""
 
-    #: The directory of the volume's `mount:` service, or "".
-    directory: str = ""
+    #: The directories of the earlier `mount:` services.
+    directories: tuple[str, ...] = ()
     runs_units: bool = False
     #: A command may prepare anything.
     runs_commands: bool = False
@@ -54,8 +54,8 @@ class Prelude:
     def of(cls, earlier: Sequence[ServiceSettings]) -> Prelude:
         """Return the prelude of a service that follows these in the `start` list."""
         kinds = {each.kind for each in earlier}
-        directory = next((each.words[0] for each in earlier if each.kind == "mount"), "")
-        return cls(directory, "unit" in kinds, "command" in kinds)
+        directories = tuple(each.words[0] for each in earlier if each.kind == "mount")
+        return cls(directories, "unit" in kinds, "command" in kinds)
 
     def may_provide_accounts(self) -> bool:
         """Return whether a user or group that is unknown now may be known at the start."""
@@ -69,7 +69,7 @@ class Prelude:
     def may_provide(self, path: str) -> bool:
         """Return whether a file that is missing now may be there at the start."""
         real = Path(os.path.realpath(path))
-        if self.directory and real.is_relative_to(os.path.realpath(self.directory)):
+        if any(real.is_relative_to(os.path.realpath(each)) for each in self.directories):
             return True
         if _is_below(real, SYSTEM_DIRECTORIES):
             return False

@@ -1,0 +1,17 @@
+"""What a volume's status says about the other volumes of its service."""
+
+from __future__ import annotations
+
+from repl.api.schema import VolumeStatus
+
+
+def overwrite_warnings(volume: VolumeStatus) -> tuple[str, ...]:
+    """Return what to know before this volume alone is rolled back, or restored in place."""
+    if (group := volume.get("group")) is None:
+        return ()
+    name = volume["name"]
+    others = " and ".join(each for each in (group["leader"], *group["mounted"]) if each != name)
+    return (
+        f"This takes {name} back without {others}, although one service uses them together. All "
+        f"of them must be at the same instant before the services of {group['leader']} start.",
+    )

@@ -1,0 +1,252 @@
+"""What a node with a replica of a leader knows of the other volumes that its services mount."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import Final, Protocol
+
+from repl.api.commands import JsonObject, Release
+from repl.api.declaration import Command
+from repl.api.problems import problem_status
+from repl.api.schema import ProblemStatus, VolumeStatus
+from repl.cluster.catalogue import group_requests, group_start, groups
+from repl.cluster.catalogue.answers import Answer, Answers
+from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.group_start import Cause, Hindrance, primary_in
+from repl.cluster.catalogue.reports import DOWN_AFTER_S, ClusterView
+from repl.messages.errors import Refused
+from repl.node.tasks import Tasks, set_within
+
+WAITING: Final = "SERVICES_WAITING"
+#: A hindrance counts after this long. A failover has ended by then, and a dead node counts as down.
+LASTING_S: Final = DOWN_AFTER_S + 2
+ASK_PAUSE_S: Final = 0.3
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """The catalogue, and a way to ask some nodes about a volume."""
+
+    view: Callable[[], ClusterView]
+    ask: Callable[[VolumeEntry, Iterable[str]], Awaitable[Answers]]
+
+
+class Worker(Protocol):
+    """The leader's worker on this node."""
+
+    def last_volume(self) -> VolumeStatus: ...
+
+    async def run(self, command: Command, /) -> JsonObject: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Sight:
+    """The answers about one mounted volume."""
+
+    asked_s: float
+    answers: Answers
+    #: Its primary or else "", the cause of its hindrance, and since when both have been so.
+    primary: str
+    cause: Cause | None
+    since_s: float
+
+
+class Group:
+    """The other volumes of one leader. Without any, it asks no node and hinders nothing.
+
+    cluster, entry_id: called only while `names` has any, so for a volume of the catalogue.
+    """
+
+    def __init__(
+        self, node: str, worker: Worker, cluster: Callable[[], Cluster], entry_id: Callable[[], int]
+    ) -> None:
+        #: The volumes that the `start` list in effect mounts.
+        self.names: list[str] = []
+        self._node = node
+        self._worker = worker
+        self._cluster = cluster
+        self._entry_id = entry_id
+        self._sights: dict[str, _Sight] = {}
+        self._accepted: dict[int, str] = {}
+        self._questions = Tasks()
+
+    async def close(self) -> None:
+        await self._questions.close()
+
+    # The catalogue.
+
+    def _leader(self) -> VolumeEntry:
+        catalogue = self._cluster().view().catalogue
+        unknown = VolumeEntry(self._entry_id(), self._worker.last_volume()["name"], 0, ())
+        return catalogue.current(unknown)
+
+    def entry_of(self, name: str) -> VolumeEntry | None:
+        """Return the very volume that was added under this name, unless it is gone."""
+        volumes = self._cluster().view().catalogue.volumes
+        found = (volumes.get(each.id) for each in self._leader().mounted if each.name == name)
+        entry = next(found, None)
+        return None if entry is None or entry.is_deleted or entry.name != name else entry
+
+    # Asking.
+
+    async def look(self) -> None:
+        """Ask the nodes of each mounted volume."""
+        self._sights = {name: each for name, each in self._sights.items() if name in self.names}
+        if self.names:
+            await asyncio.gather(*map(self._look_at, self.names))
+
+    async def _look_at(self, name: str) -> None:
+        asked_s = time.monotonic()
+        entry = self.entry_of(name)
+        answers = {} if entry is None else await self._ask(entry)
+        last = self._sights.get(name)
+        if last is not None and last.asked_s > asked_s:
+            return
+        found = primary_in(answers)
+        hindrance = self._judge(name, answers)
+        cause = hindrance.cause if hindrance else None
+        sight = _Sight(asked_s, answers, found[0] if found else "", cause, time.monotonic())
+        if last is not None and (last.primary, last.cause) == (sight.primary, sight.cause):
+            sight = replace(sight, since_s=last.since_s)
+        self._sights[name] = sight
+
+    async def _ask(self, entry: VolumeEntry) -> Answers:
+        """Return as soon as a primary answers, so that a dead node delays no failover."""
+        answers: dict[str, Answer | None] = {}
+        enough = asyncio.Event()
+
+        async def ask(node: str) -> None:
+            while not enough.is_set():
+                answers.update(await self._cluster().ask(entry, [node]))
+                if primary_in(answers) or len(answers) == len(entry.placed):
+                    enough.set()
+                await set_within(enough, ASK_PAUSE_S)
+
+        for replica in entry.placed:
+            self._questions.start(ask(replica.node), f"ask {replica.node} about {entry.name}")
+        await enough.wait()
+        return dict(answers)
+
+    def primary_answer(self, name: str) -> Answer | None:
+        """Return what the volume's primary has said at the last look."""
+        sight = self._sights.get(name)
+        return None if sight is None else sight.answers.get(sight.primary)
+
+    async def flush_leader(self) -> None:
+        """Flush the leader on all its members, under this node's lease. Raises ReplError."""
+        # The release of a hold that no node has changes nothing, and confirms just that.
+        await self._worker.run(Release(node=""))
+
+    # Judging.
+
+    def _judge(self, name: str, answers: Answers) -> Hindrance | None:
+        leader = self._leader()
+        if (entry := self.entry_of(name)) is None:
+            why = f"the volume that was added as {name} is deleted, renamed or taken out"
+            return Hindrance(name, Cause.FOREIGN, why, group_requests.removal(leader, name))
+        view = self._cluster().view()
+        return group_start.judge_mounted(view, leader, entry, answers, self._accepted)
+
+    def hindrances(self) -> list[Hindrance]:
+        """Return why the services may not start, by the last look."""
+        if not self.names:
+            return []
+        found = []
+        if fork := self._own_fork():
+            leader = self._leader()
+            found.append(group_start.judge_fork(leader, leader, fork, self._accepted))
+        for name in self.names:
+            if (sight := self._sights.get(name)) is not None:
+                found.append(self._judge(name, sight.answers))
+            else:
+                why = f"no node has answered for {name} yet"
+                found.append(Hindrance(name, Cause.UNSERVED, why, f"replctl list {name}"))
+        return list(filter(None, found))
+
+    def lasting_hindrance(self) -> Hindrance | None:
+        """Return the first hindrance that is more than a moment of a switch or a failover."""
+        for each in self.hindrances():
+            sight = self._sights.get(each.volume)
+            lasted_s = -math.inf if sight is None else sight.asked_s - sight.since_s
+            if each.cause is Cause.FORKED or lasted_s >= LASTING_S:
+                return each
+        return None
+
+    async def await_clearance(self) -> None:
+        """Return when the services may start. Raises Refused if a hindrance lasts."""
+        while True:
+            await self.look()
+            if not self.hindrances():
+                self.accept_forks()  # those of a first start
+                return
+            if (hindrance := self.lasting_hindrance()) is not None:
+                raise self.refusal(hindrance)
+            await asyncio.sleep(ASK_PAUSE_S)
+
+    def refusal(self, hindrance: Hindrance) -> Refused:
+        """Return the error for a hindrance. Only SERVICE_UNAVAILABLE makes this node unfit."""
+        if hindrance.cause is Cause.UNREACHABLE:
+            what = f"{self._node} cannot mount {hindrance.volume}."
+            return Refused(what, hindrance.why, hindrance.advice, code="SERVICE_UNAVAILABLE")
+        what = f"The services of {self._leader().name} wait."
+        return Refused(what, hindrance.why, hindrance.advice, code=WAITING)
+
+    async def was_disturbed(self, since_s: float) -> bool:
+        """Return whether a mounted volume has no primary, or has got another since that time."""
+        await self.look()
+        return any(
+            each.cause is Cause.UNSERVED or each.since_s >= since_s
+            for each in self._sights.values()
+        )
+
+    def failover_blockers(self) -> list[ProblemStatus]:
+        """Return why the mounted volumes would not survive the loss of a node, or not follow."""
+        code = "GROUP_NOT_READY"
+        found = [problem_status(code, e.why, e.advice, self._node) for e in self.hindrances()]
+        for name in self.names:
+            answer = self.primary_answer(name)
+            if answer is not None and answer.failover_blocker:
+                why = f"its services need {name}, which would not fail over: "
+                why += answer.failover_blocker
+                advice = f"replctl failover status {name}"
+                found.append(problem_status(code, why, advice, self._sights[name].primary))
+        return found
+
+    # Forks.
+
+    def _own_fork(self) -> str:
+        """Return the leader's fork if this node is its primary. A secondary may be behind."""
+        status = self._worker.last_volume()
+        line = status.get("line")
+        return line["id"] if line and status["role"] == "primary" else ""
+
+    def accept_forks(self) -> None:
+        """Let the services start on the data of the last look. It needs no etcd."""
+        if not self.names or not (fork := self._own_fork()):
+            return
+        self._accepted[self._entry_id()] = fork
+        for name in self.names:
+            entry = self.entry_of(name)
+            answer = self.primary_answer(name)
+            if entry is not None and answer is not None and self._may_accept(name):
+                self._accepted[entry.id] = answer.fork
+
+    def _may_accept(self, name: str) -> bool:
+        hindrance = self._judge(name, self._sights[name].answers)
+        return hindrance is None or hindrance.cause is Cause.FORKED
+
+    def forget_forks(self) -> None:
+        """Drop what is not recorded yet. The next primary may accept and record later forks."""
+        self._accepted = {}
+
+    def unrecorded_forks(self) -> groups.Forks:
+        """Return the accepted forks that the leader's entry lacks, and drop the others."""
+        if self._accepted:
+            leader = self._leader()
+            wanted = groups.forks_of(groups.with_forks(leader, self._accepted))
+            self._accepted = dict(wanted.items() - groups.forks_of(leader).items())
+        return dict(self._accepted)

@@ -1,0 +1,203 @@
+"""A service on two volumes, which lie on different pairs of three machines."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.attached import refusal
+from tests.support.daemon import wait_for
+from tests.support.lab_cluster import ClusterLab, InstalledNode
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+DEADLINE_S = 90
+WAL = '{ service = "mount:/srv/wal", volume = "wal" }'
+APP = '{ service = "command:/etc/repl/commands/app", monitor = true }'
+PROGRAM = """#!/bin/sh
+case "$1" in
+    start)   mountpoint -q /srv/db && mountpoint -q /srv/wal && touch /run/app ;;
+    stop)    rm -f /run/app ;;
+    monitor) test -e /run/app -a ! -e /run/crash ;;
+esac
+"""
+
+
+class Service:
+    """`data` is on alpha and beta, and mounts `wal`, which is on alpha and gamma."""
+
+    def __init__(self, lab: ClusterLab) -> None:
+        self.lab = lab
+        self.alpha, self.beta, self.gamma = lab.nodes
+        self._commits = 0
+
+    def set_up(self) -> None:
+        for node in self.lab.nodes:
+            program = node.folder / "etc/repl/commands/app"
+            program.parent.mkdir()
+            program.write_text(PROGRAM)
+            program.chmod(0o755)
+        create = ("create", "--mkfs", "ext4")
+        self.alpha.ctl_ok(*create, "wal", "32MiB", "--nodes", "alpha,gamma")
+        self.alpha.ctl_ok(*create, "data", "32MiB", "--nodes", "alpha,beta", "--mount", "/srv/db")
+        self.alpha.ctl_ok("switch", "data", "--to", "alpha")
+        self.alpha.ctl_ok("set", "data", f"start+={WAL}", f"start+={APP}")
+        self.commit_on(self.alpha)
+        self.wait_ready()
+
+    def wait_state(self, node: InstalledNode, state: str) -> None:
+        def is_reached() -> bool:
+            assert (found := node.volume("data")["services"])["state"] == state, found
+            return True
+
+        wait_for(is_reached, DEADLINE_S, f"the services are {state} on {node.name}")
+
+    def wait_ready(self) -> None:
+        for node in (self.alpha, self.beta):
+            wait_for(lambda node=node: node.ctl_ok("failover", "status", "data"), DEADLINE_S)
+
+    def wait_wal_on(self, node: InstalledNode) -> None:
+        wait_for(lambda: node.volume("wal")["serving"], 2 * DEADLINE_S, f"wal on {node.name}")
+
+    def commit_on(self, node: InstalledNode) -> None:
+        """Expect the service there with every earlier commit on both volumes, and add one."""
+        self.wait_state(node, "running")
+        self._commits += 1
+        for file in ("/srv/wal/rows", "/srv/db/rows"):
+            script = f"echo row >> {file} && sync -f {file} && wc -l < {file}"
+            assert node.machine.call("sh", "-c", script).stdout.strip() == str(self._commits)
+
+
+def mounts_on(node: InstalledNode) -> set[str]:
+    return set(node.machine.call("cat", "/proc/mounts").stdout.split()) & {"/srv/db", "/srv/wal"}
+
+
+def blockers(node: InstalledNode, volume: str) -> set[tuple[str, str]]:
+    reply = json.loads(node.ctl("--json", "failover", "status", volume).stdout)
+    return {(each["name"], it["code"]) for each in reply["volumes"] for it in each["blockers"]}
+
+
+@pytest.fixture
+def service() -> Iterator[Service]:
+    keys = {"commands": "/etc/repl/commands"}
+    with ClusterLab.make(node_count=3, lease_s=3, cluster=keys) as lab:
+        service = Service(lab)
+        service.set_up()
+        yield service
+
+
+def test_both_mounts_follow_a_switch_and_a_drain_and_draw_the_other_primary(service):
+    service.gamma.ctl_ok("switch", "data", "--to", "beta")
+    assert not mounts_on(service.alpha)
+    service.commit_on(service.beta)
+    service.gamma.ctl_ok("switch", "data", "--to", "alpha")
+    service.commit_on(service.alpha)
+    service.gamma.ctl_ok("node", "drain", "alpha")
+    assert not mounts_on(service.alpha)
+    assert mounts_on(service.beta) == {"/srv/db", "/srv/wal"}
+    service.commit_on(service.beta)
+    service.gamma.ctl_ok("node", "resume", "alpha")
+    service.gamma.ctl_ok("switch", "data", "--to", "alpha")
+    service.wait_wal_on(service.alpha)
+    service.commit_on(service.alpha)
+
+
+def test_the_service_survives_the_death_of_the_common_primary(service):
+    service.wait_wal_on(service.alpha)
+    service.wait_ready()
+    service.lab.power_off(service.alpha)
+    service.commit_on(service.beta)
+    service.lab.boot(service.alpha)
+    service.wait_ready()
+    assert not mounts_on(service.alpha)
+
+
+def test_a_frozen_primary_that_returns_writes_nothing_to_the_other_volume(service):
+    service.lab.freeze(service.alpha)
+    service.commit_on(service.beta)
+    service.lab.thaw(service.alpha)
+    service.alpha.machine.call("sh", "-c", "echo stale >> /srv/wal/rows; sync -f /srv/wal")
+    wait_for(lambda: not mounts_on(service.alpha), DEADLINE_S, "alpha lets go")
+    service.wait_ready()
+    service.beta.ctl_ok("switch", "data")
+    service.commit_on(service.alpha)
+
+
+def test_a_service_that_keeps_crashing_is_handed_over_with_both_volumes(service):
+    service.alpha.machine.call("touch", "/run/crash")
+    service.commit_on(service.beta)
+    assert not mounts_on(service.alpha)
+
+
+def test_a_node_that_cannot_reach_the_other_volume_hands_the_service_over(service):
+    service.alpha.ctl_ok("switch", "data", "--to", "beta")
+    service.alpha.ctl_ok("switch", "wal", "--to", "gamma")
+    service.commit_on(service.beta)
+    service.lab.cut(service.beta, service.gamma, replication_only=True)
+    service.commit_on(service.alpha)
+
+
+def test_the_services_take_their_volume_back_from_a_node_that_has_stolen_it(service):
+    service.gamma.ctl_ok("attach", "wal", "--hold", "--take-over", "--confirm", "wal")
+
+    def is_back() -> bool:
+        return (service.alpha.volume("wal")["holder"] or {}).get("node") == "alpha"
+
+    wait_for(is_back, DEADLINE_S, "alpha holds wal again")
+    service.commit_on(service.alpha)
+
+
+def test_the_services_wait_for_a_primary_and_after_a_forced_promotion_for_an_operator(service):
+    alpha, beta, gamma = service.lab.nodes
+    service.wait_wal_on(alpha)
+    alpha.ctl_ok("failover", "pause", "wal")
+    wait_for(lambda: ("data", "GROUP_NOT_READY") in blockers(gamma, "wal"), DEADLINE_S)
+    service.lab.power_off(alpha)
+    service.wait_state(beta, "waiting")
+    assert beta.volume("data")["health"]["level"] == "critical"
+    assert not beta.volume("data")["fitness"]["ailments"]
+
+    gamma.ctl_ok("promote", "wal", "--peer-dead", "alpha")
+    advice = "replctl services start data"
+    wait_for(lambda: advice in beta.volume("data")["services"]["error"]["next"], DEADLINE_S)
+    beta.kill()
+    beta.start()
+    service.wait_state(beta, "waiting")
+    assert not mounts_on(beta)
+    gamma.ctl_ok("services", "start", "data")
+    service.commit_on(beta)
+    beta.kill()
+    beta.start()
+    service.commit_on(beta)
+
+
+def test_no_request_takes_the_volumes_apart_unasked(service):
+    alpha, beta, gamma = service.lab.nodes
+    assert "mounted by data" in gamma.ctl_ok("list", "wal")
+    alpha.ctl_ok("clone", "data", "copy")
+    beta.ctl_ok("attach", "copy", "--hold")
+    typo = 'start+={ service = "mount:/srv/more", volume = "copy" }'
+    assert refusal(gamma, "set", "data", typo)["code"] == "VOLUME_IN_USE"
+    alpha.ctl_ok("create", "blank", "16MiB")
+    assert (
+        refusal(gamma, "set", "data", typo.replace("copy", "blank"))["code"] == "SERVICE_REJECTED"
+    )
+    alpha.ctl_ok("delete", "blank", "--confirm", "blank")
+
+    alpha.ctl_ok("snapshot", "create", "wal", "before")
+    rollback = ("snapshot", "rollback", "wal", "before")
+    assert "services stop data" in refusal(gamma, *rollback, "--confirm", "wal")["next"]
+    alpha.ctl_ok("services", "stop", "data")
+    assert "without data" in refusal(gamma, *rollback)["why"]
+    assert "without data" in gamma.ctl(*rollback, "--confirm", "wal").stderr
+    assert refusal(gamma, "delete", "wal", "--confirm", "wal")["code"] == "VOLUME_IN_GROUP"
+    assert refusal(gamma, "rename", "wal", "log")["code"] == "VOLUME_IN_GROUP"
+
+    alpha.ctl_ok("rename", "data", "db")
+    wait_for(lambda: "/srv/wal" in mounts_on(alpha) | mounts_on(beta), DEADLINE_S, "a start")
+    alpha.ctl_ok("delete", "db", "--confirm", "db")
+    alpha.ctl_ok("undelete", "db", "--as", "data")
+    assert alpha.volume("wal")["holder"] is None
+    alpha.ctl_ok("set", "data", f"start+={WAL}", f"start+={APP}")
+    service.commit_on(alpha if alpha.volume("data")["serving"] else beta)
