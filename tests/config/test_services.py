@@ -70,6 +70,7 @@ def test_table_sets_time_limits_and_mount_options(tmp_path):
         '["ip:10.0.0.9/24 eth0"]',
         '["ip:10.0.0.9/24", "ip:10.0.0.9/16"]',
         '["command:app"]',
+        '[{service = "mount:/a", volume = "r1"}]',
         '["command:\'/bin/app"]',
         "[{start_timeout_s = 1}]",
         '[{service = "unit:a", monitor = true}]',

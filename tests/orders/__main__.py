@@ -11,6 +11,7 @@ import traceback
 from collections import Counter
 
 from tests.orders.bad_day import BadDay
+from tests.orders.groups import GroupsWorld
 from tests.orders.images_world import ImagesWorld
 from tests.orders.interrupted_move import InterruptedMove
 from tests.orders.mutants import MUTANTS, OF_NAMES
@@ -29,6 +30,7 @@ KINDS = {
     "images": ImagesWorld,
     "rename": RenameWorld,
     "three-rename": ThreeRenameWorld,
+    "groups": GroupsWorld,
     "names": NamesWorld,
 }
 

@@ -16,6 +16,8 @@ class MemoryEtcd:
         #: The names of the nodes that do not reach it.
         self.cut_off = set()
         self._values, self._revision = {}, 1
+        #: By key: the value and its revision before the write that `on_write` gets.
+        self.before_write = {}
 
     def backup(self):
         return dict(self._values), self._revision
@@ -51,6 +53,7 @@ class MemoryEtcd:
 
         def apply():
             if is_equal := self._values.get(key, (None,))[0] == expected:
+                self.before_write = dict(self._values)
                 self._store({key: value, **also})
                 self._on_write({key: text for key, text in also.items() if text is not None})
             return is_equal

@@ -196,7 +196,7 @@ class Node:
             services = self.workers[name].services
             if isinstance(command, api.ServicesStop):
                 return await services.stop(closing=False)
-            services.holds = 0
+            await services.start()
             return {}
         call = Call(name, None, self, self.reloader, True, self.volume_here, self, self.member)
         return await commands.run(call, command)

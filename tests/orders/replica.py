@@ -96,6 +96,9 @@ class Services:
                 raise Refused("It cannot be unmounted.", "it is busy", code="MOUNT_BUSY")
             self.started_s = None
 
+    async def start(self):
+        self.holds = 0
+
     async def stop(self, *, closing):
         self.holds += 1
         await self._stop()

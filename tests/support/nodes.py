@@ -38,6 +38,8 @@ class ClusterNode(Node):
     hides_mounts: bool = False
     #: The hosts of `[node] addresses`, which must include 127.0.0.1.
     hosts: tuple[str, ...] = ()
+    #: A process in whose mount namespace its daemon runs, or 0. Needs root.
+    mounts_of_pid: int = 0
 
     @property
     def backings(self) -> Path:
@@ -45,6 +47,8 @@ class ClusterNode(Node):
 
     def repld_command(self) -> list[str]:
         enter = ["unshare", "--mount"] if self.hides_mounts else []
+        if self.mounts_of_pid:
+            enter = ["nsenter", f"--mount=/proc/{self.mounts_of_pid}/ns/mnt", f"--wd={self.root}"]
         return [*enter, *super().repld_command()]
 
     def config_text(self) -> str:

@@ -25,7 +25,7 @@ from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
 from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.nodes import ClusterNode, Nodes
-from tests.torture import images, io_limits, priorities
+from tests.torture import group, images, io_limits, priorities
 from tests.torture.guest import GUEST, migrating_guest
 from tests.torture.lane import SWITCHED_SHARE, LaneWatch
 from tests.torture.pod import POD, running_pod
@@ -291,7 +291,8 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
     with (
         contextlib.nullcontext() if os.geteuid() else own_mounts(),
         priorities.short_resyncs_paced(),
-        Nodes.make(4, cluster=("replace_after = 2",), lease_s=2) as nodes,
+        Nodes.make(4, cluster=("replace_after = 2", group.COMMANDS), lease_s=2) as nodes,
+        contextlib.nullcontext() if os.geteuid() else group.separate_mount_points(nodes),
     ):
         for node in nodes:
             node.hosts = ("127.0.0.2", "127.0.0.1")
@@ -325,6 +326,11 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
             this.done["volume with three replicas"] += len(threes)
             orders = [this.order() for _ in range(dice.randint(1, 3))]
             with contextlib.ExitStack() as stack:
+                group_dice = random.Random(f"{seed}/{number}/group")
+                if not os.geteuid() and group_dice.random() < group.SHARE:
+                    stack.enter_context(group.running_database(nodes, group_dice))
+                    orders += [group.order(nodes, group_dice) for _ in range(2)]
+                    this.done["database on two volumes"] += 1
                 clients = [
                     stack.enter_context(_client(nodes, name, ledgers[name], number))
                     for name in VOLUMES

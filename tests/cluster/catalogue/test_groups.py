@@ -1,0 +1,165 @@
+"""Which volumes a service may mount, and when it may start."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from repl.cluster.catalogue import encoding, group_requests, group_start, groups, orders, placement
+from repl.cluster.catalogue.answers import Answer
+from repl.cluster.catalogue.entries import Creation, Deletion, Standby
+from repl.cluster.catalogue.group_start import Cause
+from repl.cluster.catalogue.reports import RENAME_LEVEL, FileVolume, ReplicaReport
+from repl.config.redaction import without_secrets
+from repl.messages.errors import ReplError
+from tests.cluster.catalogue.three import GIB, Cluster
+
+SERVING = ReplicaReport("wal", is_serving=True)
+
+
+def mount(name, directory="/srv/other"):
+    return f'start+={{ service = "mount:{directory}", volume = "{name}" }}'
+
+
+def planned(cluster, name, *changes):
+    return orders.change(cluster.view, cluster.catalogue.named(name), changes)
+
+
+def code_of(function, *arguments):
+    with pytest.raises(ReplError) as raised:
+        function(*arguments)
+    return raised.value.code
+
+
+@pytest.fixture
+def cluster():
+    """`db` mounts `wal`. `free` and `spare` have no services."""
+    cluster = Cluster().create("ab")
+    for name in ("wal", "free", "spare"):
+        order = orders.NewVolume(name, GIB, Creation(), nodes=["b", "c"])
+        entry = orders.create(cluster.view, order, "", cluster.random_id)
+        cluster.write(replace(entry, creation=None))
+    cluster.write(replace(planned(cluster, "db", mount("wal", "/srv/wal")), trial=None))
+    return cluster
+
+
+def test_the_volumes_of_a_group_know_each_other(cluster):
+    assert groups.mounts_of(cluster.volume) == {"wal": "/srv/wal"}
+    assert groups.leader_of(cluster.catalogue, "wal") == cluster.volume
+    assert groups.leader_of(cluster.catalogue, "free") is None
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "code"),
+    [
+        ("db", mount("db"), "USAGE"),
+        ("db", mount("wal"), "USAGE"),
+        ("db", mount("../x"), "USAGE"),
+        ("db", mount("free", "/srv/wal/"), "USAGE"),
+        ("db", 'start+={ service = "device", volume = "free" }', "USAGE"),
+        ("db", 'start+={ service = "mount:/x", volume = 1 }', "USAGE"),
+        ("db", mount("typo"), "NO_SUCH_VOLUME"),
+        ("wal", mount("db"), "VOLUME_IN_GROUP"),
+        ("wal", "start+=unit:nfs", "VOLUME_IN_GROUP"),
+        ("free", mount("wal"), "VOLUME_IN_GROUP"),
+        ("free", mount("db"), "VOLUME_IN_USE"),
+    ],
+)
+def test_a_bad_entry_a_circle_a_chain_and_a_second_claim_are_refused(cluster, name, change, code):
+    assert code_of(planned, cluster, name, change) == code
+
+
+@pytest.mark.parametrize(
+    ("fields", "code"),
+    [
+        ({"owner": "vm-100-disk-0"}, "VOLUME_OWNED"),
+        ({"pvc": "shop/data"}, "VOLUME_OWNED"),
+        ({"standby": Standby("far", "free", "1", 60), "standby_counter": 1}, "IS_STANDBY"),
+        ({"creation": Creation()}, "VOLUME_BUSY"),
+    ],
+)
+def test_a_volume_with_another_purpose_is_not_added(cluster, fields, code):
+    cluster.write(replace(cluster.catalogue.named("free"), **fields))
+    assert code_of(planned, cluster, "db", mount("free")) == code
+
+
+def test_a_volume_in_files_is_not_added(cluster):
+    cluster.change_report("a", files={"old": FileVolume("/old", False, {})})
+    assert code_of(planned, cluster, "db", mount("old")) == "NOT_IN_CATALOGUE"
+
+
+@pytest.mark.parametrize(
+    ("answer", "code"),
+    [
+        (None, "VOLUME_NOT_SERVED"),
+        (Answer(replace(SERVING, holder="d")), "VOLUME_IN_USE"),
+        (Answer(replace(SERVING, user="clients hold it")), "VOLUME_IN_USE"),
+    ],
+)
+def test_only_a_primary_can_show_that_a_volume_is_unused(cluster, answer, code):
+    answers = {cluster.catalogue.named("free").id: {"b": answer}}
+    entry = planned(cluster, "db", mount("free"))
+    assert code_of(group_requests.require_unused, cluster.view, entry, answers) == code
+
+
+def test_a_node_of_0_5_prevents_a_group_and_gets_no_replica_of_one(cluster):
+    cluster.change_report("d", feature_level=RENAME_LEVEL)
+    assert code_of(planned, cluster, "spare", mount("free")) == "PEER_TOO_OLD"
+    misfits = [e.name for e in cluster.catalogue.live if placement.misfit(cluster.view, e, "d", "")]
+    assert misfits == ["db", "wal"]
+
+
+def test_only_an_entry_that_mounts_others_has_the_new_format(cluster):
+    leader = cluster.volume
+    entries = [leader, planned(cluster, "db", "start="), orders.tombstone(leader, Deletion())]
+    assert [json.loads(encoding.encode(each))["format"] for each in entries] == [4, 1, 1]
+    assert encoding.decode_entry(leader.key, encoding.encode(leader)) == leader
+
+
+def test_a_volume_stays_claimed_while_a_failed_trial_would_bring_its_mount_back(cluster):
+    cluster.write(planned(cluster, "db", mount("free", "/srv/wal")))
+    assert code_of(planned, cluster, "spare", mount("wal")) == "VOLUME_IN_GROUP"
+
+
+def test_a_backup_carries_the_name_of_the_mounted_volume(cluster):
+    assert without_secrets(cluster.volume.settings) == cluster.volume.settings
+
+
+def test_neither_of_two_claims_from_different_histories_counts(cluster):
+    cluster.write(replace(cluster.catalogue.named("free"), mounted=cluster.volume.mounted))
+    assert groups.rightful_leader(cluster.catalogue, cluster.catalogue.named("wal")) is None
+
+
+def cause_of(cluster, answers, recorded="1", accepted=""):
+    wal = cluster.catalogue.named("wal")
+    leader = groups.with_forks(cluster.volume, {wal.id: recorded})
+    forks = {wal.id: accepted} if accepted else {}
+    found = group_start.judge_mounted(cluster.view, leader, wal, answers, forks)
+    return found and found.cause
+
+
+def served(cluster, **fields):
+    answer = Answer(SERVING, takes_writes=True, fork="1", leader_id=cluster.volume.id)
+    return {"b": replace(answer, **fields)}
+
+
+def test_another_fork_needs_an_acceptance(cluster):
+    assert cause_of(cluster, served(cluster)) is None
+    assert cause_of(cluster, served(cluster, fork="2")) is Cause.FORKED
+    assert cause_of(cluster, served(cluster, fork="2"), accepted="2") is None
+
+
+def test_a_volume_is_not_taken_unless_its_primary_knows_the_same_leader(cluster):
+    assert cause_of(cluster, served(cluster, leader_id=0)) is Cause.FOREIGN
+
+
+def test_the_first_start_spares_a_user_that_came_after_the_request(cluster):
+    answers = served(cluster, report=replace(SERVING, holder="d", user="it is attached on d"))
+    assert cause_of(cluster, answers, recorded="") is Cause.FOREIGN
+
+
+def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
+    secondary = ReplicaReport("wal", peer="c")
+    assert cause_of(cluster, {"b": Answer(secondary), "c": None}) is Cause.UNSERVED
+    connected = Answer(replace(secondary, is_peer_primary=True))
+    assert cause_of(cluster, {"b": connected, "c": None}) is Cause.UNREACHABLE
