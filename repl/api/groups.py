@@ -12,6 +12,6 @@ def overwrite_warnings(volume: VolumeStatus) -> tuple[str, ...]:
     name = volume["name"]
     others = " and ".join(each for each in (group["leader"], *group["mounted"]) if each != name)
     return (
-        f"This takes {name} back without {others}, although one service uses them together. All "
-        f"of them must be at the same instant before the services of {group['leader']} start.",
+        f"This changes only the volume {name}, and its service also uses {others}. All of them "
+        f"must be at the same instant before the services of {group['leader']} start.",
     )

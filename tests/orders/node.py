@@ -39,6 +39,7 @@ class Node:
     """While it runs, it is also the supervisor's `Volumes`, its `RemoteNodes`, and its backend."""
 
     arbiter = None
+    snapshots = types.SimpleNamespace(is_taking=False)
 
     def __init__(self, world, name, port):
         self.world, self.name, self.folder = world, name, world.folder / name

@@ -208,6 +208,11 @@ def _onto_lost(
         f"It is {state} again. To see whether its second replica is in sync:  "
         f"replctl list {volume}",
     ]
+    if group := client.volume(volume).get("group"):
+        sentences.append(
+            "Its service uses other volumes too, and stays stopped. When all of them are at the "
+            f"same instant:  replctl services start {group['leader']}"
+        )
     if off:
         command = shlex.join(["replctl", "set", volume, *off])
         sentences.append(f"Its services stay off. When you have checked the data:  {command}")

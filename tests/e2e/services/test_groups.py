@@ -10,6 +10,7 @@ import pytest
 from tests.support.attached import refusal
 from tests.support.daemon import wait_for
 from tests.support.lab_cluster import ClusterLab, InstalledNode
+from tests.support.listing import ctl, listed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 DEADLINE_S = 90
@@ -76,6 +77,13 @@ def mounts_on(node: InstalledNode) -> set[str]:
 def blockers(node: InstalledNode, volume: str) -> set[tuple[str, str]]:
     reply = json.loads(node.ctl("--json", "failover", "status", volume).stdout)
     return {(each["name"], it["code"]) for each in reply["volumes"] for it in each["blockers"]}
+
+
+def unconfirmed(node: InstalledNode, *words: object) -> str:
+    """Return why a command needs a confirmation."""
+    error = json.loads(node.ctl("--json", *words).stdout)["error"]
+    assert error["code"] == "NOT_CONFIRMED"
+    return error["why"]
 
 
 @pytest.fixture
@@ -172,6 +180,70 @@ def test_the_services_wait_for_a_primary_and_after_a_forced_promotion_for_an_ope
     service.commit_on(beta)
 
 
+def test_an_operator_starts_the_services_of_a_forced_leader_without_etcd(service):
+    alpha, beta, gamma = service.lab.nodes
+    service.lab.kill_voter(gamma)
+    service.lab.power_off(alpha)
+    for node, name in ((beta, "data"), (gamma, "wal")):
+        words = ("promote", name, "--peer-dead", "alpha")
+        wait_for(lambda node=node, words=words: ctl(node, *words), DEADLINE_S)
+    service.wait_state(beta, "waiting")
+    assert not mounts_on(beta)
+    beta.ctl_ok("services", "start", "data")
+    service.commit_on(beta)
+
+
+def test_a_leader_is_not_restored_or_started_alone_without_an_operators_word(service):
+    alpha, beta, _gamma = service.lab.nodes
+    store = str(service.lab.folder / "store")
+    alpha.ctl_ok("backup", "init", store, "--no-key")
+    backup = ctl(alpha, "backup", "create", "data", store)["id"]
+    restore = ("backup", "restore", store, backup, "--volume", "data")
+    alpha.ctl_ok("services", "stop", "data")
+    assert "also uses wal" in unconfirmed(alpha, *restore)
+
+    backings = listed(alpha, "data")["backings"]
+    for node in (beta, alpha):
+        node.kill()
+    for node in (beta, alpha):
+        node.machine.call("rm", backings[node.name])
+        node.start()
+    service.lab.wait_listed()
+    alpha.ctl_ok(*restore, "--if-lost")
+    service.wait_state(alpha, "waiting")
+    alpha.ctl_ok("services", "start", "data")
+    service.commit_on(alpha)
+
+
+def test_running_services_outlast_an_outage_of_the_other_volume_or_give_it_up(service):
+    alpha, _beta, gamma = service.lab.nodes
+
+    def stop_wal() -> None:
+        for node in (gamma, alpha):
+            node.ctl_ok("volume", "stop", "wal", "--drop-clients")
+        wait_for(lambda: ("data", "SERVICES_WAITING") in blockers(alpha, "data"), DEADLINE_S)
+
+    stop_wal()
+    assert refusal(alpha, "switch", "data")["code"] == "SERVICES_WAITING"
+    for node in (alpha, gamma):
+        node.ctl_ok("volume", "start", "wal")
+    service.wait_ready()
+    service.commit_on(alpha)
+    assert "SERVICE_STOPPED" not in alpha.ctl_ok("events", "data")
+
+    stop_wal()
+    alpha.ctl_ok("services", "stop", "data")
+    assert refusal(alpha, "services", "start", "data")["code"] == "SERVICES_WAITING"
+    for node in (alpha, gamma):
+        node.ctl_ok("volume", "start", "wal")
+    service.commit_on(alpha)
+
+    service.wait_ready()
+    stop_wal()
+    alpha.ctl_ok("set", "data", "start=mount:/srv/db")
+    assert mounts_on(alpha) == {"/srv/db"}
+
+
 def test_no_request_takes_the_volumes_apart_unasked(service):
     alpha, beta, gamma = service.lab.nodes
     assert "mounted by data" in gamma.ctl_ok("list", "wal")
@@ -188,9 +260,10 @@ def test_no_request_takes_the_volumes_apart_unasked(service):
     alpha.ctl_ok("snapshot", "create", "wal", "before")
     rollback = ("snapshot", "rollback", "wal", "before")
     assert "services stop data" in refusal(gamma, *rollback, "--confirm", "wal")["next"]
+    assert "services stop data" in refusal(alpha, "services", "stop", "wal")["next"]
     alpha.ctl_ok("services", "stop", "data")
-    assert "without data" in refusal(gamma, *rollback)["why"]
-    assert "without data" in gamma.ctl(*rollback, "--confirm", "wal").stderr
+    assert "also uses data" in unconfirmed(gamma, *rollback)
+    assert "also uses data" in gamma.ctl(*rollback, "--confirm", "wal").stderr
     assert refusal(gamma, "delete", "wal", "--confirm", "wal")["code"] == "VOLUME_IN_GROUP"
     assert refusal(gamma, "rename", "wal", "log")["code"] == "VOLUME_IN_GROUP"
 

@@ -24,6 +24,7 @@ from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
+from repl.node.supervisor.services.group import WAITING
 
 #: A node looks at its disks before it reports, and one of them may hang.
 REPORT_TIMEOUT_S: Final = 20.0
@@ -170,7 +171,9 @@ async def finish(call: Call, command: commands.ClusterRestoreFinish) -> JsonObje
 
     def lags_of(view: ClusterView) -> Iterable[Lag]:
         current = view.catalogue.current(entry)
-        return () if current.is_deleted else effects.of_revival(view, current)
+        lags = () if current.is_deleted else effects.of_revival(view, current)
+        # The services of a group are meant to wait for an operator now.
+        return [each for each in lags if not (each.trouble and each.trouble.code == WAITING)]
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
     return ordering.result(view, entry, lags, is_changed)

@@ -21,6 +21,7 @@ from repl.api.commands import (
 from repl.api.replicas import is_outside_pair, third_of
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected
+from repl.cluster.catalogue import groups
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.commands.call import Call, handles
@@ -139,6 +140,7 @@ async def forget_failures(call: Call, _command: ServicesForget) -> JsonObject:
 
 @handles(ServicesStart)
 async def start_services(call: Call, command: ServicesStart) -> JsonObject:
+    _refuse_mounted(call, "start")
     third = third_of(call.worker.last_volume())
     if third is not None and is_connected(third):
         with contextlib.suppress(ReplError):  # that node forgets them by itself later
@@ -148,6 +150,17 @@ async def start_services(call: Call, command: ServicesStart) -> JsonObject:
 
 @handles(ServicesStop)
 async def stop_services(call: Call, command: ServicesStop) -> JsonObject:
+    _refuse_mounted(call, "stop")
     services = call.lifecycle.services
     is_changed = services.are_due
     return await services.stop(closing=command.closing) | {"changed": is_changed}
+
+
+def _refuse_mounted(call: Call, verb: str) -> None:
+    """Refuse a volume that another one's services mount, and name that one."""
+    if call.member is None or call.volumes[call.name].settings.start:
+        return
+    if (leader := groups.leader_of(call.member.copy.catalogue, call.name)) is not None:
+        what = f"{call.name} has no services of its own."
+        why = f"the services of {leader.name} mount it"
+        raise Refused(what, why, f"replctl services {verb} {leader.name}", code="NO_SERVICES")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shlex
+import time
 from dataclasses import replace
 from typing import Any, Final
 
@@ -14,7 +15,7 @@ from repl.config.services import ServiceSettings
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Step
 from repl.node.supervisor.services import local_device
-from repl.node.supervisor.services.group import WAITING, Group
+from repl.node.supervisor.services.group import LASTING_S, WAITING, Group
 from repl.node.supervisor.services.kinds.mount import MountService, is_mounted
 from repl.node.supervisor.services.mount_rule import take_and_mount
 from repl.node.supervisor.services.site import Site
@@ -33,6 +34,8 @@ class OtherMountService(MountService):
         self.site.leader = leader.volume
         super().__init__(settings, self.site)
         self._group = group
+        #: Since when every check has found the device frozen.
+        self._frozen_s: float | None = None
 
     # Checking.
 
@@ -41,6 +44,7 @@ class OtherMountService(MountService):
         self._refuse_if(Cause.UNREACHABLE)
 
     async def check_running(self) -> None:
+        self._time_frozen_s()
         self._refuse_if(Cause.UNSERVED)
 
     def _refuse_if(self, cause: Cause) -> None:
@@ -62,13 +66,26 @@ class OtherMountService(MountService):
 
     def _is_stuck(self) -> bool:
         """Return whether the device has had no primary for so long that no stop may wait for it."""
-        record = self.site.attachment()
+        if (frozen_s := self._time_frozen_s()) is None:
+            return False
+        # The group no longer asks about a volume that an operator has taken out.
         found = self._group.lasting_hindrance()
-        return record is not None and bool(record.frozen) and found is not None
+        return frozen_s >= LASTING_S or (found is not None and found.volume == self.site.volume)
+
+    def _time_frozen_s(self) -> float | None:
+        """Look at the device. Return for how long it has been frozen, or None if it is not."""
+        record = self.site.attachment()
+        if record is None or not record.frozen:
+            self._frozen_s = None
+            return None
+        if self._frozen_s is None:
+            self._frozen_s = time.monotonic()
+        return time.monotonic() - self._frozen_s
 
     # Starting.
 
     async def _mount(self) -> dict[str, Any]:
+        self._frozen_s = None
         attempts_left = ATTEMPTS
         while True:
             attempts_left -= 1
