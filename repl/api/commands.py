@@ -457,6 +457,19 @@ class SnapshotRelease(Command, verb="snapshot-release", route="", result="reason
     cancels: bool = False
 
 
+class SnapshotPart(
+    Command, verb="snapshot-part", route="", result="stage taken", runs_in=SUPERVISOR, timeout_s=2
+):
+    """Take this node's part of a snapshot on several nodes. The coordinator repeats the request."""
+
+    cut: Annotated[str, "a random name that tells this attempt from others"] = ""
+    name: SnapshotName = ""
+    volumes: Annotated[str, "in the first request: this node's volumes, joined by commas"] = ""
+    for_backup: Flag = False
+    stage: Annotated[int, "the stage up to which the part may go on"] = 0
+    cancels: Annotated[bool, "true to give the part up"] = False
+
+
 class HolderFreeze(
     Command, verb="holder-freeze", route="", result="done", runs_in=SUPERVISOR, timeout_s=2
 ):
@@ -511,6 +524,17 @@ class BackupOnPeer(Command, verb="backup-on-peer", result="running backup", runs
     rate_bytes_per_s: Rate = 0
     cancels: Annotated[bool, "true to end the backup"] = False
     here: Annotated[bool, "true if the node that has the request makes it, not its peer"] = False
+
+
+class BackupAskPrimary(
+    Command, verb="backup-ask-primary", result="reply", runs_in=SUPERVISOR, timeout_s=45
+):
+    """Pass a request to the primary, for a backup that reads that node's replica from here."""
+
+    request: Annotated[
+        str, "`status`, `snapshots`, `snapshot-delete`, `backup-table` or `verify-show`"
+    ] = "status"
+    name: SnapshotName = ""
 
 
 class BackupProgress(Command, verb="backup-progress", result="", runs_in=SUPERVISOR, is_local=True):

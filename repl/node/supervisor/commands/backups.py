@@ -10,6 +10,7 @@ from typing import Final
 
 from repl.api.cluster_commands import FateList
 from repl.api.commands import (
+    BackupAskPrimary,
     BackupChecked,
     BackupDue,
     BackupExpiring,
@@ -20,7 +21,10 @@ from repl.api.commands import (
     BackupProgress,
     BackupTable,
     JsonObject,
+    SnapshotDelete,
+    SnapshotList,
     StoreList,
+    VerifyShow,
 )
 from repl.api.jobs import ListBackups
 from repl.api.replicas import is_follower
@@ -53,6 +57,19 @@ async def ask_peer(call: Call, command: BackupOnPeer) -> JsonObject:
     if is_follower(call.worker.last_volume()) and (node := await primary.primary_elsewhere(call)):
         return await primary.pass_on(call, node, command)
     return await call.volumes[call.name].backups.ask_peer(command)
+
+
+@handles(BackupAskPrimary)
+async def ask_primary(call: Call, command: BackupAskPrimary) -> JsonObject:
+    call.require_up(command)
+    node = await primary.locate(call, call.name)
+    if command.request == "status":
+        return {"reply": await primary.status_on(call, node, call.name)}
+    deletion = SnapshotDelete(name=command.name, by=command.by)
+    for each in (SnapshotList(), deletion, BackupTable(), VerifyShow()):
+        if each.verb == command.request:
+            return {"reply": await primary.run_at(call, node, call.name, each)}
+    raise UsageError(f"{command.verb} was not run.", "`request` is none that a backup needs")
 
 
 @handles(BackupProgress)

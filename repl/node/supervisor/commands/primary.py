@@ -7,13 +7,17 @@ replicas, both other nodes pass such a command on to the primary's supervisor.
 
 from __future__ import annotations
 
+import contextlib
+from dataclasses import replace
 from typing import Final
 
 from repl.api import commands
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command
+from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected
-from repl.node.supervisor.commands.call import Call
+from repl.messages.errors import NoSuchThing, ReplError
+from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.relay import run_on
 
 _FOR_THE_PRIMARY: Final = (
@@ -36,8 +40,42 @@ async def primary_elsewhere(call: Call) -> str:
     volume = await call.worker.await_volume()
     if volume["role"] == "primary" or call.config.cluster is None:
         return ""
+    return _primary_peer(volume)
+
+
+def _primary_peer(volume: VolumeStatus) -> str:
     primaries = (p["name"] for p in volume["peers"] if is_connected(p) and p["role"] == "primary")
     return next(primaries, "")
+
+
+async def locate(call: Call, name: str) -> str:
+    """Return the primary of any volume, or else a node with a replica. Raises NoSuchThing."""
+    nodes = [call.config.node.name] if name in call.volumes.workers else []
+    nodes += call.member.locate(name) if call.member else ()
+    if not nodes:
+        raise NoSuchThing(f"There is no volume {name[:64]}.", "no node has it", "replctl list")
+    answering = []
+    for node in nodes:
+        with contextlib.suppress(ReplError):
+            volume = await status_on(call, node, name)
+            if found := node if volume["role"] == "primary" else _primary_peer(volume):
+                return found
+            answering.append(node)
+    return (answering or nodes)[0]
+
+
+async def status_on(call: Call, node: str, name: str) -> VolumeStatus:
+    """Return a volume's status on a node, which may be this one. Raises ReplError."""
+    if node == call.config.node.name:
+        return await call.status_of(name)
+    return await call.remote_nodes.volume(node, name)
+
+
+async def run_at(call: Call, node: str, name: str, command: Command) -> JsonObject:
+    """Run a command about a volume on a node, which may be this one. Raises ReplError."""
+    if node != call.config.node.name:
+        return await run_on(call.remote_nodes, node, command, name, None)
+    return await handles.table.get(type(command), Call.forward)(replace(call, name=name), command)
 
 
 async def node_to_run(call: Call, command: Command) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
+from functools import partial
 
 from repl.api import standby
 from repl.api.commands import (
@@ -12,7 +13,9 @@ from repl.api.commands import (
     JsonObject,
     RestoreBegin,
     SnapshotCreate,
+    SnapshotDelete,
     SnapshotList,
+    SnapshotPart,
     SnapshotRollback,
 )
 from repl.api.groups import overwrite_warnings
@@ -21,13 +24,32 @@ from repl.cluster.catalogue.consequences import Overwrite, Seen
 from repl.cluster.catalogue.preview import Overwritten, Preview
 from repl.messages.errors import Refused
 from repl.messages.steps import Advice, Step
+from repl.node.supervisor.commands import primary
 from repl.node.supervisor.commands.call import Call, handles
+from repl.node.supervisor.snapshots.snapshots import volumes_of
 
 
 @handles(SnapshotCreate)
 async def create(call: Call, command: SnapshotCreate) -> JsonObject:
     call.require_up(command)
-    return await call.volumes.snapshots.create(call.name, command)
+    snapshots = call.volumes.snapshots
+    names = volumes_of(call.name, command)
+    if len(names) == 1:
+        return await snapshots.create(call.name, command)
+    parts: dict[str, list[str]] = {}
+    for name in names:
+        parts.setdefault(await primary.locate(call, name), []).append(name)
+    # Every release can take a snapshot whose volumes have one primary.
+    if len(parts) == 1 and all(name in call.volumes.workers for name in names):
+        return await snapshots.create(call.name, command)
+    discard = partial(primary.run_at, call, command=SnapshotDelete(name=command.name))
+    return await snapshots.create_on(parts, command, discard) | {"volumes": names}
+
+
+@handles(SnapshotPart)
+async def take_part(call: Call, command: SnapshotPart) -> JsonObject:
+    call.require_up(command)
+    return await call.volumes.snapshots.parts.step(command)
 
 
 @handles(HolderFreeze)

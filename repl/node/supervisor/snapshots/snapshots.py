@@ -16,11 +16,13 @@ from repl.api.commands import (
     SnapshotCreate,
     SnapshotDelete,
     SnapshotList,
+    SnapshotPart,
     SnapshotRollback,
 )
 from repl.api.declaration import PeerCommand
 from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, VolumeStatus
+from repl.config.services import SERVICES_MAX
 from repl.config.settings import VolumeSettings
 from repl.config.snapshots import surplus
 from repl.core.model.snapshot_index import BACKUP, NAME, OPERATOR
@@ -32,14 +34,14 @@ from repl.node.supervisor import file_work, grace
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.peer_calls import PeerHandlers, shortened
 from repl.node.supervisor.services import local_device
-from repl.node.supervisor.snapshots import freezing, schedule, taking
+from repl.node.supervisor.snapshots import freezing, joint, schedule, taking
 from repl.node.supervisor.snapshots.holder_freezes import RunOn
-from repl.node.supervisor.snapshots.taking import Subject, Taken
+from repl.node.supervisor.snapshots.taking import Meet, Subject, Taken
 from repl.node.supervisor.snapshots.temporaries import TemporarySnapshots
 from repl.node.tasks import Tasks
 
-#: The most volumes in one snapshot.
-VOLUMES_MAX: Final = 16
+#: The most volumes in one snapshot: a volume, and all that it can mount.
+VOLUMES_MAX: Final = SERVICES_MAX + 1
 #: How often the schedule looks at the clock, and how long it waits after a failure. It tries again
 #: sooner after the first one, which may have been a moment's, as during a switch.
 LOOK_S = 2.0
@@ -88,6 +90,7 @@ class NodeSnapshots:
         #: One snapshot is taken at a time, because two would thaw each other's filesystems.
         self._taking = asyncio.Lock()
         self._tasks = Tasks()
+        self.parts = joint.Parts(self._take_part, self._tasks)
         self.temporaries = TemporarySnapshots(names, lambda name: subject_of(name).worker)
         #: By volume: the schedule and the names that it has dealt with.
         self._done: dict[str, tuple[object, ...]] = {}
@@ -134,13 +137,6 @@ class NodeSnapshots:
         there = [each["name"] for each in statuses if _is_primary_on_peer(each)]
         if not there:
             return await self._take(subjects, command.name, _kind(command.for_backup))
-        if here := [each["name"] for each in statuses if each["role"] == "primary"]:
-            raise Refused(
-                "Cannot take one snapshot of these volumes.",
-                f"{here[0]} is primary on this node, and {there[0]} on the other",
-                f"replctl switch {there[0]}",
-                code="NOT_PRIMARY",
-            )
         names = [each.settings.name for each in subjects if each.settings.name != there[0]]
         passed_on = SnapshotCreate(
             name=command.name, together=",".join(names), for_backup=command.for_backup
@@ -159,20 +155,35 @@ class NodeSnapshots:
         result = await self._take(self._subjects(volume, command), command.name, kind)
         return shortened({key: result[key] for key in ("frozen", "doubt", "reason")})
 
+    async def create_on(
+        self, parts: dict[str, list[str]], command: SnapshotCreate, discard: joint.Discard
+    ) -> Message:
+        """Take one snapshot on several primaries. `parts` has the volumes of each."""
+        results = await joint.coordinate(parts, command, self._run_on, discard)
+        return {
+            "name": command.name,
+            "frozen": all(each["frozen"] for each in results),
+            "doubt": "; ".join(each["doubt"] for each in results if each["doubt"]),
+            "reason": "; ".join(each["reason"] for each in results if each["reason"]),
+        }
+
+    async def _take_part(self, command: SnapshotPart, meet: Meet) -> Message:
+        first, _, others = command.volumes.partition(",")
+        subjects = self._subjects(first, SnapshotCreate(name=command.name, together=others))
+        return await self._take(subjects, command.name, _kind(command.for_backup), meet)
+
     def _subjects(self, volume: str, command: SnapshotCreate) -> list[Subject]:
         what = f"Cannot take a snapshot of {volume}."
-        if not NAME.fullmatch(command.name):
-            raise Refused(what, *reason("bad-snapshot-name").words, code="SNAPSHOT_NAME")
-        names = list(dict.fromkeys(filter(None, (volume, *command.together.split(",")))))
-        if len(names) > VOLUMES_MAX:
-            raise UsageError(what, f"one snapshot has at most {VOLUMES_MAX} volumes", "name fewer")
+        names = volumes_of(volume, command)
         for name in names:
             if name not in self._names:
                 why = f"this node has no volume {name[:64]}"
                 raise NoSuchThing(what, why, "replctl status", code="NO_SUCH_VOLUME")
         return [self._subject_of(name) for name in names]
 
-    async def _take(self, subjects: list[Subject], name: str, kind: str) -> Message:
+    async def _take(
+        self, subjects: list[Subject], name: str, kind: str, meet: Meet = taking.alone
+    ) -> Message:
         """Take a snapshot on this node, and return the command's result. Raises ReplError.
 
         The work goes on if the caller leaves, so that `snapshot_after` still runs.
@@ -184,7 +195,9 @@ class NodeSnapshots:
         async def work() -> None:
             async with self._taking:
                 try:
-                    taken = await taking.take(subjects, name, kind, self._on_after, self._run_on)
+                    taken = await taking.take(
+                        subjects, name, kind, self._on_after, self._run_on, meet
+                    )
                     outcome.set_result(taken)
                 except ReplError as error:
                     outcome.set_result(error)
@@ -327,6 +340,17 @@ class NodeSnapshots:
         now = grace.Moment.now()
         covered = {each["name"] for each in listed if waiting.covers(each["made_at_s"], now)}
         return [name for name in names if name not in covered]
+
+
+def volumes_of(volume: str, command: SnapshotCreate) -> list[str]:
+    """Return the volumes that a request names, each once. Raises ReplError for a bad request."""
+    what = f"Cannot take a snapshot of {volume}."
+    if not NAME.fullmatch(command.name):
+        raise Refused(what, *reason("bad-snapshot-name").words, code="SNAPSHOT_NAME")
+    names = list(dict.fromkeys(filter(None, (volume, *command.together.split(",")))))
+    if len(names) > VOLUMES_MAX:
+        raise UsageError(what, f"one snapshot has at most {VOLUMES_MAX} volumes", "name fewer")
+    return names
 
 
 def _require_filled(volume: VolumeSettings) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -34,6 +35,24 @@ PROGRAM_S: Final = 60.0
 OnAfter = Callable[[VolumeSettings, str], None]
 
 
+class Stage(enum.IntEnum):
+    """How far a snapshot has come on one node. Other nodes get these numbers."""
+
+    CHECKED = 1
+    PREPARED = 2
+    FROZEN = 3
+    HELD = 4
+    CUT = 5
+
+
+#: Waits until the other nodes of a snapshot have reached a stage too. Raises ReplError.
+Meet = Callable[[Stage], Awaitable[None]]
+
+
+async def alone(_stage: Stage) -> None:
+    """Be the `Meet` of a snapshot whose volumes are all primary on this node."""
+
+
 @dataclass(frozen=True, slots=True)
 class Subject:
     """A volume on this node, with its present settings."""
@@ -55,13 +74,14 @@ class Taken:
 
 
 async def take(
-    subjects: Sequence[Subject], name: str, kind: str, on_after: OnAfter, run_on: RunOn
+    subjects: Sequence[Subject], name: str, kind: str, on_after: OnAfter, run_on: RunOn, meet: Meet
 ) -> Taken:
     """Take the snapshot of all volumes, or of none. Raises ReplError."""
     remarks: list[str] = []
     await _all(
         each.worker.run(SnapshotHold(name=name, kind=kind, dry_run=True)) for each in subjects
     )
+    await meet(Stage.CHECKED)
     async with contextlib.AsyncExitStack() as afterwards:
         for each in subjects:
             if _waits_for_client(each):
@@ -69,9 +89,11 @@ async def take(
             afterwards.push_async_callback(_run_after, each, name, remarks, on_after)
             if error := await _run(each, each.settings.snapshot_before, name):
                 raise _failure(each, f"its program snapshot_before has failed: {error}")
+        await meet(Stage.PREPARED)
         async with contextlib.AsyncExitStack() as thaws:
             outcomes = [await _freeze(each, thaws, run_on) for each in subjects]
-            await _hold(subjects, name, kind)
+            await meet(Stage.FROZEN)
+            await _hold(subjects, name, kind, meet)
             # The filesystems thaw meanwhile. Their new writes wait behind the cut.
             releases = (each.worker.run(SnapshotRelease(name=name)) for each in subjects)
             cutting = asyncio.gather(*releases, return_exceptions=True)
@@ -125,9 +147,10 @@ async def _freeze(
     return outcome
 
 
-async def _hold(subjects: Sequence[Subject], name: str, kind: str) -> None:
+async def _hold(subjects: Sequence[Subject], name: str, kind: str, meet: Meet) -> None:
     try:
         await _all(each.worker.run(SnapshotHold(name=name, kind=kind)) for each in subjects)
+        await meet(Stage.HELD)
     except ReplError:
         cancels = (each.worker.run(SnapshotRelease(name=name, cancels=True)) for each in subjects)
         await asyncio.gather(*cancels, return_exceptions=True)
