@@ -17,7 +17,7 @@ from repl.api.client import Client
 from repl.api.cluster_commands import FateList
 from repl.api.commands import StoreList
 from repl.api.paths import absolute
-from repl.backup import choosing, renames
+from repl.backup import choosing, instants, renames
 from repl.backup.backend import Backend
 from repl.backup.keys import make_key, read_key
 from repl.backup.manifest import Manifest
@@ -131,8 +131,11 @@ def _configured(client: Client) -> dict[str, dict[str, Any]]:
 
 def open_in_child(
     backend: Backend, key: bytes | None, backup_id: str, fates: Sequence[Fate] = ()
-) -> tuple[Store, Manifest]:
-    """Open a backup without a request from this process, whose fork could then make none."""
+) -> tuple[Store, Manifest, list[str]]:
+    """Open a backup without a request from this process, whose fork could then make none.
+
+    Also return the warnings about its set.
+    """
     context = multiprocessing.get_context("fork")
     receiver, sender = context.Pipe(duplex=False)
 
@@ -142,7 +145,8 @@ def open_in_child(
             config = read_config(backend, key)
             store = Store(backend, config, key)
             renames.assume(store, fates)
-            sender.send((config, choosing.named(store, backup_id)))
+            backup = choosing.named(store, backup_id)
+            sender.send((config, backup, instants.warnings_for_one(store, backup, backup_id)))
         except ReplError as error:
             sender.send(error.to_json())
 
@@ -158,4 +162,4 @@ def open_in_child(
     child.join()
     if isinstance(answer, dict):
         raise from_json(answer)
-    return Store(backend, answer[0], key), answer[1]
+    return Store(backend, answer[0], key), answer[1], answer[2]

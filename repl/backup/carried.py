@@ -6,6 +6,7 @@ from another word.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 from repl.api.client import Client
@@ -36,6 +37,12 @@ def of_volume(client: Client, volume: str) -> dict[str, Any]:
         "owner": table.get("owner", ""),
         "replicas": replicas["wanted"] if replicas else 2,
     }
+
+
+def mounted(settings: Mapping[str, Any]) -> list[str]:
+    """Return the other volumes that these settings mount."""
+    tables = (each for each in settings.get("start", ()) if isinstance(each, dict))
+    return [each["volume"] for each in tables if "volume" in each]
 
 
 def lacks_secret(value: Any) -> bool:

@@ -50,7 +50,7 @@ class Unreadable:
 class Forks:
     """What the store has under one volume's name."""
 
-    #: The newest readable backup of each fork, newest first.
+    #: The head of each fork, newest first.
     heads: list[Manifest]
     unreadable: list[Unreadable]
 
@@ -104,7 +104,7 @@ def latest(store: Store, volume: str, line: str = "") -> Manifest:
 
 def read_forks(store: Store, volume: str) -> Forks:
     damages: list[Damaged] = []
-    heads = [each[0] for each in lines.by_line(store.manifests(damages.append, volume))]
+    heads = lines.heads_of(store, store.manifests(damages.append, volume))
     entries = {each.id: each for each in store.index(volume)} if damages else {}
     return forks_of(store, volume, heads, damages, entries)
 
@@ -156,6 +156,13 @@ def only_one(
             what = f"The latest backup of {volume} is not known."
             why = f"{each.damage.why}, and may have newer data than any that can be read"
             raise NoLatest(what, why, found, code="BACKUP_DAMAGED")
+    if missing := lines.missing_members(store, found[0]):
+        what = f"No backup of {volume} counts as the latest."
+        why = (
+            f"each backup of its fork is in an incomplete set. That of {found[0].id} lacks "
+            f"{', '.join(each.volume for each in missing)}"
+        )
+        raise NoLatest(what, why, found, code="SET_INCOMPLETE")
     return found[0]
 
 

@@ -44,7 +44,10 @@ class Source(Protocol):
     """An image that never changes. Only the caller's thread uses it."""
 
     def describe(self) -> Manifest:
-        """Return the manifest of the new backup, without its pages. Its id is replaced."""
+        """Return the manifest of the new backup, without its pages.
+
+        Its id is replaced, unless it is in a set.
+        """
         ...
 
     def read(self, offset: int, length: int) -> bytes:
@@ -113,7 +116,9 @@ class _Backup:
         new = source.describe()
         self._entries = store.index_of(new.volume)
         ids = (each.id for each in self._entries)
-        self._new = dataclasses.replace(new, id=id_after(ids, new.made_at_s))
+        self._new = (
+            new if new.members else dataclasses.replace(new, id=id_after(ids, new.made_at_s))
+        )
         self._count = store.count_chunks(self._new.size_bytes)
         self._zeroes = bytes(store.chunk_bytes)
         #: A flag for each chunk that is not known to be a hole.

@@ -31,6 +31,7 @@ from repl.backup.standby import (
     make_room,
     mark_activation,
     next_backup,
+    refusal_of_set,
     tidy,
 )
 from repl.backup.store import Store
@@ -63,6 +64,8 @@ def follow(
     access = resolve(client, **where)
     store, before = access.open(), require_primary(client, volume).get("standby")
     manifest, target = choosing.latest(store, source, line), Target.of(client, volume)
+    if manifest.members:
+        raise refusal_of_set(store, manifest, volume)
     if before is not None or not is_blank(target):
         confirm(f"the backups of {source} replace the data of {volume}")
     after = standby_of(client, where, manifest, every_s)

@@ -63,8 +63,8 @@ class Inventory:
         #: By the volume's name in the manifests.
         self._forks: dict[str, Forks] = {}
         by_name: defaultdict[str, list[Manifest]] = defaultdict(list)
-        for fork in lines.by_line(store.manifests(damages.append)):
-            by_name[fork[0].volume].append(fork[0])
+        for head in lines.heads_of(store, store.manifests(damages.append)):
+            by_name[head.volume].append(head)
         entries = {each.id: each for each in store.index()} if damages else {}
         tags = set(map(store.tag, by_name))
         #: The unreadable manifests that may be of a running volume with no other backup.

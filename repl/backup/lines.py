@@ -5,14 +5,13 @@ Within a line, the ids give the order. Between lines, neither an id nor a time d
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping
 from typing import Final
 
-from repl.backup.manifest import Manifest
-from repl.backup.store import Entry, Store
+from repl.backup.manifest import Manifest, SetMember
+from repl.backup.store import BACKUPS, Entry, Store
 
 #: The `strftime` format that is the same throughout each period.
 PERIODS: Final = {
@@ -32,13 +31,41 @@ def by_line(backups: Iterable[Manifest]) -> list[list[Manifest]]:
     return list(found.values())
 
 
+def missing_members(store: Store, backup: Manifest) -> list[SetMember]:
+    """Return the backups of its set that the store lacks. The set is complete without any."""
+    return [each for each in backup.others if store.is_gone(f"{BACKUPS}/{each.id}")]
+
+
+def head_of(store: Store, line: Iterable[Manifest]) -> Manifest | None:
+    """Return the backup that stands for a line, whose backups come newest first.
+
+    That is the newest which is in no incomplete set. If all are, it is the newest of them, so that
+    the line still competes with others.
+    """
+    newest = None
+    for each in line:
+        if not missing_members(store, each):
+            return each
+        newest = newest or each
+    return newest
+
+
+def heads_of(store: Store, backups: Iterable[Manifest]) -> list[Manifest]:
+    """Return the head of each line, newest first."""
+    return _heads(store, by_line(backups))
+
+
+def _heads(store: Store, lines: Iterable[Iterable[Manifest]]) -> list[Manifest]:
+    heads = filter(None, (head_of(store, each) for each in lines))
+    return sorted(heads, key=lambda each: each.id, reverse=True)
+
+
 def indexed_heads(store: Store, entries: Iterable[Entry]) -> list[Manifest]:
-    """Return the newest readable backup of each line, newest first. `entries` are in that order."""
+    """Return the head of each line, newest first. `entries` are in that order."""
     ids = defaultdict(list)
     for each in entries:
         ids[each.line].append(each.id)
-    heads = (itertools.islice(store.manifests_of(each), 1) for each in ids.values())
-    return sorted(itertools.chain(*heads), key=lambda each: each.id, reverse=True)
+    return _heads(store, map(store.manifests_of, ids.values()))
 
 
 def succeeded(line: str, heads: list[Manifest], passed: list[Manifest]) -> list[str]:

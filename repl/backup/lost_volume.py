@@ -24,7 +24,7 @@ from repl.backup.inventory import Inventory
 from repl.backup.manifest import Manifest
 from repl.backup.observer import Observer
 from repl.backup.restore import lost_ranges
-from repl.backup.standby import make_room, present_name
+from repl.backup.standby import make_room, present_name, refusal_of_set
 from repl.backup.store import Store
 from repl.messages.errors import Refused, ReplError
 from repl.messages.fates import Fate
@@ -45,7 +45,10 @@ def choose_in_cluster(client: Client, store: Store, text: str, name: str) -> Man
     volumes = orders.request(client, commands.ClusterList())["volumes"]
     listed: dict[str, Any] = next((each for each in volumes if each["name"] == name), {})
     fates = known_fates(client)
-    return choose(store, text, name, fates, listed.get("standby"), listed.get("volume_ids"))
+    backup = choose(store, text, name, fates, listed.get("standby"), listed.get("volume_ids"))
+    if backup.members and listed.get("standby"):
+        raise refusal_of_set(store, backup, name)
+    return backup
 
 
 def choose(

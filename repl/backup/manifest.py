@@ -26,7 +26,7 @@ _TIME_S_MAX: Final = calendar.timegm((9999, 12, 31, 23, 59, 59))
 _READER: Final = JsonReader(takes_any_integer=True)
 _SHOWN: Final = (
     *("id", "volume", "made_at_s", "size_bytes", "snapshot_name", "snapshot_id", "node"),
-    *("volume_id", "read_bytes", "stored_bytes", "line", "parent_line", "owner"),
+    *("volume_id", "read_bytes", "stored_bytes", "line", "parent_line", "owner", "set_id"),
 )
 
 
@@ -50,6 +50,15 @@ def id_after(ids: Iterable[str], made_at_s: int) -> str:
             if time_s < _TIME_S_MAX:
                 return new_id(max(made_at_s, time_s + 1))
     return new_id(made_at_s)
+
+
+@dataclass(frozen=True, slots=True)
+class SetMember:
+    """One backup of a set, as each manifest of that set lists it."""
+
+    id: str
+    volume: str
+    line: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +104,23 @@ class Manifest:
     replicas: int = 2
     #: The period of the schedule that made it. 0 if an operator did, and up to release 0.5.
     every_s: int = 0
+    #: The backups of one joint snapshot, this one among them. Empty for a backup of one volume.
+    members: list[SetMember] = dataclasses.field(default_factory=list)
+
+    @property
+    def set_id(self) -> str:
+        """The id of its set's first backup, or "" if it is in no set."""
+        return self.members[0].id if self.members else ""
+
+    @property
+    def is_first(self) -> bool:
+        """Whether its own volume's rules decide how long it stays."""
+        return self.set_id in ("", self.id)
+
+    @property
+    def others(self) -> list[SetMember]:
+        """The other backups of its set."""
+        return [each for each in self.members if each.id != self.id]
 
     def page(self, number: int) -> bytes:
         """Return the name of a page. Behind the image's end there are zeroes."""

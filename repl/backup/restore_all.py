@@ -24,7 +24,7 @@ from repl.api.client import Client
 from repl.api.commands import SnapshotDelete, SnapshotList
 from repl.api.standby import RESTORED_STEM, SALVAGED_STEM
 from repl.attach.client.extents import data_extents
-from repl.backup import carried, choosing, descent, lost_volume, onto_volume
+from repl.backup import carried, choosing, descent, instants, lost_volume, onto_volume
 from repl.backup.apply import Target, has_data
 from repl.backup.inventory import Inventory
 from repl.backup.manifest import ID_PATTERN, Manifest
@@ -70,9 +70,13 @@ def volumes_to_restore(
             step = f"replctl backup list {store.backend.words}"
             raise UsageError("Nothing is restored.", why, step)
         volume.backup = backup
+        volume.is_named = word == backup.id
     if not volumes and inventory.is_empty:
         raise next(iter(inventory.nameless), choosing.no_backup(store, "any volume"))
-    return [volumes[name] for name in sorted(volumes)]
+    # A volume comes after the one that mounts it, whose backup decides its instant.
+    backups = (it for each in volumes.values() for it in (each.backup, *each.candidates) if it)
+    mounted = {name for each in backups for name in carried.mounted(each.settings)}
+    return [volumes[name] for name in sorted(volumes, key=lambda name: (name in mounted, name))]
 
 
 def command_for(store: Store, backup: Manifest) -> str:
@@ -122,12 +126,12 @@ class ClusterRestore:
         listed = orders.request(self._client, commands.ClusterList())["volumes"]
         return next((each for each in listed if each["name"] == name), None)
 
-    def bring_back(self, volume: VolumeRestore) -> None:
-        """Give a volume its data and its plain settings. Raises ReplError."""
+    def bring_back(self, volume: VolumeRestore, volumes: list[VolumeRestore]) -> None:
+        """Give one of `volumes` its data and its plain settings. Raises ReplError."""
         with self._advising():
-            self._bring_back(volume)
+            self._bring_back(volume, volumes)
 
-    def rehearse(self, volume: VolumeRestore) -> bool:
+    def rehearse(self, volume: VolumeRestore, volumes: list[VolumeRestore]) -> bool:
         """Choose the backup as `bring_back` would, and return whether it would be written.
 
         Changes nothing. Raises ReplError.
@@ -137,7 +141,7 @@ class ClusterRestore:
             entry = self._entry(name)
             lost_volume.require_not_lost(entry)
             if entry is None or entry.get("is_creating"):
-                volume.backup = volume.backup or self.inventory.latest(name)
+                volume.backup = self._choose(volume, volumes)
                 return True
             line = line_of(self._client, name)["id"]
             if (held := descent.held(self._store, line) or self._held(name)) is not None:
@@ -145,7 +149,7 @@ class ClusterRestore:
                 return False
             if volume.backup is None and self._is_source(name, line):
                 return False
-            volume.backup = volume.backup or self.inventory.latest(name, without_line=line)
+            volume.backup = self._choose(volume, volumes, without_line=line)
             self._require_blank(name)
             return True
 
@@ -161,12 +165,21 @@ class ClusterRestore:
             error.advice += "repeat this command with --salvage, or with an older backup's id"
             raise
 
-    def _bring_back(self, volume: VolumeRestore) -> None:
+    def _choose(
+        self, volume: VolumeRestore, volumes: list[VolumeRestore], without_line: str | None = None
+    ) -> Manifest:
+        """Return the backup that a volume is to get. Raises ReplError."""
+        if volume.backup is not None:
+            return volume.backup
+        found = instants.implied_backup(self._store, volume, volumes)
+        return found or self.inventory.latest(volume.name, without_line)
+
+    def _bring_back(self, volume: VolumeRestore, volumes: list[VolumeRestore]) -> None:
         name = volume.name
         entry = self._entry(name)
         lost_volume.require_not_lost(entry)
         if entry is None or entry.get("is_creating"):
-            volume.backup = volume.backup or self.inventory.latest(name)
+            volume.backup = self._choose(volume, volumes)
             self._create(name, volume.backup)
         # The volume's id proves nothing, because it outlasts the adoption of a blank disk.
         line = line_of(self._client, name)["id"]
@@ -179,7 +192,7 @@ class ClusterRestore:
             return
         else:
             # A schedule may have backed the blank volume up already.
-            volume.backup = volume.backup or self.inventory.latest(name, without_line=line)
+            volume.backup = self._choose(volume, volumes, without_line=line)
             is_own = self._fill(volume, volume.backup)
             held = SALVAGED_STEM + volume.backup.id if volume.is_salvaged else volume.backup.id
         descent.note_held(self._store, line, held)

@@ -10,7 +10,7 @@ from typing import Any, Final
 from repl.api import cluster_commands as commands
 from repl.api import orders
 from repl.api.client import Client
-from repl.backup import carried, enabling, labels
+from repl.backup import carried, enabling, instants, labels
 from repl.backup.enabling import Obstacle
 from repl.backup.inventory import Census
 from repl.backup.manifest import Manifest
@@ -144,6 +144,9 @@ class SettingsRestore:
         claims = self._claims(volumes, running)
         for each in self._offers:
             is_wanted = is_agreed and not each.volume.is_salvaged
+            if each.lacking and (why := instants.why_apart(each.volume, volumes)):
+                _leave_apart(each, why)
+                continue
             self._offer_services(each, claims, running, is_wanted)
             for group in each.groups:
                 self._offer_group(each.volume, group, is_wanted)
@@ -233,6 +236,7 @@ class SettingsRestore:
 def leave_alone(volume: VolumeRestore, entry: Entry) -> None:
     """Change nothing of a volume that is in service, and name the settings that it never got."""
     volume.notes.append("it is left as it is, because it has been in service since its restore.")
+    volume.was_in_service = True
     backup = volume.backup
     if backup is None or entry.get("settings_from") != backup.id:
         return  # an operator has chosen its settings
@@ -243,6 +247,16 @@ def leave_alone(volume: VolumeRestore, entry: Entry) -> None:
     words += _Offer(volume, present, services, carried.active_groups(lacking)).words
     volume.off += words
     volume.declined += words
+
+
+def _leave_apart(offer: _Offer, why: str) -> None:
+    """Enable nothing of a volume whose mounted volumes may not fit it.
+
+    Its schedule stays off too, because its backups would replace the last set as the latest.
+    """
+    volume = offer.volume
+    step = f"only if you know that their data fits together, {_to_run(volume, offer.words)}"
+    _fail(volume, offer.words, _lack(volume, "its services", why, step))
 
 
 def _fail(volume: VolumeRestore, words: list[str], problem: ReplError) -> None:

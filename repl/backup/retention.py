@@ -7,12 +7,13 @@ the store, and applies it to the backups of one line.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from repl.backup import lines
+from repl.backup import lines, proof
 from repl.backup.manifest import Manifest
+from repl.backup.sets import Sets
 from repl.backup.store import Store
 from repl.config.retention import (
     EarlierKeep,
@@ -38,14 +39,17 @@ class Verdict:
     waiting: list[ExpiryStatus]
 
 
-def judge(
-    backups: Sequence[Manifest], history: KeepHistory, damaged: Container[str], uptime: Uptime
-) -> Verdict:
-    """Apply a history that has been advanced on the boot of `uptime`."""
-    expired = unwanted(backups, history.keep, history.every_s, damaged)
+def judge(sets: Sets, line: str, history: KeepHistory, uptime: Uptime) -> Verdict:
+    """Apply to a line a history that has been advanced on the boot of `uptime`."""
+    backups = sets.firsts_of(line)
+
+    def deletable(keep: Keep, every_s: int) -> set[str]:
+        return sets.deletable(unwanted(backups, keep, every_s, sets.uncounted))
+
+    expired = deletable(history.keep, history.every_s)
     waiting: list[ExpiryStatus] = []
     for rule in reversed(history.earlier):
-        kept = sorted(expired - unwanted(backups, rule.keep, rule.every_s, damaged))
+        kept = sorted(expired - deletable(rule.keep, rule.every_s))
         expired.difference_update(kept)
         if kept:
             waiting.insert(0, group_of(kept, rest_of_day_s(rule, uptime), rule, history))
@@ -125,6 +129,32 @@ def backups_of_line(store: Store, volume: str, line: str) -> list[Manifest]:
     """Return the readable backups to which a schedule's rules apply, newest first."""
     tag = store.tag(line)
     return list(store.manifests_of(each.id for each in store.index(volume) if each.line == tag))
+
+
+def with_other_members(store: Store, backups: Sequence[Manifest]) -> list[Manifest]:
+    """Add the readable backups of the lines that share a set with these.
+
+    That also finds a set whose first backup was never published, or is deleted already.
+    """
+    found = {each.id: each for each in backups}
+    named = {other.id for each in backups for other in each.others}
+    others = list(store.manifests_of(sorted(named - found.keys())))
+    found |= {each.id: each for each in others}
+    for volume, line in sorted({(each.volume, each.line) for each in others}):
+        ids = {each.id for each in store.index(volume) if each.line == store.tag(line)}
+        found |= {each.id: each for each in store.manifests_of(sorted(ids - found.keys()))}
+    return list(found.values())
+
+
+def sets_around(
+    store: Store, backups: Sequence[Manifest], proofs: Mapping[str, proof.BackupProof], now_s: int
+) -> Sets:
+    """Return a line's backups with their sets. `proofs` has those that need not be loaded."""
+    found = with_other_members(store, backups)
+    damaged: set[str] = set()
+    for volume in sorted({each.volume for each in found}):
+        damaged.update((proofs.get(volume) or proof.load(store, volume, now_s)).damaged)
+    return Sets(found, damaged)
 
 
 def key_of(store: Store, volume: str, root_line: str) -> str:

@@ -8,12 +8,15 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final
 
 from nbdserver.linux.calls import boot_time_s
+from repl.api import orders
 from repl.api.client import Client
+from repl.api.cluster_commands import ClusterList
 from repl.api.commands import (
     BackupChecked,
     BackupExpiring,
@@ -26,23 +29,23 @@ from repl.api.jobs import ForecastExpiry, MakeBackup
 from repl.api.replicas import is_follower
 from repl.api.schema import BackupRunStatus, conform
 from repl.api.status import is_in_sync, read_volume
-from repl.attach.daemon_volumes import DaemonVolumes
 from repl.backup import (
     activations,
     carried,
     deletions,
     forecast,
     lines,
-    proof,
     renames,
     retention,
     schedule,
 )
 from repl.backup.access import StoreAccess, known_fates, resolve
 from repl.backup.create import Created, create
+from repl.backup.create_set import create_set
 from repl.backup.manifest import Manifest
 from repl.backup.observer import Observer
-from repl.backup.snapshot import line_of, snapshot_of
+from repl.backup.primary_client import reader_of
+from repl.backup.snapshot import SnapshotSource, line_of, snapshots_of
 from repl.backup.store import Progress, Store
 from repl.config.retention import Uptime, advanced, parse_history
 from repl.messages.errors import Refused, ReplError, TimedOut
@@ -64,7 +67,7 @@ _FOUND_IN_0_3: Final = ("location", "id", "made_at_s", "age_s", "is_new")
 
 def back_up(
     client: Client,
-    volume: str,
+    volumes: Sequence[str],
     access: StoreAccess,
     observer: Observer,
     *,
@@ -73,13 +76,15 @@ def back_up(
     here: bool,
     overrule: bool,
 ) -> dict[str, Any]:
-    """Back a volume up for an operator, on the node that suits best. Raises ReplError.
+    """Back volumes up for an operator, on the node that suits best. Raises ReplError.
 
     The options and the result are those of `replctl backup create`.
     """
-    store = access.open(volume)
-    _mark_renames(store, access.fates(), volume)
-    found = client.volume_here(volume) if here else client.volume(volume)
+    store = access.open(volumes[0])
+    volumes = with_mounted(client, volumes)
+    volume, *others = volumes
+    _mark_renames(store, access.fates(), volumes)
+    found, *_ = map(client.volume_here if here else client.volume, volumes)
     maker = found.get("answered_by")
     if not here and is_follower(read_volume(found)):
         maker = found["replicas"]["members"][0]  # this node's daemon passes the request on
@@ -87,12 +92,30 @@ def back_up(
         activations.overrule(store, line_of(client, volume)["root"])
     with observer.running(volume) as progress:
         run = Run(client, volume, store, full, rate_bytes_per_s, progress, observer.warn)
+        if others:
+            # A peer of 0.5 would ignore the further volumes in a request.
+            return replace(run, others=others, is_local=here).here()
         if not here and (peer := run.better_peer()):
             try:
                 return run.on_daemon(access, of_peer=True)
             except ReplError as error:
                 observer.say(describe_fallback(maker or "This node", peer, error))
         return run.on_daemon(access, of_peer=False) if maker else run.here()
+
+
+def with_mounted(client: Client, volumes: Sequence[str]) -> list[str]:
+    """Add the volumes that these mount. A mounted volume is never the first. Raises ReplError."""
+    mounted = [other for each in volumes for other in _mounted_by(client, each)]
+    return list(dict.fromkeys([*(each for each in volumes if each not in mounted), *mounted]))
+
+
+def _mounted_by(client: Client, volume: str) -> list[str]:
+    if client.volume(volume).get("answered_by"):
+        listed = orders.request(client, ClusterList())["volumes"]
+        table: dict[str, Any] = next((each for each in listed if each["name"] == volume), {})
+    else:
+        table = carried.of_volume(client, volume)
+    return carried.mounted(table.get("settings", {}))
 
 
 def describe_fallback(maker: str, peer: str, error: ReplError) -> str:
@@ -117,27 +140,36 @@ def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
     if job.known_store_id not in (None, store.id):
         raise _replaced_store(store, job.volume)
     fates = access.fates()
-    _mark_renames(store, fates, job.volume)
+    others = _mounted_by(client, job.volume)
+    _mark_renames(store, fates, [job.volume, *others])
     with observer.running(job.volume) as progress:
         rate = job.rate_bytes_per_s or None
         run = Run(client, job.volume, store, job.full, rate, progress, observer.warn, job.run)
+        run = replace(run, others=others, is_local=not others)
         if not job.every_s:
             return run.here()
         earlier = parse_history(job.history).earlier
         first_name = renames.first_name(fates, job.volume)
         rules = schedule.Rules(
-            job.every_s, job.keep, job.read_back_percent, earlier, job.is_from_0_4, first_name
+            job.every_s,
+            job.keep,
+            job.read_back_percent,
+            earlier,
+            job.is_from_0_4,
+            first_name,
+            others,
         )
         return run.take_turn(rules, job.now_s, uptime)
 
 
-def _mark_renames(store: Store, fates: list[Fate], volume: str) -> None:
-    """Store the marks of the renames from or to this name, before a backup has it.
+def _mark_renames(store: Store, fates: list[Fate], volumes: Sequence[str]) -> None:
+    """Store the marks of the renames from or to these names, before a backup has one.
 
     A store that is too full for them takes no backup either, but its schedule must still prune.
     """
     try:
-        renames.record(store, fates, volume)
+        for each in volumes:
+            renames.record(store, fates, each)
     except ReplError as error:
         if error.code != "STORE_FULL":
             raise
@@ -155,14 +187,18 @@ def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:
     backups = retention.backups_of_line(store, job.volume, line["id"]) or [
         each for each in store.manifests(lambda _: None, job.volume) if each.line == line["id"]
     ]
-    damaged = proof.load(store, job.volume, int(time.time())).damaged
+    sets = retention.sets_around(store, backups, {}, int(time.time()))
     first_name = renames.first_name(access.fates(), job.volume)
     stored = retention.load(store, retention.key_of(store, first_name, line["root"]))
     own = parse_history(job.history)
     now = uptime()
     history = advanced(stored, own.keep, now, own.earlier, own.every_s)
-    backups.sort(key=lambda each: each.id, reverse=True)
-    return forecast.sooner(backups, history, damaged, now, int(time.time()))
+    ruled = sets.firsts_of(line["id"])
+    groups = forecast.sooner(ruled, history, sets.uncounted, now, int(time.time()))
+    for each in groups:
+        each["ids"] = sorted(sets.members_of(each["ids"]))
+        each["count"] = len(each["ids"])
+    return groups
 
 
 def _uptime_clock(boot: str) -> Callable[[], Uptime]:
@@ -194,14 +230,26 @@ class Run:
     warn: Callable[[str], None]
     #: Tells this run from others in the requests to the daemon.
     name: str = field(default_factory=lambda: secrets.token_hex(8))
+    #: The further volumes of a set.
+    others: Sequence[str] = ()
+    #: Whether only this node's replicas may be read.
+    is_local: bool = True
 
     def here(self) -> dict[str, Any]:
-        """Back this node's replica up."""
-        done = self._create()
-        made, store = done.manifest, self.store
+        """Make the backups in this process."""
+        created = self._create()
         # The daemons tell only the stores that they know by name. One of 0.4 has nothing to tell.
         with contextlib.suppress(ReplError):
-            mark_fates(self.client, store)
+            mark_fates(self.client, self.store)
+        first, *others = map(self._reply, created)
+        if not others:
+            return first
+        warnings = [warning for each in (first, *others) for warning in each["warnings"]]
+        return first | {"others": others, "warnings": warnings}
+
+    def _reply(self, done: Created) -> dict[str, Any]:
+        made = done.manifest
+        store = self.store
         warnings = [schedule.missed(made)] if made.missed_chunks else []
         for each in list(activations.since(store, made.root_line).values())[:1]:
             warnings.append(
@@ -223,31 +271,48 @@ class Run:
         before_publishing: Callable[[], None] = lambda: None,
         *,
         every_s: int = 0,
-    ) -> Created:
+    ) -> list[Created]:
         """`every_s` is the period of the schedule, or 0 for an operator's backup."""
-        client, volume, began_s = self.client, self.volume, time.monotonic()
-        address, fields = DaemonVolumes(client).address(volume), carried.of_volume(client, volume)
-        with (
-            self._telling() as progress,
-            snapshot_of(
-                client, address, volume, fields | {"every_s": every_s}, self.warn
-            ) as source,
-        ):
-            if every_s:
-                schedule.require_no_blank_rival(self.store, source)
-            done = create(
-                self.store,
-                source,
-                full=self.full,
-                compared_percent=compared_percent,
-                restored=source.restored(),
-                rate_bytes_per_s=self.rate_bytes_per_s,
-                progress=progress,
-                before_publishing=before_publishing,
+        began_s = time.monotonic()
+        with contextlib.ExitStack() as stack:
+            readers = dict.fromkeys((self.volume, *self.others), self.client)
+            for name in () if self.is_local else readers:
+                readers[name] = reader_of(self.client, self.store, name, stack)
+            fields = {
+                name: carried.of_volume(reader, name) | {"every_s": every_s}
+                for name, reader in readers.items()
+            }
+            progress = stack.enter_context(self._telling())
+            sources = stack.enter_context(snapshots_of(self.client, readers, fields, self.warn))
+            for each in sources if every_s else ():
+                schedule.require_no_blank_rival(self.store, each)
+            amounts: dict[SnapshotSource, tuple[int, int]] = {}
+
+            def add_up(source: SnapshotSource, done_bytes: int, total_bytes: int) -> None:
+                amounts[source] = done_bytes, total_bytes
+                progress(*map(sum, zip(*amounts.values(), strict=True)))
+
+            def write(source: SnapshotSource, before: Callable[[], None]) -> Created:
+                return create(
+                    self.store,
+                    source,
+                    full=self.full,
+                    compared_percent=compared_percent,
+                    restored=source.restored(),
+                    rate_bytes_per_s=self.rate_bytes_per_s,
+                    progress=partial(add_up, source),
+                    before_publishing=before,
+                )
+
+            created = create_set(self.store, sources, write, before_publishing)
+            self._tell_found(
+                created[0].manifest,
+                time.monotonic() - began_s,
+                is_new=True,
+                healed_chunks=sum(each.healed_chunks for each in created),
+                missed_chunks=sum(each.missed_chunks for each in created),
             )
-            counts = {"healed_chunks": done.healed_chunks, "missed_chunks": done.missed_chunks}
-            self._tell_found(done.manifest, time.monotonic() - began_s, is_new=True, **counts)
-        return done
+        return created
 
     def take_turn(
         self, rules: schedule.Rules, now_s: int, uptime: Callable[[], Uptime]
@@ -271,7 +336,7 @@ class Run:
                 return found["id"], found["root"]
 
             def back_up(self, compared_percent: float, before: Callable[[], None], /) -> Manifest:
-                return run._create(compared_percent, before, every_s=rules.every_s).manifest
+                return run._create(compared_percent, before, every_s=rules.every_s)[0].manifest
 
             def tell(self, standing: schedule.Standing) -> None:
                 newest = standing.newest

@@ -44,6 +44,8 @@ class Rules:
     is_from_0_4: bool = False
     #: The name with which the volume was made, if known. The history of `keep` stays under it.
     first_name: str = ""
+    #: The other volumes that each backup covers.
+    mounted: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,10 @@ class ScheduledVolume(Protocol):
     def back_up(
         self, compared_percent: float, before_publishing: Callable[[], None], /
     ) -> Manifest:
-        """Publish a backup, as `create` does, with the rules' period as its `every_s`."""
+        """Publish a backup, as `create` does, with the rules' period as its `every_s`.
+
+        If the rules name mounted volumes, publish a set, and return its first backup.
+        """
         ...
 
     def tell(self, standing: Standing) -> None: ...
@@ -186,16 +191,26 @@ class _Turn:
         self._clock = clock
         self._uptime = uptime
         self._began_s = clock()
-        self._proof = proof.load(store, volume.name, self._began_s)
+        self._proofs = self._load_proofs(self._began_s)
         self._line = ""
         self._root_line = ""
         self._history = KEPT_EVERYTHING
         self._expiring: list[ExpiryStatus] | None = None
         self._newest: Manifest | None = None
+        #: That backup and the readable others of its set, by volume.
+        self._newest_set: dict[str, Manifest] = {}
         #: The volume's backups in any listing so far, because a single one may leave some out.
         self._known: set[str] = set()
         self._notices: list[str] = []
         self._is_waiting = False
+
+    def _load_proofs(self, now_s: int) -> dict[str, BackupProof]:
+        names = (self._volume.name, *self._rules.mounted)
+        return {name: proof.load(self._store, name, now_s) for name in names}
+
+    @property
+    def _damaged(self) -> list[str]:
+        return [backup_id for each in self._proofs.values() for backup_id in each.damaged]
 
     def run(self) -> None:
         try:
@@ -223,7 +238,7 @@ class _Turn:
             raise
         if self._rules.keep:
             self._apply_rules()
-            if self._proof.damaged:
+            if self._damaged:
                 self._check()
             with self._once_a_day(COLLECTION) as is_due:
                 if is_due:
@@ -238,6 +253,12 @@ class _Turn:
         heads = lines.indexed_heads(store, entries := store.index_of(name))
         self._known.update(each.id for each in entries)
         self._newest = next((each for each in heads if each.line == self._line), None)
+        if self._newest is not None and lines.missing_members(store, self._newest):
+            self._newest = None
+        self._newest_set = {}
+        if self._newest is not None:
+            others = store.manifests_of(each.id for each in self._newest.others)
+            self._newest_set = {each.volume: each for each in others} | {name: self._newest}
         marks = list(activations.since(store, self._root_line).values())
         self._notices = [taken_over(name, each) for each in marks[:1]]
         self._notices += notices_of_lines(store, heads, self._line)
@@ -265,10 +286,14 @@ class _Turn:
                 )
 
     def _has_period(self) -> bool:
+        newest = self._newest
+        # Another volume's rules may delete a set that this volume is not the first of.
+        if newest is None or not newest.is_first:
+            return False
+        if any(name not in self._newest_set for name in self._rules.mounted):
+            return False
         passed_s = self._clock() - self._began_s
-        return self._newest is not None and is_of_period(
-            self._newest.made_at_s, self._began_s, self._rules.every_s, passed_s
-        )
+        return is_of_period(newest.made_at_s, self._began_s, self._rules.every_s, passed_s)
 
     def _back_up(self, unless: Callable[[], bool]) -> None:
         def look_again() -> None:
@@ -280,7 +305,7 @@ class _Turn:
         percent = max(self._rules.read_back_percent, READ_BACK_PERCENT)
         with contextlib.suppress(_PeriodHasBackup):
             made = self._volume.back_up(percent, look_again)
-            self._proof = proof.load(self._store, self._volume.name, self._clock())
+            self._proofs = self._load_proofs(self._clock())
             self._look()
             if self._newest is None or self._newest.id < made.id:
                 raise self._store.has_dropped(f"backup {made.id}")
@@ -288,8 +313,9 @@ class _Turn:
     # The checks.
 
     def _check(self) -> None:
-        """Bring the proof up to date."""
-        store, name, now_s, old = self._store, self._volume.name, self._clock(), self._proof
+        """Bring the proofs up to date."""
+        store = self._store
+        now_s = self._clock()
         with self._once_a_day(SURVEY) as is_due:
             if is_due:
                 store.reindex()
@@ -297,26 +323,37 @@ class _Turn:
                     raise self._unmarked()
         surveyed_s = credible(store.note(SURVEY).get("done_at_s"), self._clock())
         self._is_waiting = not _is_today(surveyed_s, now_s)
+        for name in self._proofs:
+            self._check_volume(name, surveyed_s, now_s)
+
+    def _check_volume(self, name: str, surveyed_s: int, now_s: int) -> None:
+        store = self._store
+        old = self._proofs[name]
         slices = old.slices_to_read(now_s, self._rules.read_back_percent)
         if slices or old.damaged or surveyed_s > old.checked_at_s or store.damaged():
-            ids = {each.id for each in store.index(name)} | self._known
+            ids = {each.id for each in store.index(name)}
+            newest = self._newest_set.get(name)
+            if name == self._volume.name:
+                ids |= self._known
+            elif newest is not None:
+                ids.add(newest.id)
             found = check_some(store, sorted(ids), set(slices), map(bytes.fromhex, old.suspects))
             new = BackupProof(max(surveyed_s, old.checked_at_s), old.shared_at_s, old.read_at_s)
             if slices:  # those behind the image's end have no chunk
                 read = [*slices, *range(found.chunks_max, SLICES)]
-                newest_id = self._newest.id if self._newest else ""
+                newest_id = newest.id if newest else ""
                 is_covered = all(each < newest_id for each in found.unread) and found.volumes
                 new = new.after_reading(read if is_covered else [], now_s)
             suspects = [each.hex() for each in found.names]
-            self._proof = dataclasses.replace(
+            self._proofs[name] = dataclasses.replace(
                 new,
                 damaged=found.damaged_backups,
                 suspects=suspects,
                 through=max(found.volumes.get(name, [""])),
             )
         self._tell()
-        if self._proof != old:
-            proof.save(store, name, self._proof)
+        if self._proofs[name] != old:
+            proof.save(store, name, self._proofs[name])
 
     def _unmarked(self) -> Refused:
         return Refused(
@@ -327,7 +364,7 @@ class _Turn:
         )
 
     def _is_damaged(self) -> bool:
-        return self._newest is not None and self._newest.id in self._proof.damaged
+        return any(each.id in self._damaged for each in self._newest_set.values())
 
     @contextlib.contextmanager
     def _once_a_day(self, key: str) -> Iterator[bool]:
@@ -360,9 +397,7 @@ class _Turn:
         stored = retention.load(store, key)
         before = stored
         is_first_since_0_4 = rules.is_from_0_4 and not store.backend.has(key)
-        if is_first_since_0_4 and retention.was_applied(
-            self._backups(), rules.keep, self._proof.damaged
-        ):
+        if is_first_since_0_4 and retention.was_applied(self._backups(), rules.keep, self._damaged):
             before = KeepHistory(dict(rules.keep), [])
         self._history = advanced(before, rules.keep, self._uptime(), rules.earlier, rules.every_s)
         self._expiring = self._judge().waiting if self._history.earlier else []
@@ -377,12 +412,13 @@ class _Turn:
                     raise
 
     def _apply_rules(self) -> None:
-        """Delete the expired backups of the volume's own line."""
+        """Delete the expired backups of the volume's own line, each with its set."""
         verdict = self._judge()
         unwanted = set(verdict.expired)
         # The index may have gained a backup of 0.3 that is dated ahead of this one.
-        unwanted -= {self._newest.id if self._newest else ""}
-        self._store.delete_backups(unwanted, self._volume.name)
+        unwanted -= {each.id for each in self._newest_set.values()}
+        is_own = unwanted <= self._known
+        self._store.delete_backups(unwanted, self._volume.name if is_own else None)
         self._known -= unwanted
         if verdict.waiting != self._expiring:
             self._expiring = verdict.waiting
@@ -392,7 +428,8 @@ class _Turn:
         return retention.backups_of_line(self._store, self._volume.name, self._line)
 
     def _judge(self) -> retention.Verdict:
-        return retention.judge(self._backups(), self._history, self._proof.damaged, self._uptime())
+        sets = retention.sets_around(self._store, self._backups(), self._proofs, self._clock())
+        return retention.judge(sets, self._line, self._history, self._uptime())
 
     def _advice_for_full_store(self) -> Advice:
         options = " ".join(f"--keep-{rule} {count}" for rule, count in self._rules.keep.items())
@@ -407,16 +444,18 @@ class _Turn:
         )
 
     def _tell(self) -> None:
-        newest, found, notices = self._newest, self._proof, self._notices.copy()
-        if newest is not None and newest.missed_chunks:
-            notices.append(missed(newest))
-        proven_at_s = found.proven_at_s(newest, self._clock()) if newest else 0
+        newest = self._newest_set
+        notices = self._notices + [missed(each) for each in newest.values() if each.missed_chunks]
+        proven_at_s = min(
+            each.proven_at_s(newest[name], self._clock()) if name in newest else 0
+            for name, each in self._proofs.items()
+        )
         self._volume.tell(
             Standing(
-                newest,
-                found.checked_at_s,
+                self._newest,
+                min(each.checked_at_s for each in self._proofs.values()),
                 proven_at_s,
-                found.damaged,
+                self._damaged,
                 notices,
                 self._is_waiting,
                 self._expiring,

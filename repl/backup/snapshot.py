@@ -5,21 +5,23 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, VerifyShow
 from repl.api.replicas import is_follower
 from repl.api.schema import DifferenceStatus, LineStatus, VerifyStatus, conform
-from repl.api.snapshots import doubt_of
+from repl.api.snapshots import SnapshotTicket, doubt_of, export_description
 from repl.api.standby import RESTORED_STEM, snapshot_name
 from repl.api.status import read_volume
-from repl.attach.client.connect import NoConnection
+from repl.attach.client.connect import Connect, NoConnection
 from repl.attach.client.export_image import ExportImage
 from repl.attach.client.extents import changed_extents, data_extents
+from repl.attach.daemon_volumes import DaemonVolumes
 from repl.backup.create import Ranges
 from repl.backup.manifest import ID_PATTERN, Manifest, new_id
+from repl.backup.primary_client import PrimaryClient
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step
 
@@ -39,7 +41,12 @@ class SnapshotSource:
         listing = client.run(SnapshotList(), volume)
         self._bookmarks: dict[str, str] = listing.get("bookmarks", {})
         self._restored: list[str] = listing.get("restored", [])
-        self._image = ExportImage(address, self._export, f"snapshot {entry['id']}")
+        self._dial: Connect | None = None
+        if isinstance(client, PrimaryClient):
+            ticket = SnapshotTicket(entry["name"], entry["id"])
+            self._dial = client.dialer(volume, listing["node"], ticket)
+        description = export_description(entry["id"])
+        self._image = ExportImage(address, self._export, description, connect=self._dial)
         made_at_s, size_bytes = entry["made_at_s"], self._image.size_bytes
         origin = entry["name"], entry["id"], listing["node"], listing["volume_id"]
         self._new = Manifest(new_id(made_at_s), volume, made_at_s, size_bytes, *origin)
@@ -55,6 +62,9 @@ class SnapshotSource:
             position=[generation, self._order],
             **carried,
         )
+
+    def redescribe(self, manifest: Manifest) -> None:
+        self._new = manifest
 
     def restored(self) -> list[str]:
         """Return the ids of the backups that were restored onto the volume, as far as it knows."""
@@ -98,7 +108,7 @@ class SnapshotSource:
         return None
 
     def data(self) -> Ranges:
-        return data_extents(self._address, self._export, self._new.size_bytes)
+        return data_extents(self._address, self._export, self._new.size_bytes, self._dial)
 
     def changes_since(self, older: Manifest) -> Ranges | None:
         # NBD knows a bookmark only by its name, which a later snapshot may have taken.
@@ -110,7 +120,7 @@ class SnapshotSource:
         return self._changes(name, self._bookmarks[name], self._new.size_bytes)
 
     def _changes(self, name: str, snapshot_id: str, size_bytes: int) -> Ranges:
-        yield from changed_extents(self._address, self._export, size_bytes, name)
+        yield from changed_extents(self._address, self._export, size_bytes, name, self._dial)
         if _bookmarks(self._client, self._new.volume).get(name) != snapshot_id:
             yield 0, size_bytes
 
@@ -143,13 +153,55 @@ def is_foreign(client: Client, volume: str, backup: Manifest) -> bool:
 
 
 @contextlib.contextmanager
-def snapshot_of(
-    client: Client, address: str, volume: str, carried: dict[str, Any], warn: Callable[[str], None]
-) -> Iterator[SnapshotSource]:
-    """Take a snapshot, and delete it afterwards. `address` is this node's NBD server.
+def snapshots_of(
+    client: Client,
+    readers: Mapping[str, Client],
+    carried: Mapping[str, dict[str, Any]],
+    warn: Callable[[str], None],
+) -> Iterator[list[SnapshotSource]]:
+    """Take one snapshot of these volumes, and delete it afterwards.
 
-    `carried` has further fields of the manifest.
-    First delete the snapshots of killed backups. Those of running ones are in use, and stay.
+    readers: by volume, the client that answers for the replica which is to be read.
+    carried: by volume, further fields of the manifest.
+    """
+    first, *others = readers
+    address = DaemonVolumes(client).address(first)
+    for volume, reader in readers.items():
+        _prepare(reader, volume)
+    for _ in range(ATTEMPTS):
+        name = f"backup-{new_id(int(time.time()))}"
+        with contextlib.ExitStack() as afterwards:
+            lines = {volume: line_of(reader, volume) for volume, reader in readers.items()}
+            for volume, reader in readers.items():
+                afterwards.callback(_delete, reader, volume, name, warn)
+            request = SnapshotCreate(name=name, together=",".join(others), for_backup=True)
+            if doubt := doubt_of(client, first, client.run(request, first)):
+                warn(doubt)
+            sources = []
+            for volume, reader in readers.items():
+                if (source := connect(reader, address, volume, name)) is None:
+                    break
+                afterwards.callback(source.close)
+                if lines[volume] != line_of(reader, volume):
+                    break  # it is not known in which line the snapshot was cut
+                generation = reader.volume(volume)["generation"]["counter"]
+                source.label(lines[volume], generation, carried[volume])
+                sources.append(source)
+            else:
+                yield sources
+                return
+    raise Refused(
+        f"{volume} is not backed up.",
+        f"its snapshot was deleted or lost {ATTEMPTS} times before it could be read",
+        "see the cause:  replctl events",
+        code="SNAPSHOT_FAILED",
+    )
+
+
+def _prepare(client: Client, volume: str) -> None:
+    """Refuse a replica that cannot be backed up, and delete the snapshots of killed backups.
+
+    Those of running backups are in use, and stay.
     """
     status = client.volume(volume)
     if is_follower(read_volume(status)):
@@ -172,28 +224,6 @@ def snapshot_of(
         if entry["kind"] == "backup":
             with contextlib.suppress(ReplError):
                 client.run(SnapshotDelete(name=entry["name"]), volume)
-    for _ in range(ATTEMPTS):
-        name = f"backup-{new_id(int(time.time()))}"
-        try:
-            line = line_of(client, volume)
-            taken = client.run(SnapshotCreate(name=name, for_backup=True), volume)
-            if doubt := doubt_of(client, volume, taken):
-                warn(doubt)
-            if source := connect(client, address, volume, name):
-                with contextlib.closing(source):
-                    # Otherwise it is not known in which line the snapshot was cut.
-                    if line == line_of(client, volume):
-                        source.label(line, client.volume(volume)["generation"]["counter"], carried)
-                        yield source
-                        return
-        finally:
-            _delete(client, volume, name, warn)
-    raise Refused(
-        f"{volume} is not backed up.",
-        f"its snapshot was deleted or lost {ATTEMPTS} times before it could be read",
-        "see the cause:  replctl events",
-        code="SNAPSHOT_FAILED",
-    )
 
 
 def connect(client: Client, address: str, volume: str, name: str) -> SnapshotSource | None:

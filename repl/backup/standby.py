@@ -17,6 +17,7 @@ from repl.backup.manifest import Manifest
 from repl.backup.snapshot import POLL_PAUSE_S, listed_damage
 from repl.backup.store import Store
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step
 
 
 def holding(standby: StandbyStatus, backup: Manifest) -> StandbyStatus:
@@ -54,6 +55,24 @@ def present_name(store: Store, source: str, line: str) -> str:
     return store.renamed_to(source, line) or source
 
 
+def refusal_of_set(store: Store, backup: Manifest, volume: str) -> Refused:
+    """Return why the standby `volume` does not take a backup that is in a set."""
+    others = ", ".join(each.volume for each in backup.others)
+    words = store.backend.words
+    return Refused(
+        f"{volume} cannot be a standby of {backup.volume}.",
+        f"backup {backup.id} was taken at one instant with {others}. Each standby is updated and "
+        "activated by itself, so these volumes could end up at different instants",
+        Advice(
+            Step(
+                "after a disaster, restore them together", f"replctl backup restore --all {words}"
+            ),
+            f"if {backup.volume} does not depend on {others}, back it up alone",
+        ),
+        code="STANDBY_OF_SET",
+    )
+
+
 def next_backup(
     store: Store, standby: StandbyStatus, volume: str
 ) -> tuple[Manifest | None, Refused | None]:
@@ -68,6 +87,8 @@ def next_backup(
     newest, rival = choosing.for_standby(store, source, standby["line"])
     if newest and not is_successor(newest, standby):
         newest = next(store.manifests_of([held_id]), None)  # a listing may have left it out
+    if newest is not None and newest.members:
+        return None, refusal_of_set(store, newest, volume)
     follow = f"replctl backup follow {words} {source} {volume}"
     if rival is not None:
         return newest, Refused(

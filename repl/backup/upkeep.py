@@ -10,11 +10,12 @@ from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import BackupDue
-from repl.backup import choosing, deletions, lines, proof, schedule
+from repl.backup import choosing, deletions, lines, proof, retention, schedule
 from repl.backup.check import Checked, check, check_some
 from repl.backup.inventory import take_census
 from repl.backup.observer import Observer
 from repl.backup.prune import Pruned, prune
+from repl.backup.sets import Sets
 from repl.backup.store import Damaged, Store
 from repl.messages.errors import Refused, ReplError
 
@@ -27,7 +28,9 @@ def list_backups(store: Store) -> tuple[list[dict[str, Any]], list[Damaged], lis
     damaged: list[Damaged] = []
     now_s = int(time.time())
     backups = list(store.manifests(damaged.append))[::-1]
-    heads, warnings, lacking = [each[0] for each in lines.by_line(backups)], [], set[str]()
+    heads = lines.heads_of(store, backups)
+    warnings = []
+    lacking: set[str] = set()
     for volume in sorted({each.volume for each in heads}):
         own = [each for each in heads if each.volume == volume]
         lacking.update(proof.load(store, volume, now_s).damaged)
@@ -39,8 +42,16 @@ def list_backups(store: Store) -> tuple[list[dict[str, Any]], list[Damaged], lis
         warnings.append(schedule.warning_of_0_3(store))
     deleted = take_census(heads, deletions.load(store)).deleted
     deleted_ids = {each.volume_id for each in deleted}
+    listed = {each.id for each in backups} | {each.key.partition("/")[2] for each in damaged}
+    missing = {
+        each.set_id: names
+        for each in backups
+        if (names := ", ".join(it.volume for it in each.others if it.id not in listed))
+    }
+    warnings += [f"the set {it} is incomplete: it lacks {names}" for it, names in missing.items()]
     found = [
         each.summary()
+        | {"is_incomplete": each.set_id in missing}
         | {"is_damaged": each.id in lacking, "is_deleted": each.volume_id in deleted_ids}
         for each in backups
     ]
@@ -133,13 +144,30 @@ def unwanted_backups(
             raise choosing.no_backup(store, f"the fork {line!r}")
         unwanted.update(ids)
     if keep:
+        ruled_lines = {each.line for each in backups}
+        backups = retention.with_other_members(store, backups)
         proofs = (proof.load(store, it, int(time.time())) for it in {b.volume for b in backups})
         damaged = {backup_id for each in proofs for backup_id in each.damaged}
         if store.damaged():  # a check may have been unable to record all that it has marked
             damaged.update(check_some(store, [each.id for each in backups], (), ()).damaged_backups)
-        ruled = [each for each in backups if each.id not in unwanted]
-        unwanted.update(lines.expired(ruled, keep, damaged))
+        sets = Sets([each for each in backups if each.id not in unwanted], damaged)
+        ruled = [each for each in sets.firsts if each.line in ruled_lines]
+        unwanted.update(sets.deletable(lines.expired(ruled, keep, sets.uncounted)))
     return unwanted
+
+
+def broken_sets(store: Store, unwanted: set[str]) -> list[str]:
+    """Return a warning for each set of which a prune deletes only a part."""
+    left = {
+        each.set_id: [it.id for it in each.others if it.id not in unwanted]
+        for each in store.manifests_of(sorted(unwanted))
+    }
+    return [
+        f"the set {set_id} is left incomplete. To delete the rest:  "
+        f"replctl backup prune {store.backend.words} {options}"
+        for set_id, ids in left.items()
+        if (options := " ".join(f"--delete {each}" for each in ids if store.has_backup(each)))
+    ]
 
 
 def delete_backups(client: Client, store: Store, unwanted: set[str], *, alone: bool) -> Pruned:

@@ -14,10 +14,14 @@ from repl.messages.errors import ReplError
 class VolumeRestore:
     name: str
     backup: Manifest | None = None
+    #: Whether the operator has named that backup by its id.
+    is_named: bool = False
     #: The newest backup of each fork that may be the volume's.
     candidates: list[Manifest] = field(default_factory=list)
     is_restored_now: bool = False
     is_salvaged: bool = False
+    #: Whether it may have changed since an earlier run restored it.
+    was_in_service: bool = False
     has_pvc: bool = False
     lost: list[dict[str, int]] = field(default_factory=list)
     #: The settings that it has not got, as the words KEY=VALUE of `replctl set`.

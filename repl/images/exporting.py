@@ -19,10 +19,10 @@ from repl.api.images import FORMATS
 from repl.api.snapshots import SnapshotTicket, find_snapshot
 from repl.attach.client.connect import NoConnection, connected
 from repl.attach.daemon_volumes import DaemonVolumes
+from repl.attach.links import ADMISSION_S, linked
 from repl.attach.snapshots import require_local_copy
 from repl.backup.observer import Observer
 from repl.images import formats, qemu_img, temporary
-from repl.images.links import ADMISSION_S, linked
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.sanitize import one_line
 from repl.messages.steps import Advice, Step, Steps

@@ -2,12 +2,14 @@
 
 import itertools
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from repl.backup import names
 from repl.backup.create import create
+from repl.backup.create_set import create_set
 from repl.backup.manifest import Manifest, new_id
 from repl.backup.restore import BackupImage
 from repl.backup.schedule import Rules, take_turn
@@ -36,8 +38,14 @@ class Image:
         self.made_at_s, self.volume = next(_times_s), "r0"
         self.settings = {}
         self.every_s = 0
+        self._manifest = None
+
+    def redescribe(self, manifest):
+        self._manifest = manifest
 
     def describe(self):
+        if self._manifest is not None:
+            return self._manifest
         made_at_s = self.made_at_s
         fields = new_id(made_at_s), self.volume, made_at_s, len(self.bytes), self.letters, "0"
         return Manifest(*fields, settings=self.settings, every_s=self.every_s)
@@ -157,6 +165,28 @@ def watched(store, before):
 
 def back_up(store, letters, **options):
     return create(store, Image(letters), **options).manifest
+
+
+def publish_set(store, sources, before=lambda: None):
+    """Back the sources up together, and return their manifests."""
+
+    def write(source, hook):
+        return create(store, source, before_publishing=hook)
+
+    return [each.manifest for each in create_set(store, sources, write, before)]
+
+
+def back_up_together(store, *, mounts=(), **letters):
+    """Back up the volumes that the keywords name. The first one has mounted `mounts`."""
+    start = [{"service": f"mount:/srv/{name}", "volume": name} for name in mounts]
+    images = []
+    for name, its_letters in letters.items():
+        image = Image(its_letters)
+        image.settings = {} if images else {"start": start}
+        identity = dict.fromkeys(("volume", "volume_id", "line", "root_line"), name)
+        image.redescribe(replace(image.describe(), **identity))
+        images.append(image)
+    return publish_set(store, images)
 
 
 def read(store, manifest):

@@ -22,7 +22,7 @@ from nbdserver.protocol import (
     REQUEST,
     SIMPLE_REPLY,
 )
-from repl.attach.client.connect import NoConnection, exactly, negotiated
+from repl.attach.client.connect import Connect, NoConnection, exactly, negotiated
 from repl.attach.client.extents import data_extents
 from repl.attach.client.handshake import ask_for_description
 from repl.system.images import Image, Piece
@@ -46,10 +46,13 @@ class Unreadable(OSError):
 class ExportImage(Image):
     """The export `name` with one of these descriptions.
 
-    The constructor connects, or raises NoConnection.
+    The constructor connects, or raises NoConnection. `connect` takes the place of `address`.
     """
 
-    def __init__(self, address: str, name: str, *descriptions: str) -> None:
+    def __init__(
+        self, address: str, name: str, *descriptions: str, connect: Connect | None = None
+    ) -> None:
+        self._dial = connect
         self._address = address
         self._name = name
         self._descriptions = descriptions
@@ -79,13 +82,13 @@ class ExportImage(Image):
 
     def pieces(self) -> Iterator[Piece]:
         """Yield all that the server does not report as zeroes. Raises Unreadable."""
-        for start, length in data_extents(self._address, self._name, self.size_bytes):
+        for start, length in data_extents(self._address, self._name, self.size_bytes, self._dial):
             for offset in range(start, start + length, PIECE_BYTES):
                 yield offset, self.read(offset, min(PIECE_BYTES, start + length - offset))
 
     def count_data_bytes(self) -> int:
         """Return how much `pieces` yields."""
-        extents = data_extents(self._address, self._name, self.size_bytes)
+        extents = data_extents(self._address, self._name, self.size_bytes, self._dial)
         return sum(length for _start, length in extents)
 
     def on_tick(self) -> None:
@@ -106,7 +109,7 @@ class ExportImage(Image):
 
     def _connect(self) -> socket.socket:
         steps = ask_for_description(self._name)
-        server, (offer, description) = negotiated(self._address, steps, HANDSHAKE_S)
+        server, (offer, description) = negotiated(self._address, steps, HANDSHAKE_S, self._dial)
         self._server = server
         if description not in self._descriptions:
             self._is_replaced = True

@@ -30,7 +30,7 @@ from nbdserver.protocol import (
     U32,
 )
 from nbdserver.wire.contexts import BASE_ALLOCATION
-from repl.attach.client.connect import NoConnection, exactly, negotiated
+from repl.attach.client.connect import Connect, NoConnection, exactly, negotiated
 from repl.attach.client.handshake import ask_for_context
 
 #: If the server is silent for longer, the rest of the export counts as data.
@@ -43,31 +43,41 @@ _COOKIE: Final = bytes(8)
 
 
 def data_extents(
-    address: str, export: str, size_bytes: int
+    address: str, export: str, size_bytes: int, connect: Connect | None = None
 ) -> Generator[tuple[int, int], None, None]:
     """Yield (start, length) of each range that may hold non-zero data, in order.
 
     The connection stays open until the generator is exhausted or closed. Never raises: if the
     server does not report the status or disconnects, the rest is yielded as one range.
     """
-    return _extents(address, export, size_bytes, BASE_ALLOCATION, NBD_STATE_ZERO, NBD_STATE_ZERO)
+    return _extents(
+        address, export, size_bytes, BASE_ALLOCATION, NBD_STATE_ZERO, NBD_STATE_ZERO, connect
+    )
 
 
 def changed_extents(
-    address: str, export: str, size_bytes: int, older: str
+    address: str, export: str, size_bytes: int, older: str, connect: Connect | None = None
 ) -> Generator[tuple[int, int], None, None]:
     """Yield each range that may have changed since the snapshot `older`, as `data_extents` does."""
-    return _extents(address, export, size_bytes, f"qemu:dirty-bitmap:{older}", _STATE_DIRTY, 0)
+    return _extents(
+        address, export, size_bytes, f"qemu:dirty-bitmap:{older}", _STATE_DIRTY, 0, connect
+    )
 
 
 def _extents(
-    address: str, export: str, size_bytes: int, name: str, mask: int, skipped: int
+    address: str,
+    export: str,
+    size_bytes: int,
+    name: str,
+    mask: int,
+    skipped: int,
+    connect: Connect | None,
 ) -> Generator[tuple[int, int], None, None]:
     """Yield all but the ranges whose status in the context `name`, under `mask`, is `skipped`."""
     position = 0
     with contextlib.suppress(NoConnection, OSError):
         steps = ask_for_context(export, name)
-        sock, (_, context) = negotiated(address, steps, ANSWER_TIMEOUT_S)
+        sock, (_, context) = negotiated(address, steps, ANSWER_TIMEOUT_S, connect)
         with contextlib.closing(sock):
             while position < size_bytes:
                 asked_bytes = min(size_bytes - position, ASKED_BYTES_MAX)

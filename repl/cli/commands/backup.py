@@ -119,7 +119,7 @@ def upgrade(session: Session, /, **where: Any) -> None:
 
 
 @backup.command()
-@parameters.volume
+@click.argument("volumes", metavar="VOL[,VOL]…")
 @stores.options
 @click.option(
     "--full",
@@ -146,7 +146,7 @@ def upgrade(session: Session, /, **where: Any) -> None:
 def create(
     session: Session,
     /,
-    volume: str,
+    volumes: str,
     full: bool,
     rate: int | None,
     here: bool,
@@ -161,13 +161,17 @@ def create(
 
     The backup is read from a temporary snapshot. If the node has tracked which blocks have changed
     since a backup in STORE, it reads only those.
+
+    If you name several volumes, or VOL mounts others, their backups form a set of one instant. This
+    node then does the work, and reads from another node what it has no replica of.
     """
     from repl.backup.run import back_up
 
+    names = [parameters.VOLUME.convert(each, None, None) for each in volumes.split(",")]
     access = stores.resolve(session, **where)
     done = back_up(
         session.client,
-        volume,
+        names,
         access,
         Terminal(session),
         full=full,
@@ -175,11 +179,14 @@ def create(
         here=here,
         overrule=overrule,
     )
-    session.done(
-        done,
-        f"Backup {done['id']} of {volume} is published: {format_size(done['read_bytes'])} read on "
-        f"{done['node']}, {format_size(done['stored_bytes'])} stored.",
-    )
+    sentences = [
+        f"Backup {each['id']} of {each['volume']} is published: {format_size(each['read_bytes'])} "
+        f"read on {each['node']}, {format_size(each['stored_bytes'])} stored."
+        for each in (done, *done.get("others", ()))
+    ]
+    if len(sentences) > 1:
+        sentences.append(f"They are of one instant, and form the set {done['set_id']}.")
+    session.done(done, "\n".join(sentences))
 
 
 @backup.command("run", hidden=True)
@@ -222,6 +229,9 @@ def list_(session: Session, /, **where: Any) -> None:
     session.object({"backups": found, "damaged": unreadable, "warnings": warnings})
     titles, cells = with_labels(_TITLES, list(map(_row, found)), found)
     rows = [titles, *cells]
+    if any(each["set_id"] for each in found):
+        sets = ["SET", *(each["set_id"] or "-" for each in found)]
+        rows = [(*row, cell) for row, cell in zip(rows, sets, strict=True)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows if found else ():
         session.data("  ".join(map(str.ljust, row, widths)).rstrip())
@@ -276,7 +286,11 @@ def mount(
     from repl.backup.restore import BackupImage
 
     access = stores.resolve(session, location, key_file, credentials_file)
-    store, manifest = open_in_child(access.backend(), access.key(), backup_id, access.fates())
+    store, manifest, warnings = open_in_child(
+        access.backend(), access.key(), backup_id, access.fates()
+    )
+    for each in warnings:
+        Terminal(session).warn(each)
     source, backup_id = BackupImage(store, manifest), manifest.id
     name = f"backup-{backup_id}"
     attachments(session.client).check_allowed()
@@ -362,6 +376,9 @@ def prune(
     as after a forced promotion, they apply to each fork (LINE in `backup list`) separately. They
     always keep the last backup of a fork. Without a rule, every backup is kept. Other backups and
     prunes may run meanwhile.
+
+    The backups of one set are kept or deleted together, by the rules for its first volume. An
+    incomplete set does not count, and the newest complete one always stays.
     """
     from repl.backup import upkeep
 
@@ -369,6 +386,8 @@ def prune(
     keep = {rule.removeprefix("keep_"): count for rule, count in counts.items() if count}
     unwanted = upkeep.unwanted_backups(store, volume, keep, delete, delete_line)
     reply: dict[str, Any] = {"deleted": sorted(unwanted), "dry_run": dry_run}
+    if (delete or delete_line) and (warnings := upkeep.broken_sets(store, unwanted)):
+        reply["warnings"] = warnings
     if dry_run:
         preview = _preview_prune(store, unwanted)
         reply |= preview.as_result()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -82,11 +83,12 @@ def restore(
     its settings, and asks before it enables any service or program. To restore a volume from
     another backup, give that backup's ID. A deleted volume comes back only if you give its name or
     such an ID. A volume that already has data is not changed, so you can repeat the command after
-    an interruption.
+    an interruption. A volume that mounts others gets them from its own set, and so does a backup
+    whose ID you give.
 
     With --salvage, the exit status is 10 if any data could not be restored.
     """
-    from repl.backup import choosing, lost_volume
+    from repl.backup import choosing, instants, lost_volume
     from repl.backup.restore import Salvaging, lost_ranges
     from repl.backup.store import Damaged
     from repl.cli.commands.restore_all import preview_all, restore_all
@@ -111,6 +113,13 @@ def restore(
         manifest = lost_volume.choose_in_cluster(session.client, store, words[0], str(volume))
     else:
         manifest = choosing.named(store, words[0], volume)
+    # They come before the question, so that the operator can still decline.
+    warnings = instants.warnings_for_one(store, manifest, words[0])
+    for each in warnings:
+        Terminal(session).warn(each)
+    of_set: dict[str, Any] = {}
+    if warnings:
+        of_set = {"others": list(map(asdict, manifest.others)), "set_warnings": warnings}
     if dry_run:
         if if_lost:
             reply = _preview_onto_lost(session, store, manifest, str(volume))
@@ -118,7 +127,7 @@ def restore(
             reply = _preview_onto(session, manifest, str(volume))
         else:
             reply = _preview_into(manifest, file)
-        previews.show(session, reply | {"id": manifest.id})
+        previews.show(session, reply | of_set | {"id": manifest.id})
         return 0
     try:
         if if_lost:
@@ -131,7 +140,7 @@ def restore(
         damage.advice += "to restore the rest of this backup, repeat the command with --salvage"
         raise
     ranges = lost_ranges(store, manifest)
-    session.done(reply | ({"lost": ranges} if salvage else {}), sentences[0])
+    session.done(reply | of_set | ({"lost": ranges} if salvage else {}), sentences[0])
     for sentence in sentences[1:]:
         session.say(sentence)
     show_lost(session, manifest.volume, ranges)

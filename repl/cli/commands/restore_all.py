@@ -6,6 +6,7 @@ import sys
 from functools import partial
 from typing import Any
 
+from repl.backup import instants
 from repl.backup.manifest import Manifest
 from repl.backup.restore_all import ClusterRestore, command_for, volumes_to_restore
 from repl.backup.store import Damaged, Store
@@ -33,7 +34,7 @@ def restore_all(session: Session, store: Store, ids: tuple[str, ...], enable: bo
     for number, volume in enumerate(volumes, 1):
         session.say(f"{volume.name} ({number} of {len(volumes)})")
         try:
-            run.bring_back(volume)
+            run.bring_back(volume, volumes)
         except DaemonUnreachable:
             raise
         except ReplError as error:
@@ -46,7 +47,7 @@ def restore_all(session: Session, store: Store, ids: tuple[str, ...], enable: bo
     run.settings.add_third_replicas()
     deleted = _tell_deleted(session, store, volumes, run.inventory.census.deleted)
     warnings = [f"{each.why}, so a volume may be lacking" for each in run.inventory.nameless]
-    warnings += config_warnings(store)
+    warnings += config_warnings(store) + instants.warnings_for_all(store, volumes)
     _conclude(session, volumes, {"deleted": deleted, "warnings": warnings})
     return _exit_status(volumes, run.inventory.nameless)
 
@@ -61,7 +62,7 @@ def preview_all(session: Session, store: Store, ids: tuple[str, ...]) -> int:
     notes = []
     for volume in volumes:
         try:
-            is_written = run.rehearse(volume)
+            is_written = run.rehearse(volume, volumes)
         except DaemonUnreachable:
             raise
         except ReplError as error:
@@ -75,6 +76,7 @@ def preview_all(session: Session, store: Store, ids: tuple[str, ...]) -> int:
             notes.append(f"{volume.name} would get backup {volume.backup.id}, taken {taken}.")
         else:
             notes.append(f"{volume.name} would keep its data.")
+    notes += [f"Warning: {each}." for each in instants.warnings_for_all(store, volumes)]
     reply = Preview(notes=tuple(notes)).as_result()
     reply["volumes"] = [each.to_json() for each in volumes]
     reply["deleted"] = _tell_deleted(session, store, volumes, run.inventory.census.deleted)

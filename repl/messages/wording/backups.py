@@ -117,6 +117,10 @@ CODES = {
         remedy="Back the volume up at the site that has taken over. If that site is lost, name a "
         "backup by its id. After a rehearsal, run `replctl backup create VOL STORE --overrule`.",
     ),
+    "SET_INCOMPLETE": Code(
+        error="The store lacks one of the backups that were taken together at one instant.",
+        remedy="Back the volumes up again. To restore what is left, name a backup by its id.",
+    ),
     "SETTING_NOT_RESTORED": Code(
         error="A volume was restored by `backup restore --all` without one of its settings.",
         remedy="Remove the cause that the message names, and run the `replctl set` that it prints.",
@@ -133,6 +137,12 @@ CODES = {
         "standby follows.",
         remedy="If that fork has the data to keep, run `replctl backup follow` with `--line`. The "
         "standby keeps its present data as a snapshot.",
+    ),
+    "STANDBY_OF_SET": Code(
+        error="The source of a standby is backed up at one instant with other volumes, and "
+        "standbys cannot keep to one instant.",
+        remedy="After a disaster, run `replctl backup restore --all STORE`. For a standby, keep "
+        "the service's data on one volume.",
     ),
     "STANDBY_AHEAD": Code(
         error="The store has lost the backup that a standby holds, and has no later one.",

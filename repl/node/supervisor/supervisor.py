@@ -47,6 +47,7 @@ from repl.node.logs import log_event, logger
 from repl.node.supervisor import commands, file_work
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of, snapshot_devices_on
+from repl.node.supervisor.backups.covered import CoveredVolumes
 from repl.node.supervisor.catalogue import advising
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
@@ -141,6 +142,7 @@ class Supervisor:
             self._member = Member(self.reloader, self._volumes, self._completed, self.run, inquiry)
             self.locate = self._member.locate
             self._volumes.cluster = Cluster(self._member.copy.view, inquiry.answers)
+            self._volumes.covering_store = CoveredVolumes(self._member.copy).store_of
             self._member.own_problem = self._own_problem
             self._volumes.dropouts.follow(self._member.copy)
             self._member.answering = self._paths.answering

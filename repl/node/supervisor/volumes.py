@@ -82,6 +82,8 @@ class SupervisedVolumes:
         self.cluster: Cluster | None = None
         #: Returns the configuration with which the named volume starts now.
         self.config_for_start: Callable[[str], Config] = lambda _name: config
+        #: Returns the store into which another volume's schedule backs the named one up, or "".
+        self.covering_store: Callable[[str], str] = lambda _name: ""
         self._config = config
         self.snapshots = NodeSnapshots(self._volumes, self._subject_of, run_on, self._state_dir)
         self.holder_freezes = HolderFreezes(self._run, self.emit)
@@ -223,7 +225,12 @@ class SupervisedVolumes:
         worker.rank_paths(self._path_ranking)
         subject = partial(self._subject_of, name)
         backups = Backups(
-            name, settings.entry_id, subject, lambda: self._config, self._backup_turns
+            name,
+            settings.entry_id,
+            subject,
+            lambda: self._config,
+            self._backup_turns,
+            lambda: self.covering_store(name),
         )
         handlers = self._peer_handlers(worker, backups)
         services = VolumeServices(config, settings, worker, self._group_of(worker), emit, handlers)

@@ -37,6 +37,9 @@ class Snapshot:
     def describe(self):
         return self._manifest
 
+    def redescribe(self, manifest):
+        self._manifest = manifest
+
     def read(self, offset, length):
         return self._data[offset : offset + length]
 
@@ -105,18 +108,23 @@ class Site:
         fields = new_id(now_s), self.name, now_s, len(self.replica.data), *origin
         return Snapshot(Manifest(*fields, **lines, position=[1, len(world.cuts)]), self.replica)
 
+    def cut(self):
+        """Take the snapshot for a backup."""
+        source = self._snapshot()
+        self.replica.bookmarks[source.describe().snapshot_id] = self.replica.data
+        self._world.on_cut(source.describe(), self.replica)
+        return source
+
     # A schedule's `Volume`.
 
     def line(self):
         return self.line_id, self.root
 
     def back_up(self, percent=0, before_publishing=lambda: None, *, full=False):
-        source, replica = self._snapshot(), self.replica
-        replica.bookmarks[source.describe().snapshot_id] = replica.data
-        self._world.on_cut(source.describe(), replica)
+        source = self.cut()
         options = {"compared_percent": percent, "before_publishing": before_publishing}
         store = self._world.store
-        return create(store, source, full=full, restored=replica.restored, **options).manifest
+        return create(store, source, full=full, restored=self.replica.restored, **options).manifest
 
     def tell(self, standing):
         self.standing = standing

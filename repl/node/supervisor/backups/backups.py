@@ -31,6 +31,7 @@ from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
 from repl.api.status import is_connected, is_in_sync, is_resuming
 from repl.config.backups import S3_URL, BackupSettings, StoreSettings
 from repl.config.retention import Keep, adds_backups
+from repl.config.services import other_mounts
 from repl.config.settings import Config
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from repl.messages.expiry import ExpiryStatus, describe_expiry
@@ -100,6 +101,7 @@ class Backups:
     """The backups of one volume on this node, from `open` to `close`.
 
     `subject` and `config` return the present ones. All volumes share `turns`.
+    `covering_store` returns the store into which another volume's schedule backs this one up.
     """
 
     def __init__(
@@ -109,7 +111,9 @@ class Backups:
         subject: Callable[[], Subject],
         config: Callable[[], Config],
         turns: asyncio.Semaphore,
+        covering_store: Callable[[], str] = lambda: "",
     ) -> None:
+        self._covering_store = covering_store
         self._volume = volume
         self._node = config().node.name
         self._subject = subject
@@ -168,10 +172,13 @@ class Backups:
     def _schedule(self) -> BackupSettings | None:
         """Return the volume's schedule of backups, or None.
 
-        A standby has none, because its backups would pass for its source's.
+        A standby has none, because its backups would pass for its source's. A volume that is backed
+        up in another's sets adds no backups of its own instants to the same store.
         """
         settings = self._config().volumes.get(self._volume)
         if settings is None or self._subject().worker.last_volume().get("standby"):
+            return None
+        if settings.backup is not None and settings.backup.store == self._covering_store():
             return None
         return settings.backup
 
@@ -335,7 +342,8 @@ class Backups:
         )
         # The secondary prunes by its own rule, so a change there needs a turn too.
         keeps = self._keep_log.token(), self._peers_keep
-        return times, schedule, self._config().stores[schedule.store], line, wanted, keeps
+        mounted = list(other_mounts(self._subject().settings.start))
+        return times, schedule, self._config().stores[schedule.store], line, wanted, keeps, mounted
 
     def _has_loose_end(self) -> bool:
         """Return whether a turn that has succeeded is to be repeated after a pause."""
@@ -552,6 +560,7 @@ class Backups:
         try:
             done = await self._back_up(job)
             warnings = [shortened({"": each})[""] for each in done["warnings"]]
+            done.pop("others", None)  # the reply must fit into one notice
             order.outcome = done | {"warnings": warnings}
         except ReplError as error:
             order.outcome = error
