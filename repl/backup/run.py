@@ -88,8 +88,8 @@ def back_up(
     maker = found.get("answered_by")
     if not here and is_follower(read_volume(found)):
         maker = found["replicas"]["members"][0]  # this node's daemon passes the request on
-    if overrule:
-        activations.overrule(store, line_of(client, volume)["root"])
+    for each in volumes if overrule else ():
+        activations.overrule(store, line_of(client, each)["root"])
     with observer.running(volume) as progress:
         run = Run(client, volume, store, full, rate_bytes_per_s, progress, observer.warn)
         if others:

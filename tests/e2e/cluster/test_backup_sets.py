@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import shutil
 import threading
 
 import pytest
@@ -9,8 +10,9 @@ import pytest
 from tests.compat.test_stored_backups import backup_by_release
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.snapshots import steps
-from tests.support.daemon import MIB, wait_for
+from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.listing import DEADLINE_S, code_of, ctl, wait_healthy
+from tests.support.pair import Pair
 from tests.support.released import RELEASE_0_5
 
 pytestmark = pytest.mark.slow
@@ -19,7 +21,7 @@ pytestmark = pytest.mark.slow
 @contextlib.contextmanager
 def apart(store):
     """Yield a cluster in which alpha serves `data` and gamma `wal`. beta has a replica of both."""
-    with cluster(store, 3, 'commands = ["/bin/sh"]') as nodes:
+    with cluster(store, 3, f'commands = "{store.parent}"') as nodes:
         for name, primary in (("data", "alpha"), ("wal", "gamma")):
             ctl(nodes[primary], "create", name, "4MiB", f"--nodes={primary},beta")
             assert wait_healthy(nodes[primary], name)["primary"] == primary
@@ -124,10 +126,21 @@ def test_release_0_5_checks_prunes_and_restores_a_store_with_sets(nodes, tmp_pat
     assert {it["id"] for it in left if not it["is_incomplete"]} == {it["id"] for it in newest}
 
 
+def test_a_pair_without_a_catalogue_makes_a_set_only_on_one_primary(tmp_path):
+    with Pair.make((VolumeSpec("data", 4 * MIB), VolumeSpec("wal", 4 * MIB))) as pair:
+        pair.start_in_sync(primary=pair.alpha, volumes=("data", "wal"))
+        ctl(pair.alpha, "backup", "init", str(tmp_path), "--no-key")
+        data, wal = back_up(pair.beta, str(tmp_path))
+        assert wal["set_id"] == data["id"]
+        ctl(pair.alpha, "switch", "wal", "--to", "beta")
+        assert code_of(pair.beta, "backup", "create", "data,wal", str(tmp_path)) == "NOT_PRIMARY"
+
+
 def test_a_primary_runs_snapshot_after_when_the_coordinator_dies(tmp_path):
     def program(when, script):
-        return f"snapshot_{when}={json.dumps(['/bin/sh', '-c', script])}"
+        return f"snapshot_{when}={json.dumps([shell, '-c', script])}"
 
+    shell = str(shutil.copy("/bin/sh", tmp_path))
     paused = tmp_path / "paused"
     with apart(tmp_path / "store") as nodes:
         alpha = nodes["alpha"]

@@ -34,7 +34,7 @@ async def create(call: Call, command: SnapshotCreate) -> JsonObject:
     call.require_up(command)
     snapshots = call.volumes.snapshots
     names = volumes_of(call.name, command)
-    if len(names) == 1:
+    if len(names) == 1 or call.config.cluster is None:  # only a cluster's nodes call each other
         return await snapshots.create(call.name, command)
     parts: dict[str, list[str]] = {}
     for name in names:

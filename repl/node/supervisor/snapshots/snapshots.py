@@ -137,6 +137,13 @@ class NodeSnapshots:
         there = [each["name"] for each in statuses if _is_primary_on_peer(each)]
         if not there:
             return await self._take(subjects, command.name, _kind(command.for_backup))
+        if here := [each["name"] for each in statuses if each["role"] == "primary"]:
+            raise Refused(
+                "Cannot take one snapshot of these volumes.",
+                f"{here[0]} is primary on this node, and {there[0]} on the other",
+                f"replctl switch {there[0]}",
+                code="NOT_PRIMARY",
+            )
         names = [each.settings.name for each in subjects if each.settings.name != there[0]]
         passed_on = SnapshotCreate(
             name=command.name, together=",".join(names), for_backup=command.for_backup
