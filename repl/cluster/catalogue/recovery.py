@@ -14,7 +14,7 @@ import time
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from repl.cluster.catalogue import last_of_three, rebuilding, restoring, survivors
+from repl.cluster.catalogue import groups, last_of_three, rebuilding, restoring, survivors
 from repl.cluster.catalogue.entries import NodeState, Standby, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.survivors import NEEDS_LOSE_DATA, NEEDS_PEER_DEAD, Condition, Survivor
@@ -274,7 +274,7 @@ def _awaits_former_peer(report: ReplicaReport) -> bool:
 def _other_copies(view: ClusterView, volume: VolumeEntry) -> list[Step]:
     """Return the steps to the copies that a forced replica passes over. They stay as they are."""
     steps = _salvage(view, volume)
-    if (store := _store_of(volume)) and volume.standby is None:
+    if (store := _store_of(view, volume)) and volume.standby is None:
         words = "a backup may have writes that a forced replica lacks, and can still be restored"
         steps.insert(0, Step(words, f"replctl backup list {shlex.quote(store)}"))
     return steps
@@ -450,7 +450,7 @@ def _save(view: ClusterView, volume: VolumeEntry, node: str, kept: Kept) -> Step
     words = f"save the former replica on {node} as a volume"
     if kept.entry_id not in (volume.id, volume.origin):
         words += f", although it may be of another volume named {kept.name}"
-    if _store_of(volume):
+    if _store_of(view, volume):
         words = f"a backup may be newer, and is restored next, but first {words}"
     names = (f"{_stem_of_saved(volume)}{number}" for number in itertools.count(1))
     new_name = next(each for each in names if view.catalogue.named(each) is None)
@@ -474,9 +474,12 @@ def _saved(view: ClusterView, volume: VolumeEntry) -> list[str]:
     return [each.name for each in view.catalogue.live if each.origin and is_saved(each)]
 
 
-def _store_of(volume: VolumeEntry) -> str:
-    """Return the name of the store to which the volume's schedule backs it up, or ""."""
-    return str(volume.settings.get("backup", {}).get("store", ""))
+def _store_of(view: ClusterView, volume: VolumeEntry) -> str:
+    """Return the store to which its leader's schedule backs a volume up, or its own; or ""."""
+    for each in filter(None, (groups.leader_of(view.catalogue, volume.name), volume)):
+        if store := each.settings.get("backup", {}).get("store"):
+            return str(store)
+    return ""
 
 
 def _delete(volume: VolumeEntry) -> str:
@@ -498,7 +501,7 @@ def _without_replicas(
     if volume.standby is not None:
         return _restore_standby(view, volume, volume.standby, why)
     saved = " and ".join(_saved(view, volume))
-    if store := _store_of(volume):
+    if store := _store_of(view, volume):
         words = "restore its latest backup, which lacks the writes since then"
         if saved:
             words += f" and may be older than {saved}"

@@ -271,6 +271,15 @@ def test_without_a_schedule_no_copy_is_known():
     assert Scene("erased", "blank", settings={}).recovery.state is State.NO_COPY
 
 
+def test_a_lost_volume_has_the_backups_of_the_volume_that_mounts_it():
+    scene = Scene("erased", "erased", settings={})
+    mounts = {"start": [{"service": "mount:/srv/v", "volume": "v"}]}
+    leader = VolumeEntry(8, "db", 1 << 20, (), SCHEDULE | mounts)
+    catalogue = replace(scene.view.catalogue, volumes={8: leader, 9: scene.volume})
+    view = replace(scene.view, catalogue=catalogue)
+    assert recovery.advise(view, scene.volume).state is State.BACKUP
+
+
 def test_a_node_of_an_older_release_cannot_confirm_a_loss():
     scene = Scene("erased", "erased")
     scene.older = "b"
