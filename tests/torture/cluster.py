@@ -25,7 +25,7 @@ from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
 from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.nodes import ClusterNode, Nodes
-from tests.torture import group, images, io_limits, priorities
+from tests.torture import group, group_backups, images, io_limits, priorities
 from tests.torture.guest import GUEST, migrating_guest
 from tests.torture.lane import SWITCHED_SHARE, LaneWatch
 from tests.torture.pod import POD, running_pod
@@ -51,7 +51,7 @@ CLONED_SHARE = 0.3
 RENAMED_SHARE = 0.4
 RENAMED = "renamed"
 #: More than the commands that can run beside one round's faults.
-BESIDE_MAX = 17
+BESIDE_MAX = 20
 
 
 class Round:
@@ -330,6 +330,8 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 if not os.geteuid() and group_dice.random() < group.SHARE:
                     stack.enter_context(group.running_database(nodes, group_dice))
                     orders += [group.order(nodes, group_dice) for _ in range(2)]
+                    backups = group_backups.judged_orders(nodes, group_dice, this.done)
+                    orders += stack.enter_context(backups)
                     this.done["database on two volumes"] += 1
                 clients = [
                     stack.enter_context(_client(nodes, name, ledgers[name], number))

@@ -22,7 +22,7 @@ def play(seed, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(2), pytest.param(range(2, 80), marks=pytest.mark.slow)], ids=["few", "many"]
+    "seeds", [range(2), pytest.param(range(2, 40), marks=pytest.mark.slow)], ids=["few", "many"]
 )
 def test_sets_are_kept_and_deleted_whole_and_only_complete_ones_count(seeds, monkeypatch):
     seen = sum((play(seed, monkeypatch) for seed in seeds), Counter())

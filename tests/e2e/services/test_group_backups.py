@@ -66,6 +66,24 @@ def test_the_same_schedule_on_both_volumes_makes_only_sets(service):
     assert all(each["set_id"] for each in backups())
 
 
+def test_the_preview_of_a_weaker_keep_names_the_backups_of_both_volumes(service):
+    older, _ = (ask(service.beta, "backup", "create", "data", "nas") for _ in range(2))
+    schedule = ("backup.store=nas", "backup.every=1h", "backup.keep={ last = 1 }")
+    preview = json.dumps(ask(service.beta, "set", "data", *schedule, "--dry-run"))
+    assert older["id"] in preview and older["others"][0]["id"] in preview
+
+
+def test_a_running_service_goes_back_to_a_set(service):
+    made = ask(service.beta, "backup", "create", "data", "nas")
+    service.beta.machine.call("rm", "/srv/db/rows", "/srv/wal/rows")
+    service.beta.ctl_ok("services", "stop", "data")
+    for node, backup in ((service.beta, made), (service.gamma, *made["others"])):
+        name = backup["volume"]
+        ask(node, "backup", "restore", "nas", backup["id"], "--volume", name, "--confirm", name)
+    service.beta.ctl_ok("services", "start", "data")
+    service.commit_on(service.beta)
+
+
 def test_both_mounts_thaw_if_the_coordinator_dies_during_the_freeze(service):
     """The coordinator is the primary of `wal` too. This test ends that machine, so it is last."""
     gamma = service.gamma.machine
