@@ -69,6 +69,7 @@ class GroupServices(Services):
         if not (has_all and all(map(self._holds, self.mounted.values()))):
             self.started_s = None
             self.is_busy = False
+            self.release()
         if not (self.group.names and self.are_due):
             super().tick()
         elif not self.has_started and (self._starting is None or self._starting.done()):
