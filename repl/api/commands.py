@@ -251,7 +251,7 @@ class SplitBrainShow(
     Command,
     verb="splitbrain",
     route="GET /v1/volumes/NAME/splitbrain",
-    result="volume node peer size_bytes split_brain unresolved why next",
+    result="volume node peer size_bytes split_brain unresolved why next next_steps",
 ):
     """Tell whether there is a split-brain. If there is, further fields describe both sides."""
 
