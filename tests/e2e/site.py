@@ -127,14 +127,14 @@ class Site:
 
 
 @contextlib.contextmanager
-def blank_site(*, packages=False, names=MACHINES):
+def blank_site(*, packages=False, names=MACHINES, networks=1):
     """Yield a `Site` of blank machines, and print its logs at the end."""
     if no_network_namespaces():
         pytest.skip("this machine allows no namespaces")
     others = loop_devices()
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-")))
-        site = Site(folder, Switch(1), {})
+        site = Site(folder, Switch(networks), {})
         stack.callback(site.switch.end)
         for number, name in enumerate(names, 1):
             machine = LabMachine(name, number, folder / name, site.switch, packages=packages)

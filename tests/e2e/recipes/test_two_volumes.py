@@ -11,10 +11,12 @@ from tests.e2e.recipes.loads import Commits, riding_through
 from tests.e2e.recipes.test_three_replicas import COPY_CONFIGURATION
 from tests.e2e.site import blank_site
 from tests.support.daemon import wait_for
+from tests.support.lab_machine import MANAGEMENT, REPLICATION
 from tests.support.listing import DEADLINE_S
 
 SET_UP = """
-replctl cluster init c alpha=10.0.0.1 beta=10.0.0.2 gamma=10.0.0.4 --three-nodes
+replctl cluster init c --three-nodes \
+    alpha=10.0.1.1,10.0.0.1 beta=10.0.1.2,10.0.0.2 gamma=10.0.1.4,10.0.0.4
 replctl cluster join c/alpha.tgz
 ssh 10.0.0.2 replctl cluster join - <c/beta.tgz
 ssh 10.0.0.4 replctl cluster join - <c/gamma.tgz
@@ -38,7 +40,10 @@ class ThreeNodes(EtcdCluster):
     @contextlib.contextmanager
     def make(cls, store):
         names = (*MACHINES, "gamma")
-        with blank_site(packages=True, names=names) as site, contextlib.ExitStack() as cleanups:
+        with (
+            blank_site(packages=True, names=names, networks=2) as site,
+            contextlib.ExitStack() as cleanups,
+        ):
             site.run("alpha", SET_UP)
             for name in cls.nodes:
                 table = f'[stores.nas]\nurl = "{store}"\n'
@@ -86,6 +91,26 @@ class ThreeNodes(EtcdCluster):
 
 
 @contextlib.contextmanager
+def _loss_of(cluster, network):
+    """The nodes lose each other on this network. The client still reaches them."""
+    machines = [cluster.site.machines[name] for name in cluster.nodes]
+    client = cluster.site.machines["witness"].address
+    for machine in machines:
+        machine.drop_arriving([f'iifname != "lo" ip saddr {network}.0/24 ip saddr != {client}'])
+    yield
+    for machine in machines:
+        machine.drop_arriving([])
+
+
+def loss_of_the_management_network(cluster):
+    return _loss_of(cluster, MANAGEMENT)
+
+
+def loss_of_the_replication_network(cluster):
+    return _loss_of(cluster, REPLICATION)
+
+
+@contextlib.contextmanager
 def drain(cluster):
     """The service leaves the only node that has both volumes."""
     server = cluster.serving("db")
@@ -104,7 +129,12 @@ def death_of_the_primary(cluster):
 
 
 #: Each causes a fault, and repairs it after its `yield`. Only the last may leave it.
-FAULTS = (drain, death_of_the_primary)
+FAULTS = (
+    loss_of_the_management_network,
+    loss_of_the_replication_network,
+    drain,
+    death_of_the_primary,
+)
 
 
 def ride_through_faults(cluster):
@@ -141,6 +171,6 @@ def test_every_commit_outlives_each_fault_and_the_scheduled_backups_restore(tmp_
             replctl backup init nas --no-key
             replctl set db backup.store=nas backup.every=10s""",
         )
-        first, *_, (_, last_count) = ride_through_faults(cluster)
+        *_, while_drained, (_, last_count) = ride_through_faults(cluster)
     assert_restores(store, configuration, "", last_count)
-    assert_restores(store, configuration, *first)
+    assert_restores(store, configuration, *while_drained)
