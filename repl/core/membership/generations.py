@@ -215,6 +215,8 @@ class Generations:
         is_busy = volume.is_changing_generation or volume.failed or volume.unconfirmed_peers
         if is_busy or volume.health.is_disk_lagging or not self._is_secondary_in_sync():
             return
+        if not volume.record.is_primary:
+            return  # a demotion is being stored, and the next primary leaves the follower out
         self._begin(ChangeKind.LOSE)
         follower = self._leave_follower_out()
         if follower is not None:

@@ -42,6 +42,21 @@ def _replace_a_stopping_primary(three: Three) -> None:
 
 
 @case
+def a_primary_that_is_storing_its_demotion_makes_no_generation(three: Three) -> None:
+    a = three.a
+    generation_id = a.core.record.generation.id
+    a.demote(lambda _verdict: None)
+    three.until(lambda: not a.core.record.is_primary)
+    a.held.add("commits")
+    three.stop(three.c)
+    three.run(0.5)
+    if a.core.record.generation.id != generation_id:
+        raise Violation(Rule.PROTOCOL, f"{a.name} will announce a generation as a secondary")
+    a.release()
+    three.write(three.b)
+
+
+@case
 def a_replaced_primary_finishes_its_stop(three: Three) -> None:
     _replace_a_stopping_primary(three)
     three.write(three.b)
