@@ -8,6 +8,8 @@ import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import permutations
+from pathlib import PurePosixPath
 from typing import Any, Final
 
 from repl.config.constants import NAME_PATTERN, NAME_RULE
@@ -224,6 +226,16 @@ def check_services(lists: Mapping[str, Sequence[ServiceSettings]], contents: Fil
             contents.report(path, f"names {volume} itself; leave `volume` out of its own mount")
         for name in sorted({each for each in others if others.count(each) > 1}):
             contents.report(path, f"mounts {name} twice; a volume is mounted in one place")
+        points = [PurePosixPath(each.words[0]) for each in services if each.kind == "mount"]
+        for inner, outer in permutations(points, 2):
+            # One order hides the inner volume. The other needs a directory in the bare mount
+            # point, which then cannot be made immutable.
+            if others and outer in inner.parents:
+                contents.report(
+                    path,
+                    f"mounts {str(inner)!r} inside {str(outer)!r}; mount the volumes side by side, "
+                    "and use a symbolic link",
+                )
         for service in (each for each in services if each.words):
             claim = exclusive_resource(service) or (volume, *service.words)
             if claim in owners:

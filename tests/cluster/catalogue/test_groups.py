@@ -56,6 +56,8 @@ def test_the_volumes_of_a_group_know_each_other(cluster):
         ("db", mount("wal"), "USAGE"),
         ("db", mount("../x"), "USAGE"),
         ("db", mount("free", "/srv/wal/"), "USAGE"),
+        ("db", mount("free", "/srv/wal/inner"), "USAGE"),
+        ("db", "start+=mount:/srv", "USAGE"),
         ("db", 'start+={ service = "device", volume = "free" }', "USAGE"),
         ("db", 'start+={ service = "mount:/x", volume = 1 }', "USAGE"),
         ("db", mount("typo"), "NO_SUCH_VOLUME"),
