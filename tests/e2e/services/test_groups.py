@@ -244,6 +244,14 @@ def test_running_services_outlast_an_outage_of_the_other_volume_or_give_it_up(se
     assert mounts_on(alpha) == {"/srv/db"}
 
 
+def test_the_service_returns_after_a_restart_while_failover_is_paused(service):
+    service.wait_wal_on(service.alpha)
+    service.alpha.ctl_ok("failover", "pause")
+    service.alpha.stop()
+    service.alpha.start()
+    service.commit_on(service.alpha)
+
+
 def test_no_request_takes_the_volumes_apart_unasked(service):
     alpha, beta, gamma = service.lab.nodes
     assert "mounted by data" in gamma.ctl_ok("list", "wal")

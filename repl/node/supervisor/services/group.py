@@ -58,7 +58,7 @@ class _Sight:
 class Group:
     """The other volumes of one leader. Without any, it asks no node and hinders nothing.
 
-    cluster, entry_id: called only while `names` has any, so for a volume of the catalogue.
+    cluster: called only for a volume of the catalogue. For any other, `entry_id` returns 0.
     """
 
     def __init__(
@@ -90,6 +90,13 @@ class Group:
         found = (volumes.get(each.id) for each in self._leader().mounted if each.name == name)
         entry = next(found, None)
         return None if entry is None or entry.is_deleted or entry.name != name else entry
+
+    def mounted_by(self) -> str:
+        """Return the name of the leader whose services mount this volume itself, or ""."""
+        if not (entry_id := self._entry_id()):
+            return ""
+        leaders = groups.claimants(self._cluster().view().catalogue, entry_id)
+        return leaders[0].name if leaders else ""
 
     # Asking.
 

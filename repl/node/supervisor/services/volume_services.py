@@ -133,7 +133,8 @@ class VolumeServices:
         await self._runner.close()
         # The services were the volume's clients, so their absence must not cost it the role.
         # With an active engine the peer takes over instead.
-        self._worker.resumes_after_stop = bool(self._runner.services) and not self._has_engine()
+        has_services = bool(self._runner.services or self.group.mounted_by())
+        self._worker.resumes_after_stop = has_services and not self._has_engine()
         self._worker.on_status = lambda: None
         self._worker.on_notice = lambda _text: None
         self._tenure.close()
