@@ -85,6 +85,14 @@ def judge_mounted(
     return judge_fork(leader, other, answer.fork, accepted)
 
 
+def successors(primary: str, answer: Answer) -> set[str]:
+    """Return the nodes that could take a volume over, by the answer of its primary."""
+    if (report := answer.report) is None:
+        return set()
+    secondary = {report.peer} if report.is_in_sync else set()
+    return (secondary | set(report.in_sync)) - {primary}
+
+
 def _unreached(view: ClusterView, answers: Answers) -> str:
     """Return a node that has not answered, although it runs and may well be the primary; or ""."""
     silent = [node for node, each in answers.items() if each is None]

@@ -252,6 +252,15 @@ def test_the_service_returns_after_a_restart_while_failover_is_paused(service):
     service.commit_on(service.alpha)
 
 
+def test_no_failover_is_promised_while_the_two_survivors_cannot_reach_each_other(service):
+    service.wait_wal_on(service.alpha)
+    service.wait_ready()
+    service.lab.cut(service.beta, service.gamma, replication_only=True)
+    wait_for(lambda: ("data", "GROUP_NOT_READY") in blockers(service.alpha, "data"), DEADLINE_S)
+    service.lab.mend()
+    service.wait_ready()
+
+
 def test_no_request_takes_the_volumes_apart_unasked(service):
     alpha, beta, gamma = service.lab.nodes
     assert "mounted by data" in gamma.ctl_ok("list", "wal")

@@ -72,6 +72,8 @@ class Group:
         self._entry_id = entry_id
         self._sights: dict[str, _Sight] = {}
         self._accepted: dict[int, str] = {}
+        #: The nodes that have not answered their last question.
+        self._silent: set[str] = set()
         self._questions = Tasks()
 
     async def close(self) -> None:
@@ -129,6 +131,10 @@ class Group:
         async def ask(node: str) -> None:
             while not enough.is_set():
                 answers.update(await self._cluster().ask(entry, [node]))
+                if answers[node] is None:
+                    self._silent.add(node)
+                else:
+                    self._silent.discard(node)
                 if primary_in(answers) or len(answers) == len(entry.placed):
                     enough.set()
                 await set_within(enough, ASK_PAUSE_S)
@@ -222,6 +228,14 @@ class Group:
                 advice = f"replctl failover status {name}"
                 found.append(problem_status(code, why, advice, self._sights[name].primary))
         return found
+
+    def unreached_successor(self) -> str:
+        """Return a node that could take a mounted volume over, and does not answer; or ""."""
+        found: set[str] = set()
+        for name in self.names:
+            if (answer := self.primary_answer(name)) is not None:
+                found |= group_start.successors(self._sights[name].primary, answer)
+        return min(found & self._silent, default="")
 
     # Forks.
 

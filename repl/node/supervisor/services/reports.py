@@ -46,6 +46,8 @@ class ServicesReport(TypedDict):
     start: Message | None
     #: Without a `start` list: where the volume is mounted all the same. Else empty.
     mounted: str
+    #: `Runner.unreached_node`. It is no blocker of the services, because a switch would work.
+    unreached: str
 
 
 def report_of(runner: Runner, site: Site) -> ServicesReport:
@@ -56,6 +58,7 @@ def report_of(runner: Runner, site: Site) -> ServicesReport:
         "blockers": [shortened(each, TEXT_CHARACTERS_MAX) for each in blockers],
         "start": shortened(_start_list(runner), TEXT_CHARACTERS_MAX),
         "mounted": _hand_mount(runner, site)[:TEXT_CHARACTERS_MAX],
+        "unreached": runner.unreached_node,
     }
 
 
@@ -87,7 +90,32 @@ def read_report(fields: Message) -> ServicesReport:
             start = {"digest": digest, "names": names}
     state = str(state) if state in _STATES else State.UNKNOWN.value
     mounted = found if isinstance(found := fields.get("mounted"), str) else ""
-    return {"state": state, "blockers": blockers, "start": start, "mounted": mounted}
+    unreached = found if isinstance(found := fields.get("unreached"), str) else ""
+    return {
+        "state": state,
+        "blockers": blockers,
+        "start": start,
+        "mounted": mounted,
+        "unreached": unreached,
+    }
+
+
+def broken_links(
+    runner: Runner, site: Site, peer: str, theirs: ServicesReport | None
+) -> list[ProblemStatus]:
+    """Return a blocker for either node that could not follow the failover of a mounted volume."""
+    unreached = {site.node: runner.unreached_node, peer: theirs["unreached"] if theirs else ""}
+    found = [
+        problem_status(
+            "GROUP_NOT_READY",
+            f"{node} cannot reach {other}, which may take over a volume that the services mount",
+            f"check the network between {node} and {other}",
+            node,
+        )
+        for node, other in unreached.items()
+        if other
+    ]
+    return cast(list[ProblemStatus], escaped_strings(found))
 
 
 def hand_mounts(

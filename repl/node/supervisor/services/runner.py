@@ -247,6 +247,11 @@ class Runner:
         return self._is_all_running and any(each.code != WAITING for each in self.obstacles)
 
     @property
+    def unreached_node(self) -> str:
+        """A node that a mount may need after a failover, and that does not answer; or ""."""
+        return self._group.unreached_successor()
+
+    @property
     def _is_waiting(self) -> bool:
         return self.error is not None and self.error.code == WAITING
 

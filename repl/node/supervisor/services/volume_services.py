@@ -186,6 +186,7 @@ class VolumeServices:
             blockers += own
             told = " ".join(each["why"] for each in own)
             blockers += [each for each in self.group.failover_blockers() if each["why"] not in told]
+            blockers += reports.broken_links(self._runner, self._site, self._peer, self._theirs)
             if self._moves_mounts:
                 blockers += reports.hand_mounts(self._runner, self._site, self._peer, self._theirs)
             volume = volume | {"failover": failover | {"blockers": blockers}}
