@@ -34,6 +34,13 @@ def mount_stays(volume: str, node: str, directory: str, is_in_catalogue: bool) -
     )
 
 
+def mount_in_the_way(volume: str, node: str, directory: str, leader: str) -> ProblemStatus:
+    """Return the blocker for an operator's mount of a volume that a leader's services need."""
+    why = f"{volume} is mounted by hand on {directory}, and the services of {leader} need it"
+    step = Step("before they start", f"replctl umount {quote(directory)}", node=node)
+    return problem_status("GROUP_NOT_READY", why, step, node)
+
+
 def blockers_of(volume: VolumeStatus, node: str) -> list[ProblemStatus]:
     """Return every reason why the volume would not fail over, given its status on `node`."""
     name, failover, problem = volume["name"], volume.get("failover"), volume.get("problem")

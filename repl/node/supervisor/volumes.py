@@ -247,7 +247,11 @@ class SupervisedVolumes:
             assert self.cluster is not None, "only a volume of the catalogue mounts others"
             return self.cluster
 
-        return Group(self._node, worker, cluster, lambda: self[worker.name].settings.entry_id)
+        def entry_id() -> int:
+            volume = self._volumes.get(worker.name)  # a command may outlast the volume's removal
+            return 0 if volume is None else volume.settings.entry_id
+
+        return Group(self._node, worker, cluster, entry_id)
 
     async def _before_start(self, name: str) -> None:
         """Give a stopped volume the settings that have waited for its start."""

@@ -261,6 +261,20 @@ def test_no_failover_is_promised_while_the_two_survivors_cannot_reach_each_other
     service.wait_ready()
 
 
+def test_the_advice_leads_to_the_rollback_of_a_volume_that_a_dead_node_holds(service):
+    alpha, beta, gamma = service.lab.nodes
+    alpha.ctl_ok("snapshot", "create", "wal", "before")
+    alpha.ctl_ok("failover", "pause", "data")
+    service.lab.power_off(alpha)
+    service.wait_wal_on(gamma)
+    rollback = ("snapshot", "rollback", "wal", "before", "--confirm", "wal")
+    command = "replctl attach wal --take-over && replctl detach wal"
+    assert command in refusal(beta, *rollback)["next"]
+    beta.ctl_ok("attach", "wal", "--take-over", "--confirm", "wal")
+    beta.ctl_ok("detach", "wal")
+    beta.ctl_ok(*rollback)
+
+
 def test_no_request_takes_the_volumes_apart_unasked(service):
     alpha, beta, gamma = service.lab.nodes
     assert "mounted by data" in gamma.ctl_ok("list", "wal")

@@ -98,7 +98,12 @@ async def _naming_leader(call: Call) -> AsyncIterator[None]:
             holder = status.get("holder")
             if group and holder and group["leader"] != call.name:
                 stop = Step(command=f"replctl services stop {group['leader']}", node=holder["node"])
-                refusal.advice = Advice(stop, refusal.advice.after("if it is still in use,"))
+                take_over = Step(
+                    f"or if {holder['node']} is dead, end its hold",
+                    f"replctl attach {call.name} --take-over && replctl detach {call.name}",
+                    loses=f"the writes that {holder['node']} has not synced",
+                )
+                refusal.advice = Advice(stop, take_over, refusal.advice.after("if clients remain"))
         raise
 
 

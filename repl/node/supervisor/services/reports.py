@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any, Final, TypedDict, cast
 
-from repl.api.blockers import mount_stays
+from repl.api.blockers import mount_in_the_way, mount_stays
 from repl.api.placeholders import error_status
 from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, ServicesStatus, ServiceStatus
@@ -119,12 +119,17 @@ def broken_links(
 
 
 def hand_mounts(
-    runner: Runner, site: Site, peer: str, theirs: ServicesReport | None
+    runner: Runner, site: Site, peer: str, theirs: ServicesReport | None, leader: str = ""
 ) -> list[ProblemStatus]:
-    """Return the blockers for the mounts on either node that a failover would leave behind."""
+    """Return the blockers for the mounts on either node that a failover would leave behind.
+
+    leader: the volume whose services mount this one, if any.
+    """
     places = {site.node: _hand_mount(runner, site), peer: theirs["mounted"] if theirs else ""}
     found = [
-        mount_stays(site.volume, node, point, site.is_in_catalogue)
+        mount_in_the_way(site.volume, node, point, leader)
+        if leader
+        else mount_stays(site.volume, node, point, site.is_in_catalogue)
         for node, point in places.items()
         if point and not _is_for_mkfs(site, point)  # a peer of release 0.4 reports that one too
     ]

@@ -188,7 +188,9 @@ class VolumeServices:
             blockers += [each for each in self.group.failover_blockers() if each["why"] not in told]
             blockers += reports.broken_links(self._runner, self._site, self._peer, self._theirs)
             if self._moves_mounts:
-                blockers += reports.hand_mounts(self._runner, self._site, self._peer, self._theirs)
+                blockers += reports.hand_mounts(
+                    self._runner, self._site, self._peer, self._theirs, self.group.mounted_by()
+                )
             volume = volume | {"failover": failover | {"blockers": blockers}}
         return volume | {"services": status}
 

@@ -76,3 +76,9 @@ def test_only_a_mount_by_hand_blocks_the_failover(monkeypatch, folder, count):
     monkeypatch.setattr(reports, "attachment_of", lambda *_: {"mount_points": [folder]})
     theirs = reports.read_report({"mounted": folder})
     assert len(reports.hand_mounts(*node("alpha", []), "beta", theirs)) == count
+
+
+def test_a_volume_of_a_group_is_to_be_unmounted_and_not_given_services():
+    theirs = reports.read_report({"mounted": "/mnt"})
+    (blocker,) = reports.hand_mounts(*node("alpha", []), "beta", theirs, leader="db")
+    assert "replctl umount /mnt" in blocker["next"]
