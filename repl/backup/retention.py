@@ -14,7 +14,7 @@ from typing import Final
 from repl.backup import lines, proof
 from repl.backup.manifest import Manifest
 from repl.backup.sets import Sets
-from repl.backup.store import Store
+from repl.backup.store import BACKUPS, Store
 from repl.config.retention import (
     EarlierKeep,
     Keep,
@@ -146,6 +146,13 @@ def with_other_members(store: Store, backups: Sequence[Manifest]) -> list[Manife
     return list(found.values())
 
 
+def gone_members(store: Store, backups: Sequence[Manifest]) -> set[str]:
+    """Return the ids that the sets of these backups name, and that the store surely lacks."""
+    named = {other.id for each in backups for other in each.others}
+    unread = named - {each.id for each in backups}
+    return {each for each in sorted(unread) if store.is_gone(f"{BACKUPS}/{each}")}
+
+
 def sets_around(
     store: Store, backups: Sequence[Manifest], proofs: Mapping[str, proof.BackupProof], now_s: int
 ) -> Sets:
@@ -154,7 +161,7 @@ def sets_around(
     damaged: set[str] = set()
     for volume in sorted({each.volume for each in found}):
         damaged.update((proofs.get(volume) or proof.load(store, volume, now_s)).damaged)
-    return Sets(found, damaged)
+    return Sets(found, damaged, gone_members(store, found))
 
 
 def key_of(store: Store, volume: str, root_line: str) -> str:

@@ -3,8 +3,7 @@
 1. A set counts as one backup of its first volume, and as none of the other volumes.
 2. A set that is incomplete, or has a damaged backup, takes the place of no other backup.
 3. A set is deleted whole, and only if a sound set has a newer backup of each of its lines.
-
-A manifest that was not seen makes its set look incomplete, and so only keeps more.
+4. A set stays while one of its manifests is neither read nor known to be gone. It may be complete.
 """
 
 from __future__ import annotations
@@ -16,9 +15,15 @@ from repl.backup.manifest import Manifest
 
 
 class Sets:
-    """Readable backups, grouped. A backup of one volume is treated as a set of its own."""
+    """Readable backups, grouped. A backup of one volume is treated as a set of its own.
 
-    def __init__(self, backups: Sequence[Manifest], damaged: Collection[str]) -> None:
+    gone: the ids of the other members that the store is known to lack.
+    """
+
+    def __init__(
+        self, backups: Sequence[Manifest], damaged: Collection[str], gone: Collection[str]
+    ) -> None:
+        self._known = {*gone, *(each.id for each in backups)}
         self._present: dict[str, list[Manifest]] = {}
         for each in backups:
             self._present.setdefault(each.set_id or each.id, []).append(each)
@@ -44,7 +49,10 @@ class Sets:
 
     def deletable(self, expired: Iterable[str]) -> set[str]:
         """Return the backups to delete, given the ids of the `firsts` that no rule keeps."""
-        return self.members_of(filter(self._is_replaced, expired))
+        return self.members_of(it for it in expired if self._is_known(it) and self._is_replaced(it))
+
+    def _is_known(self, set_id: str) -> bool:
+        return all(each.id in self._known for each in self._present[set_id][0].members)
 
     def _is_replaced(self, set_id: str) -> bool:
         members = self._present[set_id][0].members

@@ -150,7 +150,8 @@ def unwanted_backups(
         damaged = {backup_id for each in proofs for backup_id in each.damaged}
         if store.damaged():  # a check may have been unable to record all that it has marked
             damaged.update(check_some(store, [each.id for each in backups], (), ()).damaged_backups)
-        sets = Sets([each for each in backups if each.id not in unwanted], damaged)
+        gone = unwanted | retention.gone_members(store, backups)
+        sets = Sets([each for each in backups if each.id not in unwanted], damaged, gone)
         ruled = [each for each in sets.firsts if each.line in ruled_lines]
         unwanted.update(sets.deletable(lines.expired(ruled, keep, sets.uncounted)))
     return unwanted

@@ -3,10 +3,11 @@
 import pytest
 
 from repl.api.schema import StandbyStatus, conform
-from repl.backup import choosing, instants, names, standby, upkeep
+from repl.backup import choosing, instants, names, retention, standby, upkeep
 from repl.backup.check import check
 from repl.backup.inventory import Inventory
 from repl.backup.restore_all import volumes_to_restore
+from repl.config.retention import KeepHistory, Uptime
 from repl.messages.errors import ReplError
 from tests.backup.model.imperfect import failure
 from tests.backup.scene import (
@@ -86,6 +87,34 @@ def test_a_set_with_a_damaged_backup_pushes_no_sound_one_out(store):
     store.delete([chunk_key(store, "c")])
     check(store)
     assert not upkeep.unwanted_backups(store, "data", {"last": 1}, (), ())
+
+
+def unreadable(store, backup):
+    """Return the store as a process has it whose requests for one manifest fail."""
+
+    def fail(method, key):
+        if (method, key) == ("get", f"backups/{backup.id}"):
+            raise failure()
+
+    return watched(store, fail)
+
+
+def expired_by_schedule(store, keep):
+    sets = retention.sets_around(store, retention.backups_of_line(store, "data", "data"), {}, 0)
+    return retention.judge(sets, "data", KeepHistory(keep, []), Uptime("boot", 0, 0)).expired
+
+
+def expired_by_prune(store, keep):
+    return upkeep.unwanted_backups(store, None, keep, (), ())
+
+
+@pytest.mark.parametrize("expired", [expired_by_schedule, expired_by_prune])
+@pytest.mark.parametrize("member", [0, 1])
+def test_a_passing_read_error_expires_no_set_that_keep_covers(store, expired, member):
+    kept = group(store)
+    store.delete_backups([group(store)[1].id])
+    group(store)
+    assert not expired(unreadable(store, kept[member]), {"last": 2})
 
 
 def test_a_schedule_heals_the_backup_of_a_mounted_volume(store):
