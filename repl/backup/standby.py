@@ -67,10 +67,21 @@ def refusal_of_set(store: Store, backup: Manifest, volume: str) -> Refused:
             Step(
                 "after a disaster, restore them together", f"replctl backup restore --all {words}"
             ),
-            f"if {backup.volume} does not depend on {others}, back it up alone",
+            Step(
+                f"if {backup.volume} does not depend on {others}, back it up alone",
+                f"replctl backup create {backup.volume} {words}",
+                where="the source's site",
+            ),
         ),
         code="STANDBY_OF_SET",
     )
+
+
+def _later_single(store: Store, source: str, standby: StandbyStatus) -> Manifest | None:
+    """Return the newest backup outside a set that a standby has not got yet."""
+    newer = (each for each in store.backup_ids(source) if each > standby["backup"])
+    singles = (each for each in store.manifests_of(newer) if not each.members)
+    return next((each for each in singles if is_successor(each, standby)), None)
 
 
 def next_backup(
@@ -88,7 +99,7 @@ def next_backup(
     if newest and not is_successor(newest, standby):
         newest = next(store.manifests_of([held_id]), None)  # a listing may have left it out
     if newest is not None and newest.members:
-        return None, refusal_of_set(store, newest, volume)
+        return _later_single(store, source, standby), refusal_of_set(store, newest, volume)
     follow = f"replctl backup follow {words} {source} {volume}"
     if rival is not None:
         return newest, Refused(

@@ -212,3 +212,11 @@ def test_a_standby_stops_when_its_source_joins_a_set(store):
     group(store)
     backup, question = standby.next_backup(store, held, "far")
     assert (backup, question.code) == (None, "STANDBY_OF_SET")
+
+
+def test_a_set_keeps_no_standby_from_the_single_backup_before_it(store):
+    held = standby.holding(conform(StandbyStatus, {}), back_up_together(store, web="a")[0])
+    (single,) = back_up_together(store, web="b")
+    back_up_together(store, db="c", web="d")
+    backup, question = standby.next_backup(store, held, "far")
+    assert (backup, question.code) == (single, "STANDBY_OF_SET")
