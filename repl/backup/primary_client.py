@@ -19,12 +19,11 @@ from repl.messages.errors import ReplError
 
 
 class PrimaryClient(Client):
-    """Has a volume's primary answer what a backup asks. Its connections end with `links`."""
+    """Has a volume's primary answer what a backup asks."""
 
-    def __init__(self, local: Client, links: contextlib.ExitStack) -> None:
+    def __init__(self, local: Client) -> None:
         super().__init__(local.socket_path)
         self._local = local
-        self._links = links
 
     def volume(self, name: str, timeout_s: float = READ_TIMEOUT_S) -> dict[str, Any]:
         return dict(self._local.run(BackupAskPrimary(), name)["reply"])
@@ -35,24 +34,26 @@ class PrimaryClient(Client):
         request = BackupAskPrimary(request=command.verb, **vars(command))
         return dict(self._local.run(request, volume, timeout_s)["reply"])
 
-    def dialer(self, volume: str, node: str, ticket: SnapshotTicket) -> Connect:
-        """Return what connects to that node's copy of a snapshot."""
+    def dialer(
+        self, volume: str, node: str, ticket: SnapshotTicket, links: contextlib.ExitStack
+    ) -> Connect:
+        """Return what connects to that node's copy of a snapshot, until `links` is closed."""
 
         def dial(_timeout_s: float) -> socket.socket:
             try:
                 link = linked(self._local, volume, [node], str(ticket))
-                return self._links.enter_context(link).dup()
+                return links.enter_context(link).dup()
             except ReplError as error:
                 raise NoConnection(error.why or error.what) from error
 
         return dial
 
 
-def reader_of(client: Client, store: Store, volume: str, stack: contextlib.ExitStack) -> Client:
-    """Return the client that answers for the replica to read, until `stack` is closed."""
+def reader_of(client: Client, store: Store, volume: str) -> Client:
+    """Return the client that answers for the replica to read."""
     if "cluster" not in client.status() or _is_fit_here(client, store, volume):
         return client
-    return PrimaryClient(client, stack.enter_context(contextlib.ExitStack()))
+    return PrimaryClient(client)
 
 
 def _is_fit_here(client: Client, store: Store, volume: str) -> bool:

@@ -277,7 +277,7 @@ class Run:
         with contextlib.ExitStack() as stack:
             readers = dict.fromkeys((self.volume, *self.others), self.client)
             for name in () if self.is_local else readers:
-                readers[name] = reader_of(self.client, self.store, name, stack)
+                readers[name] = reader_of(self.client, self.store, name)
             fields = {
                 name: carried.of_volume(reader, name) | {"every_s": every_s}
                 for name, reader in readers.items()

@@ -42,11 +42,17 @@ class SnapshotSource:
         self._bookmarks: dict[str, str] = listing.get("bookmarks", {})
         self._restored: list[str] = listing.get("restored", [])
         self._dial: Connect | None = None
+        #: A link to another node outlasts its socket, and keeps the snapshot in use.
+        self._links = contextlib.ExitStack()
         if isinstance(client, PrimaryClient):
             ticket = SnapshotTicket(entry["name"], entry["id"])
-            self._dial = client.dialer(volume, listing["node"], ticket)
+            self._dial = client.dialer(volume, listing["node"], ticket, self._links)
         description = export_description(entry["id"])
-        self._image = ExportImage(address, self._export, description, connect=self._dial)
+        try:
+            self._image = ExportImage(address, self._export, description, connect=self._dial)
+        except NoConnection:
+            self._links.close()
+            raise
         made_at_s, size_bytes = entry["made_at_s"], self._image.size_bytes
         origin = entry["name"], entry["id"], listing["node"], listing["volume_id"]
         self._new = Manifest(new_id(made_at_s), volume, made_at_s, size_bytes, *origin)
@@ -126,6 +132,7 @@ class SnapshotSource:
 
     def close(self) -> None:
         self._image.close()
+        self._links.close()
 
 
 def _bookmarks(client: Client, volume: str) -> dict[str, str]:

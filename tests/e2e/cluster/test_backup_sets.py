@@ -7,6 +7,9 @@ import threading
 
 import pytest
 
+from repl.api.client import Client
+from repl.backup.primary_client import PrimaryClient
+from repl.backup.snapshot import snapshots_of
 from tests.compat.test_stored_backups import backup_by_release
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.snapshots import steps
@@ -91,6 +94,16 @@ def test_of_a_volume_on_another_node_only_the_changes_are_read(nodes, tmp_path):
 def test_no_snapshot_is_left(nodes):
     back_up(nodes["alpha"])
     assert not steps.holders(nodes["alpha"], "data") | steps.holders(nodes["gamma"], "wal")
+
+
+def test_no_snapshot_is_left_after_a_look_at_the_first_extent(nodes):
+    """That is how a schedule finds out that a new fork is not blank."""
+    steps.write(nodes["gamma"], (0, 4096), volume="wal")
+    client = Client(str(nodes["alpha"].control))
+    readers = {"data": client, "wal": PrimaryClient(client)}
+    with snapshots_of(client, readers, {"data": {}, "wal": {}}, print) as (_, wal):
+        assert any(wal.data())
+    assert not steps.holders(nodes["gamma"], "wal")
 
 
 def test_a_restore_of_one_volume_names_the_other(nodes, tmp_path):
