@@ -11,6 +11,7 @@ from repl.backup.manifest import Manifest
 from repl.backup.store import Store
 from repl.backup.volume_restore import VolumeRestore
 from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.steps import Step
 
 
 def warnings_for_one(store: Store, backup: Manifest, text: str) -> list[str]:
@@ -102,6 +103,35 @@ def why_apart(volume: VolumeRestore, volumes: Sequence[VolumeRestore]) -> str:
         if other.was_in_service:
             return f"it mounts {name}, which has been in service since its restore"
     return ""
+
+
+def steps_to_fit(
+    store: Store, volume: VolumeRestore, volumes: Sequence[VolumeRestore]
+) -> list[Step]:
+    """Return the restores that bring a volume and those that it mounts to one set.
+
+    That is the set of a backup which the operator has named, or else that of the volume's own.
+    """
+    mounted = carried.mounted(volume.backup.settings) if volume.backup else []
+    group = [volume, *(each for each in volumes if each.name in mounted)]
+    held = {each.name: each.backup for each in group if each.backup and each.error is None}
+    if len(held) <= len(mounted) or any(it.is_salvaged or it.was_in_service for it in group):
+        return []  # these restores alone would not make them fit
+    for deciding in sorted(group, key=lambda each: not each.is_named):
+        members = store.manifests_of(each.id for each in held[deciding.name].members)
+        ids = {each.volume: each.id for each in members}
+        if ids.keys() >= held.keys():
+            return [
+                Step(
+                    f"take {name} to the instant of {deciding.name}",
+                    f"replctl backup restore {store.backend.words} {ids[name]} --volume {name}",
+                    where="its primary",
+                    loses="its present data",
+                )
+                for name, backup in held.items()
+                if backup.id != ids[name]
+            ]
+    return []
 
 
 def warnings_for_all(store: Store, volumes: Sequence[VolumeRestore]) -> list[str]:

@@ -111,7 +111,8 @@ class ClusterRestore:
         level = levels.get(self._node, 0)
         #: Whether this node's daemon knows the setting `replicas`.
         self._takes_replicas = level >= _THREE_REPLICAS_LEVEL
-        self.settings = SettingsRestore(client, observer, can_mark=level >= _SETTINGS_FROM_LEVEL)
+        can_mark = level >= _SETTINGS_FROM_LEVEL
+        self.settings = SettingsRestore(client, store, observer, can_mark=can_mark)
         #: The restored volumes that are not in service yet, which may move to free space.
         self._movable: list[str] = []
         self.inventory = Inventory(store)

@@ -15,6 +15,7 @@ from repl.backup.enabling import Obstacle
 from repl.backup.inventory import Census
 from repl.backup.manifest import Manifest
 from repl.backup.observer import Observer
+from repl.backup.store import Store
 from repl.backup.volume_restore import VolumeRestore
 from repl.config.diff import EFFECTS, Effect
 from repl.config.redaction import REMOVED
@@ -54,9 +55,10 @@ class SettingsRestore:
     can_mark: the daemon records from which backup a volume's settings come.
     """
 
-    def __init__(self, client: Client, observer: Observer, *, can_mark: bool) -> None:
+    def __init__(self, client: Client, store: Store, observer: Observer, *, can_mark: bool) -> None:
         self._can_mark = can_mark
         self._client = client
+        self._store = store
         self._observer = observer
         self._offers: list[_Offer] = []
         self._lacking_third: list[VolumeRestore] = []
@@ -145,7 +147,7 @@ class SettingsRestore:
         for each in self._offers:
             is_wanted = is_agreed and not each.volume.is_salvaged
             if each.lacking and (why := instants.why_apart(each.volume, volumes)):
-                _leave_apart(each, why)
+                _leave_apart(each, why, instants.steps_to_fit(self._store, each.volume, volumes))
                 continue
             self._offer_services(each, claims, running, is_wanted)
             for group in each.groups:
@@ -249,14 +251,15 @@ def leave_alone(volume: VolumeRestore, entry: Entry) -> None:
     volume.declined += words
 
 
-def _leave_apart(offer: _Offer, why: str) -> None:
+def _leave_apart(offer: _Offer, why: str, restores: list[Step]) -> None:
     """Enable nothing of a volume whose mounted volumes may not fit it.
 
     Its schedule stays off too, because its backups would replace the last set as the latest.
     """
     volume = offer.volume
-    step = f"only if you know that their data fits together, {_to_run(volume, offer.words)}"
-    _fail(volume, offer.words, _lack(volume, "its services", why, step))
+    when = "only then" if restores else "only if you know that their data fits together,"
+    advice = Advice(*restores, f"{when} {_to_run(volume, offer.words)}")
+    _fail(volume, offer.words, _lack(volume, "its services", why, advice))
 
 
 def _fail(volume: VolumeRestore, words: list[str], problem: ReplError) -> None:
