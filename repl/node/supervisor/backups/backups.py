@@ -29,6 +29,7 @@ from repl.api.problems import problem_status
 from repl.api.replicas import is_follower
 from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
 from repl.api.status import is_connected, is_in_sync, is_resuming
+from repl.cluster.catalogue.group_start import Cause, Hindrance
 from repl.config.backups import S3_URL, BackupSettings, StoreSettings
 from repl.config.retention import Keep, adds_backups
 from repl.config.services import other_mounts
@@ -45,6 +46,7 @@ from repl.node.supervisor.backups.reports import SILENCE, BackupReport, Findings
 from repl.node.supervisor.backups.tracker import Tracker
 from repl.node.supervisor.peer_calls import PeerHandlers, shortened
 from repl.node.supervisor.services.backoff import Backoff
+from repl.node.supervisor.services.group import WAITING
 from repl.node.supervisor.snapshots.taking import Subject
 from repl.node.tasks import Tasks
 
@@ -342,8 +344,24 @@ class Backups:
         )
         # The secondary prunes by its own rule, so a change there needs a turn too.
         keeps = self._keep_log.token(), self._peers_keep
-        mounted = list(other_mounts(self._subject().settings.start))
-        return times, schedule, self._config().stores[schedule.store], line, wanted, keeps, mounted
+        group = self._mounted(), self._misfit() is None
+        return times, schedule, self._config().stores[schedule.store], line, wanted, keeps, group
+
+    def _mounted(self) -> list[str]:
+        return list(other_mounts(self._subject().settings.start))
+
+    def _misfit(self) -> Hindrance | None:
+        """Return why one volume of the service may be older than the others, by the last look."""
+        found = self._subject().services.group.hindrances() if self._mounted() else []
+        return next((each for each in found if each.cause is Cause.FORKED), None)
+
+    async def _require_fit(self) -> None:
+        """Refuse a set that would become the latest although its volumes may not fit together."""
+        if self._mounted():
+            await self._subject().services.group.look()
+        if (misfit := self._misfit()) is not None:
+            what = f"{self._volume} is not backed up."
+            raise Refused(what, misfit.why, misfit.advice, code=WAITING)
 
     def _has_loose_end(self) -> bool:
         """Return whether a turn that has succeeded is to be repeated after a pause."""
@@ -371,13 +389,14 @@ class Backups:
         self._retry.cancel()
         store = self._config().stores[schedule.store]
         try:
+            await self._require_fit()
             if not await self._try_on_secondary(schedule):
                 await self._start_work(schedule, store, time.time())
         except ReplError as error:
             why = f"the scheduled backup has failed on {self._node}: {_told(error)}"
             again = f"replctl backup create {self._volume} {schedule.store}"
             step = Advice(error.advice, Step("it is tried again later, or now", again))
-            if error.code == "BACKUP_FOREIGN":
+            if error.code in ("BACKUP_FOREIGN", WAITING):
                 step = error.advice
             problem = problem_status(error.code, why, step)
             self.tracker.set_failure(conform(ProblemStatus, shortened(problem)))
