@@ -268,3 +268,29 @@ def test_each_list_of_a_volume_loads_and_fails_by_itself_and_keeps_text_as_text(
     reply = listed()
     reply["volumes"][0] |= {"level": "degraded", "why": MARKUP}
     browse(steps, reply)
+
+
+@pytest.mark.slow
+def test_page_shows_each_path_and_the_cause_of_a_failure_as_text(browse):
+    working = {
+        "peer": "beta",
+        "address": "10.0.0.2:7790",
+        "state": "up",
+        "volumes": ["vol000", "vol004"],
+        "why": "",
+        "is_flapping": False,
+        "recovers_in_s": None,
+        "ping_bytes": 0,
+    }
+    address = "[fd00:1111:2222:3333:4444:5555:6666:2]:7790"
+    dead = working | {"address": address, "state": "down", "volumes": [], "why": MARKUP}
+
+    def steps(page, served, _etcd):
+        served.paths[:] = [dead, working]
+        sees(page, "#paths tbody.ok", "vol004")
+        sees(page, "#paths tbody.degraded", address)
+        sees(page, "#verdict", MARKUP)
+        assert not page.locator("#forged").count()
+        look(page, "paths")
+
+    browse(steps, listed())

@@ -44,6 +44,7 @@ class Served:
         self.port, self.events, self.emitted, self.builds = PORTS.take(), EventRing(), [], 0
         self.volumes = [recorded.volume("r0"), recorded.volume("r1")]
         self._member = {"cluster": {"state": "active", "problems": []}} if read_cluster else {}
+        self.paths = []
         self.replicas = RecordedReplicas()
         self.feed = Feed(
             self._status, lambda: self.volumes, self.events, read_cluster, self.replicas
@@ -55,7 +56,7 @@ class Served:
 
     def _status(self):
         self.builds += 1
-        return read_node(recorded.status(*self.volumes) | self._member)
+        return read_node(recorded.status(*self.volumes) | self._member | {"paths": self.paths})
 
     def _emit(self, code, _text):
         self.emitted.append(code)
