@@ -16,6 +16,8 @@ MEMORY_S: Final = 86400.0
 DROPOUTS_MIN: Final = 3
 #: The losses within this time of a dropout's start belong to it, as when a cable is replugged.
 SAME_DROPOUT_S: Final = 30.0
+#: If a replica is back on another network path within this time, only the old path has failed.
+PATH_CHANGE_S: Final = 15.0
 #: A replica has recovered after this time without a dropout, or after twice its recent intervals.
 RECOVERED_S: Final = 3600.0
 #: Of a longer time between two observations, only this much counts: the observer was paused.
@@ -75,6 +77,11 @@ class History:
             if self._current is not None:
                 self._past = self._recent(now_s)
                 self._current = None
+
+    def on_other_path(self) -> None:
+        """Note that the replica has connected on another network path. Call it before `observe`."""
+        if self._current and self._current.ended_s - self._current.began_s < PATH_CHANGE_S:
+            self._current = None
 
     def series(self, now_s: float) -> Series | None:
         """Return the dropouts of the last day if the replica keeps dropping out, or else None."""

@@ -93,6 +93,10 @@ class NetworkPaths:
         known = self._peers.get(peer) or PeerPaths()
         return [each.address for each in known.paths if known.should_leave(each)]
 
+    def find(self, peer: str, remote: str) -> Path | None:
+        """Return a connection's path; None if that is unknown, or the peer has only one."""
+        return self._peers[peer].find(remote) if peer in self._peers else None
+
     def answering(self) -> dict[str, str]:
         """Return the best address of each peer that has answered the last round of probes."""
         return {
@@ -112,8 +116,7 @@ class NetworkPaths:
     def _uses(self) -> Iterator[_Use]:
         for name, worker in self._volumes.workers.items() if self._peers else ():
             for each in worker.last_volume().get("connections", ()):
-                known = self._peers.get(each["peer"])
-                if known is not None and (path := known.find(each["remote"])):
+                if path := self.find(each["peer"], each["remote"]):
                     yield _Use(name, each["peer"], each["remote"], path)
 
     # Probing.

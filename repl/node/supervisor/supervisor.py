@@ -114,6 +114,7 @@ class Supervisor:
             lambda: self._config, self._volumes, self._is_removed, self._emit
         )
         self.reloader.follow(self._paths.reconfigure)
+        self._volumes.dropouts.find_path = self._paths.find
         self.remote_nodes = RemoteNodes(lambda: self._config, call_tls, self._paths.ranked)
         #: Returns the nodes that hold a volume of the catalogue, the serving primary first.
         self.locate: Callable[[str], Sequence[str]] = lambda _name: ()

@@ -1,10 +1,12 @@
 """A cluster on two networks loses either, under clients that keep writing."""
 
 import contextlib
+import time
 from pathlib import Path
 
 import pytest
 
+from repl.cluster.catalogue.dropouts import DROPOUTS_MIN, SAME_DROPOUT_S
 from tests.e2e.cluster.test_clones import clone_of
 from tests.e2e.holder.scene import DeviceWriter
 from tests.e2e.judging import assert_no_error_reached
@@ -171,6 +173,25 @@ def test_a_flapping_link_is_left_once():
             assert wait_path(lab, "recovering")["volumes"] == []
         assert codes(lab.alpha.status()) == ["PATH_DOWN"]
         assert not lab.alpha.events("PATH_UP")
+
+
+def test_repeated_changes_of_path_are_not_blamed_on_a_node():
+    with cluster(timeouts="") as lab:
+        ctl(lab.alpha, "create", "three", "16MiB", "replicas=3")
+        for _flap in range(DROPOUTS_MIN):
+            wait_on(lab.alpha, REPLICATION)
+            wait_ok(lab)
+            lab.cut_network(REPLICATION)
+            wait_on(lab.alpha, MANAGEMENT)
+            time.sleep(SAME_DROPOUT_S)
+            # A path that is configured anew does not wait for minutes before it is used.
+            for node in lab.nodes:
+                give_addresses(lab, node, [MANAGEMENT])
+            wait_for(lambda: not any(node.status()["paths"] for node in lab.nodes))
+            lab.mend()
+            for node in lab.nodes:
+                give_addresses(lab, node, BOTH)
+        assert not any(node.events("REPLICA_UNSTABLE") for node in lab.nodes)
 
 
 def test_a_link_that_drops_only_jumbo_frames_is_named_and_avoided():

@@ -17,6 +17,7 @@ from repl.api.schema import DropoutStatus, PeerStatus, VolumeStatus
 from repl.api.status import has_diverged, is_connected, is_in_charge, is_peer_in_sync
 from repl.cluster.catalogue.dropouts import History, Presence
 from repl.cluster.catalogue.entries import Catalogue, NodeState
+from repl.link.paths import Path
 
 #: A replica without a connection is lost after this much silence, if the primary has continued
 #: without it. A deliberate reconnection takes less.
@@ -41,6 +42,8 @@ class Cluster(Protocol):
 class _Replica:
     history: History = field(default_factory=History)
     is_reported: bool = False
+    #: The network path of its last connection, if it has several.
+    path: Path | None = None
 
 
 @dataclass(slots=True)
@@ -80,6 +83,8 @@ class Dropouts:
         self._volumes: defaultdict[str, _Volume] = defaultdict(_Volume)
         self._cluster: Cluster | None = None
         self._drained: set[str] = set()
+        #: Returns a connection's network path, by its peer and its other end.
+        self.find_path: Callable[[str, str], Path | None] = lambda _peer, _remote: None
 
     def follow(self, cluster: Cluster) -> None:
         """Use the catalogue, which tells of drains and of the contact with other nodes."""
@@ -105,6 +110,7 @@ class Dropouts:
         }
         expected = [node for node in peers if presences[node] is not Presence.EXCUSED]
         volume.links = {node: is_connected(peers[node]) for node in expected}
+        self._follow_paths(volume, status)
         for node, presence in presences.items():
             self._observe(status["name"], node, presence)
 
@@ -125,6 +131,15 @@ class Dropouts:
     def forget(self, name: str) -> None:
         """Forget the dropouts of a volume's replicas."""
         self._volumes.pop(name, None)
+
+    def _follow_paths(self, volume: _Volume, status: VolumeStatus) -> None:
+        for each in status.get("connections", ()):
+            if each["kind"] == "replication" and volume.links.get(each["peer"]):
+                replica = volume.replicas[each["peer"]]
+                path = self.find_path(each["peer"], each["remote"])
+                if path and replica.path and path is not replica.path:
+                    replica.history.on_other_path()
+                replica.path = path
 
     def _observe(self, name: str, node: str, presence: Presence) -> None:
         replica = self._volumes[name].replicas[node]

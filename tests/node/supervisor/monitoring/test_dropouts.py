@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from repl.cluster.catalogue.entries import Catalogue, NodeEntry, NodeState
+from repl.config.addresses import Address
+from repl.link.paths import PeerPaths
 from repl.node.supervisor.monitoring.dropouts import Dropouts
 from tests.cli import recorded
 
@@ -85,6 +87,26 @@ NO_DROPOUTS = {
 @pytest.mark.parametrize("case", NO_DROPOUTS)
 def test_no_dropout(case):
     assert Alpha().repeat(*NO_DROPOUTS[case]) == []
+
+
+def on_path(remote):
+    return IN_SYNC | {"connections": [{"peer": "beta", "kind": "replication", "remote": remote}]}
+
+
+@pytest.mark.parametrize(
+    ("absence", "remote", "counted"),
+    [
+        ([LOST], "10.0.0.2:7790", []),
+        ([LOST], "10.0.1.2", [(4, 40)]),  # the same path, dialled from its other end
+        ([LOST, LOST], "10.0.0.2:7790", [(4, 84)]),
+    ],
+)
+def test_only_a_prompt_change_of_path_is_no_dropout(absence, remote, counted):
+    paths = PeerPaths()
+    paths.configure([Address("10.0.1.2", 7790), Address("10.0.0.2", 7790)])
+    alpha = Alpha()
+    alpha.dropouts.find_path = lambda _peer, remote: paths.find(remote)
+    assert alpha.repeat(on_path("10.0.1.2:7790"), *absence, on_path(remote)) == counted
 
 
 def test_a_drained_node_does_not_drop_out():
