@@ -12,7 +12,7 @@ from repl.messages.steps import Advice, Step
 def amend(overview: dict[str, Any], view: ClusterView, answering: Mapping[str, str]) -> None:
     """Change a result of `overview.of_cluster`. `answering` has a working address by node.
 
-    Such a node still counts as down for every decision, because it cannot follow the catalogue.
+    Such a node still counts as down for placement, because it cannot follow the catalogue.
     """
     cut_off = {node for node in answering if not view.is_up(node)}
     for node in overview["nodes"]:

@@ -265,7 +265,9 @@ def why_given_up(view: ClusterView, volume: VolumeEntry, move: Move, primary: Pr
         return obstacle.why
     if report is not None and report.has_failed:
         return "its disk has failed"
-    if 0 < primary.replace_after_s <= view.silent_s.get(node, 0.0) and not view.is_up(node):
+    # A node that has lost only the network of etcd still takes its copy.
+    is_down = not view.is_up(node) and primary.move.still_s >= DOWN_AFTER_S
+    if is_down and 0 < primary.replace_after_s <= view.silent_s.get(node, 0.0):
         return "it is down"
     # An operator chose the newcomer of an order. No other newcomer helps a pair that is apart.
     is_free = not (move.is_ordered or primary.is_resync_paused)

@@ -227,3 +227,13 @@ def test_a_forced_promotion_counts_after_its_generation_was_dropped(origin, late
     for number, each in enumerate([origin, *[Origin.PROMOTED] * later], 2):
         lineage = extend(lineage, Generation(number, number, 1, (1,), True, each, 0), [1])
     assert is_forced(VolumeRecord(node_id=1, size_bytes=1 << 20, lineage=lineage)) is forced
+
+
+@pytest.mark.parametrize(("move", "is_cancelled"), [(Stall(), False), (LATE, True)])
+def test_a_newcomer_without_etcd_is_given_up_only_if_its_copy_stands_still(move, is_cancelled):
+    scene = Scene()
+    scene.states["a"]["is_in_sync"] = True
+    scene.order_move()
+    scene.down = scene.volume.move.newcomer.node
+    scene.decide(Stall(), move=move, replace_after_s=30)
+    assert scene.volume.move.is_cancelled == is_cancelled
