@@ -293,6 +293,10 @@ class DropoutStatus(TypedDict):
     seen_by: Annotated[Word, "The node that has counted the dropouts, while it was primary."]
     count: Annotated[int, "The dropouts of the last 24 hours."]
     unusable_s: Annotated[float, "Their total time, as it counts towards `replace_after`."]
+    was_cut_off: NotRequired[
+        Annotated[bool, "True if `seen_by` had mostly lost etcd or all its links at those times."]
+    ]
+    obstacle: NotRequired[Annotated[ProblemStatus, "Why its move, which is due, does not begin."]]
 
 
 class ConnectionStatus(TypedDict):

@@ -20,16 +20,24 @@ def _unstable(volume: VolumeStatus) -> Findings:
     for each in volume.get("dropouts", ()):
         node = each["node"]
         observer = each["seen_by"]
-        sentence = f"{node} keeps dropping out"
-        why = (
-            f"{sentence}: {observer} has lost it {each['count']} times within a day, for "
-            f"{units.describe_duration(each['unusable_s'])} in all."
-        )
-        advice = Advice(
-            Step(f"check {node} and its link to {observer}", node=node),
-            Step("after the repair", f"replctl connect {volume['name']}", node=observer),
-            _move_from(volume, node),
-        )
+        times = f"{each['count']} times within a day"
+        reset = Step("after the repair", f"replctl connect {volume['name']}", node=observer)
+        if each.get("was_cut_off") and "obstacle" not in each:
+            sentence = f"{observer} keeps losing {node}, and also etcd or its other links"
+            why = f"{sentence}: {times}."
+            check = Step(f"check the network of {observer}, then that of {node}", node=observer)
+            advice = Advice(check, reset)
+        else:
+            sentence = f"{node} keeps dropping out"
+            total = units.describe_duration(each["unusable_s"])
+            why = f"{sentence}: {observer} has lost it {times}, for {total} in all."
+            move = _move_from(volume, node)
+            if obstacle := each.get("obstacle"):
+                sentence += f", and {obstacle['why']}"
+                why += f" But {obstacle['why']}."
+                move = Advice.from_json(obstacle).after("or")
+            check = Step(f"check {node} and its link to {observer}", node=node)
+            advice = Advice(check, reset, move)
         yield Finding(DEGRADED, "replica-unstable", sentence, advice, why, "REPLICA_UNSTABLE")
 
 
@@ -42,7 +50,10 @@ def _slow(volume: VolumeStatus) -> Findings:
         node = nodes[0]
         sentence = f"{node} or the link to it keeps clients waiting for seconds"
         advice = Advice(
-            Step(f"check the disk of {node}, and the speed and load of its link", node=node),
+            Step(
+                f"check the disk of {node}, and the speed and load of both ends of its link",
+                node=node,
+            ),
             _move_from(volume, node),
             _disconnect(volume, node),
         )

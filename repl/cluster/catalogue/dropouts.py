@@ -50,7 +50,13 @@ class Series(NamedTuple):
 class _Dropout:
     began_s: float
     ended_s: float
-    unusable_s: float
+    unusable_s: float = 0.0
+    #: The rest of its time, in which the primary reached no other node either.
+    cut_off_s: float = 0.0
+
+    def joined(self, later: _Dropout) -> _Dropout:
+        unusable_s = self.unusable_s + later.unusable_s
+        return _Dropout(self.began_s, later.ended_s, unusable_s, self.cut_off_s + later.cut_off_s)
 
 
 class History:
@@ -69,9 +75,10 @@ class History:
             self._current = None
             self._has_joined = False
         elif presence is Presence.LOST and self._has_joined:
-            before = self._current or _Dropout(now_s, now_s, 0.0)
-            step_s = min(now_s - before.ended_s, STEP_S_MAX) if reaches_others else 0.0
-            self._current = _Dropout(before.began_s, now_s, before.unusable_s + step_s)
+            before = self._current or _Dropout(now_s, now_s)
+            step_s = min(now_s - before.ended_s, STEP_S_MAX)
+            unusable_s = step_s if reaches_others else 0.0
+            self._current = before.joined(_Dropout(now_s, now_s, unusable_s, step_s - unusable_s))
         elif presence in (Presence.IN_SYNC, Presence.CATCHING_UP):
             self._has_joined |= presence is Presence.IN_SYNC
             if self._current is not None:
@@ -94,13 +101,17 @@ class History:
             return None
         return Series(len(recent), sum(each.unusable_s for each in recent))
 
+    def was_cut_off(self, now_s: float) -> bool:
+        """Return whether the primary reached no other node either, in most of the dropouts."""
+        recent = self._recent(now_s)
+        return 2 * sum(each.cut_off_s > each.unusable_s for each in recent) > len(recent)
+
     def _recent(self, now_s: float) -> list[_Dropout]:
         """Return the dropouts that are remembered, the current one included."""
         found = self._past
         if (current := self._current) is not None:
             if found and current.began_s - found[-1].began_s < SAME_DROPOUT_S:
                 *found, last = found
-                unusable_s = last.unusable_s + current.unusable_s
-                current = _Dropout(last.began_s, current.ended_s, unusable_s)
+                current = last.joined(current)
             found = [*found, current]
         return [each for each in found if now_s - each.began_s < MEMORY_S]

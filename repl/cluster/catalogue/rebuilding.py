@@ -449,14 +449,25 @@ def move_unstable(
     An obstacle is not returned as a trouble. That would hide the finding that names the node, and
     would end the commands that wait for this volume, although it is redundant.
     """
+    outcomes = unstable_moves(view, volume, primary, random_id).values()
+    return next((each for each in outcomes if isinstance(each, VolumeEntry)), None)
+
+
+def unstable_moves(
+    view: ClusterView, volume: VolumeEntry, primary: Primary, random_id: RandomId
+) -> dict[str, VolumeEntry | Trouble | None]:
+    """Return for each node that is `too_unstable` the entry with its move, or the obstacle."""
+    nodes = [] if volume.move or volume.relocation else too_unstable(view, volume, primary)
     if view.state_of(primary.node) is not NodeState.ACTIVE:
-        return None  # a move would keep the primary role on this drained node
-    for node in too_unstable(view, volume, primary):
-        if _why_kept(view, volume, node, primary) is None:
-            moved = begin_move(view, volume, node, random_id, is_replacement=False)
-            if isinstance(moved, VolumeEntry):
-                return moved
-    return None
+        # A move would keep the primary role on this drained node.
+        why = f"its replica does not move while {primary.node} is drained"
+        resume = f"replctl node resume {primary.node}"
+        return dict.fromkeys(nodes, Trouble("HEALING_WAITS", why, resume))
+    return {
+        node: _why_kept(view, volume, node, primary)
+        or begin_move(view, volume, node, random_id, is_replacement=False)
+        for node in nodes
+    }
 
 
 def begin_move(

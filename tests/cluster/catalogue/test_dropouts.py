@@ -168,6 +168,17 @@ def test_the_replica_stays(nodes, obstacle):
 
 
 @each_role
+@pytest.mark.parametrize("obstacle", sorted(OBSTACLES.keys() - {"drained", "not in sync"}))
+def test_the_obstacle_has_a_step(nodes, obstacle):
+    cluster = Cluster("abcdef").create(nodes)
+    OBSTACLES[obstacle](cluster)
+    report = cluster.replica("a")
+    primary = Primary("a", report, (1,), Stall(), False, AFTER_S, unstable_s={"b": AFTER_S})
+    moves = rebuilding.unstable_moves(cluster.view, cluster.volume, primary, cluster.random_id)
+    assert any(step.command for step in moves["b"].advice)
+
+
+@each_role
 def test_only_the_return_of_a_stable_replica_cancels_its_rebuild(nodes):
     cluster = Cluster().create(nodes)
     moving = decide(cluster)

@@ -168,6 +168,31 @@ def test_dropouts_add_up_until_the_replica_moves(nodes: str) -> None:
         judge_cluster(lab.nodes, {"r0": lab.ledger})
 
 
+def test_a_move_without_a_spare_node_says_so_and_begins_when_there_is_one() -> None:
+    with cluster(SECONDARY, replace_after="10s") as lab:
+        for spare in ("beta", "gamma"):
+            ctl(lab.alpha, "node", "drain", spare)
+        repeat(lab, without_link)
+        wait_named(lab, "gamma: it is drained")
+        ctl(lab.alpha, "node", "resume", "gamma")
+        wait_listed(lab.alpha, "r0", lambda v: "delta" not in v["nodes"], DEADLINE_S)
+
+
+def test_a_primary_that_keeps_losing_all_its_links_is_named() -> None:
+    @contextlib.contextmanager
+    def without_links(lab: ClusterLab) -> Iterator[None]:
+        for node in ("beta", "delta"):
+            lab.cut("alpha", node, replication_only=True)
+        yield
+        lab.mend()
+
+    with cluster(SECONDARY) as lab:
+        ctl(lab.alpha, "create", "r1", "16MiB", "--nodes", "alpha,beta")
+        repeat(lab, without_links)
+        take_step(lab, wait_named(lab, "alpha keeps losing delta"), "connect")
+        assert "delta" in wait_ok(lab)["nodes"]
+
+
 @pytest.mark.parametrize("nodes", [SECONDARY, FOLLOWER])
 @pytest.mark.parametrize("absence", [rebooting, rebooting_as_primary, disconnected])
 def test_planned_absences_are_no_dropouts(nodes: str, absence: Any) -> None:

@@ -289,6 +289,8 @@ class Member:
         catalogue = self.copy.catalogue
         if entry is not None and (group := groups.to_json(catalogue, catalogue.current(entry))):
             status = status | {"group": conform(GroupStatus, group)}
+        if (watch := self._watches.get(name)) and watch.obstacles:
+            status = waits.with_obstacles(status, watch.obstacles)
         return reporting.with_move_advice(
             status, node=self.node, is_newcomer=self.is_newcomer(name), successor=successor
         )
@@ -622,6 +624,8 @@ class Member:
         self._rebuild_troubles = {
             name: each for name, each in self._rebuild_troubles.items() if name in due
         }
+        for name in self._watches.keys() - due:
+            self._watches[name].obstacles = {}
         if due:
             view = await copy.refresh(with_reports=True)
         for name in due:
@@ -734,6 +738,10 @@ class Member:
             return None
         decide = third_replica.decide if entry.has_three else rebuilding.decide
         decided = decide(view, entry, primary, random_id)
+        moves = rebuilding.unstable_moves(view, entry, primary, random_id)
+        self._watches[name].obstacles = {
+            node: each for node, each in moves.items() if isinstance(each, Trouble)
+        }
         self._rebuild_troubles.pop(name, None)
         if not isinstance(decided, Trouble):
             return decided

@@ -1,7 +1,8 @@
-"""What a volume's status says while a move or a drain waits for a handover of the primary role."""
+"""What a volume's status says while a move or a drain waits."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from repl.api.problems import problem_status
@@ -23,6 +24,15 @@ def with_blocked_handover(status: VolumeStatus, trouble: Trouble | None) -> Volu
         dropping = [step for step in advice if step.loses]
         advice = Advice(Step("stop them; the switch then follows by itself"), *dropping)
     return status | {"blocked_handover": problem_status(trouble.code, trouble.why, advice)}
+
+
+def with_obstacles(status: VolumeStatus, obstacles: Mapping[str, Trouble]) -> VolumeStatus:
+    """Add why the replicas that keep dropping out do not move. `obstacles` are by node."""
+    dropouts = [each.copy() for each in status.get("dropouts", ())]
+    for each in dropouts:
+        if trouble := obstacles.get(each["node"]):
+            each["obstacle"] = problem_status(trouble.code, trouble.why, trouble.advice)
+    return status | {"dropouts": dropouts}
 
 
 def with_waiting_move(

@@ -8,7 +8,7 @@ from typing import Final
 from repl.api.replicas import other_replicas
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_in_sync
-from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
+from repl.cluster.catalogue.entries import PlacedReplica, Trouble, VolumeEntry
 from repl.cluster.catalogue.homing import Homing
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.stalls import Stall
@@ -28,6 +28,8 @@ class Watch:
         #: With three replicas: what `peer` is for a pair, by replica.
         self._absences: dict[PlacedReplica, Stall] = {}
         self.homing = Homing()
+        #: By the node of a replica that keeps dropping out: why its move, which is due, waits.
+        self.obstacles: dict[str, Trouble] = {}
         self._replicas: tuple[PlacedReplica, ...] = ()
         self._newcomer_id = 0
         #: The sum of the move's figures, and when that has last changed.

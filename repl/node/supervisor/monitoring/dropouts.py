@@ -123,6 +123,7 @@ class Dropouts:
                 "seen_by": self._node,
                 "count": series.dropouts,
                 "unusable_s": round(series.unusable_s, 1),
+                "was_cut_off": replica.history.was_cut_off(self._now_s()),
             }
             for node, replica in self._volumes[name].replicas.items()
             if (series := replica.history.series(self._now_s())) is not None

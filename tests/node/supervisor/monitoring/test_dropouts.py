@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from repl.api import health
+from repl.api.status import read_volume
 from repl.cluster.catalogue.entries import Catalogue, NodeEntry, NodeState
 from repl.config.addresses import Address
 from repl.link.paths import PeerPaths
@@ -129,6 +131,15 @@ def test_a_replica_that_has_moved_away_is_forgotten():
     alpha.repeat(LOST)
     alpha.dropouts.on_status(recorded.volume(peers=[recorded.peer(name="gamma")]))
     assert not alpha.dropouts.status("r0")
+
+
+@pytest.mark.parametrize(("running", "suspect"), [(None, "alpha"), ({"alpha", "beta"}, "beta")])
+def test_a_primary_that_loses_all_others_suspects_itself(running, suspect):
+    alpha = Alpha()
+    alpha.running = running
+    alpha.repeat(LOST)
+    status = read_volume(IN_SYNC | {"dropouts": alpha.dropouts.status("r0")})
+    assert health.judge_volume(status).sentence.startswith(suspect)
 
 
 def test_no_time_counts_without_etcd():
