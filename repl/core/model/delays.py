@@ -22,6 +22,17 @@ BEHIND_SHARE_MIN: Final = 0.75
 SPAN_S_MAX: Final = 1.0
 #: A sync, or an operation on the primary's own disk, holds requests up once it is this old.
 LATE_S: Final = 0.5
+#: A client's full queue crawls if it has no more bytes than this, and still takes `CRAWL_S`.
+#: That is at most 16 MiB/s, so a saturated gigabit link does not count.
+CRAWL_BYTES_MAX: Final = 4 << 20
+CRAWL_S: Final = 0.25
+#: A queue counts as full from this share of its limit, because requests end in batches.
+FULL_SHARE: Final = 0.75
+
+
+def is_crawling(queue_share: float, queue_bytes: int, median_s: float) -> bool:
+    """Return whether a client's further requests pile up on its side, where none is timed."""
+    return queue_share >= FULL_SHARE and queue_bytes <= CRAWL_BYTES_MAX and median_s >= CRAWL_S
 
 
 def furthest_behind(own_writes: int, writes: Mapping[str, int]) -> list[str]:

@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Collection, Hashable
 from dataclasses import replace
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, Any, cast
@@ -621,7 +622,8 @@ class ServedVolume:
             self._poll_undo(self._engine)
             self._limit_snapshots(self._engine.volume)
             self._poll_shortage(self._engine)
-            self._clients.slow_replicas.sample(self._engine.volume)
+            unlimited = filterfalse(self._engine.limiter.has_waiting, self._connections())
+            self._clients.slow_replicas.sample(self._engine.volume, unlimited)
             self._engine.volume.set_bound_clients(are_any_bound(self._connections(), self.settings))
         self._links.poll()
         self._tally.report(self.client_names(), time.monotonic())

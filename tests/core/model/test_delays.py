@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.core.model.delays import MEMORY_S, SLOW_S, Delays, furthest_behind
+from repl.core.model.delays import MEMORY_S, SLOW_S, Delays, furthest_behind, is_crawling
 
 BOTH = ("beta", "gamma")
 NODES = st.sets(st.sampled_from(BOTH))
@@ -71,3 +71,13 @@ def test_a_queue_like_the_primarys_own_is_not_behind(own_writes, factor):
 def test_a_much_longer_queue_alone_is_behind(own_writes, other_writes):
     writes = {"beta": other_writes, "gamma": 2 * max(own_writes, other_writes) + 1}
     assert furthest_behind(own_writes, writes) == ["gamma"]
+
+
+@given(st.integers(1, 64 << 20))
+def test_no_queue_crawls_on_a_gigabit_link(queue_bytes):
+    assert not is_crawling(1.0, queue_bytes, queue_bytes / 110e6)
+
+
+def test_only_a_full_queue_crawls():
+    assert is_crawling(1.0, 128 * 4096, 0.4)
+    assert not is_crawling(0.25, 32 * 4096, 0.4)

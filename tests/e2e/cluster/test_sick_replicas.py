@@ -216,3 +216,10 @@ def test_a_slow_port_is_named_and_each_step_frees_the_clients(nodes: str, verb: 
             ctl(lab.node("delta"), "connect", "r0")
         wait_ok(lab)
         assert ("delta" in listed(lab.alpha, "r0")["nodes"]) == (verb == "disconnect")
+
+
+def test_a_slow_port_is_named_when_small_writes_queue_in_the_client() -> None:
+    with cluster(SECONDARY) as lab:
+        set_port(lab, 10)
+        with flooding([lab.alpha.uri("r0")], request_bytes=4096, depth=2000):
+            wait_named(lab, "delta or the link to it")
