@@ -20,6 +20,9 @@ def amend(overview: dict[str, Any], view: ClusterView, answering: Mapping[str, s
             node["answers_at"] = answering[node["name"]]
     for volume in overview["volumes"]:
         name = volume["name"]
+        if (three := volume["replicas"]) and cut_off.intersection(three["in_sync"]):
+            # That node cannot confirm what the primary reports.
+            volume["in_sync"] = len(three["in_sync"]) >= three["wanted"]
         for node in filter(view.is_confirmed, volume["nodes"] if not volume["primary"] else ()):
             report = view.reports[node].replicas.get(name)
             is_served = report and report.is_peer_primary and report.is_in_sync

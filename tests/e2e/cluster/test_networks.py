@@ -14,6 +14,7 @@ from tests.support.attached import BY_FUSE
 from tests.support.daemon import wait_for
 from tests.support.lab_cluster import ClusterLab
 from tests.support.lab_machine import MANAGEMENT, REPLICATION
+from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
 from tests.support.listing import cluster_of, code_of, ctl, judge_cluster, listed
 from tests.support.released import RELEASE_0_5, released_tree
@@ -152,6 +153,25 @@ def test_a_primary_that_alone_loses_the_network_of_etcd_keeps_serving():
         assert "node remove" not in lab.beta.ctl("list").stdout
         client.wait_acknowledged(30)
         lab.mend()
+
+
+def test_a_node_that_loses_the_network_of_etcd_for_long_keeps_its_replicas_and_its_move():
+    keys = {"replace_after": "10s"}
+    with ClusterLab.make(lease_s=2, second_network=True, cluster=keys) as lab:
+        ctl(lab.alpha, "create", "three", "16MiB", "replicas=3", "--nodes=alpha,delta,beta")
+        ctl(lab.alpha, "create", "r0", "16MiB", "--nodes=alpha,beta", "resync_rate_limit=400KiB/s")
+        with LedgerClient(lab.ledger, lab.alpha.uri()) as client:
+            client.wait_acknowledged(8000)
+        ctl(lab.alpha, "move", "r0", "--from=beta", "--to=delta", "--background")
+        wait_for(lambda: listed(lab.alpha, "r0")["percent"])
+        lab.cut_network(MANAGEMENT, at="delta")
+        wait_for(lambda: any(each.get("answers_at") for each in cluster_of(lab.alpha)["nodes"]))
+        wait_for(lambda: listed(lab.alpha, "three")["in_sync"])
+        wait_for(lambda: listed(lab.alpha, "r0")["percent"] in (None, 100), 90)
+        lab.mend()
+        ledgers = {"r0": lab.ledger, "three": Ledger(lab.ledger.block_count, seed=1)}
+        assert judge_cluster(lab.nodes, ledgers)["r0"]["nodes"] == ["alpha", "delta"]
+        assert not lab.alpha.events("REPLICA_REBUILDING")
 
 
 def test_three_replicas_change_the_network_and_return():
