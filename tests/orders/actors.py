@@ -9,6 +9,7 @@ import time
 
 from repl.api import cluster_commands as orders
 from repl.api.commands import Adopt, Promote
+from repl.cluster.catalogue.entries import NodeState
 from repl.messages.errors import ReplError
 from tests.orders.checks import Order
 from tests.orders.replica import TYPO
@@ -246,7 +247,17 @@ class Operator:
         command = self._dice.choice([Adopt(), Adopt(discard=True), Promote()])
         await self._on_replica(self._any_node(), name, command)
 
+    def _has_removed_replica(self, node, name):
+        member = self._world.nodes[node].member
+        if member is None or (entry := member.copy.catalogue.named(name)) is None:
+            return False
+        view = member.copy.view()
+        return any(view.state_of(each) is NodeState.REMOVED for each in entry.nodes)
+
     async def _on_replica(self, node, name, command):
+        is_adoption = isinstance(command, Adopt) and not command.discard
+        if is_adoption and self._has_removed_replica(node, name):
+            return  # that gives up the data of a node which this operator may still resume
         self._world.note(f"on {node}: {command.verb} {name} {vars(command)}")
         try:
             await self._run(node, command, name)
