@@ -109,6 +109,10 @@ class Exactness:
         if decision.action is Action.FULL_TARGET or decision.rule == "copy-resumes":
             self._excuse = "a full resync"
             return
+        hello = target.core.state.peers[target.peer].my_hello
+        if target.peer in self._crashed and hello is not None and hello.inconsistent:
+            self._excuse = f"an interrupted resync has left {target.name} inconsistent"
+            return
         shift = target.core.maps.remaining.block_shift
         for _peer, kind, _seq, offset, length, _flags, _payload in map(apply_fields, jobs):
             if kind not in _RESYNC:
