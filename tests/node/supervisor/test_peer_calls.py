@@ -210,4 +210,5 @@ def test_malformed_report_says_nothing(fields):
         "blockers": [],
         "start": None,
         "mounted": "",
+        "unreached": "",
     }
