@@ -89,7 +89,7 @@ def _nbd(world):
         image.writes = snapshot.writes
         image.size_bytes = replica_at(image._address, image._name).settings.size_bytes
 
-    def ranges(address, export, size_bytes, context, _mask, _skipped):
+    def ranges(address, export, size_bytes, context, _mask, _skipped, _connect):
         """Report all data as changed, and as the real client does, all bytes after an error."""
         try:
             replica = replica_at(address, export)
