@@ -300,8 +300,6 @@ class Third(Feature):
             return
         if _ends_succession(old, new):
             third.absence.is_successor = False
-        if third.name not in self._volume.placement.others:
-            return
         is_new = not old.lineage or old.generation.id != new.generation.id
         if not is_new or third.is_named or not third.connected:
             return

@@ -13,6 +13,7 @@ from dataclasses import replace
 from repl.core.actions import Exchange
 from repl.core.failover.forcing import FORCED_WAIT_S
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.states import Phase
 from tests.sim.disk import Operation
 from tests.sim.failover import blockers
 from tests.sim.three.cases import FAILOVER_S, Three, in_sync
@@ -54,6 +55,23 @@ def a_primary_that_is_storing_its_demotion_makes_no_generation(three: Three) -> 
         raise Violation(Rule.PROTOCOL, f"{a.name} will announce a generation as a secondary")
     a.release()
     three.write(three.b)
+
+
+@case
+def a_resync_target_that_is_being_removed_learns_of_a_new_generation(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.stop(c)
+    three.stop(b)
+    three.write(a)
+    c.start()
+    three.until(lambda: a.phase_towards(c) is Phase.SOURCE)
+    three.delay(c, a, 2.0)
+    b.start()
+    three.until(lambda: a.phase_towards(b) is Phase.JOINING)
+    three.world.trio.place(a, (b.name,))
+    three.write(a)
+    three.run(1.0)
+    three.world.trio.place(a, (b.name, c.name))
 
 
 @case
