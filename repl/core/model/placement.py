@@ -113,10 +113,10 @@ def _other_member(record: VolumeRecord) -> str:
 
 
 def _last_member(others: tuple[str, ...], record: VolumeRecord) -> str:
-    """Return the one of these nodes that was a member last, or ""."""
+    """Return the one of these nodes that was a member last, or "". Of two, it is the primary."""
     names = {known.node_id: known.name for known in record.peers if known.name in others}
     for generation in record.lineage:
-        for node_id in generation.members:
+        for node_id in (generation.primary, *generation.members):
             if node_id in names:
                 return names[node_id]
     return ""
