@@ -445,7 +445,7 @@ def test_a_drain_of_the_primary_waits_for_a_cut_between_the_receivers(scene):
         assert primary.volume()["serving"]
         assert len(primary.volume()["replicas"]["in_sync"]) == 3
         scene.lab.mend()
-        wait_pair(secondary, follower)
+        wait_for(lambda: wait_three(scene.nodes, VOLUME)[2] is primary, DEADLINE_S, "it follows")
     finally:
         ctl(primary, "node", "resume", primary.name)
     scene.judge()
