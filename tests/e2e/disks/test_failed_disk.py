@@ -41,7 +41,8 @@ def overcommitted_disk(pool: Path, folder: Path) -> Iterator[None]:
             image.truncate(64 * MIB)
         run("mkfs.ext4", "-q", "-O", "^has_journal", "-E", "nodiscard", pool / "disk")
         run("mount", "-o", "loop", pool / "disk", folder)
-        undo.callback(run, "umount", folder)
+        # The kernel may still be closing the files of a worker that was killed.
+        undo.callback(run, "umount", "-l", folder)
         yield
 
 
