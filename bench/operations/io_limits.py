@@ -1,7 +1,7 @@
-"""How closely `iops_limit` and `bandwidth_limit` hold, and what a limit costs that is not reached.
+"""How closely `iops_limit` and `bandwidth_limit` hold.
 
-fio saturates a volume of a pair. Each figure of the first kind is fio's own rate, divided by the
-limit. The limits change by a reload, without a restart.
+fio saturates a volume of a pair. Each figure is fio's own rate, divided by the limit.
+The limits change by a reload, without a restart.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from bench.operations.figure import Figure
 from bench.scale.pairs import start_serving, two_nodes
 from repl.api.client import Client
 from repl.api.commands import Reload
-from repl.config.kinds import IOPS_MAX
 from tests.support.daemon import Node, VolumeSpec
 
 SIZE_BYTES = 128 * MIB
@@ -42,14 +41,10 @@ CASES = (
     Case("1 MiB writes, depth 4", Workload("write", MIB, 4), bytes_per_s=50_000_000),
     Case("64 KiB reads, depth 8", Workload("randread", 64 << 10, 8), bytes_per_s=10_000_000),
 )
-UNREACHED = {
-    "4 KiB writes, depth 32": Workload("randwrite", 4096, 32),
-    "4 KiB reads, depth 32": Workload("randread", 4096, 32),
-}
 
 
 def measure(directory: Path, round_count: int = ROUNDS, sample_s: float = SAMPLE_S) -> list[Figure]:
-    """Return each case's rate ÷ its limit, and the rates under a limit that is never reached."""
+    """Return each case's rate ÷ its limit."""
     volumes = (VolumeSpec("r0", SIZE_BYTES),)
     with two_nodes(directory, volumes) as pair:
         start_serving(pair, volumes)
@@ -60,9 +55,6 @@ def measure(directory: Path, round_count: int = ROUNDS, sample_s: float = SAMPLE
             samples = [_share_of_limit(node, case, sample_s) for _ in range(round_count)]
             name = f"{case.title}: the rate ÷ `{_setting(case.iops, case.bytes_per_s)}`"
             figures.append(Figure(name, samples, at_least=1 - TOLERANCE, at_most=1 + TOLERANCE))
-        for title, workload in UNREACHED.items():
-            samples = [_share_left(node, workload, sample_s / 3) for _ in range(round_count)]
-            figures.append(Figure(f"{title}: a limit that is not reached ÷ none", samples))
     return figures
 
 
@@ -70,13 +62,6 @@ def _share_of_limit(node: Node, case: Case, sample_s: float) -> float:
     _apply(node, _setting(case.iops, case.bytes_per_s))
     measured = _run(node, case.workload, sample_s)
     return measured.iops / case.iops if case.iops else measured.bytes_per_s / case.bytes_per_s
-
-
-def _share_left(node: Node, workload: Workload, sample_s: float) -> float:
-    _apply(node, "")
-    unlimited = _run(node, workload, sample_s)
-    _apply(node, _setting(IOPS_MAX, 0))
-    return _run(node, workload, sample_s).iops / unlimited.iops
 
 
 def _run(node: Node, workload: Workload, sample_s: float) -> fio.Measured:

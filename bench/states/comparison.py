@@ -54,11 +54,15 @@ class Comparison:
             yield up
 
     def fill(self, uris: Iterable[str], size_bytes: int) -> None:
-        """Fill volumes at once, so that neither's data is older, and wait for an idle disk."""
-        commands = [fio.fill_arguments(uri, size_bytes) for uri in uris]
-        with ThreadPoolExecutor(len(commands)) as threads:
-            list(threads.map(lambda command: fio.run(command, DISK_DEADLINE_S), commands))
-        machine.await_idle_disk(self.folder)
+        fill_together(uris, size_bytes, self.folder)
+
+
+def fill_together(uris: Iterable[str], size_bytes: int, folder: Path) -> None:
+    """Fill volumes at once, so that none has older data, and wait until the folder's disk idles."""
+    commands = [fio.fill_arguments(uri, size_bytes) for uri in uris]
+    with ThreadPoolExecutor(len(commands)) as threads:
+        list(threads.map(lambda command: fio.run(command, DISK_DEADLINE_S), commands))
+    machine.await_idle_disk(folder)
 
 
 def pair_with(*options: str, launcher: tuple[str, ...] = ()) -> Callable[[Path], Repl]:

@@ -11,7 +11,7 @@ from bench.operations.figure import Figure, row
 @pytest.mark.skipif(bool(fio.missing()), reason="needs fio")
 def test_every_case_gets_a_sample(tmp_path):
     figures = io_limits.measure(tmp_path, round_count=1, sample_s=0.3)
-    assert len(figures) == len(io_limits.CASES) + len(io_limits.UNREACHED)
+    assert len(figures) == len(io_limits.CASES)
     assert all(min(figure.samples) > 0 for figure in figures)
 
 
