@@ -4,9 +4,6 @@ The modules are optional. Without a C compiler or Python's headers, the package 
 them and does the same work in Python, more slowly. `REPL_COMPILE=no` leaves them out, and
 `REPL_COMPILE=yes` makes it an error if they cannot be compiled.
 
-Only the Debian package can also have the Python path compiled by mypyc. Its build then sets
-`REPL_MYPYC_LIST` to a file that lists the modules.
-
 An editable installation compiles nothing here: deploy/setup/c_modules.py builds a source tree.
 """
 
@@ -39,22 +36,6 @@ def extensions() -> list[Extension]:
         sources = sorted(str(source) for source in Path().glob(pattern))
         if sources:
             found.append(Extension(name, sources, extra_compile_args=table["c-flags"]))
-    if mypyc_list := os.environ.get("REPL_MYPYC_LIST"):
-        found += mypyc_extensions(Path(mypyc_list), table["c-flags"])
-    return found
-
-
-def mypyc_extensions(listing: Path, c_flags: list[str]) -> list[Extension]:
-    """Translate the listed Python files to C, and return their modules."""
-    from mypyc.build import mypycify
-
-    files = [line for line in listing.read_text().splitlines() if not line.startswith("#")]
-    # The libraries that the package needs are not installed while it is built.
-    options = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]
-    found: list[Extension] = mypycify([*options, *files], opt_level="1", debug_level="0")
-    for extension in found:
-        # The check of the indentation takes minutes in half a million lines.
-        extension.extra_compile_args += [*c_flags, "-Wno-misleading-indentation"]
     return found
 
 

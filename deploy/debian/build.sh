@@ -5,9 +5,8 @@
 #
 # REVISION (default 1) is the Debian revision. Raise it to replace a package of the same version.
 # DEBFULLNAME and DEBEMAIL name the maintainer. By default they are git's user, or else this account.
-# REPL_COMPILE=no leaves out the C modules. REPL_MYPYC=yes also compiles the Python path.
-# pip fetches the Python libraries, and follows its usual variables, such as PIP_CONSTRAINT and
-# PIP_FIND_LINKS.
+# REPL_COMPILE=no leaves out the C modules. pip fetches the Python libraries, and follows its
+# usual variables, such as PIP_CONSTRAINT and PIP_FIND_LINKS.
 set -euo pipefail
 # The package is for the system's Python, whatever else is on the caller's PATH.
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin
@@ -23,10 +22,6 @@ cd "$(dirname "$0")/../.."
 
 revision=${REVISION:-1}
 [[ $revision =~ ^[0-9][0-9A-Za-z.~]*$ ]] || fail "REVISION=$revision: it must be like 2 or 1.1"
-[[ ${REPL_MYPYC:-no} =~ ^(yes|no)$ ]] || fail "REPL_MYPYC=$REPL_MYPYC: it must be yes or no"
-if [[ ${REPL_MYPYC:-no} == yes && ${REPL_COMPILE:-yes} == no ]]; then
-    fail "REPL_MYPYC=yes compiles, and REPL_COMPILE=no forbids that. Leave one of them out"
-fi
 if ! command -v dpkg-checkbuilddeps >/dev/null || ! dpkg-checkbuilddeps deploy/debian/control; then
     fail "this needs Debian 12 or later, and:  apt install build-essential debhelper python3-dev python3-venv libuv1"
 fi

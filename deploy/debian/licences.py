@@ -1,6 +1,6 @@
 """Print the package's copyright file: the project's licence, and that of everything it bundles.
 
-    licences.py BUNDLED-SITE-PACKAGES TOOLS-SITE-PACKAGES
+    licences.py BUNDLED-SITE-PACKAGES
     licences.py --check
 
 It fails if a bundled library, or a part of one, has a licence whose text would be missing.
@@ -108,10 +108,8 @@ def has_texts(expression: str) -> bool:
     return any({*choice.split()} - {"AND"} <= KNOWN for choice in text.split(" OR "))
 
 
-def main(bundled: str, tools: str) -> None:
+def main(bundled: str) -> None:
     libraries = [each for each in distributions(path=[bundled]) if each.name != OWN_NAME]
-    # mypy is among the tools only if mypyc has compiled modules, which then contain its runtime.
-    libraries += distributions(name="mypy", path=[tools])
     libraries.sort(key=lambda library: library.name.lower())
     paragraphs = [Path("LICENSE").read_text().strip(), INTRODUCTION]
     paragraphs.append("\n".join(f"  {each.name} {each.version}" for each in libraries))

@@ -93,7 +93,6 @@ FOR_RELEASE = (
     "e2e/web/test_browser.py",
     "e2e/web/test_cluster_page.py",
     "deploy/test_pip.py",
-    "deploy/test_mypyc.py",
 )
 #: The tests of each share an emulated machine or a package, which every part would build again.
 UNDIVIDED = (

@@ -8,7 +8,6 @@ primary is the host, and the other one is the guest. A session begins with four 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 from repl.core.model.lineage import Lineage
 
@@ -125,7 +124,7 @@ class Forward:
     """A request of the guest. `writes` says whether it changes the given range."""
 
     number: int
-    op: Any
+    op: object
     writes: bool
     offset: int
     length: int
@@ -136,7 +135,7 @@ class Reply:
     """The host's reply to the request `number`."""
 
     number: int
-    result: Any
+    result: object
 
 
 @dataclass(slots=True, eq=False)

@@ -16,7 +16,6 @@ from __future__ import annotations
 import enum
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import Any
 
 from repl.core.model.failover import FailoverMessage
 from repl.core.model.fitness import Probe
@@ -122,7 +121,7 @@ class ApplyJob:
     offset: int
     length: int
     flags: int
-    payload: Any
+    payload: object
 
 
 @dataclass(slots=True, eq=False)
@@ -139,7 +138,7 @@ class SendJob:
     length: int
     generation: int
     flags: int
-    source: Any
+    source: object
 
 
 class Outbox:
