@@ -406,6 +406,15 @@ class Connection(Responder):
         """Return what is received and not parsed, which is nothing at the start of a request."""
         return b""
 
+    def watch_input(self, is_watched: bool) -> None:
+        """Let the event loop ignore input that a carrier cannot take yet, or watch it again."""
+        if not self._reading:
+            return
+        if is_watched:
+            self._loop.add_reader(self._descriptor, self._on_readable)
+        else:
+            self._loop.remove_reader(self._descriptor)
+
     def return_input(self, received: bytes) -> None:
         """Serve the requests in what a carrier has received and left."""
         if not received or self._state is not State.OPEN:
@@ -459,11 +468,12 @@ class Connection(Responder):
     def adopt(self, request: Request, age_s: float) -> None:
         """Take over a request that a carrier has counted. It needs a reply like any other."""
         request.arrived_s = time.monotonic() - age_s
-        self._carried_bytes -= request.length
         if request.command == NBD_CMD_WRITE:
+            self._carried_bytes -= request.length
             # Its payload is in no chunk, and stays in memory even after a close.
             self._budget.force(request.length)
-        else:
+        elif request.command == NBD_CMD_READ:
+            self._carried_bytes -= request.length
             self._read_bytes_in_flight += request.length
         if not self._closed:
             self._update_charge()

@@ -36,8 +36,9 @@ class Variant:
     flags: tuple[str, ...]
 
 
-ORDINARY = Variant(sysconfig.get_config_var("EXT_SUFFIX"), ("-O2",))
-#: For sanitize.py. It also turns `assert` on, and makes a signed overflow a finding.
+#: Unlike an installation, both variants have their assertions on.
+ORDINARY = Variant(sysconfig.get_config_var("EXT_SUFFIX"), ("-O2", "-UNDEBUG"))
+#: For sanitize.py. It also makes a signed overflow a finding.
 SANITIZED = Variant(
     ".sanitized.so",
     (

@@ -177,7 +177,7 @@ class DiskQueue:
         self._sector_bytes = sector_bytes
         self._ring = ring
         self._threads = threads
-        self._in_turn = in_turn
+        self.in_turn = in_turn
         self.order = Order()
         self._staging = None if ring is None else Staging()
         #: The operations that wait for `submit`, a tag or a slot, oldest first.
@@ -198,8 +198,8 @@ class DiskQueue:
         #: Set if something else does I/O on the file too. It is called with (start, end, changes)
         #: before an operation is queued, and must `adopt` its writes that come first.
         self.make_way: Callable[[int, int, bool], None] | None = None
-        #: The same for a sync, which covers the writes that are adopted by then.
-        self.before_sync: Callable[[], None] | None = None
+        #: Returns a key, and whether it changes the file, for each operation of that other user.
+        self.running_elsewhere: Callable[[], Sequence[tuple[Hashable, bool]]] = tuple
         if ring is not None:
             loop.add_reader(ring.fileno(), self._on_readable)
 
@@ -304,8 +304,6 @@ class DiskQueue:
 
     def sync(self, done: Callable[[Io], None], context: object) -> None:
         """Queue a sync. It begins when the changes queued before it have been reported."""
-        if self.before_sync is not None:
-            self.before_sync()
         io = Io(SYNC, 0, 0, 1, done, context)
         self.pending += 1
         if self.order.add_sync(io):
@@ -336,7 +334,7 @@ class DiskQueue:
                 if self._end_step(io, result):
                     self._end(io)
 
-        self._in_turn(deliver)
+        self.in_turn(deliver)
 
     def submit(self) -> None:
         """Hand the queued operations to the kernel. Call it at the end of each turn."""
@@ -357,11 +355,14 @@ class DiskQueue:
 
     def running(self) -> dict[Hashable, str]:
         """Return the operations that wait for nothing but the disk, syncs excepted, in words."""
-        return {
-            claim: "a write" if claim.changes else "a read"
-            for claim in self.order.claims()
-            if not claim.waits
-        }
+        own = [(claim, claim.changes) for claim in self.order.claims() if not claim.waits]
+        operations = [*own, *self.running_elsewhere()]
+        return {key: "a write" if changes else "a read" for key, changes in operations}
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether an operation on the file has not ended, here or elsewhere."""
+        return bool(self.pending or self.running_elsewhere())
 
     def close(self) -> None:
         """Wait until the kernel is done with all buffers, and close the ring.
@@ -511,7 +512,7 @@ class DiskQueue:
 
     def _on_readable(self) -> bool:
         if not self._closed:
-            self._in_turn(self._reap)
+            self.in_turn(self._reap)
         return not self._closed
 
     def _reap(self) -> None:
@@ -571,7 +572,7 @@ class DiskQueue:
     def _on_thread_done(self, io: Io, result: object, error: Exception | None) -> None:
         if not self._closed:
             io.result, io.error = result, error
-            self._in_turn(partial(self._end, io))
+            self.in_turn(partial(self._end, io))
 
     def _on_step_done(
         self,
@@ -586,7 +587,7 @@ class DiskQueue:
             return
         self._run_step(threads, io, step)
         released = self.order.advance(io, position - position % self._sector_bytes)
-        self._in_turn(partial(self._begin_all, released))
+        self.in_turn(partial(self._begin_all, released))
 
     def _end(self, io: Io) -> None:
         io.ended = True

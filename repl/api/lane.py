@@ -44,8 +44,8 @@ REASONS: Final = {
         'Set `export = "primary"` if clients need not connect to a secondary.',
     ),
     "io_limit": Reason(
-        "the volume has an `iops_limit` or a `bandwidth_limit`",
-        "That costs processor time on the primary. Remove a limit that the volume does not need.",
+        "they had to wait for the volume's `iops_limit` or `bandwidth_limit`",
+        "If the volume should be faster, raise that limit.",
     ),
     # The client's requests.
     "command": Reason(
@@ -81,7 +81,8 @@ REASONS: Final = {
         "the link to another replica was full", "If that lasts, the link limits the volume's speed."
     ),
     "slow": Reason(
-        "a request took over 0.1 s", "If that lasts, check the disks of all replicas and the link."
+        "they waited over 0.1 s for the link, a buffer, a long zeroing or their own data",
+        "If that lasts, check the disks of all replicas, the link and the client's network.",
     ),
     "disk_full": Reason("a write found no free space", "Free some in the backing's filesystem."),
     "disk_error": Reason(

@@ -65,7 +65,7 @@ def receivers_behind(parts: Parts) -> list[str]:
     ]
     # The local part of a write begins only when the secondary has received it.
     unreceived = sum(len(peer.unreceived.writes()) for peer in peers)
-    own_writes = max(0, parts.writes.unapplied - unreceived)
+    own_writes = max(0, parts.writes.unapplied - unreceived) + state.lane.local_waits()
     writes = {peer.name: peer.sent_seq - peer.acked_seq for peer in peers}
     return syncing or delays.furthest_behind(own_writes, writes)
 

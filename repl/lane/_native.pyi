@@ -2,7 +2,7 @@ from collections.abc import Callable
 from typing import Any
 
 from repl.core.model.lane import Grant
-from repl.lane.types import Geometry
+from repl.lane.types import ClientTerms, Geometry
 
 #: Streams below `LINKS` go to the peer and to the guest. The others, up to `STREAMS`, are clients.
 LINKS: int
@@ -15,21 +15,8 @@ class Rules:
 
     def begin(self, grant: Grant, /) -> None:
         """Take the grant for the next run, and start an empty journal."""
-    def set_client(
-        self,
-        stream: int,
-        size_bytes: int,
-        may_write: bool,
-        requests_max: int,
-        free_bytes: int,
-        shared_free_bytes: int,
-        /,
-    ) -> None:
-        """Set what one client may ask of the lane.
-
-        The last two are what its own limit and that of all clients have left, beside the requests
-        that are in the lane now. They may be negative.
-        """
+    def set_client(self, stream: int, terms: ClientTerms, /) -> None:
+        """Set what one client may ask of the lane."""
     def journal(self) -> tuple[Any, ...]:
         """Return the run's `Journal`. The core must take it once, before anything else."""
     def outcome(self) -> tuple[Any, ...]:
@@ -38,10 +25,27 @@ class Rules:
         """Return (offset, length) of the clients' writes that have begun."""
     def written_seq(self, sent_seq: int, /) -> int:
         """Return the peer's frame, at most this one, up to which its writes are written locally."""
-    def is_on_disk(self, start: int, end: int, changes: bool, /) -> bool:
-        """Return whether a disk operation of Python's would have to follow one of the lane's."""
+    def written_number(self, number: int, /) -> int:
+        """Return the write, at most this one, up to which all are written locally."""
+    def local_waits(self) -> int:
+        """Return the number of clients' writes that wait for this node's own disks."""
+    def frames(self) -> tuple[int, int]:
+        """Return the first and the last frame that has begun and is not counted as applied.
+
+        Both are 0 if there is none.
+        """
+    def running(self) -> list[tuple[int, bool]]:
+        """Return a number of its own, and whether it writes, for each transfer in the kernel."""
     def recall(self) -> list[tuple[Any, ...]]:
         """Give up the writes and frames that have begun. Return a `Handed` for each."""
+    def recall_range(self, start: int, end: int, /) -> list[tuple[Any, ...]]:
+        """Give up the clients' writes that have begun in a range."""
+    def make_way(self, start: int, end: int, changes: bool, /) -> list[tuple[Any, ...]]:
+        """Give up the requests that a disk operation of Python's would have to follow."""
+    def take_leaving(self) -> list[tuple[Any, ...]]:
+        """Give up the single requests that the last run has found to need Python."""
+    def take_stream(self, stream: int, /) -> list[tuple[Any, ...]]:
+        """Give up all requests of a stream."""
     def withdraw(self, stream: int, /) -> list[tuple[Any, ...]]:
         """Give up a stream's failed reads, and its requests that have not begun."""
     def withdraw_all(self) -> list[tuple[Any, ...]]:
@@ -50,6 +54,8 @@ class Rules:
         """Forget the syncs that were needed for the requests that have been given up."""
     def take_results(self) -> list[tuple[int, int]]:
         """Return (slot, byte count or -errno) of the recalled writes that have ended."""
+    def free_memory(self) -> bool:
+        """Return the slots' memory to the kernel, unless one is in use. Return whether it did."""
 
 class Stepper(Rules):
     """The rules with events as calls. An effect is one of these tuples:
@@ -70,6 +76,8 @@ class Stepper(Rules):
         offset: int,
         length: int,
         generation: int,
+        frame_type: int = 0,
+        frame_payload_bytes: int = 0,
         /,
     ) -> int | None:
         """Return the slot of a request or a frame. None: it is declined, or no slot is free."""
@@ -127,9 +135,12 @@ class Lane(Rules):
     def take_input(self, stream: int, /) -> bytes:
         """End that, and return the bytes that have not become a whole request."""
     def run(
-        self, duration_s: float, may_spin: bool, may_send: int, /
+        self, duration_s: float, may_spin: bool, may_send: int, muted: int, /
     ) -> tuple[list[tuple[Any, ...]], float, int]:
-        """Carry requests under the last grant. `may_send` has a bit for each stream with no queue.
+        """Carry requests under the last grant.
+
+        `may_send` has a bit for each stream with no queue, and `muted` for each whose input the
+        event loop does not watch.
 
         Return a `Traffic` for each stream, the time spent spinning, and how many operations the
         kernel has yet to take.

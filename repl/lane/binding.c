@@ -1,4 +1,4 @@
-/* The module, and the methods with which Python sees the lane's requests and takes them over. */
+/* The module, and the type that has the rules. */
 
 #include "binding.h"
 
@@ -61,136 +61,21 @@ static void rules_dealloc(RulesObject *self)
     Py_TYPE(self)->tp_free(self);
 }
 
-static PyObject *spans(RulesObject *self, PyObject *Py_UNUSED(unused))
-{
-    PyObject *found = PyList_New(0);
-    for (const Slot *slot = self->rules.slots.oldest; found && slot; slot = slot->newer) {
-        if (slot->header.kind != KIND_WRITE || !is_begun(slot))
-            continue;
-        if (!append_new(found, Py_BuildValue("KK", slot->header.offset, slot->header.length)))
-            Py_CLEAR(found);
-    }
-    return found;
-}
-
-static PyObject *written_seq(RulesObject *self, PyObject *args)
-{
-    const Rules *rules = &self->rules;
-    unsigned long long seq;
-    if (!PyArg_ParseTuple(args, "K", &seq))
-        return NULL;
-    for (const Slot *slot = rules->slots.oldest; slot; slot = slot->newer) {
-        bool is_written = slot->stage == STAGE_ENDED || slot->stage == STAGE_SYNCING;
-        if (slot->header.kind != KIND_WRITE || !is_begun(slot) || is_written)
-            continue;
-        uint64_t frames = frames_for(rules, slot->header.length);
-        seq = Py_MIN(seq, slot->seqs[0] ? slot->seqs[0] - frames : 0);
-    }
-    return PyLong_FromUnsignedLongLong(seq);
-}
-
-static PyObject *is_on_disk(RulesObject *self, PyObject *args)
-{
-    unsigned long long start, end;
-    int changes;
-    if (!PyArg_ParseTuple(args, "KKp", &start, &end, &changes))
-        return NULL;
-    for (const Slot *slot = self->rules.slots.oldest; slot; slot = slot->newer) {
-        if (!is_begun(slot) || slot->stage == STAGE_HELD || !overlaps(slot, start, end))
-            continue;
-        if (is_change(slot) || (changes && slot->stage == STAGE_ON_DISK))
-            Py_RETURN_TRUE;
-    }
-    Py_RETURN_FALSE;
-}
-
-/* Return the fields of a `Handed`. */
-static PyObject *describe(const Rules *rules, const Slot *slot)
-{
-    const Header *header = &slot->header;
-    Py_ssize_t payload_bytes = is_change(slot) ? (Py_ssize_t)header->length : 0;
-    int error = slot->stage == STAGE_FAILED && slot->result < 0 ? -slot->result : 0;
-    return Py_BuildValue(
-        "iiiIKKKKy#diKN(KK)(NN)N", slot->index, header->stream, header->kind, header->flags,
-        header->id, header->offset, header->length, header->generation, slot->data, payload_bytes,
-        rules->now_s - slot->arrived_s, error, slot->number,
-        PyBool_FromLong(slot->stage > STAGE_HELD), slot->seqs[0], slot->seqs[1],
-        PyBool_FromLong(slot->needs_receipt[0]), PyBool_FromLong(slot->needs_receipt[1]),
-        PyBool_FromLong(slot->syncs_early));
-}
-
-typedef bool (*Selects)(const Slot *slot);
-
-/* Hand over the selected requests of one stream, or of all if `stream` is negative. */
-static PyObject *hand_over(Rules *rules, int stream, Selects selects)
-{
-    PyObject *handed = PyList_New(0);
-    for (Slot *slot = rules->slots.oldest, *next; handed && slot; slot = next) {
-        next = slot->newer;
-        if (!selects(slot) || (stream >= 0 && slot->header.stream != stream))
-            continue;
-        if (append_new(handed, describe(rules, slot)))
-            rules_hand_over(rules, slot);
-        else
-            Py_CLEAR(handed);
-    }
-    return handed;
-}
-
-static bool is_begun_change(const Slot *slot)
-{
-    return is_change(slot) && is_begun(slot);
-}
-
-static bool is_stuck(const Slot *slot)
-{
-    return slot->stage == STAGE_WAITING || (slot->stage == STAGE_FAILED && !is_change(slot));
-}
-
-/* A read or a flush can simply be done again. */
-static bool is_repeatable(const Slot *slot)
-{
-    return slot->stage == STAGE_WAITING || (is_begun(slot) && !is_change(slot));
-}
-
-static PyObject *recall(RulesObject *self, PyObject *Py_UNUSED(unused))
-{
-    return hand_over(&self->rules, -1, is_begun_change);
-}
-
-static PyObject *withdraw(RulesObject *self, PyObject *args)
-{
-    int stream;
-    if (!PyArg_ParseTuple(args, "i", &stream) || !binding_check(self, stream))
-        return NULL;
-    return hand_over(&self->rules, stream, is_stuck);
-}
-
-static PyObject *withdraw_all(RulesObject *self, PyObject *Py_UNUSED(unused))
-{
-    return hand_over(&self->rules, -1, is_repeatable);
-}
-
 static PyObject *end_epoch(RulesObject *self, PyObject *Py_UNUSED(unused))
 {
     rules_end_epoch(&self->rules);
     Py_RETURN_NONE;
 }
 
-static PyObject *take_results(RulesObject *self, PyObject *Py_UNUSED(unused))
+static PyObject *free_memory(RulesObject *self, PyObject *Py_UNUSED(unused))
 {
     Slots *slots = &self->rules.slots;
-    PyObject *results = PyList_New(0);
-    for (Slot *slot = slots->oldest, *next; results && slot; slot = next) {
-        next = slot->newer;
-        if (slot->stage != STAGE_RETURNED)
-            continue;
-        if (append_new(results, Py_BuildValue("ii", slot->index, slot->result)))
-            slots_release(slots, slot);
-        else
-            Py_CLEAR(results);
-    }
-    return results;
+    if (!binding_check(self, 0))
+        return NULL;
+    if (slots->used)
+        Py_RETURN_FALSE;
+    slots_free_memory(slots);
+    Py_RETURN_TRUE;
 }
 
 static PyMethodDef methods[] = {
@@ -198,14 +83,22 @@ static PyMethodDef methods[] = {
     {"set_client", METHOD(grant_set_client), METH_VARARGS, NULL},
     {"journal", METHOD(journal_take), METH_NOARGS, NULL},
     {"outcome", METHOD(journal_outcome), METH_NOARGS, NULL},
-    {"spans", METHOD(spans), METH_NOARGS, NULL},
-    {"written_seq", METHOD(written_seq), METH_VARARGS, NULL},
-    {"is_on_disk", METHOD(is_on_disk), METH_VARARGS, NULL},
-    {"recall", METHOD(recall), METH_NOARGS, NULL},
-    {"withdraw", METHOD(withdraw), METH_VARARGS, NULL},
-    {"withdraw_all", METHOD(withdraw_all), METH_NOARGS, NULL},
+    {"spans", METHOD(inspect_spans), METH_NOARGS, NULL},
+    {"written_seq", METHOD(inspect_written_seq), METH_VARARGS, NULL},
+    {"written_number", METHOD(inspect_written_number), METH_VARARGS, NULL},
+    {"local_waits", METHOD(inspect_local_waits), METH_NOARGS, NULL},
+    {"frames", METHOD(inspect_frames), METH_NOARGS, NULL},
+    {"running", METHOD(inspect_running), METH_NOARGS, NULL},
+    {"recall", METHOD(handover_recall), METH_NOARGS, NULL},
+    {"recall_range", METHOD(handover_recall_range), METH_VARARGS, NULL},
+    {"make_way", METHOD(handover_make_way), METH_VARARGS, NULL},
+    {"take_leaving", METHOD(handover_take_leaving), METH_NOARGS, NULL},
+    {"take_stream", METHOD(handover_take_stream), METH_VARARGS, NULL},
+    {"withdraw", METHOD(handover_withdraw), METH_VARARGS, NULL},
+    {"withdraw_all", METHOD(handover_withdraw_all), METH_NOARGS, NULL},
+    {"take_results", METHOD(handover_take_results), METH_NOARGS, NULL},
     {"end_epoch", METHOD(end_epoch), METH_NOARGS, NULL},
-    {"take_results", METHOD(take_results), METH_NOARGS, NULL},
+    {"free_memory", METHOD(free_memory), METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 

@@ -15,14 +15,19 @@ typedef struct {
     int block_shift;
 } BitmapView;
 
+/* The core's write intents. */
+typedef struct {
+    PyObject *hot;
+    PyObject *coming;
+    int region_shift;
+} Tables;
+
 typedef struct {
     PyObject_HEAD
     Rules rules;
     /* The last grant. It keeps the core's tables below alive, which the lane only reads. */
     PyObject *grant;
-    PyObject *hot;
-    PyObject *coming;
-    int region_shift;
+    Tables tables;
     /* `pages` is NULL while no snapshot saves blocks. */
     BitmapView saved;
 } RulesObject;
@@ -47,9 +52,25 @@ bool binding_check(const RulesObject *self, int stream);
 /* Append `item`, whose reference is consumed. Return false with an exception set on failure. */
 bool append_new(PyObject *list, PyObject *item);
 
-PyObject *grant_begin(RulesObject *self, PyObject *grant);
+PyObject *grant_begin(RulesObject *self, PyObject *source);
 PyObject *grant_set_client(RulesObject *self, PyObject *args);
 extern const Facts grant_facts;
+
+PyObject *inspect_spans(RulesObject *self, PyObject *unused);
+PyObject *inspect_written_seq(RulesObject *self, PyObject *args);
+PyObject *inspect_written_number(RulesObject *self, PyObject *args);
+PyObject *inspect_local_waits(RulesObject *self, PyObject *unused);
+PyObject *inspect_frames(RulesObject *self, PyObject *unused);
+PyObject *inspect_running(RulesObject *self, PyObject *unused);
+
+PyObject *handover_recall(RulesObject *self, PyObject *unused);
+PyObject *handover_recall_range(RulesObject *self, PyObject *args);
+PyObject *handover_make_way(RulesObject *self, PyObject *args);
+PyObject *handover_take_leaving(RulesObject *self, PyObject *unused);
+PyObject *handover_take_stream(RulesObject *self, PyObject *args);
+PyObject *handover_withdraw(RulesObject *self, PyObject *args);
+PyObject *handover_withdraw_all(RulesObject *self, PyObject *unused);
+PyObject *handover_take_results(RulesObject *self, PyObject *unused);
 
 PyObject *journal_take(RulesObject *self, PyObject *unused);
 PyObject *journal_outcome(RulesObject *self, PyObject *unused);

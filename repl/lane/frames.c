@@ -1,6 +1,7 @@
 /* The peer protocol's WRITE, SYNC and ACK frames. repl/core/wire.py is the reference.
  *
- * Any other frame goes to Python, and so does a damaged one, for which Python says what is wrong.
+ * The other frames of a volume's steady state get a slot, so that those around them can stay. Any
+ * further frame goes to Python with all that follows, and so does a damaged one.
  */
 
 #include "stream.h"
@@ -18,6 +19,15 @@ enum {
     HEADER_BYTES = 48,
 };
 enum { MAGIC_AND_VERSION = 'R' << 16 | 'F' << 8 | 1 };
+enum {
+    FRAME_STATUS = 11,
+    FRAME_PING = 12,
+    FRAME_PONG = 13,
+    FRAME_ZERO = 17,
+    FRAME_CLEAR_INTENTS = 25,
+    FRAME_PINNED = 39,
+    FRAME_LEVEL = 50,
+};
 
 static PyObject *crc32c;
 
@@ -46,10 +56,10 @@ static PyObject *continue_checksum(PyObject *before, const uint8_t *bytes, size_
 
 /* Return a frame's checksum. If Python runs out of memory, end the connection and return -1. */
 static int64_t checksum_of(Stream *stream, const uint8_t *header, const uint8_t *payload,
-                           size_t payload_bytes)
+                           size_t count)
 {
     PyObject *result = continue_checksum(PyLong_FromLong(0), header, CHECKSUM);
-    result = continue_checksum(result, payload, payload_bytes);
+    result = continue_checksum(result, payload, count);
     int64_t checksum = result ? PyLong_AsLongLong(result) : -1;
     Py_XDECREF(result);
     if (checksum < 0)
@@ -57,23 +67,57 @@ static int64_t checksum_of(Stream *stream, const uint8_t *header, const uint8_t 
     return checksum;
 }
 
-static bool is_intact(Stream *stream, const uint8_t *header, const uint8_t *payload,
-                      size_t payload_bytes)
+static bool is_intact(Stream *stream, const uint8_t *header, const uint8_t *payload, size_t count)
 {
     int64_t announced = (int64_t)get_number(header + CHECKSUM, 4);
-    return checksum_of(stream, header, payload, payload_bytes) == announced;
+    return checksum_of(stream, header, payload, count) == announced;
 }
 
-/* Return the type of a frame that the lane knows, if the payload's size fits it; else 0. */
-static int known_type(const uint8_t *header)
+/* Decode the header of a frame that can have a slot. Return false for any other. */
+static bool decode(const Stream *stream, const uint8_t *at, Header *header)
 {
-    uint64_t payload_bytes = get_number(header + PAYLOAD_BYTES, 4);
-    if (get_number(header, TYPE) != MAGIC_AND_VERSION)
-        return 0;
-    if (header[TYPE] == FRAME_WRITE)
-        return payload_bytes == get_number(header + LENGTH, 8) ? FRAME_WRITE : 0;
-    bool is_bare = header[TYPE] == FRAME_ACK || header[TYPE] == FRAME_SYNC;
-    return is_bare && !payload_bytes ? header[TYPE] : 0;
+    *header = (Header){
+        .stream = stream->index,
+        .flags = (uint32_t)get_number(at + FLAGS, 4),
+        .id = get_number(at + SEQ, 8),
+        .offset = get_number(at + OFFSET, 8),
+        .length = get_number(at + LENGTH, 8),
+        .generation = get_number(at + GENERATION, 8),
+        .frame_type = at[TYPE],
+        .frame_payload_bytes = (uint32_t)get_number(at + PAYLOAD_BYTES, 4),
+    };
+    bool is_bare = header->frame_payload_bytes == 0;
+    switch (header->frame_type) {
+    case FRAME_WRITE:
+        header->kind = KIND_WRITE_FRAME;
+        return header->frame_payload_bytes == header->length;
+    case FRAME_SYNC:
+        header->kind = KIND_SYNC_FRAME;
+        return is_bare;
+    case FRAME_ZERO:
+    case FRAME_CLEAR_INTENTS:
+    case FRAME_PINNED:
+        header->kind = KIND_ORDERED_FRAME;
+        return is_bare;
+    case FRAME_LEVEL:
+        header->kind = KIND_ORDERED_FRAME;
+        return true;
+    case FRAME_PING:
+    case FRAME_PONG:
+        header->kind = KIND_URGENT_FRAME;
+        return is_bare;
+    case FRAME_STATUS:
+        header->kind = KIND_URGENT_FRAME;
+        return true;
+    default:
+        return false;
+    }
+}
+
+static bool is_ack(Stream *stream, const uint8_t *at)
+{
+    bool is_bare = get_number(at + PAYLOAD_BYTES, 4) == 0;
+    return at[TYPE] == FRAME_ACK && is_bare && is_intact(stream, at, NULL, 0);
 }
 
 static bool take_ack(Rules *rules, Stream *stream, const uint8_t *at)
@@ -87,18 +131,9 @@ static bool take_ack(Rules *rules, Stream *stream, const uint8_t *at)
     return true;
 }
 
-static bool begin_frame(Rules *rules, Stream *stream, const uint8_t *at)
+static bool begin_frame(Rules *rules, Stream *stream, const Header *header)
 {
-    Header header = {
-        .kind = at[TYPE] == FRAME_WRITE ? KIND_WRITE_FRAME : KIND_SYNC_FRAME,
-        .stream = stream->index,
-        .flags = (uint32_t)get_number(at + FLAGS, 4),
-        .id = get_number(at + SEQ, 8),
-        .offset = get_number(at + OFFSET, 8),
-        .length = get_number(at + LENGTH, 8),
-        .generation = get_number(at + GENERATION, 8),
-    };
-    Slot *slot = rules_admit(rules, &header);
+    Slot *slot = rules_admit(rules, header);
     stream->is_starved = !slot;
     if (slot)
         stream_begin_payload(stream, slot);
@@ -111,11 +146,13 @@ static bool take_header(Rules *rules, Stream *stream)
     if (stream->end - stream->start < HEADER_BYTES)
         return false;
     const uint8_t *at = stream->input + stream->start;
-    int type = known_type(at);
-    if (type == FRAME_WRITE || type == FRAME_SYNC)
-        return begin_frame(rules, stream, at);
-    if (type == FRAME_ACK && is_intact(stream, at, NULL, 0))
-        return take_ack(rules, stream, at);
+    if (get_number(at, TYPE) == MAGIC_AND_VERSION) {
+        Header header;
+        if (is_ack(stream, at))
+            return take_ack(rules, stream, at);
+        if (decode(stream, at, &header))
+            return begin_frame(rules, stream, &header);
+    }
     rules_decline(rules, stream->index, DECLINE_CONTROL_FRAME);
     return false;
 }
@@ -126,7 +163,7 @@ static bool take_payload(Rules *rules, Stream *stream)
     Slot *slot = stream->filling;
     if (!stream_fill(stream))
         return false;
-    if (!is_intact(stream, stream->header, slot->data, slot->header.length)) {
+    if (!is_intact(stream, stream->header, slot->data, payload_bytes(&slot->header))) {
         rules_decline(rules, stream->index, DECLINE_CONTROL_FRAME);
         return false;
     }

@@ -1,6 +1,7 @@
 /* Reading the core's `Grant`, and the tables that it refers to (repl/core/model/lane.py). */
 
 #include "binding.h"
+#include "fields.h"
 
 /* Return whether a dict or a set has a number. If Python runs out of memory, return `unsure`. */
 static bool has_number(PyObject *container, uint64_t number, bool unsure)
@@ -14,17 +15,18 @@ static bool has_number(PyObject *container, uint64_t number, bool unsure)
     return unsure;
 }
 
-static bool is_marked(Rules *rules, uint64_t offset, uint64_t length)
+static Intents intents_of(Rules *rules, uint64_t offset, uint64_t length)
 {
-    const RulesObject *self = OBJECT_OF(RulesObject, rules, rules);
-    uint64_t last = (offset + length - 1) >> self->region_shift;
-    for (uint64_t region = offset >> self->region_shift; region <= last; region++) {
-        if (!has_number(self->hot, region, false))
-            return false;
-        if (PySet_GET_SIZE(self->coming) && has_number(self->coming, region, true))
-            return false;
+    const Tables *tables = &OBJECT_OF(RulesObject, rules, rules)->tables;
+    Intents intents = INTENTS_DURABLE;
+    uint64_t last = (offset + length - 1) >> tables->region_shift;
+    for (uint64_t region = offset >> tables->region_shift; region <= last; region++) {
+        if (!has_number(tables->hot, region, false))
+            return INTENTS_MISSING;
+        if (PySet_GET_SIZE(tables->coming) && has_number(tables->coming, region, true))
+            intents = INTENTS_COMING;
     }
-    return true;
+    return intents;
 }
 
 static bool is_set(const BitmapView *bitmap, uint64_t block)
@@ -53,7 +55,7 @@ static bool is_saved(Rules *rules, uint64_t offset, uint64_t length)
     return true;
 }
 
-const Facts grant_facts = {.is_marked = is_marked, .is_saved = is_saved};
+const Facts grant_facts = {.intents_of = intents_of, .is_saved = is_saved};
 
 static bool refuse(const char *what)
 {
@@ -82,48 +84,82 @@ static bool take_ranges(Ranges *ranges, PyObject *list)
     return true;
 }
 
-static bool take_link(Link *link, PyObject *fields)
+static bool take_link(Link *link, PyObject *source)
 {
-    if (fields == Py_None)
-        return true;
-    int is_awaited, asks, waits;
-    if (!PyArg_Parse(fields, "(pppKKKKKKKK)", &is_awaited, &asks, &waits, &link->sent_seq,
-                     &link->acked_seq, &link->durable_seq, &link->received_seq,
-                     &link->sync_asked_seq, &link->wake_acked_seq, &link->wake_durable_seq,
-                     &link->wake_received_seq))
-        return false;
-    link->is_open = true;
-    link->is_awaited = is_awaited;
-    link->asks_for_receipts = asks;
-    link->waits_for_receipts = waits;
-    return true;
+    static Field fields[] = {
+        FIELD(Link, is_awaited),
+        FIELD(Link, asks_for_receipts),
+        FIELD(Link, waits_for_receipts),
+        FIELD(Link, sent_seq),
+        FIELD(Link, acked_seq),
+        FIELD(Link, durable_seq),
+        FIELD(Link, received_seq),
+        FIELD(Link, sync_asked_seq),
+        FIELD(Link, wake_acked_seq),
+        FIELD(Link, wake_durable_seq),
+        FIELD(Link, wake_received_seq),
+        FIELDS_END,
+    };
+    link->is_open = source != Py_None;
+    return !link->is_open || fields_take(link, fields, source);
 }
 
-static bool take_writes(Grant *grant, PyObject *fields)
+static bool take_credit(Credit *credit, PyObject *source)
 {
-    if (fields == Py_None)
+    static Field fields[] = {
+        FIELD(Credit, free_bytes),
+        FIELD(Credit, waiting_bytes_max),
+        FIELD(Credit, aging_bytes),
+        FIELDS_END,
+    };
+    return fields_take(credit, fields, source);
+}
+
+typedef struct {
+    uint64_t number;
+    PyObject *credit;
+    PyObject *peer;
+    PyObject *guest;
+} Writes;
+
+static bool take_writes(Grant *grant, PyObject *source)
+{
+    static Field fields[] = {
+        FIELD(Writes, number), FIELD(Writes, credit), FIELD(Writes, peer), FIELD(Writes, guest),
+        FIELDS_END,
+    };
+    Writes writes;
+    if (source == Py_None)
         return true;
-    PyObject *peer, *guest;
-    if (!PyArg_Parse(fields, "(K(LLL)OO)", &grant->number, &grant->credit_bytes,
-                     &grant->waiting_bytes_max, &grant->aging_bytes, &peer, &guest))
+    if (!fields_take(&writes, fields, source) || !take_credit(&grant->credit, writes.credit))
         return false;
     grant->may_write = true;
-    return take_link(&grant->links[0], peer) && take_link(&grant->links[1], guest);
+    grant->number = writes.number;
+    return take_link(&grant->links[0], writes.peer) && take_link(&grant->links[1], writes.guest);
 }
 
-static bool take_inbound(Inbound *inbound, PyObject *fields)
+static bool take_inbound(Inbound *inbound, PyObject *source)
 {
-    if (fields == Py_None)
+    static Field fields[] = {
+        FIELD(Inbound, link),
+        FIELD(Inbound, must_wait),
+        FIELD(Inbound, generation),
+        FIELD(Inbound, last_seq),
+        FIELD(Inbound, applied_seq),
+        FIELD(Inbound, durable_seq),
+        FIELD(Inbound, received_seq),
+        FIELD(Inbound, sync_seq),
+        FIELD(Inbound, sync_wanted_seq),
+        FIELD(Inbound, wake_applied_seq),
+        FIELDS_END,
+    };
+    if (source == Py_None)
         return true;
-    int must_wait;
-    if (!PyArg_Parse(fields, "(ipKKKKKKK)", &inbound->link, &must_wait, &inbound->generation,
-                     &inbound->last_seq, &inbound->applied_seq, &inbound->durable_seq,
-                     &inbound->received_seq, &inbound->sync_seq, &inbound->sync_wanted_seq))
+    if (!fields_take(inbound, fields, source))
         return false;
     if (inbound->link < 0 || inbound->link >= LINKS)
         return refuse("frames");
     inbound->is_open = true;
-    inbound->must_wait = must_wait;
     return true;
 }
 
@@ -132,39 +168,75 @@ static bool is_shift(int shift)
     return shift >= 0 && shift < 64;
 }
 
-static bool take_blocks(RulesObject *self, PyObject *fields)
+/* Take the result of `Bitmap.view`, or None. */
+static bool take_saved(BitmapView *view, PyObject *source)
 {
-    Grant *grant = &self->rules.grant;
-    self->saved.pages = NULL;
-    if (fields == Py_None)
-        return !(grant->may_write || grant->inbound.is_open) || refuse("blocks");
-    PyObject *saved, *pins;
-    if (!PyArg_Parse(fields, "(O!O!iOO)", &PyDict_Type, &self->hot, &PySet_Type, &self->coming,
-                     &self->region_shift, &saved, &pins))
+    if (source == Py_None)
+        return true;
+    if (!PyArg_Parse(source, "(O!Ki)", &PyDict_Type, &view->pages, &view->page_bytes,
+                     &view->block_shift))
         return false;
-    if (!is_shift(self->region_shift))
-        return refuse("regions");
-    BitmapView *view = &self->saved;
-    if (saved != Py_None) {
-        if (!PyArg_Parse(saved, "(O!Ki)", &PyDict_Type, &view->pages, &view->page_bytes,
-                         &view->block_shift))
-            return false;
-        if (!view->page_bytes || !is_shift(view->block_shift))
-            return refuse("saved blocks");
-    }
-    return take_ranges(&grant->pins, pins);
+    return (view->page_bytes && is_shift(view->block_shift)) || refuse("saved blocks");
 }
 
-static bool take_syncs(Syncs *syncs, PyObject *fields)
+static bool take_tables(Tables *tables, PyObject *source)
 {
-    int is_unsynced, by, wakes_core;
-    if (!PyArg_Parse(fields, "(KKpip)", &syncs->begun, &syncs->ended, &is_unsynced, &by,
-                     &wakes_core))
+    static Field fields[] = {
+        FIELD(Tables, hot), FIELD(Tables, coming), FIELD(Tables, region_shift), FIELDS_END,
+    };
+    if (!fields_take(tables, fields, source))
         return false;
-    syncs->is_unsynced = is_unsynced;
-    syncs->by = (SyncBy)by;
-    syncs->wakes_core = wakes_core;
-    return true;
+    bool are_tables = PyDict_Check(tables->hot) && PySet_Check(tables->coming);
+    return (are_tables && is_shift(tables->region_shift)) || refuse("regions");
+}
+
+typedef struct {
+    PyObject *saved;
+    uint64_t last_save;
+    uint64_t next_save;
+    PyObject *pins;
+} Blocks;
+
+static bool take_blocks(RulesObject *self, PyObject *source)
+{
+    static Field fields[] = {
+        FIELD(Blocks, saved), FIELD(Blocks, last_save), FIELD(Blocks, next_save),
+        FIELD(Blocks, pins),  FIELDS_END,
+    };
+    Grant *grant = &self->rules.grant;
+    Blocks blocks;
+    self->saved.pages = NULL;
+    if (source == Py_None)
+        return !(grant->may_write || grant->inbound.is_open) || refuse("blocks");
+    if (!take_tables(&self->tables, source) || !fields_take(&blocks, fields, source))
+        return false;
+    if (blocks.next_save <= blocks.last_save)
+        return refuse("saves");
+    grant->last_save = blocks.last_save;
+    grant->next_save = blocks.next_save;
+    return take_saved(&self->saved, blocks.saved) && take_ranges(&grant->pins, blocks.pins);
+}
+
+static bool take_syncs(Syncs *syncs, PyObject *source)
+{
+    static Field fields[] = {
+        FIELD(Syncs, begun), FIELD(Syncs, ended),      FIELD(Syncs, is_unsynced),
+        FIELD(Syncs, by),    FIELD(Syncs, wakes_core), FIELDS_END,
+    };
+    return fields_take(syncs, fields, source);
+}
+
+static bool take_allowance(Allowance *allowance, PyObject *source)
+{
+    static Field fields[] = {
+        FIELD(Allowance, requests_per_s),
+        FIELD(Allowance, bytes_per_s),
+        FIELD(Allowance, burst_s),
+        FIELD(Allowance, requests_paid_s),
+        FIELD(Allowance, bytes_paid_s),
+        FIELDS_END,
+    };
+    return fields_take(allowance, fields, source);
 }
 
 static void permit_nothing(Grant *grant)
@@ -176,51 +248,86 @@ static void permit_nothing(Grant *grant)
         grant->links[link] = (Link){0};
 }
 
-PyObject *grant_begin(RulesObject *self, PyObject *fields)
+/* The fields of a grant that `Grant` does not keep as they are. */
+typedef struct {
+    double now_s;
+    PyObject *writes;
+    PyObject *frames;
+    PyObject *blocks;
+    PyObject *syncs;
+    PyObject *allowance;
+    PyObject *busy;
+} Parts;
+
+static bool take_grant(RulesObject *self, Parts *parts, PyObject *source)
 {
+    static Field own_fields[] = {
+        FIELD(Grant, size_bytes),   FIELD(Grant, generation), FIELD(Grant, may_read),
+        FIELD(Grant, lease_ends_s), FIELD(Grant, wait_s_max), FIELDS_END,
+    };
+    static Field part_fields[] = {
+        FIELD(Parts, now_s), FIELD(Parts, writes),    FIELD(Parts, frames), FIELD(Parts, blocks),
+        FIELD(Parts, syncs), FIELD(Parts, allowance), FIELD(Parts, busy),   FIELDS_END,
+    };
     Grant *grant = &self->rules.grant;
+    return fields_take(grant, own_fields, source) && fields_take(parts, part_fields, source) &&
+           take_writes(grant, parts->writes) && take_inbound(&grant->inbound, parts->frames) &&
+           take_blocks(self, parts->blocks) && take_syncs(&grant->syncs, parts->syncs) &&
+           take_allowance(&grant->allowance, parts->allowance) &&
+           take_ranges(&grant->busy, parts->busy);
+}
+
+PyObject *grant_begin(RulesObject *self, PyObject *source)
+{
     if (!binding_check(self, 0))
         return NULL;
-    permit_nothing(grant);
-    Py_XSETREF(self->grant, Py_NewRef(fields));
-
-    double now_s;
-    int may_read;
-    PyObject *writes, *frames, *blocks, *syncs, *busy;
-    if (!PyArg_Parse(fields, "(dKKpdOOOOO)", &now_s, &grant->size_bytes, &grant->generation,
-                     &may_read, &grant->lease_ends_s, &writes, &frames, &blocks, &syncs, &busy))
-        return NULL;
-    grant->may_read = may_read;
-    if (!take_writes(grant, writes) || !take_inbound(&grant->inbound, frames) ||
-        !take_blocks(self, blocks) || !take_syncs(&grant->syncs, syncs) ||
-        !take_ranges(&grant->busy, busy)) {
-        permit_nothing(grant);
+    permit_nothing(&self->rules.grant);
+    Py_XSETREF(self->grant, Py_NewRef(source));
+    Parts parts;
+    if (!take_grant(self, &parts, source)) {
+        permit_nothing(&self->rules.grant);
         return NULL;
     }
-    rules_begin_run(&self->rules, now_s);
+    rules_begin_run(&self->rules, parts.now_s);
     Py_RETURN_NONE;
 }
 
 /* Return the limit that has `free_bytes` left now. Those are negative if it is exceeded. */
-static uint64_t add_free(uint64_t used_bytes, long long free_bytes)
+static uint64_t add_free(uint64_t used_bytes, int64_t free_bytes)
 {
-    return (uint64_t)Py_MAX((long long)used_bytes + free_bytes, 0);
+    return (uint64_t)Py_MAX((int64_t)used_bytes + free_bytes, 0);
 }
+
+typedef struct {
+    uint64_t size_bytes;
+    uint64_t block_bytes;
+    bool may_write;
+    int requests_max;
+    int64_t free_bytes;
+    int64_t shared_free_bytes;
+} Terms;
 
 PyObject *grant_set_client(RulesObject *self, PyObject *args)
 {
-    int stream, may_write, requests_max;
-    unsigned long long size_bytes;
-    long long free_bytes, shared_free_bytes;
-    if (!PyArg_ParseTuple(args, "iKpiLL", &stream, &size_bytes, &may_write, &requests_max,
-                          &free_bytes, &shared_free_bytes) ||
-        !binding_check(self, stream))
+    static Field fields[] = {
+        FIELD(Terms, size_bytes),   FIELD(Terms, block_bytes), FIELD(Terms, may_write),
+        FIELD(Terms, requests_max), FIELD(Terms, free_bytes),  FIELD(Terms, shared_free_bytes),
+        FIELDS_END,
+    };
+    int stream;
+    PyObject *source;
+    Terms terms;
+    if (!PyArg_ParseTuple(args, "iO", &stream, &source) || !binding_check(self, stream) ||
+        !fields_take(&terms, fields, source))
         return NULL;
+    if (!terms.block_bytes)
+        return PyErr_Format(PyExc_ValueError, "a client's blocks need a positive size");
     Client *client = &self->rules.clients[stream];
-    client->size_bytes = size_bytes;
-    client->may_write = may_write;
-    client->requests_max = requests_max;
-    client->bytes_max = add_free(client->in_flight_bytes, free_bytes);
-    client->total_bytes_max = add_free(self->rules.in_flight_bytes, shared_free_bytes);
+    client->size_bytes = terms.size_bytes;
+    client->block_bytes = terms.block_bytes;
+    client->may_write = terms.may_write;
+    client->requests_max = terms.requests_max;
+    client->bytes_max = add_free(client->in_flight_bytes, terms.free_bytes);
+    client->total_bytes_max = add_free(self->rules.in_flight_bytes, terms.shared_free_bytes);
     Py_RETURN_NONE;
 }

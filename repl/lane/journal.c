@@ -115,22 +115,24 @@ static PyObject *take_durations(Latency *latency)
     return list;
 }
 
-/* Return how long the oldest request has been in the lane, or -1 if there is none. */
-static double oldest_age_s(const Rules *rules)
+/* Return whether the lane carries a request, or is receiving one. */
+static bool holds_requests(const Rules *rules)
 {
-    double age_s = -1;
     for (const Slot *slot = rules->slots.oldest; slot; slot = slot->newer) {
-        if (slot->stage <= STAGE_FAILED && rules->now_s - slot->arrived_s > age_s)
-            age_s = rules->now_s - slot->arrived_s;
+        if (slot->stage == STAGE_FILLING || slot->stage == STAGE_WAITING || is_begun(slot))
+            return true;
     }
-    return age_s;
+    return false;
 }
 
 PyObject *journal_outcome(RulesObject *self, PyObject *Py_UNUSED(unused))
 {
     Rules *rules = &self->rules;
-    return Py_BuildValue("iNNNdN", rules->journal.carried, declines(rules),
-                         PyBool_FromLong(rules->journal.wants_recall),
-                         PyBool_FromLong(rules->journal.wants_credit), oldest_age_s(rules),
-                         take_durations(&rules->latency));
+    const Journal *journal = &rules->journal;
+    const Allowance *allowance = &rules->grant.allowance;
+    return Py_BuildValue("iNiNNNddN", journal->carried, declines(rules), journal->leaving,
+                         PyBool_FromLong(journal->wants_recall),
+                         PyBool_FromLong(journal->wants_credit),
+                         PyBool_FromLong(holds_requests(rules)), allowance->requests_paid_s,
+                         allowance->bytes_paid_s, take_durations(&rules->latency));
 }

@@ -163,12 +163,13 @@ static PyObject *take_traffic(const Lane *self, Stream *stream)
 {
     const Client *client = &self->base.rules.clients[stream->index];
     PyObject *traffic = Py_BuildValue(
-        "iiKKKKKKOOON", stream->index, client->in_flight, client->in_flight_bytes,
+        "iiKKKKKKOOONNN", stream->index, client->in_flight, client->in_flight_bytes,
         stream->requests, stream->read_bytes, stream->written_bytes, stream->received_bytes,
         stream->sent_bytes, stream->unsent ? stream->unsent : Py_None,
         stream->unsent_ciphertext ? stream->unsent_ciphertext : Py_None,
         stream->error ? stream->error : Py_None,
-        PyBool_FromLong(stream->end > stream->start || stream->tls.may_have_more));
+        PyBool_FromLong(stream->end > stream->start || stream->tls.may_have_more),
+        PyBool_FromLong(stream->is_starved), PyBool_FromLong(stream->filling != NULL));
     stream->requests = 0;
     stream->read_bytes = 0;
     stream->written_bytes = 0;
@@ -197,14 +198,17 @@ static PyObject *run(Lane *self, PyObject *args)
 {
     double duration_s;
     int may_spin;
-    unsigned long long may_send;
-    if (!PyArg_ParseTuple(args, "dpK", &duration_s, &may_spin, &may_send) ||
+    unsigned long long may_send, muted;
+    if (!PyArg_ParseTuple(args, "dpKK", &duration_s, &may_spin, &may_send, &muted) ||
         !binding_check(&self->base, 0))
         return NULL;
     if (!has_links(self))
         return PyErr_Format(PyExc_ValueError, "a link of the grant has no stream");
-    for (int index = 0; index < self->open_count; index++)
-        self->open[index]->may_send = may_send >> self->open[index]->index & 1;
+    for (int index = 0; index < self->open_count; index++) {
+        Stream *stream = self->open[index];
+        stream->may_send = may_send >> stream->index & 1;
+        stream->is_muted = muted >> stream->index & 1;
+    }
     self->spin.is_allowed = may_spin;
     self->spin.spun_s = 0;
     if (!lane_run(self, duration_s))

@@ -67,6 +67,8 @@ double clock_now_s(void);
  * Return false if only the event loop has something to do.
  */
 bool poller_wait(Lane *lane, double until_s);
+/* Return whether input that waits for a slot keeps the event loop's descriptor ready. */
+bool poller_is_loop_hidden(const Lane *lane);
 /* Record that a round has received requests or frames, or only results of the disk. */
 void poller_note_round(Lane *lane, bool has_received);
 

@@ -1,4 +1,5 @@
-/* NBD's transmission phase, for READ, WRITE and FLUSH without an error.
+/* NBD's transmission phase, for READ, WRITE and FLUSH without an error. TRIM and WRITE_ZEROES are
+ * only parsed, so that the requests behind them can stay.
  *
  * nbdserver/transmission.py and nbdserver/wire/replies.py are the reference, and take all else.
  */
@@ -14,6 +15,8 @@ enum {
     COMMAND_READ = 0,
     COMMAND_WRITE = 1,
     COMMAND_FLUSH = 3,
+    COMMAND_TRIM = 4,
+    COMMAND_WRITE_ZEROES = 6,
     FLAG_PAYLOAD_LENGTH = 1 << 5,
     CHUNK_NONE = 0,
     CHUNK_DATA = 1,
@@ -49,6 +52,12 @@ static bool decode(const Stream *stream, Header *header)
     case COMMAND_FLUSH:
         header->kind = KIND_FLUSH;
         return true;
+    case COMMAND_TRIM:
+        header->kind = KIND_TRIM;
+        return true;
+    case COMMAND_WRITE_ZEROES:
+        header->kind = KIND_ZEROES;
+        return true;
     default:
         return false;
     }
@@ -79,18 +88,18 @@ void nbd_parse(Rules *rules, Stream *stream)
         if (slot->header.kind == KIND_READ)
             stream->read_bytes += slot->header.length;
         else
-            stream->written_bytes += slot->header.length;
+            stream->written_bytes += payload_bytes(&slot->header);
         rules_arrived(rules, slot);
     }
 }
 
-static void add_simple_reply(Stream *stream, const Slot *slot, size_t data_bytes)
+static void add_simple_reply(Stream *stream, const Slot *slot, size_t read_bytes)
 {
     uint8_t header[HEADER_BYTES_MAX];
     uint8_t *at = put_number(header, 4, SIMPLE_REPLY_MAGIC);
     at = put_number(at, 4, 0);
     at = put_number(at, 8, slot->header.id);
-    stream_add(stream, header, (size_t)(at - header), slot->data, data_bytes);
+    stream_add(stream, header, (size_t)(at - header), slot->data, read_bytes);
 }
 
 /* Write the header of a chunk, and return the position behind it. */

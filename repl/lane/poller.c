@@ -99,6 +99,16 @@ static double give_way(Spin *spin, double before_s)
     return now_s;
 }
 
+bool poller_is_loop_hidden(const Lane *lane)
+{
+    for (int index = 0; index < lane->open_count; index++) {
+        const Stream *stream = lane->open[index];
+        if (stream->may_receive && stream->is_starved && !stream->is_muted)
+            return true;
+    }
+    return false;
+}
+
 static void list_descriptors(const Lane *lane, Polled *polled)
 {
     polled->each[LOOP] = (struct pollfd){.fd = lane->loop_fd, .events = POLLIN};
@@ -109,11 +119,10 @@ static void list_descriptors(const Lane *lane, Polled *polled)
         const Stream *stream = lane->open[index];
         int fd = stream->may_receive && !stream->is_starved ? stream->fd : -1;
         polled->each[polled->count++] = (struct pollfd){.fd = fd, .events = POLLIN};
-        if (stream->may_receive && stream->is_starved) {
-            /* Its unread input keeps the loop's descriptor ready. */
-            polled->each[LOOP].fd = -1;
-            polled->is_short = true;
-        }
+    }
+    if (poller_is_loop_hidden(lane)) {
+        polled->each[LOOP].fd = -1;
+        polled->is_short = true;
     }
 }
 

@@ -80,6 +80,7 @@ void ring_close(Ring *ring)
 
 static struct io_uring_sqe *add_entry(Ring *ring, uint8_t opcode, const Slot *slot)
 {
+    assert(ring->in_flight < ENTRIES);
     struct io_uring_sqe *entry = &ring->entries[ring->tail++ % ENTRIES];
     memset(entry, 0, sizeof *entry);
     entry->opcode = opcode;
@@ -94,6 +95,7 @@ static struct io_uring_sqe *add_entry(Ring *ring, uint8_t opcode, const Slot *sl
 
 static void add_vector(Ring *ring, const Slot *slot)
 {
+    assert(ring->vectors_used < SLOTS);
     ring->vectors[ring->vectors_used++] = (struct iovec){slot->data, slot->header.length};
 }
 
@@ -125,6 +127,7 @@ static void extend_run(Ring *ring, Slot *slot)
 
 void ring_add_transfer(Ring *ring, Slot *slot)
 {
+    assert(slot->odd == DECLINE_NONE && slot->stage == STAGE_ON_DISK);
     if (continues_run(ring, slot)) {
         extend_run(ring, slot);
         return;

@@ -17,6 +17,7 @@ void rules_begin_run(Rules *rules, double now_s)
     journal->wants_sync = false;
     journal->wants_credit = false;
     journal->wants_recall = false;
+    journal->leaving = DECLINE_NONE;
     for (int link = 0; link < LINKS; link++) {
         journal->first_seqs[link] = rules->grant.links[link].sent_seq;
         journal->heard_s[link] = 0;
@@ -24,6 +25,9 @@ void rules_begin_run(Rules *rules, double now_s)
     const Inbound *inbound = &rules->grant.inbound;
     if (inbound->is_open)
         journal->first_seqs[inbound->link] = inbound->last_seq;
+    /* A checkpoint may have cleared the intents that an earlier run has asked for. */
+    for (Slot *slot = rules->slots.oldest; slot; slot = slot->newer)
+        slot->has_asked_for_intents = false;
 
     rules->now_s = now_s;
     rules->needs_core = false;
@@ -49,20 +53,26 @@ void rules_decline(Rules *rules, int stream, Decline why)
     rules->needs_core = true;
 }
 
-/* Return whether a transfer has whole sectors, fits a slot, and lies within `size_bytes`. */
-static bool has_ordinary_size(const Rules *rules, const Header *header, uint64_t size_bytes)
+/* Let Python take one request after this run. The others of its stream stay. */
+void rules_leave(Rules *rules, Slot *slot, Decline why)
 {
-    if (header->length == 0 || header->length > TRANSFER_BYTES_MAX)
-        return false;
-    if (header->offset % rules->sector_bytes || header->length % rules->sector_bytes)
+    assert(slot->stage == STAGE_WAITING || slot->stage == STAGE_HELD);
+    slot->is_leaving = true;
+    rules->journal.leaving = why;
+    rules->needs_core = true;
+}
+
+/* Return whether a range is not empty, and lies within `size_bytes`. */
+static bool is_inside(const Header *header, uint64_t size_bytes)
+{
+    if (header->length == 0)
         return false;
     return header->offset <= size_bytes && header->length <= size_bytes - header->offset;
 }
 
-/* The same for a write. One of the last byte could hide a truncation, so Python checks first. */
-static bool is_ordinary_write(const Rules *rules, const Header *header)
+static bool is_aligned(const Header *header, uint64_t block_bytes)
 {
-    return has_ordinary_size(rules, header, rules->grant.size_bytes - 1);
+    return header->offset % block_bytes == 0 && header->length % block_bytes == 0;
 }
 
 static Decline judge_frame(const Rules *rules, const Header *header)
@@ -70,13 +80,21 @@ static Decline judge_frame(const Rules *rules, const Header *header)
     const Inbound *inbound = &rules->grant.inbound;
     if (!inbound->is_open || inbound->link != header->stream)
         return DECLINE_NO_GRANT;
-    if (header->kind == KIND_SYNC_FRAME)
-        return header->length ? DECLINE_SIZE : DECLINE_NONE;
-    if (header->length > rules->frame_bytes_max || !is_ordinary_write(rules, header))
+    if (payload_bytes(header) > rules->frame_bytes_max)
+        return DECLINE_SIZE;
+    if (header->kind == KIND_SYNC_FRAME && header->length)
+        return DECLINE_SIZE;
+    if (header->kind == KIND_WRITE_FRAME && !is_inside(header, rules->grant.size_bytes))
         return DECLINE_SIZE;
     return DECLINE_NONE;
 }
 
+static uint32_t allowed_flags(Kind kind)
+{
+    return kind == KIND_ZEROES ? REQUEST_FLAG_FUA | REQUEST_FLAG_NO_HOLE : REQUEST_FLAG_FUA;
+}
+
+/* Python does not validate a request that it takes from a slot, so only a valid one gets a slot. */
 static Decline judge_request(const Rules *rules, const Header *header)
 {
     const Client *client = &rules->clients[header->stream];
@@ -86,39 +104,54 @@ static Decline judge_request(const Rules *rules, const Header *header)
         return DECLINE_LIMIT;
     if (header->kind == KIND_FLUSH)
         return header->flags || header->offset || header->length ? DECLINE_COMMAND : DECLINE_NONE;
-    if (header->flags & ~(uint32_t)REQUEST_FLAG_FUA)
+    if (header->flags & ~allowed_flags(header->kind))
         return DECLINE_COMMAND;
-    if (!has_ordinary_size(rules, header, client->size_bytes))
+    if (!is_inside(header, client->size_bytes) || !is_aligned(header, client->block_bytes))
         return DECLINE_SIZE;
-    if (client->in_flight_bytes + header->length > client->bytes_max)
+    if (data_bytes(header) > TRANSFER_BYTES_MAX)
+        return DECLINE_SIZE;
+    if (client->in_flight_bytes + data_bytes(header) > client->bytes_max)
         return DECLINE_LIMIT;
-    if (rules->in_flight_bytes + header->length > client->total_bytes_max)
+    if (rules->in_flight_bytes + data_bytes(header) > client->total_bytes_max)
         return DECLINE_MEMORY;
-    if (header->kind == KIND_READ)
+    return header->kind == KIND_READ || client->may_write ? DECLINE_NONE : DECLINE_NEW_WRITER;
+}
+
+/* Return why the lane cannot carry a request that has a slot, or DECLINE_NONE. */
+static Decline oddity_of(const Rules *rules, const Slot *slot)
+{
+    const Header *header = &slot->header;
+    if (header->kind == KIND_TRIM || header->kind == KIND_ZEROES)
+        return DECLINE_COMMAND;
+    if (header->kind == KIND_ORDERED_FRAME || header->kind == KIND_URGENT_FRAME)
+        return DECLINE_CONTROL_FRAME;
+    if (header->kind == KIND_FLUSH || header->kind == KIND_SYNC_FRAME)
         return DECLINE_NONE;
-    if (!client->may_write)
-        return DECLINE_NEW_WRITER;
-    return is_ordinary_write(rules, header) ? DECLINE_NONE : DECLINE_SIZE;
+    if (!is_aligned(header, rules->sector_bytes))
+        return DECLINE_SIZE;
+    /* A write of the last byte could hide a truncation, so Python checks first. */
+    if (is_change(slot) && !is_inside(header, rules->grant.size_bytes - 1))
+        return DECLINE_SIZE;
+    return DECLINE_NONE;
 }
 
 Slot *rules_admit(Rules *rules, const Header *header)
 {
-    bool is_frame = header->stream < LINKS;
-    Decline why = is_frame ? judge_frame(rules, header) : judge_request(rules, header);
+    Decline why = is_frame(header) ? judge_frame(rules, header) : judge_request(rules, header);
     if (why != DECLINE_NONE) {
         rules_decline(rules, header->stream, why);
         return NULL;
     }
     Slot *slot = slots_take(&rules->slots, header);
     if (slot)
-        slot->arrived_s = rules->now_s;
+        slot->odd = oddity_of(rules, slot);
     return slot;
 }
 
 /* Return what a request counts against the clients' memory limits. Frames are not part of those. */
 static uint64_t limited_bytes(const Slot *slot)
 {
-    return slot->header.stream < LINKS ? 0 : slot->header.length;
+    return is_frame(&slot->header) ? 0 : data_bytes(&slot->header);
 }
 
 /* Count a request that has arrived whole. */
@@ -134,6 +167,7 @@ static void enter_flight(Rules *rules, const Slot *slot)
 static void leave_flight(Rules *rules, const Slot *slot)
 {
     Client *client = &rules->clients[slot->header.stream];
+    assert(client->in_flight > 0 && client->in_flight_bytes >= limited_bytes(slot));
     client->in_flight--;
     client->in_flight_bytes -= limited_bytes(slot);
     rules->in_flight_bytes -= limited_bytes(slot);
@@ -141,6 +175,7 @@ static void leave_flight(Rules *rules, const Slot *slot)
 
 void rules_arrived(Rules *rules, Slot *slot)
 {
+    assert(slot->stage == STAGE_FILLING);
     int stream = slot->header.stream;
     slot->stage = STAGE_WAITING;
     slot->arrived_s = rules->now_s;
@@ -151,8 +186,10 @@ void rules_arrived(Rules *rules, Slot *slot)
 
 void rules_transfer_ended(Rules *rules, Slot *slot, int32_t result)
 {
+    assert(is_in_kernel(slot));
     slot->result = result;
     if (slot->stage == STAGE_DROPPED) {
+        slot->stage = STAGE_RETURNED;
         slots_release(&rules->slots, slot);
     } else if (slot->stage == STAGE_RECALLED) {
         slot->stage = STAGE_RETURNED;
@@ -183,6 +220,8 @@ void rules_advance(Rules *rules)
     else
         clients_advance(rules);
     syncs_advance(rules);
+    if (!journal_has_space(rules))
+        rules->needs_core = true;
 }
 
 bool rules_has_waiting(const Rules *rules)
@@ -205,13 +244,15 @@ void rules_finish(Rules *rules, Slot *slot)
 
 void rules_hand_over(Rules *rules, Slot *slot)
 {
+    assert(slot->stage == STAGE_WAITING || is_begun(slot));
     leave_flight(rules, slot);
+    slot->is_leaving = false;
     if (slot->stage == STAGE_FAILED)
         rules->failed_slots--;
 
     if (slot->stage == STAGE_ON_DISK)
         slot->stage = is_change(slot) ? STAGE_RECALLED : STAGE_DROPPED;
-    else if (is_change(slot) && slot->stage > STAGE_ON_DISK)
+    else if (is_change(slot) && is_past_disk(slot))
         slot->stage = STAGE_RETURNED;
     else
         slots_release(&rules->slots, slot);
@@ -224,16 +265,14 @@ void rules_end_epoch(Rules *rules)
     rules->sync_covers_seq = 0;
 }
 
-bool journal_has_space(Rules *rules)
+bool journal_has_space(const Rules *rules)
 {
-    if (rules->journal.begun.count < JOURNAL_MAX)
-        return true;
-    rules->needs_core = true;
-    return false;
+    return rules->journal.begun.count < JOURNAL_MAX;
 }
 
-/* Add a request's range. A list has space for a full journal, and for all that began before it. */
+/* Add a request's range. */
 void journal_add(Spans *spans, const Slot *slot)
 {
+    assert(spans->count < SPANS_MAX);
     spans->each[spans->count++] = (Span){slot->header.offset, slot->header.length};
 }

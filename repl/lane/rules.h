@@ -17,27 +17,12 @@ enum {
     JOURNAL_MAX = 4096,
     /* As in the NBD protocol and in repl/core/wire.py. */
     REQUEST_FLAG_FUA = 1,
+    REQUEST_FLAG_NO_HOLE = 2,
     FRAME_FLAG_RECEIPT = 8,
     FRAME_ACK = 15,
     FRAME_WRITE = 16,
     FRAME_SYNC = 22,
 };
-
-/* Why a request goes to Python. repl/lane/types.py lists the same reasons in this order. */
-typedef enum {
-    DECLINE_NONE,
-    DECLINE_NO_GRANT,
-    DECLINE_COMMAND,
-    DECLINE_SIZE,
-    DECLINE_PIN,
-    DECLINE_LINK,
-    DECLINE_LIMIT,
-    DECLINE_NEW_WRITER,
-    DECLINE_DISK_ERROR,
-    DECLINE_CONTROL_FRAME,
-    DECLINE_END,
-    DECLINE_MEMORY,
-} Decline;
 
 /* Who starts the next sync: the lane, the core by itself, or the core when the lane asks. */
 typedef enum { SYNC_BY_LANE, SYNC_BY_CORE, SYNC_ON_REQUEST } SyncBy;
@@ -90,6 +75,8 @@ typedef struct {
     /* What the last sync covers, and what the primary has asked to be synced. */
     uint64_t sync_seq;
     uint64_t sync_wanted_seq;
+    /* Python waits until this frame is applied. 0 stands for none. */
+    uint64_t wake_applied_seq;
 } Inbound;
 
 /* The core and the lane number their syncs together. At most one runs. */
@@ -98,9 +85,30 @@ typedef struct {
     uint64_t ended;
     /* A write has ended since the last sync began. */
     bool is_unsynced;
-    SyncBy by;
+    /* A `SyncBy`. */
+    int by;
     bool wakes_core;
 } Syncs;
+
+/* What the send windows allow. */
+typedef struct {
+    /* The payload that the links take now, and the largest write that may wait for more. */
+    int64_t free_bytes;
+    int64_t waiting_bytes_max;
+    /* What the links must deliver in this run before their windows grow. */
+    int64_t aging_bytes;
+} Credit;
+
+/* The volume's I/O limits. `LimitQueue` in repl/core/model/io_limits.py is the reference. */
+typedef struct {
+    /* 0 stands for no limit. */
+    double requests_per_s;
+    double bytes_per_s;
+    double burst_s;
+    /* For each limit, the time at which the requests that have begun are paid for. */
+    double requests_paid_s;
+    double bytes_paid_s;
+} Allowance;
 
 typedef struct {
     uint64_t size_bytes;
@@ -110,11 +118,13 @@ typedef struct {
     double lease_ends_s;
     /* The number of the last write. */
     uint64_t number;
-    /* The payload that the links take now, and the largest write that may wait for more. */
-    int64_t credit_bytes;
-    int64_t waiting_bytes_max;
-    /* What the links must deliver in this run before their windows grow. */
-    int64_t aging_bytes;
+    Credit credit;
+    Allowance allowance;
+    /* After this time in the lane, a request no longer waits there for Python or for credit. */
+    double wait_s_max;
+    /* The number of the last save that has ended, and of the one that would be asked for now. */
+    uint64_t last_save;
+    uint64_t next_save;
     Link links[LINKS];
     Inbound inbound;
     Syncs syncs;
@@ -126,6 +136,8 @@ typedef struct {
 
 typedef struct {
     uint64_t size_bytes;
+    /* Python refuses a request that is not aligned to this. */
+    uint64_t block_bytes;
     bool may_write;
     /* How many requests its limits leave to the lane, and how many of those are in use. */
     int requests_max;
@@ -137,8 +149,11 @@ typedef struct {
     uint64_t total_bytes_max;
 } Client;
 
+/* A list has space for a full journal, and for all that began before it. */
+enum { SPANS_MAX = JOURNAL_MAX + SLOTS };
+
 typedef struct {
-    Span each[JOURNAL_MAX + SLOTS];
+    Span each[SPANS_MAX];
     int count;
 } Spans;
 
@@ -158,8 +173,10 @@ typedef struct {
     bool wants_sync;
     /* A write waits for the send window. */
     bool wants_credit;
-    /* A write that has begun cannot go on in the lane. */
+    /* The disk has failed a write. */
     bool wants_recall;
+    /* Why the last of the requests that leave by themselves does so. */
+    Decline leaving;
 } Journal;
 
 typedef struct {
@@ -175,10 +192,12 @@ typedef struct {
 
 typedef struct Rules Rules;
 
+/* The write intents of a range: a region has none, a commit is storing them, or all are durable. */
+typedef enum { INTENTS_MISSING, INTENTS_COMING, INTENTS_DURABLE } Intents;
+
 /* What the rules ask of the core's tables. */
 typedef struct {
-    /* Whether the range has durable write intents. */
-    bool (*is_marked)(Rules *rules, uint64_t offset, uint64_t length);
+    Intents (*intents_of)(Rules *rules, uint64_t offset, uint64_t length);
     /* Whether no snapshot still needs the old content of the range. */
     bool (*is_saved)(Rules *rules, uint64_t offset, uint64_t length);
 } Facts;
@@ -210,6 +229,7 @@ struct Rules {
 
     /* The run must end, because the core has something to do. */
     bool needs_core;
+    /* For each stream: why Python must take its waiting requests, and all that follows them. */
     Decline declined[STREAMS];
     int failed_slots;
 
@@ -250,6 +270,8 @@ void rules_answer(Rules *rules);
 void rules_decline(Rules *rules, int stream, Decline why);
 /* Return whether a request has not begun. If another has just ended, it may be able to now. */
 bool rules_has_waiting(const Rules *rules);
+/* Return whether the members know of a write that has begun, as far as its local write needs. */
+bool rules_has_receipts(const Rules *rules, const Slot *slot);
 
 /* Handing requests to Python. */
 
@@ -269,10 +291,13 @@ void syncs_ask_peer(Rules *rules, int link);
 bool blocks_are_taken(const Rules *rules, const Slot *slot);
 bool blocks_are_busy(const Rules *rules, const Slot *slot);
 bool blocks_are_pinned(const Rules *rules, const Slot *slot);
-bool blocks_are_marked(Rules *rules, Slot *slot);
-bool blocks_are_saved(Rules *rules, Slot *slot);
-bool journal_has_space(Rules *rules);
+bool blocks_seek_intents(Rules *rules, Slot *slot);
+bool blocks_seek_save(Rules *rules, Slot *slot);
+bool limits_allow(const Rules *rules);
+void limits_charge(Rules *rules, const Slot *slot);
+bool journal_has_space(const Rules *rules);
 void journal_add(Spans *spans, const Slot *slot);
 void rules_finish(Rules *rules, Slot *slot);
+void rules_leave(Rules *rules, Slot *slot, Decline why);
 
 #endif

@@ -64,29 +64,30 @@ bool blocks_are_pinned(const Rules *rules, const Slot *slot)
     return false;
 }
 
-static void ask_once(Rules *rules, const Slot *slot, bool *has_asked, Spans *wanted)
+/* Return whether a write has durable intents. If a region has none, ask the core for them. */
+bool blocks_seek_intents(Rules *rules, Slot *slot)
 {
-    if (*has_asked)
-        return;
-    *has_asked = true;
-    journal_add(wanted, slot);
-    rules->needs_core = true;
+    Intents intents = rules->facts->intents_of(rules, slot->header.offset, slot->header.length);
+    if (intents == INTENTS_MISSING && !slot->has_asked_for_intents) {
+        slot->has_asked_for_intents = true;
+        journal_add(&rules->journal.unmarked, slot);
+        rules->needs_core = true;
+    }
+    return intents == INTENTS_DURABLE;
 }
 
-/* Return whether a write has durable intents. If it has none, ask the core for them. */
-bool blocks_are_marked(Rules *rules, Slot *slot)
-{
-    if (rules->facts->is_marked(rules, slot->header.offset, slot->header.length))
-        return true;
-    ask_once(rules, slot, &slot->has_asked_for_intent, &rules->journal.unmarked);
-    return false;
-}
-
-/* Return whether the snapshots let a write change the disk. If not, ask the core for a save. */
-bool blocks_are_saved(Rules *rules, Slot *slot)
+/* Return whether the snapshots let a write change the disk. If not, ask the core for a save.
+ *
+ * A save that has ended may have gone into an earlier snapshot's delta, so it is asked for again.
+ */
+bool blocks_seek_save(Rules *rules, Slot *slot)
 {
     if (rules->facts->is_saved(rules, slot->header.offset, slot->header.length))
         return true;
-    ask_once(rules, slot, &slot->has_asked_for_save, &rules->journal.unsaved);
+    if (slot->save_number <= rules->grant.last_save) {
+        slot->save_number = rules->grant.next_save;
+        journal_add(&rules->journal.unsaved, slot);
+        rules->needs_core = true;
+    }
     return false;
 }

@@ -13,9 +13,40 @@ static bool has_lease(Rules *rules)
     return false;
 }
 
+/* Return whether the I/O limits let a request begin. If not, it must wait in Python's queue. */
+static bool pass_limits(Rules *rules, const Slot *slot)
+{
+    if (!limits_allow(rules)) {
+        rules_decline(rules, slot->header.stream, DECLINE_IO_LIMIT);
+        return false;
+    }
+    limits_charge(rules, slot);
+    return true;
+}
+
+/* Let a request go that has waited long. Python's own requests could keep overtaking it here. */
+static void leave_if_overdue(Rules *rules, Slot *slot)
+{
+    if (rules->now_s - slot->arrived_s > rules->grant.wait_s_max)
+        rules_leave(rules, slot, DECLINE_SLOW);
+}
+
+/* Let a request go that the lane cannot carry, once no overlapping one must precede it. */
+static void leave_in_turn(Rules *rules, Slot *slot, Decline why)
+{
+    if (!blocks_are_taken(rules, slot))
+        rules_leave(rules, slot, why);
+}
+
 static void begin_read(Rules *rules, Slot *slot)
 {
-    if (!has_lease(rules) || blocks_are_busy(rules, slot) || blocks_are_taken(rules, slot))
+    if (!has_lease(rules) || blocks_are_taken(rules, slot))
+        return;
+    if (blocks_are_busy(rules, slot)) {
+        leave_if_overdue(rules, slot);
+        return;
+    }
+    if (!pass_limits(rules, slot))
         return;
     rules->journal.reads++;
     slot->stage = STAGE_ON_DISK;
@@ -72,21 +103,25 @@ static void replicate(Rules *rules, Slot *slot, int index)
         syncs_ask_peer(rules, index);
 }
 
-/* Return whether the send window takes a write. */
-static bool has_credit(Rules *rules, const Slot *slot)
+/* Return whether the send window takes a write. If not, record that the write waits for it. */
+static bool seek_credit(Rules *rules, Slot *slot)
 {
+    const Credit *credit = &rules->grant.credit;
     int64_t length = (int64_t)slot->header.length;
     /* Small writes must not keep overtaking a larger one. */
-    if (length <= rules->grant.credit_bytes && !rules->journal.wants_credit)
+    if (length <= credit->free_bytes && !rules->journal.wants_credit)
         return true;
-    if (length > rules->grant.waiting_bytes_max && !rules->journal.begun.count)
+    if (length > credit->waiting_bytes_max && !rules->journal.begun.count) {
         rules_decline(rules, slot->header.stream, DECLINE_LINK);
-    else
+    } else {
         rules->journal.wants_credit = true;
+        leave_if_overdue(rules, slot);
+    }
     return false;
 }
 
-static bool may_begin_write(Rules *rules, Slot *slot)
+/* Return whether a write can begin now. If not, ask for what it lacks, or let it go. */
+static bool clear_write(Rules *rules, Slot *slot)
 {
     /* Its header may have come under an earlier grant than the end of its payload. */
     if (!rules->grant.may_write) {
@@ -99,23 +134,25 @@ static bool may_begin_write(Rules *rules, Slot *slot)
         return false;
     }
     if (blocks_are_pinned(rules, slot)) {
-        rules_decline(rules, slot->header.stream, DECLINE_PIN);
+        leave_in_turn(rules, slot, DECLINE_PIN);
         return false;
     }
-    if (!blocks_are_marked(rules, slot))
+    if (!blocks_seek_intents(rules, slot) || blocks_are_taken(rules, slot))
         return false;
-    if (blocks_are_busy(rules, slot) || blocks_are_taken(rules, slot))
+    if (blocks_are_busy(rules, slot)) {
+        leave_if_overdue(rules, slot);
         return false;
-    return journal_has_space(rules) && has_credit(rules, slot);
+    }
+    return journal_has_space(rules) && seek_credit(rules, slot) && pass_limits(rules, slot);
 }
 
 static void begin_write(Rules *rules, Slot *slot)
 {
-    if (!may_begin_write(rules, slot))
+    if (!clear_write(rules, slot))
         return;
     Grant *grant = &rules->grant;
     grant->number++;
-    grant->credit_bytes -= (int64_t)slot->header.length;
+    grant->credit.free_bytes -= (int64_t)slot->header.length;
     journal_add(&rules->journal.begun, slot);
 
     bool is_fua = slot->header.flags & REQUEST_FLAG_FUA;
@@ -129,7 +166,7 @@ static void begin_write(Rules *rules, Slot *slot)
     }
 }
 
-static bool has_receipts(const Rules *rules, const Slot *slot)
+bool rules_has_receipts(const Rules *rules, const Slot *slot)
 {
     for (int index = 0; index < LINKS; index++) {
         const Link *link = &rules->grant.links[index];
@@ -143,13 +180,14 @@ static bool has_receipts(const Rules *rules, const Slot *slot)
 /* Start the local write, once the members know of it and the snapshots have its old content. */
 static void issue_write(Rules *rules, Slot *slot)
 {
-    if (!blocks_are_saved(rules, slot) || !has_receipts(rules, slot))
+    if (!blocks_seek_save(rules, slot) || !rules_has_receipts(rules, slot))
         return;
-    if (blocks_are_busy(rules, slot))
+    if (blocks_are_busy(rules, slot)) {
+        leave_if_overdue(rules, slot);
         return;
+    }
     if (blocks_are_pinned(rules, slot)) {
-        rules->journal.wants_recall = true;
-        rules->needs_core = true;
+        rules_leave(rules, slot, DECLINE_PIN);
         return;
     }
     slot->stage = STAGE_ON_DISK;
@@ -182,7 +220,9 @@ static void begin_request(Rules *rules, Slot *slot)
     /* The requests behind a declined one go to Python with it, so that they keep their order. */
     if (rules->declined[slot->header.stream] != DECLINE_NONE)
         return;
-    if (slot->header.kind == KIND_READ)
+    if (slot->odd != DECLINE_NONE)
+        leave_in_turn(rules, slot, slot->odd);
+    else if (slot->header.kind == KIND_READ)
         begin_read(rules, slot);
     else if (slot->header.kind == KIND_WRITE)
         begin_write(rules, slot);
@@ -210,6 +250,8 @@ void clients_advance(Rules *rules)
 {
     rules->journal.wants_credit = false;
     for (Slot *slot = rules->slots.oldest; slot; slot = slot->newer) {
+        if (slot->is_leaving)
+            continue;
         if (slot->stage == STAGE_WAITING)
             begin_request(rules, slot);
         if (slot->header.kind == KIND_WRITE)
@@ -246,10 +288,11 @@ static void refund_credit(Rules *rules, const Slot *slot)
             return;
     }
     int64_t length = (int64_t)slot->header.length;
-    int64_t replaced_bytes = length < grant->aging_bytes ? length : grant->aging_bytes;
+    Credit *credit = &grant->credit;
+    int64_t replaced_bytes = length < credit->aging_bytes ? length : credit->aging_bytes;
     int64_t growth_bytes = length - replaced_bytes;
-    grant->aging_bytes -= replaced_bytes;
-    grant->credit_bytes += length + growth_bytes;
+    credit->aging_bytes -= replaced_bytes;
+    credit->free_bytes += length + growth_bytes;
 }
 
 void rules_answer(Rules *rules)
@@ -260,6 +303,7 @@ void rules_answer(Rules *rules)
         next = slot->newer;
         if (!is_finished(rules, slot))
             continue;
+        assert(slot->odd == DECLINE_NONE);
         latency_add(&rules->latency, (Timed)slot->header.kind, rules->now_s - slot->arrived_s);
         rules->effects->reply(rules, slot);
         refund_credit(rules, slot);

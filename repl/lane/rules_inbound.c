@@ -1,7 +1,7 @@
 /* The primary's frames on a secondary. repl/core/replication/receiver.py is the reference.
  *
- * All frames of the core precede those of the lane. A frame goes to the disk in the moment in which
- * it begins, and until then no later one begins.
+ * Frames begin in their order, on whichever path. In the lane, a frame goes to the disk in the
+ * moment in which it begins. Each path counts a frame as applied only after all earlier ones.
  */
 
 #include "rules.h"
@@ -21,10 +21,10 @@ static bool begin_sync_frame(Rules *rules, Slot *slot)
 }
 
 /* Return whether a frame has its intents and its save. Ask the core for both at once. */
-static bool is_prepared(Rules *rules, Slot *slot)
+static bool prepare_frame(Rules *rules, Slot *slot)
 {
-    bool is_marked = blocks_are_marked(rules, slot);
-    bool is_saved = blocks_are_saved(rules, slot);
+    bool is_marked = blocks_seek_intents(rules, slot);
+    bool is_saved = blocks_seek_save(rules, slot);
     return is_marked && is_saved;
 }
 
@@ -37,10 +37,10 @@ static bool begin_write_frame(Rules *rules, Slot *slot)
         return false;
     }
     if (blocks_are_pinned(rules, slot)) {
-        rules_decline(rules, inbound->link, DECLINE_PIN);
+        rules_leave(rules, slot, DECLINE_PIN);
         return false;
     }
-    if (!is_prepared(rules, slot) || !journal_has_space(rules))
+    if (!prepare_frame(rules, slot) || !journal_has_space(rules))
         return false;
     if (blocks_are_busy(rules, slot) || blocks_are_taken(rules, slot))
         return false;
@@ -56,18 +56,32 @@ static bool begin_write_frame(Rules *rules, Slot *slot)
     return true;
 }
 
+/* Begin the oldest waiting frame, and return whether the next one may follow in this run. */
+static bool begin_frame(Rules *rules, Slot *slot)
+{
+    if (slot->odd != DECLINE_NONE) {
+        rules_leave(rules, slot, slot->odd);
+        return false;
+    }
+    if (slot->header.kind == KIND_SYNC_FRAME)
+        return begin_sync_frame(rules, slot);
+    return begin_write_frame(rules, slot);
+}
+
 static void begin_frames(Rules *rules)
 {
-    bool is_blocked = false;
+    bool must_wait = rules->grant.inbound.must_wait;
+    bool is_blocked = must_wait;
     for (Slot *slot = rules->slots.oldest, *next; slot; slot = next) {
         next = slot->newer;
         if (slot->stage != STAGE_WAITING)
             continue;
-        bool is_write = slot->header.kind == KIND_WRITE_FRAME;
         if (!is_blocked)
-            is_blocked = !(is_write ? begin_write_frame : begin_sync_frame)(rules, slot);
-        else if (is_write)
-            is_prepared(rules, slot); /* so that one commit and one save serve all that wait */
+            is_blocked = !begin_frame(rules, slot);
+        else if (slot->header.kind == KIND_URGENT_FRAME)
+            rules_leave(rules, slot, slot->odd);
+        else if (slot->header.kind == KIND_WRITE_FRAME && !must_wait)
+            prepare_frame(rules, slot); /* so that one commit and one save serve all that wait */
     }
 }
 
@@ -81,6 +95,8 @@ static void count_applied(Rules *rules)
             continue;
         inbound->applied_seq = slot->header.id;
         rules->owes_ack = true;
+        if (inbound->applied_seq == inbound->wake_applied_seq)
+            rules->needs_core = true;
         rules_finish(rules, slot);
     }
 }
@@ -88,6 +104,8 @@ static void count_applied(Rules *rules)
 static void acknowledge(Rules *rules)
 {
     const Inbound *inbound = &rules->grant.inbound;
+    assert(inbound->durable_seq <= inbound->applied_seq);
+    assert(inbound->applied_seq <= inbound->last_seq);
     Frame ack = {
         .type = FRAME_ACK,
         .seq = inbound->applied_seq,
@@ -102,8 +120,7 @@ static void acknowledge(Rules *rules)
 void inbound_advance(Rules *rules)
 {
     count_applied(rules);
-    if (!rules->grant.inbound.must_wait)
-        begin_frames(rules);
+    begin_frames(rules);
     if (rules->owes_ack)
         acknowledge(rules);
 }

@@ -59,6 +59,7 @@ static void begin_sync(Rules *rules)
 {
     Syncs *syncs = &rules->grant.syncs;
     Inbound *inbound = &rules->grant.inbound;
+    assert(!rules->owns_sync);
     syncs->begun++;
     syncs->is_unsynced = false;
     rules->journal.covered = rules->journal.written.count;
@@ -86,6 +87,7 @@ void rules_sync_ended(Rules *rules, bool has_succeeded)
 {
     Syncs *syncs = &rules->grant.syncs;
     Inbound *inbound = &rules->grant.inbound;
+    assert(rules->owns_sync);
     rules->owns_sync = false;
     if (!has_succeeded) {
         rules->needs_core = true;

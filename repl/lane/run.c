@@ -2,6 +2,9 @@
 
 #include "lane.h"
 
+/* A run ends when it could not watch the event loop for this long. */
+static const double HIDDEN_S_MAX = 1e-3;
+
 static Lane *lane_of(Rules *rules)
 {
     return OBJECT_OF(Lane, base.rules, rules);
@@ -191,12 +194,17 @@ bool lane_run(Lane *lane, double duration_s)
 {
     Rules *rules = &lane->base.rules;
     double until_s = rules->now_s + duration_s;
+    double watched_s = rules->now_s;
     poller_wait(lane, 0);
     for (;;) {
         int carried = rules->journal.carried;
         if (!run_round(lane))
             return false;
         if (rules->needs_core || rules->now_s >= until_s || has_loop_news(lane))
+            return true;
+        if (!poller_is_loop_hidden(lane))
+            watched_s = rules->now_s;
+        if (rules->now_s - watched_s >= HIDDEN_S_MAX)
             return true;
         /* A request may have waited for the slot or the blocks of one that has just ended. */
         bool has_ended_some = rules->journal.carried != carried;

@@ -66,10 +66,16 @@ void slots_close(Slots *slots)
     memset(slots, 0, sizeof *slots);
 }
 
+void slots_free_memory(Slots *slots)
+{
+    assert(!slots->used);
+    madvise(slots->memory, MEMORY_BYTES, MADV_DONTNEED);
+}
+
 Slot *slots_take(Slots *slots, const Header *header)
 {
     int size_class = 0;
-    while (size_class < SIZE_CLASSES && CLASS_BYTES[size_class] < header->length)
+    while (size_class < SIZE_CLASSES && CLASS_BYTES[size_class] < data_bytes(header))
         size_class++;
     if (size_class == SIZE_CLASSES || !slots->spare[size_class])
         return NULL;
@@ -80,6 +86,7 @@ Slot *slots_take(Slots *slots, const Header *header)
         .header = *header,
         .stage = STAGE_FILLING,
         .index = slot->index,
+        .serial = ++slots->last_serial,
         .data = slot->data,
         .older = slots->newest,
     };
@@ -94,6 +101,7 @@ Slot *slots_take(Slots *slots, const Header *header)
 
 void slots_release(Slots *slots, Slot *slot)
 {
+    assert(slots->used > 0 && !is_in_kernel(slot));
     if (slot->older)
         slot->older->newer = slot->newer;
     else

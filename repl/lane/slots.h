@@ -3,6 +3,7 @@
 #ifndef LANE_SLOTS_H
 #define LANE_SLOTS_H
 
+#include <assert.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -17,8 +18,39 @@ enum {
     TRANSFER_BYTES_MAX = 1 << 20,
 };
 
-typedef enum { KIND_READ, KIND_WRITE, KIND_FLUSH, KIND_WRITE_FRAME, KIND_SYNC_FRAME } Kind;
+typedef enum {
+    KIND_READ,
+    KIND_WRITE,
+    KIND_FLUSH,
+    KIND_WRITE_FRAME,
+    KIND_SYNC_FRAME,
+    /* The rest only keep their place among the others, until Python takes them. */
+    KIND_TRIM,
+    KIND_ZEROES,
+    /* A frame that Python takes when all earlier ones have begun, and one that it takes at once. */
+    KIND_ORDERED_FRAME,
+    KIND_URGENT_FRAME,
+} Kind;
 
+/* Why a request goes to Python. repl/lane/types.py lists the same reasons in this order. */
+typedef enum {
+    DECLINE_NONE,
+    DECLINE_NO_GRANT,
+    DECLINE_COMMAND,
+    DECLINE_SIZE,
+    DECLINE_PIN,
+    DECLINE_LINK,
+    DECLINE_LIMIT,
+    DECLINE_NEW_WRITER,
+    DECLINE_DISK_ERROR,
+    DECLINE_CONTROL_FRAME,
+    DECLINE_END,
+    DECLINE_MEMORY,
+    DECLINE_IO_LIMIT,
+    DECLINE_SLOW,
+} Decline;
+
+/* The order of the stages has no meaning. */
 typedef enum {
     /* Its payload is still arriving. */
     STAGE_FILLING,
@@ -50,13 +82,18 @@ typedef struct {
     uint64_t length;
     /* A client's cookie, or the sequence number of a frame. */
     uint64_t id;
+    /* Only of a frame. */
     uint64_t generation;
+    int frame_type;
+    uint32_t frame_payload_bytes;
 } Header;
 
 typedef struct Slot {
     Header header;
     Stage stage;
     int index;
+    /* No other use of a slot in this lane has this number. */
+    uint64_t serial;
     /* It begins on a page. */
     uint8_t *data;
     /* A byte count or a negative errno, from the local disk. */
@@ -70,9 +107,13 @@ typedef struct Slot {
     bool needs_receipt[LINKS];
     bool syncs_early;
 
-    /* Whether the core has been asked to prepare this write. */
-    bool has_asked_for_intent;
-    bool has_asked_for_save;
+    /* Why the lane cannot carry this request, and whether Python takes it after this run. */
+    Decline odd;
+    bool is_leaving;
+
+    /* Whether this run has asked the core for intents, and the save that was last asked for. */
+    bool has_asked_for_intents;
+    uint64_t save_number;
 
     /* In STAGE_SYNCING: the local sync that must end, and the durable watermarks to reach. */
     uint64_t sync_number;
@@ -93,19 +134,45 @@ typedef struct {
     Slot *oldest;
     Slot *newest;
     int used;
+    uint64_t last_serial;
 } Slots;
 
 /* Map the memory, which stays untouched until it is used. Return false and set errno on failure. */
 bool slots_open(Slots *slots);
 void slots_close(Slots *slots);
 
+/* Return the memory to the kernel. No slot may be in use. */
+void slots_free_memory(Slots *slots);
+
 /* Return a slot in STAGE_FILLING, or NULL if none of that size is free. */
 Slot *slots_take(Slots *slots, const Header *header);
 void slots_release(Slots *slots, Slot *slot);
 
+static inline bool is_frame(const Header *header)
+{
+    return header->stream < LINKS;
+}
+
+/* Return the size of what follows a header in its socket. */
+static inline uint64_t payload_bytes(const Header *header)
+{
+    if (is_frame(header))
+        return header->frame_payload_bytes;
+    return header->kind == KIND_WRITE ? header->length : 0;
+}
+
+/* Return the size of the data in a request's slot. */
+static inline uint64_t data_bytes(const Header *header)
+{
+    return header->kind == KIND_READ ? header->length : payload_bytes(header);
+}
+
+/* Return whether a request changes the blocks in its range. */
 static inline bool is_change(const Slot *slot)
 {
-    return slot->header.kind == KIND_WRITE || slot->header.kind == KIND_WRITE_FRAME;
+    Kind kind = slot->header.kind;
+    bool is_write = kind == KIND_WRITE || kind == KIND_WRITE_FRAME;
+    return is_write || kind == KIND_TRIM || kind == KIND_ZEROES;
 }
 
 static inline bool overlaps(const Slot *slot, uint64_t start, uint64_t end)
@@ -113,10 +180,30 @@ static inline bool overlaps(const Slot *slot, uint64_t start, uint64_t end)
     return slot->header.offset < end && start < slot->header.offset + slot->header.length;
 }
 
+/* Return whether the local disk has given its result for a request that the lane still carries. */
+static inline bool is_past_disk(const Slot *slot)
+{
+    Stage stage = slot->stage;
+    return stage == STAGE_ENDED || stage == STAGE_SYNCING || stage == STAGE_FAILED;
+}
+
+/* Return whether such a request has been sent to the local disk. */
+static inline bool is_issued(const Slot *slot)
+{
+    return slot->stage == STAGE_ON_DISK || is_past_disk(slot);
+}
+
 /* Return whether the lane has started this request, and still carries it. */
 static inline bool is_begun(const Slot *slot)
 {
-    return slot->stage >= STAGE_HELD && slot->stage <= STAGE_FAILED;
+    return slot->stage == STAGE_HELD || is_issued(slot);
+}
+
+/* Return whether the kernel has a slot's memory, whichever path carries the request. */
+static inline bool is_in_kernel(const Slot *slot)
+{
+    Stage stage = slot->stage;
+    return stage == STAGE_ON_DISK || stage == STAGE_RECALLED || stage == STAGE_DROPPED;
 }
 
 /* Return whether `length` bytes, at least one, are all zero. */

@@ -68,16 +68,20 @@ static PyObject *tick(Stepper *self, PyObject *args)
 
 static PyObject *admit(Stepper *self, PyObject *args)
 {
-    Header header;
+    Header header = {0};
     int kind;
-    if (!PyArg_ParseTuple(args, "iiIKKKK", &header.stream, &kind, &header.flags, &header.id,
-                          &header.offset, &header.length, &header.generation) ||
+    if (!PyArg_ParseTuple(args, "iiIKKKK|iI", &header.stream, &kind, &header.flags, &header.id,
+                          &header.offset, &header.length, &header.generation, &header.frame_type,
+                          &header.frame_payload_bytes) ||
         !binding_check(&self->base, header.stream))
         return NULL;
     header.kind = (Kind)kind;
-    bool is_frame = kind == KIND_WRITE_FRAME || kind == KIND_SYNC_FRAME;
-    if (kind < KIND_READ || kind > KIND_SYNC_FRAME || is_frame != (header.stream < LINKS))
+    bool is_frame_kind = kind == KIND_WRITE_FRAME || kind == KIND_SYNC_FRAME ||
+                         kind == KIND_ORDERED_FRAME || kind == KIND_URGENT_FRAME;
+    if (kind < KIND_READ || kind > KIND_URGENT_FRAME || is_frame_kind != is_frame(&header))
         return PyErr_Format(PyExc_ValueError, "the stream cannot carry this");
+    if (kind == KIND_WRITE_FRAME && header.frame_payload_bytes != header.length)
+        return PyErr_Format(PyExc_ValueError, "the payload does not fit the range");
 
     const Slot *slot = rules_admit(&self->base.rules, &header);
     if (!slot)
@@ -100,16 +104,16 @@ static PyObject *fill(Stepper *self, PyObject *args)
 {
     int index;
     const char *payload;
-    Py_ssize_t payload_bytes;
-    if (!PyArg_ParseTuple(args, "iz#", &index, &payload, &payload_bytes))
+    Py_ssize_t count;
+    if (!PyArg_ParseTuple(args, "iz#", &index, &payload, &count))
         return NULL;
     Slot *slot = used_slot(self, index);
     if (!slot)
         return NULL;
-    if (slot->stage != STAGE_FILLING || (uint64_t)payload_bytes > slot->header.length)
+    if (slot->stage != STAGE_FILLING || (uint64_t)count > payload_bytes(&slot->header))
         return PyErr_Format(PyExc_ValueError, "this slot does not wait for such a payload");
     if (payload) {
-        memcpy(slot->data, payload, (size_t)payload_bytes);
+        memcpy(slot->data, payload, (size_t)count);
         rules_arrived(&self->base.rules, slot);
     } else {
         slots_release(&self->base.rules.slots, slot);
@@ -123,7 +127,7 @@ static PyObject *data(Stepper *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "i", &index))
         return NULL;
     const Slot *slot = used_slot(self, index);
-    return slot ? Py_BuildValue("y#", slot->data, (Py_ssize_t)slot->header.length) : NULL;
+    return slot ? Py_BuildValue("y#", slot->data, (Py_ssize_t)data_bytes(&slot->header)) : NULL;
 }
 
 static PyObject *decline(Stepper *self, PyObject *args)
@@ -152,8 +156,7 @@ static PyObject *transfer_ended(Stepper *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "ii", &index, &result))
         return NULL;
     Slot *slot = index >= 0 && index < SLOTS ? &self->base.rules.slots.all[index] : NULL;
-    Stage stage = slot ? slot->stage : STAGE_FILLING;
-    if (stage != STAGE_ON_DISK && stage != STAGE_RECALLED && stage != STAGE_DROPPED)
+    if (!slot || !is_in_kernel(slot))
         return PyErr_Format(PyExc_ValueError, "this slot is not on the disk");
     rules_transfer_ended(&self->base.rules, slot, result);
     Py_RETURN_NONE;

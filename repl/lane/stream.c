@@ -87,7 +87,7 @@ size_t stream_received(Stream *stream, ssize_t result)
 
 static size_t payload_bytes_of(const Slot *slot)
 {
-    return is_change(slot) ? slot->header.length : 0;
+    return payload_bytes(&slot->header);
 }
 
 /* Return the free part of the input buffer. Only a part of one header is in that buffer now. */

@@ -40,6 +40,8 @@ typedef struct {
     bool is_readable;
     /* The next request needs a slot, and none is free. */
     bool is_starved;
+    /* The event loop does not watch the socket for input. */
+    bool is_muted;
     /* The other side has closed, or `error` has the exception that ended the connection. */
     bool has_ended;
     PyObject *error;

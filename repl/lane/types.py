@@ -1,4 +1,4 @@
-"""What the worker and the native lane exchange. The C code reads and builds these by position."""
+"""What the worker and the native lane exchange. The C code builds its tuples by position."""
 
 from __future__ import annotations
 
@@ -9,13 +9,18 @@ from repl.core.model.lane import Decline
 
 
 class Kind(enum.IntEnum):
-    """What the lane can carry. The last two are a primary's frames."""
+    """What can have a slot. The lane carries the first five, and leaves the rest to Python."""
 
     READ = 0
     WRITE = 1
     FLUSH = 2
     WRITE_FRAME = 3
     SYNC_FRAME = 4
+    TRIM = 5
+    ZEROES = 6
+    #: A frame that leaves when all earlier ones have begun, and one that leaves at once.
+    ORDERED_FRAME = 7
+    URGENT_FRAME = 8
 
 
 class Speaks(enum.IntEnum):
@@ -37,7 +42,7 @@ class Timed(enum.IntEnum):
     SYNC = 4
 
 
-#: By the number of a `Decline` of rules.h. None means that the grant did not permit the request.
+#: By the number of a `Decline` of slots.h. None means that the grant did not permit the request.
 REASONS: Final = {
     1: None,
     2: Decline.COMMAND,
@@ -50,6 +55,8 @@ REASONS: Final = {
     9: Decline.CONTROL_FRAME,
     10: Decline.CLOSED,
     11: Decline.MEMORY,
+    12: Decline.IO_LIMIT,
+    13: Decline.SLOW,
 }
 
 
@@ -65,6 +72,20 @@ class Geometry(NamedTuple):
     bounds_s: tuple[float, ...]
 
 
+class ClientTerms(NamedTuple):
+    """What one client may ask of the lane."""
+
+    size_bytes: int
+    #: A valid request is aligned to this.
+    block_bytes: int
+    may_write: bool
+    requests_max: int
+    #: What its own limit and that of all clients have left, beside the requests that are in the
+    #: lane now. Both may be negative.
+    free_bytes: int
+    shared_free_bytes: int
+
+
 class Handed(NamedTuple):
     """A request or a frame that the lane has given up."""
 
@@ -72,6 +93,7 @@ class Handed(NamedTuple):
     slot: int
     stream: int
     kind: int
+    frame_type: int
     flags: int
     #: A client's cookie, or the sequence number of a frame.
     id: int
@@ -82,6 +104,8 @@ class Handed(NamedTuple):
     age_s: float
     #: The errno with which the disk has failed it, or 0.
     error: int
+    #: It is a write or a frame that has begun. Anything else must begin anew.
+    is_recalled: bool
     #: The rest are the fields of `Progress`.
     number: int
     is_issued: bool
@@ -95,14 +119,18 @@ class Outcome(NamedTuple):
 
     #: The requests that were answered, and the WRITE frames that were applied.
     carried: int
-    #: (stream, key of `REASONS`) for each stream whose next request Python must take.
+    #: (stream, key of `REASONS`) for each stream of which Python must take all that has not begun.
     declines: list[tuple[int, int]]
-    #: A write that has begun cannot go on in the lane.
+    #: If single requests leave: the key of `REASONS` for the last one. Otherwise 0.
+    leaving: int
+    #: The disk has failed a write.
     wants_recall: bool
     #: A write waits for the send window.
     wants_credit: bool
-    #: How long the oldest request has been in the lane. Negative if there is none.
-    oldest_age_s: float
+    holds_requests: bool
+    #: The fields of the `Allowance`, after the requests that have begun.
+    requests_paid_s: float
+    bytes_paid_s: float
     #: (`Timed`, count, mean in seconds) for each bucket of a histogram.
     durations: list[tuple[int, int, float]]
 
@@ -126,3 +154,6 @@ class Traffic(NamedTuple):
     error: BaseException | None
     #: Bytes are left that may be whole requests. The socket will not become readable for those.
     has_unparsed_input: bool = False
+    #: Its next request waits for a free slot, or for the rest of its payload.
+    is_starved: bool = False
+    is_filling: bool = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from repl.core.model.io_limits import Allowance
 from repl.core.model.lane import (
     Blocks,
     Credit,
@@ -18,7 +19,7 @@ from repl.core.model.lane import (
     WriteGrant,
 )
 from repl.lane import _native
-from repl.lane.types import REASONS, Geometry, Handed, Kind, Outcome
+from repl.lane.types import REASONS, ClientTerms, Geometry, Handed, Kind, Outcome
 
 BLOCK = 4096
 FRAME_BYTES = 64 << 10
@@ -37,9 +38,13 @@ CLIENT = _native.LINKS
 FUA = 1
 
 LINK = LinkGrant(True, False, False, 0, 0, 0, 0, 0, 0, 0, 0)
-BLOCKS = Blocks({0: 1}, set(), REGION_SHIFT, None, [])
+BLOCKS = Blocks({0: 1}, set(), REGION_SHIFT, None, 0, 1, [])
 SYNCS = SyncGrant(begun=0, ended=0, is_unsynced=False, by=SyncBy.LANE, wakes_core=False)
-NOTHING = Grant(NOW_S, SIZE, GENERATION, False, math.inf, None, None, None, SYNCS, [])
+WAIT_S = 0.1
+NOTHING = Grant(
+    NOW_S, SIZE, GENERATION, False, math.inf, None, None, None, SYNCS, [], Allowance(), WAIT_S
+)
+TERMS = ClientTerms(SIZE, 1, True, 64, PLENTY, PLENTY)
 READS = NOTHING._replace(may_read=True)
 
 
@@ -56,7 +61,7 @@ def writes(
 
 def frames(stream: dict[str, Any] | None = None, **changes: Any) -> Grant:
     """Return the grant of a secondary. `stream` has changes to its `FrameGrant`."""
-    inbound = FrameGrant(PEER, False, GENERATION, 0, 0, 0, 0, 0, 0)._replace(**stream or {})
+    inbound = FrameGrant(PEER, False, GENERATION, 0, 0, 0, 0, 0, 0, 0)._replace(**stream or {})
     return NOTHING._replace(frames=inbound, blocks=BLOCKS)._replace(**changes)
 
 
@@ -65,8 +70,11 @@ class Lane:
 
     def __init__(self, grant: Grant) -> None:
         self.rules = _native.Stepper(Geometry(512, FRAME_BYTES, PAUSE_S, ()))
-        self.rules.set_client(CLIENT, SIZE, True, 64, PLENTY, PLENTY)
+        self.set_terms()
         self.rules.begin(grant)
+
+    def set_terms(self, stream: int = CLIENT, **changes: Any) -> None:
+        self.rules.set_client(stream, TERMS._replace(**changes))
 
     def request(self, kind: Kind, offset: int = 0, length: int = BLOCK, flags: int = 0) -> Any:
         """Give it a whole request, and return the slot or None."""
@@ -94,9 +102,10 @@ class Lane:
         generation: int = GENERATION,
         kind: Kind = Kind.WRITE_FRAME,
     ) -> Any:
-        slot = self.rules.admit(link, kind, 0, seq, offset, length, generation)
+        payload = b"x" * length if kind is Kind.WRITE_FRAME else b""
+        slot = self.rules.admit(link, kind, 0, seq, offset, length, generation, 0, len(payload))
         if slot is not None:
-            self.rules.fill(slot, b"x" * length)
+            self.rules.fill(slot, payload)
         return slot
 
     def sync_frame(self, seq: int) -> Any:
@@ -125,3 +134,7 @@ class Lane:
 
     def recall(self) -> list[Handed]:
         return [Handed._make(fields) for fields in self.rules.recall()]
+
+    def take_leaving(self) -> list[int]:
+        """Take the requests that leave by themselves, and return their slots."""
+        return [Handed._make(fields).slot for fields in self.rules.take_leaving()]

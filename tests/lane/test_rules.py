@@ -49,11 +49,8 @@ BUSY = [(0, BLOCK, False)]
     [
         ((Kind.READ, 0, 0), Decline.SIZE),
         ((Kind.READ, 0, _native.TRANSFER_BYTES_MAX + BLOCK), Decline.SIZE),
-        ((Kind.READ, 1, BLOCK), Decline.SIZE),
-        ((Kind.READ, 0, BLOCK + 1), Decline.SIZE),
         ((Kind.READ, SIZE, BLOCK), Decline.SIZE),
         ((Kind.READ, 2**64 - BLOCK, BLOCK), Decline.SIZE),
-        ((Kind.WRITE, SIZE - BLOCK, BLOCK), Decline.SIZE),
         ((Kind.WRITE, 0, BLOCK, 2), Decline.COMMAND),
         ((Kind.FLUSH, 0, 0, FUA), Decline.COMMAND),
         ((Kind.FLUSH, BLOCK, 0), Decline.COMMAND),
@@ -76,7 +73,7 @@ def test_a_request_needs_its_permission() -> None:
 
 def test_a_client_keeps_to_its_limit_and_its_size() -> None:
     lane = Lane(READS)
-    lane.rules.set_client(CLIENT, COLD, True, 1, PLENTY, PLENTY)
+    lane.set_terms(size_bytes=COLD, requests_max=1)
     assert lane.read(COLD) is None
     assert lane.read() is not None
     assert lane.read() is None
@@ -84,7 +81,7 @@ def test_a_client_keeps_to_its_limit_and_its_size() -> None:
 
 def test_a_client_keeps_to_its_bytes_in_flight() -> None:
     lane = Lane(writes())
-    lane.rules.set_client(CLIENT, SIZE, True, 64, 2 * BLOCK, PLENTY)
+    lane.set_terms(free_bytes=2 * BLOCK)
     assert lane.write() is not None
     assert lane.read(BLOCK) is not None
     assert lane.read(2 * BLOCK) is None
@@ -94,7 +91,7 @@ def test_a_client_keeps_to_its_bytes_in_flight() -> None:
 def test_all_clients_together_keep_to_the_free_memory() -> None:
     lane = Lane(writes())
     for client in (CLIENT, CLIENT + 1):
-        lane.rules.set_client(client, SIZE, True, 64, PLENTY, BLOCK)
+        lane.set_terms(client, shared_free_bytes=BLOCK)
     assert lane.write() is not None
     assert lane.rules.admit(CLIENT + 1, Kind.READ, 0, 1, BLOCK, BLOCK, 0) is None
     assert lane.declined == [Decline.MEMORY]
@@ -103,7 +100,7 @@ def test_all_clients_together_keep_to_the_free_memory() -> None:
 @pytest.mark.parametrize("is_withdrawn", [False, True])
 def test_a_request_that_has_left_frees_its_memory(is_withdrawn: bool) -> None:
     lane = Lane(READS)
-    lane.rules.set_client(CLIENT, SIZE, True, 64, BLOCK, BLOCK)
+    lane.set_terms(free_bytes=BLOCK, shared_free_bytes=BLOCK)
     slot = lane.read()
     if is_withdrawn:
         lane.rules.withdraw_all()
@@ -120,26 +117,26 @@ def test_free_memory_is_what_is_left_beside_the_requests_in_the_lane(
 ) -> None:
     lane = Lane(READS)
     lane.read()
-    lane.rules.set_client(CLIENT, SIZE, True, 64, PLENTY, free_bytes)
+    lane.set_terms(shared_free_bytes=free_bytes)
     assert (lane.read() is not None) == fits
 
 
 def test_a_flush_needs_no_memory() -> None:
     lane = Lane(writes())
-    lane.rules.set_client(CLIENT, SIZE, True, 64, -1, -1)
+    lane.set_terms(free_bytes=-1, shared_free_bytes=-1)
     assert lane.flush() is not None
 
 
 def test_a_client_before_the_write_barrier_is_declined() -> None:
     lane = Lane(writes())
-    lane.rules.set_client(CLIENT, SIZE, False, 64, PLENTY, PLENTY)
+    lane.set_terms(may_write=False)
     assert lane.write() is None
 
 
 def test_a_waiting_write_is_declined_when_the_write_barrier_closes() -> None:
     lane = Lane(writes())
     lane.write()
-    lane.rules.set_client(CLIENT, SIZE, False, 64, PLENTY, PLENTY)
+    lane.set_terms(may_write=False)
     assert (lane.round(), lane.declined) == ([], [Decline.NEW_WRITER])
 
 
@@ -152,10 +149,10 @@ def test_a_write_whose_payload_has_outlasted_the_permission_is_declined() -> Non
 
 
 def test_no_request_overtakes_a_declined_one() -> None:
-    lane = Lane(writes(blocks=PINNED))
+    lane = Lane(writes(credit=Credit(0, 0)))
     lane.write()
     lane.read(BLOCK)
-    assert (lane.round(), lane.declined) == ([], [Decline.PIN])
+    assert (lane.round(), lane.declined) == ([], [Decline.LINK])
 
 
 # The clock and the lease.
@@ -256,16 +253,18 @@ def test_a_held_write_is_recalled_when_a_pin_appears() -> None:
     lane = _held_write()
     lane.rules.begin(writes(LINK, blocks=PINNED))
     assert lane.round() == []
-    assert lane.outcome.wants_recall
+    assert len(lane.take_leaving()) == 1
 
 
 def test_a_spent_pin_stops_only_zeroes() -> None:
     lane = Lane(writes(blocks=BLOCKS._replace(pins=[(BLOCK, BLOCK + 512, False)])))
-    lane.write(BLOCK)
+    first = lane.write(BLOCK)
     assert lane.round() == ["write"]
+    lane.end(first)
+    lane.round()
     slot = lane.rules.admit(CLIENT, Kind.WRITE, 0, 2, 0, 2 * BLOCK, 0)
     lane.rules.fill(slot, b"x" * BLOCK + bytes(512) + b"x" * (BLOCK - 512))
-    assert (lane.round(), lane.declined) == ([], [Decline.PIN])
+    assert (lane.round(), lane.take_leaving()) == ([], [slot])
 
 
 def test_the_core_is_asked_once_for_a_missing_intent() -> None:
@@ -448,7 +447,7 @@ def test_a_frame_needs_the_grant_for_its_link() -> None:
 def test_a_frame_of_an_unusual_size_is_declined() -> None:
     lane = Lane(frames())
     assert lane.frame(1, 0, FRAME_BYTES + BLOCK) is None
-    assert lane.frame(1, SIZE - BLOCK) is None
+    assert lane.frame(1, SIZE) is None
     assert lane.frame(0, 0, BLOCK, kind=Kind.SYNC_FRAME) is None
 
 
@@ -573,7 +572,7 @@ def test_nothing_begins_or_is_answered_beside_a_failed_write(result: int) -> Non
     lane.round()
     lane.end(good)
     lane.rules.transfer_ended(bad, result)
-    lane.rules.set_client(CLIENT + 1, SIZE, True, 64, PLENTY, PLENTY)
+    lane.set_terms(CLIENT + 1)
     lane.rules.fill(lane.rules.admit(CLIENT + 1, Kind.READ, 0, 1, COLD, BLOCK, 0), b"")
     assert lane.round() == []
     assert lane.outcome.wants_recall
@@ -593,13 +592,3 @@ def test_a_slot_stays_in_use_until_the_kernel_has_left_it() -> None:
     lane.end(write)
     assert lane.rules.take_results() == [(write, BLOCK)]
     assert lane.rules.used_slots() == 0
-
-
-def test_python_must_follow_what_the_lane_has_on_the_disk() -> None:
-    lane = Lane(writes())
-    lane.read()
-    lane.write(BLOCK)
-    lane.round()
-    assert lane.rules.is_on_disk(0, BLOCK, True)
-    assert not lane.rules.is_on_disk(0, BLOCK, False)
-    assert lane.rules.is_on_disk(BLOCK, 2 * BLOCK, False)

@@ -35,7 +35,7 @@ class Limiter:
     def __init__(self, node: Node, begin: Callable[[Op], None]) -> None:
         self._node = node
         self._begin = begin
-        self._queue: LimitQueue[Op] = LimitQueue()
+        self.queue: LimitQueue[Op] = LimitQueue()
         self._choice: random.Random | None = None
         self._timer_due_s: float | None = None
 
@@ -53,43 +53,47 @@ class Limiter:
             self._set_limits(self._choice.choice(LIMITS))
 
     def _set_limits(self, limits: IoLimits) -> None:
-        if limits != self._queue.limits:
+        if limits != self.queue.limits:
             self._node.say(f"has {limits}")
-            self._queue.set_limits(limits)
+            self.queue.set_limits(limits)
             self._set_timer()
-        if self._node.lane is not None:
-            self._node.lane.is_limited = limits.has_any
 
     def keeps(self, client: Hashable, op: Op, *, is_device: bool) -> bool:
         """Take a new request, and return True, if it is subject to a limit."""
-        if op.kind is OpKind.FLUSH or not (self._queue.limits.has_any or len(self._queue)):
+        if op.kind is OpKind.FLUSH or not (self.queue.limits.has_any or len(self.queue)):
             return False
         size_bytes = op.length if op.kind in (OpKind.READ, OpKind.WRITE) else 0
-        self._queue.add(client, Waiting(op, self._now_s, size_bytes, 0), is_device=is_device)
+        self.queue.add(client, Waiting(op, self._now_s, size_bytes, 0), is_device=is_device)
         self._set_timer()
         return True
 
     def remove(self, client: Hashable) -> list[Op]:
         """Remove and return the requests of one client."""
-        return [each.op for each in self._queue.remove(client)]
+        return [each.op for each in self.queue.remove(client)]
 
     def remove_all(self) -> list[Op]:
         """Remove and return all requests."""
         self._timer_due_s = None
-        return [each.op for each in self._queue.remove_all()]
+        return [each.op for each in self.queue.remove_all()]
 
     @property
     def _now_s(self) -> float:
-        return self._node.world.clock.now_s
+        return self._node.world.clock.now_s * self._clock_rate
+
+    @property
+    def _clock_rate(self) -> float:
+        """A lane charges the queue too, by its node's clock."""
+        return 1.0 if self._node.lane is None else self._node.clock_rate
 
     def _set_timer(self) -> None:
-        due_s = self._queue.next_due_s
+        due_s = self.queue.next_due_s
         if due_s is not None and due_s != self._timer_due_s:
-            self._node.later(max(due_s - self._now_s, 0.0) + _TIMER_MARGIN_S, self._release)
+            delay_s = max(due_s - self._now_s, 0.0) / self._clock_rate
+            self._node.later(delay_s + _TIMER_MARGIN_S, self._release)
         self._timer_due_s = due_s
 
     def _release(self) -> None:
-        due = self._queue.take_due(self._now_s)
+        due = self.queue.take_due(self._now_s)
         self._timer_due_s = None if due else self._timer_due_s
         self._set_timer()
         for each in due:

@@ -22,6 +22,7 @@
     NODE demote [hand-over] | NODE adopt | NODE vanish-client | NODE resolve KEPT-NODE
     NODE continue | NODE compare | NODE discard
     lane NODE…                  their next processes have the lane
+    lane-off NODE               an operator turns its lane off
     hold NODE ring              the disk operations of its lane hang, and those of Python do not
     hold NODE payloads          its lane gets only the header of a client's write
     ask                         alone = "ask" for processes that start from now on
@@ -291,6 +292,8 @@ class Script:
             node.placement = Placement(may_create="new" in words, volume_id=CATALOGUE_VOLUME_ID)
         elif verb == "lane":
             node.lane_habits = Habits()
+        elif verb == "lane-off":
+            node.lane.is_enabled = False
         elif verb == "image":
             node.data.write(int(words[1]), sector_bytes(999, int(words[1]) // 512))
             node.data.sync()

@@ -123,7 +123,9 @@ class LaneAccess:
                 epoch += (index, peer, peer.connection_number, peer.is_named)
                 names[index] = peer.name
                 links[index] = self._link_grant(peer)
-        writes = WriteGrant(self._writes.number, conditions.credit, links[0], links[1])
+        writes = WriteGrant(
+            number=self._writes.number, credit=conditions.credit, peer=links[0], guest=links[1]
+        )
         grant = self._grant(conditions, busy, may_read=True, writes=writes)
         return Permit(grant, tuple(epoch), (names[0], names[1]), None)
 
@@ -135,7 +137,7 @@ class LaneAccess:
             if refusal is not None:
                 return self.permit_nothing(conditions, refusal)
             receiver = self._parts.sessions[peer.name].receiver
-            frames = receiver.grant(index, conditions.has_waiting_frames)
+            frames = receiver.grant(index, conditions)
             grant = self._grant(conditions, busy, may_read=False, frames=frames)
             names = ("", peer.name) if index else (peer.name, "")
             return Permit(grant, ("frames", index, receiver), names, None)
@@ -157,16 +159,18 @@ class LaneAccess:
     ) -> Grant:
         volume = self._volume
         return Grant(
-            volume.now,
-            volume.size_bytes,
-            volume.commits.generation_id,
-            may_read,
-            volume.lease.ends_s,
-            writes,
-            frames,
-            self._blocks() if writes or frames else None,
-            self._sync_grant(conditions.may_sync),
-            busy,
+            now_s=volume.now,
+            size_bytes=volume.size_bytes,
+            generation=volume.commits.generation_id,
+            may_read=may_read,
+            lease_ends_s=volume.lease.ends_s,
+            writes=writes,
+            frames=frames,
+            blocks=self._blocks() if writes or frames else None,
+            syncs=self._sync_grant(conditions.may_sync),
+            busy=busy,
+            allowance=conditions.allowance,
+            wait_s_max=conditions.wait_s_max,
         )
 
     def _linked_peers(self) -> tuple[Peer | None, Peer | None]:
@@ -177,24 +181,33 @@ class LaneAccess:
         wake_acked_seq = peer.awaiting.first_seq
         if peer.source is not None and peer.source.awaited_seq:
             wake_acked_seq = min(wake_acked_seq or peer.sent_seq, peer.source.awaited_seq)
+        awaits_durable = peer.has_barriers or peer.source is not None
         return LinkGrant(
-            peer.is_named,
-            asks_for_receipts,
-            asks_for_receipts and peer.keeps_log,
-            peer.sent_seq,
-            peer.acked_seq,
-            peer.durable_seq,
-            peer.received_seq,
-            peer.sync_asked_seq,
-            wake_acked_seq,
-            peer.durable_seq + 1 if peer.has_barriers or peer.source is not None else 0,
-            peer.unreceived.first_seq,
+            is_awaited=peer.is_named,
+            asks_for_receipts=asks_for_receipts,
+            waits_for_receipts=asks_for_receipts and peer.keeps_log,
+            sent_seq=peer.sent_seq,
+            acked_seq=peer.acked_seq,
+            durable_seq=peer.durable_seq,
+            received_seq=peer.received_seq,
+            sync_asked_seq=peer.sync_asked_seq,
+            wake_acked_seq=wake_acked_seq,
+            wake_durable_seq=peer.durable_seq + 1 if awaits_durable else 0,
+            wake_received_seq=peer.unreceived.first_seq,
         )
 
     def _blocks(self) -> Blocks:
-        volume, intents = self._volume, self._volume.intents
-        pins = volume.commits.pins.ranges()
-        return Blocks(intents.hot, intents.coming, intents.shift, volume.gate.saved_view(), pins)
+        intents = self._volume.intents
+        gate = self._volume.gate
+        return Blocks(
+            hot=intents.hot,
+            coming=intents.coming,
+            region_shift=intents.shift,
+            saved=gate.saved_view(),
+            last_save=gate.passed,
+            next_save=gate.next_number,
+            pins=self._volume.commits.pins.ranges(),
+        )
 
     def _sync_grant(self, may_sync: bool) -> SyncGrant:
         syncs = self._volume.syncs
@@ -204,8 +217,13 @@ class LaneAccess:
             by = SyncBy.ON_REQUEST
         else:
             by = SyncBy.LANE
-        is_unsynced = not syncs.unsynced.is_empty
-        return SyncGrant(syncs.begun, syncs.ended, is_unsynced, by, syncs.is_awaited)
+        return SyncGrant(
+            begun=syncs.begun,
+            ended=syncs.ended,
+            is_unsynced=not syncs.unsynced.is_empty,
+            by=by,
+            wakes_core=syncs.is_awaited,
+        )
 
     def begin_epoch(self, permit: Permit) -> None:
         """Record that the lane, which is empty now, runs under this permit's epoch from here on."""

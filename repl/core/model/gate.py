@@ -64,6 +64,11 @@ class Gate:
     def _enqueue(self, spans: list[Span], offset: int, length: int) -> int:
         spans.append((offset, length))
         self.is_wanted = True
+        return self.next_number
+
+    @property
+    def next_number(self) -> int:
+        """The save number of a change that must wait from now on."""
         return self.passed + len(self._running) + 1
 
     @property

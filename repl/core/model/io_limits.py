@@ -47,6 +47,22 @@ class IoLimits(NamedTuple):
         return max(self.request_s, self.transfer_s(size_bytes))
 
 
+class Allowance(NamedTuple):
+    """What the lane needs to begin and charge requests as `LimitQueue` would."""
+
+    requests_per_s: float = 0
+    bytes_per_s: float = 0
+    burst_s: float = BURST_S
+    #: For each limit, the time at which the requests that have begun are paid for.
+    requests_paid_s: float = -math.inf
+    bytes_paid_s: float = -math.inf
+
+
+_UNLIMITED: Final = Allowance()
+#: No request may overtake those that wait.
+_NOTHING: Final = Allowance(requests_paid_s=math.inf, bytes_paid_s=math.inf)
+
+
 @dataclass(slots=True)
 class Waiting(Generic[Op]):
     """A request in the queue."""
@@ -130,6 +146,29 @@ class LimitQueue(Generic[Op]):
             while client.requests and now_s >= client.deadline_s:
                 due.append(self._take_first(key))
         return due
+
+    def allowance(self) -> Allowance:
+        """Return what the lane may begin. `on_carried` must follow before anything else."""
+        if self._clients:
+            return _NOTHING
+        if not self.limits.has_any:
+            return _UNLIMITED
+        return Allowance(
+            requests_per_s=self.limits.requests_per_s,
+            bytes_per_s=self.limits.bytes_per_s,
+            requests_paid_s=self._requests_paid_s,
+            bytes_paid_s=self._bytes_paid_s,
+        )
+
+    def on_carried(self, requests_paid_s: float, bytes_paid_s: float) -> None:
+        """Take the times of the last allowance, as the lane's requests have moved them on."""
+        if self.limits.has_any and not self._clients:
+            self._requests_paid_s = requests_paid_s
+            self._bytes_paid_s = bytes_paid_s
+
+    def is_exhausted(self, now_s: float) -> bool:
+        """Return whether a new request would have to wait."""
+        return bool(self._clients) or now_s < self._paid_s
 
     @property
     def next_due_s(self) -> float | None:

@@ -1,16 +1,18 @@
 """What the core and the lane tell each other (docs/internals/lane.md).
 
 The lane is native code that carries ordinary requests. Before each run it gets a `Grant`, and after
-it the core catches up from a `Journal`. The C code reads and builds these tuples by position.
+it the core catches up from a `Journal`. The C code reads a grant's fields by their names.
 """
 
 from __future__ import annotations
 
 import enum
+import math
 from operator import itemgetter
 from typing import NamedTuple, Protocol
 
 from repl.core.model.differences import Span
+from repl.core.model.io_limits import Allowance
 
 #: (start, end, is_strict). `Grant` and `Blocks` say what strict means for their lists.
 Range = tuple[int, int, bool]
@@ -90,6 +92,10 @@ class Conditions(NamedTuple):
     has_waiting_frames: bool = False
     #: The operations in the disk's queue. A change is strict.
     on_disk: tuple[Range, ...] = ()
+    #: These become the fields of the same names in the grant.
+    wake_applied_seq: int = 0
+    allowance: Allowance = Allowance()
+    wait_s_max: float = math.inf
 
 
 class LinkGrant(NamedTuple):
@@ -135,6 +141,8 @@ class FrameGrant(NamedTuple):
     #: What the last sync covers, and what the primary has asked the lane to sync.
     sync_seq: int
     sync_wanted_seq: int
+    #: The lane returns when it has applied this frame. 0 stands for never.
+    wake_applied_seq: int
 
 
 class Blocks(NamedTuple):
@@ -145,6 +153,9 @@ class Blocks(NamedTuple):
     region_shift: int
     #: `Bitmap.view` of the blocks that the live delta has. None if no snapshot saves blocks.
     saved: tuple[dict[int, bytearray], int, int] | None
+    #: The number of the last save that has ended, and of the one that would be asked for now.
+    last_save: int
+    next_save: int
     #: A strict pin stops every write, and another one only a write of zeroes.
     pins: list[Range]
 
@@ -176,6 +187,9 @@ class Grant(NamedTuple):
     syncs: SyncGrant
     #: Python works on these ranges. A write waits for all of them, and a read for strict ones.
     busy: list[Range]
+    allowance: Allowance
+    #: After this time in the lane, a request no longer waits there for Python or for credit.
+    wait_s_max: float
 
 
 class LinkNews(NamedTuple):
@@ -243,8 +257,17 @@ class Carrier(Protocol):
     def written_seq(self, sent_seq: int) -> int:
         """Return the peer's frame, at most this one, up to which all are in the local backing."""
 
+    def written_number(self, number: int) -> int:
+        """Return the write, at most this one, up to which all are in the local backing."""
+
+    def local_waits(self) -> int:
+        """Return how many of them wait for this node's own disks."""
+
     def recall(self) -> None:
         """Move all of them into the core's tables, through `LaneAccess.adopt`."""
+
+    def recall_range(self, start: int, end: int) -> None:
+        """Do so with those that overlap a range."""
 
 
 class NoLane:
@@ -256,5 +279,14 @@ class NoLane:
     def written_seq(self, sent_seq: int) -> int:
         return sent_seq
 
+    def written_number(self, number: int) -> int:
+        return number
+
+    def local_waits(self) -> int:
+        return 0
+
     def recall(self) -> None:
+        """There is nothing to recall."""
+
+    def recall_range(self, start: int, end: int) -> None:
         """There is nothing to recall."""

@@ -84,9 +84,8 @@ class RangeLocks:
         """
         start = entry.offset
         end = start + entry.length
-        lane = self._volume.lane
-        if self.in_lane and any(at < end and start < at + size for at, size in lane.spans()):
-            lane.recall()
+        if self.in_lane:
+            self._volume.lane.recall_range(start, end)
         if self.blocked and any(
             other.offset < end and start < other.offset + other.length for other in self.blocked
         ):

@@ -22,7 +22,7 @@ from itertools import islice
 from typing import Final
 
 from repl.core.model.intents import AHEAD_EXTENTS, RESYNC_AHEAD_EXTENTS
-from repl.core.model.lane import FrameGrant, FrameNews
+from repl.core.model.lane import Conditions, FrameGrant, FrameNews
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.states import Phase
 from repl.core.model.write_log import WriteLog
@@ -269,18 +269,19 @@ class Receiver:
 
     # The lane.
 
-    def grant(self, link: int, has_waiting_frames: bool) -> FrameGrant:
+    def grant(self, link: int, conditions: Conditions) -> FrameGrant:
         """Return the place in the stream at which the lane may go on."""
         return FrameGrant(
-            link,
-            has_waiting_frames or self.backlog > 0,
-            self._generation(),
-            self._last_seq,
-            self.applied_seq,
-            self._durable_seq,
-            self._received_seq,
-            self._sync_seq,
-            self._lane_sync_seq,
+            link=link,
+            must_wait=conditions.has_waiting_frames or self.backlog > 0,
+            generation=self._generation(),
+            last_seq=self._last_seq,
+            applied_seq=self.applied_seq,
+            durable_seq=self._durable_seq,
+            received_seq=self._received_seq,
+            sync_seq=self._sync_seq,
+            sync_wanted_seq=self._lane_sync_seq,
+            wake_applied_seq=conditions.wake_applied_seq,
         )
 
     def on_carried(self, news: FrameNews, spans: list[tuple[int, int]]) -> None:

@@ -22,7 +22,7 @@ Whatever can delay a request, or adds steps to it, has a module of its own:
 - `replies.py`: a reply waits for a sync, or for its generation's `answered` mark.
 
 The lane carries ordinary writes past this module, which enters them in bulk (`on_carried`). It
-takes over those in flight (`adopt`) before it looks at its tables as a whole.
+takes over one in flight (`adopt`) when it must complete or abandon that write itself.
 
 This module does no I/O and never sees data. The rules that comments name are defined in
 `docs/internals/replication.md`.
@@ -519,7 +519,10 @@ class ClientWrites:
 
     @property
     def unapplied(self) -> int:
-        """The number of launched writes that have yet to reach the local backing."""
+        """The number of launched writes that have yet to reach the local backing.
+
+        It leaves out those in the lane.
+        """
         return len(self._applying)
 
     def unsent_bytes(self) -> int:
@@ -562,13 +565,12 @@ class ClientWrites:
         A write that waits for an intent commit or for free space has already touched its extents.
         This number stays below it, so that a checkpoint keeps those intents.
         """
-        self._volume.lane.recall()
         waiting = [
             write.number
             for write in self.in_flight.values()
             if write.stage is _UNSENT or write.op in self._applying
         ]
-        return min(waiting) - 1 if waiting else self.number
+        return self._volume.lane.written_number(min(waiting) - 1 if waiting else self.number)
 
     @property
     def has_unlogged_write(self) -> bool:

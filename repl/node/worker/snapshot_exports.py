@@ -258,7 +258,7 @@ def making_way(disk: DiskQueue, budget: Budget, done: Callable[..., None]) -> Ca
     def rest(result: Any, error: Exception | None) -> None:
         now_s = volume_now_s()
         budget.on_work(now_s)
-        if error is None and (disk.pending or disk.ended != ended or budget.has_clients(now_s)):
+        if error is None and (disk.is_busy or disk.ended != ended or budget.has_clients(now_s)):
             loop.call_later(budget.rest_after(now_s, now_s - begun_s), done, result, None)
         else:
             done(result, error)

@@ -9,8 +9,11 @@ from unittest import mock
 
 import pytest
 
+from repl.core import link_queries
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.io_limits import Allowance
 from repl.core.model.lane import Conditions, Credit, Decline, FrameNews, Journal
+from repl.core.replication.range_locks import Reservation
 from repl.core.resync.source import Source
 from repl.node.worker.datapath.lane import handover
 from tests.core.lane.serving import serving
@@ -209,11 +212,9 @@ def test_a_write_without_a_free_intent_slot_goes_to_python(script: Script) -> No
     "step",
     [
         lambda work: work.applier.discard("alpha"),
-        lambda work: work.applier.apply([]),
-        lambda work: work.disk.sync(lambda _io: None, None),
         lambda work: work.disk.read(*SPAN, None, lambda _io: None, None),
     ],
-    ids=["discard", "apply", "sync", "read"],
+    ids=["discard", "read"],
 )
 def test_python_takes_the_frames_of_the_lane_before_it_uses_the_disk(
     script: Script, step: Callable[[DiskWork], None]
@@ -253,7 +254,7 @@ def test_trouble_on_the_disk_is_an_obstacle(
 ) -> None:
     alpha = script.world.alpha
     with mock.patch.object(type(getattr(alpha.work, owner)), fact, True):
-        assert alpha.lane._handover.conditions(None, Credit(), True).obstacle is why
+        assert alpha.lane._handover.conditions(None, Credit(), Allowance(), True).obstacle is why
 
 
 def test_a_new_epoch_begins_with_an_empty_lane(script: Script) -> None:
@@ -263,11 +264,48 @@ def test_a_new_epoch_begins_with_an_empty_lane(script: Script) -> None:
     assert alpha.lane._handover.recalls == 1
 
 
-def test_a_slow_request_goes_to_python(script: Script) -> None:
+def test_a_reservation_waits_for_the_write_in_the_lane_that_it_overlaps(script: Script) -> None:
+    alpha = script.world.alpha
+    _begin_write(script, alpha)
+    reservation = Reservation(*SPAN, lambda: None)
+    alpha.core.parts.writes.locks.reserve(reservation)
+    assert not reservation.is_granted
+
+
+def test_a_slow_sender_goes_to_python(script: Script) -> None:
     with mock.patch.object(handover, "AGE_S_MAX", 0.03):
-        _begin_write(script, script.world.alpha)
-        script.play("run 0.2s")
-    assert script.world.alpha.lane._handover.recalls == 1
+        script.play("hold alpha payloads", "alpha write 8k 4k v2", "run 0.2s")
+    assert script.world.alpha.lane.share.declined[Decline.SLOW] == 1
+
+
+def test_a_write_on_this_disk_is_no_fault_of_the_peer(script: Script) -> None:
+    alpha = script.world.alpha
+    script.play("hold beta transfers")
+    _begin_write(script, alpha)
+    with mock.patch.object(link_queries.delays, "furthest_behind") as furthest_behind:
+        link_queries.receivers_behind(alpha.core.parts)
+    furthest_behind.assert_called_once_with(1, {"beta": 1})
+
+
+def test_the_disk_is_busy_with_a_write_of_the_lane(script: Script) -> None:
+    alpha = script.world.alpha
+    _begin_write(script, alpha)
+    assert alpha.work.disk.is_busy
+    assert list(alpha.work.disk.running().values()) == ["a write"]
+
+
+def test_the_lane_wakes_python_for_a_sync_behind_its_frame(script: Script) -> None:
+    beta = script.world.beta
+    _begin_write(script, beta)
+    beta.work.applier.sync_asked()
+    assert beta.lane._permit().grant.frames.wake_applied_seq == 2
+
+
+def test_the_lane_wakes_python_for_a_frame_behind_its_own(script: Script) -> None:
+    beta = script.world.beta
+    script.play("hold beta ring", "alpha write 8k 4k v2", "alpha zero 16k 4k v3", "run 0.05s")
+    beta.end_lane_run()
+    assert beta.lane._permit().grant.frames.wake_applied_seq == 2
 
 
 def test_a_failed_write_goes_to_python_at_once(script: Script) -> None:

@@ -18,6 +18,7 @@ from unittest import mock
 
 from nbdserver.limits import Limits
 from repl.core.model.bitmap import Bitmap
+from repl.node.worker.datapath.lane import handover
 from repl.node.worker.datapath.lane.share import LaneShare
 from tests.fuzz.grammar import MESSAGES_MAX, Grammar
 from tests.fuzz.inputs import CHOICE_BYTES, Choices, claim
@@ -29,6 +30,8 @@ BLOCK_BYTES: Final = 4096
 SECTOR_BYTES: Final = 512
 STEP_BYTES: Final = 4
 REST_S: Final = 0.001
+#: With the short ones, requests leave the lane after ordinary waits.
+AGES_S_MAX: Final = (0.1, 0.1, 0.001, 0.0)
 _NOISE: Final = random.Random(0).randbytes(4 * MIB)
 
 #: What a run has shown, as (what, value). Both runs must give the same list.
@@ -170,7 +173,10 @@ def compare(setup: Setup, scenario: Callable[[Pair], Awaitable[Observations]]) -
     expected, unused = run_pair(dataclasses.replace(setup, has_lane=False), observed)
     claim(not (unused.requests or unused.frames), "the reference has used the lane")
     # A rest would outlast most of a run, and leave it to Python.
-    with mock.patch("repl.node.worker.datapath.lane.share.REST_S", REST_S):
+    with (
+        mock.patch("repl.node.worker.datapath.lane.share.REST_S", REST_S),
+        mock.patch.object(handover, "AGE_S_MAX", AGES_S_MAX[setup.seed % len(AGES_S_MAX)]),
+    ):
         found, share = run_pair(setup, observed)
     for one, other in itertools.zip_longest(expected, found):
         claim(one == other, f"without the lane: {one!s:.280}, with it: {other!s:.280}")

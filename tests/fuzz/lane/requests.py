@@ -21,6 +21,7 @@ from typing import Final
 from nbdserver import protocol as nbd
 from nbdserver.terms import ReplyStyle
 from repl.core import actions, wire
+from repl.core.model.io_limits import IoLimits
 from tests.fuzz.inputs import Choices, claim, parted
 from tests.fuzz.lane import comparison, forgeries
 from tests.fuzz.lane.client import FLUSH, Client, Exchange, Request, read, write
@@ -33,6 +34,8 @@ STYLES: Final = tuple(ReplyStyle)
 #: The largest is more than a client may have in flight, and more than the lane has small slots.
 BURST_REQUESTS: Final = (1, 1, 2, 4, 4, 8, 8, 16, 16, 32, 32, 150)
 BURST_BYTES_MAX: Final = 3 * MIB
+#: None, one that is never reached, and two that a large burst reaches.
+IO_LIMITS: Final = (IoLimits(), IoLimits(1 << 20, 1 << 40), IoLimits(800), IoLimits(0, 20 * MIB))
 _CHANGES: Final = (nbd.NBD_CMD_WRITE, nbd.NBD_CMD_WRITE_ZEROES, nbd.NBD_CMD_TRIM)
 
 Step = Callable[[random.Random], Awaitable[None]]
@@ -99,7 +102,9 @@ class Script:
     def kinds(self) -> list[Step]:
         """Return the kinds of step, each as often as it is to be chosen."""
         return [
-            *[self.send_ordinary] * 14,
+            *[self.send_ordinary] * 12,
+            self._send_with_trims,
+            self._change_limits,
             *[self._settle] * 12,
             *[self.send_unusual] * 4,
             self._commit_in_lockstep,
@@ -174,6 +179,19 @@ class Script:
             if like.offset + like.length < SIZE_BYTES:
                 requests.insert(place, unusual_request(chance, like))
         await self.send(chance.randrange(len(self.clients)), requests)
+
+    async def _send_with_trims(self, chance: random.Random) -> None:
+        """Send a burst in which some writes are trims or zeroings of their ranges instead."""
+        requests = self._burst(chance)
+        for place, each in enumerate(requests):
+            if each.command == nbd.NBD_CMD_WRITE and chance.random() < 0.2:
+                command = chance.choice((nbd.NBD_CMD_TRIM, nbd.NBD_CMD_WRITE_ZEROES))
+                requests[place] = Request(command, each.offset, each.length, each.flags)
+        await self.send(chance.randrange(len(self.clients)), requests)
+
+    async def _change_limits(self, chance: random.Random) -> None:
+        await self.send_ordinary(chance)
+        self.pair.alpha.engine.set_io_limits(chance.choice(IO_LIMITS))
 
     async def _settle(self, _chance: random.Random) -> None:
         await self.settle()

@@ -108,6 +108,9 @@ class ClientSocket(Connection):
     def charge_carried(self, _change_bytes: int) -> None:
         """Memory is not simulated."""
 
+    def watch_input(self, _is_watched: bool) -> None:
+        """The simulated lane always sees the event loop."""
+
     def return_input(self, _received: bytes) -> None:
         self._serve(self.received)
 

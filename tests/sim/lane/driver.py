@@ -92,6 +92,7 @@ class SimulatedDriver(LaneDriver):
             disk=work.disk,
             writer=work.writer,
             applier=work.applier,
+            limits=node.client_port.limiter.queue,
             peers={},
             run_turn=self._run_turn,
             deliver_frames=self._deliver_frames,

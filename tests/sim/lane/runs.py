@@ -81,6 +81,10 @@ class SteppedLane:
         """What the present run has carried."""
         return Outcome._make(self._rules.outcome()).carried if self.is_running else 0
 
+    def running(self) -> list[tuple[int, bool]]:
+        """Like that of `Rules`. The disk's queue keeps this method, and checkers may ask it."""
+        return self._rules.running()
+
     def has_begun(self, op: Op) -> bool:
         return (op.offset, op.length) in self._rules.spans()
 

@@ -20,8 +20,19 @@ if TYPE_CHECKING:
     from tests.sim.network import Socket
 
 _WHY = {reason: number for number, reason in REASONS.items()}
-_REQUEST_KINDS = {OpKind.READ: Kind.READ, OpKind.WRITE: Kind.WRITE, OpKind.FLUSH: Kind.FLUSH}
-_FRAME_KINDS = {Type.WRITE: Kind.WRITE_FRAME, Type.SYNC: Kind.SYNC_FRAME}
+_REQUEST_KINDS = {
+    OpKind.READ: Kind.READ,
+    OpKind.WRITE: Kind.WRITE,
+    OpKind.FLUSH: Kind.FLUSH,
+    OpKind.TRIM: Kind.TRIM,
+    OpKind.ZERO: Kind.ZEROES,
+}
+_FRAME_KINDS = {
+    Type.WRITE: Kind.WRITE_FRAME,
+    Type.SYNC: Kind.SYNC_FRAME,
+    **dict.fromkeys((Type.ZERO, Type.CLEAR_INTENTS, Type.PINNED, Type.LEVEL), Kind.ORDERED_FRAME),
+    **dict.fromkeys((Type.PING, Type.PONG, Type.STATUS), Kind.URGENT_FRAME),
+}
 _RECEIVE_BYTES = 64 << 10
 
 
@@ -85,6 +96,7 @@ class ClientStream(Stream):
         self._cookie = 0
         self._is_whole: Callable[[], bool] | None = None
         self._received = 0
+        self._requests = 0
 
     def receive(self) -> None:
         socket = self._socket
@@ -98,9 +110,10 @@ class ClientStream(Stream):
             if self._is_whole is not None and not self._is_whole():
                 return
             op = received.popleft()
+            self._requests += 1
             self._socket.carried[self._cookie] = op
             self._admitted[self._filling] = (self._socket, self._cookie)
-            self._rules.fill(self._filling, op.payload)
+            self._rules.fill(self._filling, op.payload if op.kind is OpKind.WRITE else b"")
             self._filling = None
 
     def _admit(self, op: Op) -> bool:
@@ -120,9 +133,15 @@ class ClientStream(Stream):
     def take_traffic(self) -> Traffic:
         received, self._received = self._received, 0
         socket = self._socket
-        in_flight = (len(socket.carried), sum(op.length for op in socket.carried.values()))
-        traffic = Traffic(self.index, *in_flight, 0, 0, 0, received, 0, None, None, None)
-        return traffic._replace(has_unparsed_input=bool(socket.received))
+        requests, self._requests = self._requests, 0
+        transfers = [op for op in socket.carried.values() if op.kind in (OpKind.READ, OpKind.WRITE)]
+        in_flight = (len(socket.carried), sum(op.length for op in transfers))
+        traffic = Traffic(self.index, *in_flight, requests, 0, 0, received, 0, None, None, None)
+        return traffic._replace(
+            has_unparsed_input=bool(socket.received),
+            is_starved=bool(socket.received) and self._filling is None,
+            is_filling=self._filling is not None,
+        )
 
 
 class LinkStream(Stream):
@@ -189,6 +208,8 @@ class LinkStream(Stream):
                 header.offset,
                 header.length,
                 header.generation,
+                header.type,
+                header.payload_bytes,
             )
         end = HEADER_BYTES + header.payload_bytes
         if self._filling is None or len(self._input) < end:
@@ -231,6 +252,7 @@ class LinkStream(Stream):
             unsent_ciphertext=None,
             error=self._error,
             has_unparsed_input=bool(self._input) and self._filling is None,
+            is_starved=len(self._input) >= HEADER_BYTES and self._filling is None,
         )
         self._received_bytes = 0
         self._sent_bytes = 0

@@ -10,6 +10,7 @@ from nbdserver.connection import Connection
 from nbdserver.ordering.reconnect_barrier import ReconnectBarrier
 from nbdserver.requests import Request
 from repl.core.model.holder import Dismissal
+from repl.core.model.io_limits import LimitQueue
 from repl.core.volume import Volume
 from repl.node.worker.datapath.busy_poll import BusyPoll
 from repl.node.worker.datapath.feeder import RequestFeeder
@@ -31,6 +32,7 @@ class Clients:
         volume: Volume,
         turns: Turns,
         *,
+        limit_queue: LimitQueue[Request],
         pacer: Pacer,
         feeder: RequestFeeder,
         lane: LaneDriver,
@@ -46,7 +48,7 @@ class Clients:
         self._lane = lane
         self._spin = spin
         self._on_change = on_change
-        self.limiter = Limiter(loop, self._on_released)
+        self.limiter = Limiter(loop, limit_queue, self._on_released)
         self.connections: set[Connection] = set()
         #: The names of the clients that reach the volume through `execute` only.
         self.other_names: list[str] = []
@@ -104,15 +106,13 @@ class Clients:
         """Like `submit`, for requests of any `Responder`. The numbers describe its load."""
         turns = self._turns
         turns.begin()
+        self._lane.on_python_requests(len(requests))
         if self.limiter.is_on:
-            self._lane.on_limited_requests(len(requests))
             requests = self.limiter.admit(requests)
             if not requests:
                 self._spin.stop()
                 turns.run()
                 return
-        else:
-            self._lane.on_python_requests(len(requests))
         self._feeder.feed(self._pacer.admit(requests, not turns.is_running))
         count = max(in_flight, len(self._volume.writes_in_flight))
         turns.run()

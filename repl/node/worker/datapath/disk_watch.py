@@ -57,7 +57,7 @@ class DiskWatch:
             return
         due_s = self._due_s
         last_check_s = due_s - WATCH_INTERVAL_S
-        is_idle = used_s < last_check_s and not self._disk.pending
+        is_idle = used_s < last_check_s and not self._disk.is_busy
         if is_idle:
             due_s += (IDLE_WATCH_ONE_IN - 1) * WATCH_INTERVAL_S
         if self._volume.now >= due_s:

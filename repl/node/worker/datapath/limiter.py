@@ -28,13 +28,14 @@ class Limiter:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
+        queue: LimitQueue[Request],
         begin: Callable[[Sequence[Request]], None],
         now_s: Callable[[], float] = volume_now_s,
     ) -> None:
         self._loop = loop
         self._begin = begin
         self._now_s = now_s
-        self._queue: LimitQueue[Request] = LimitQueue()
+        self._queue = queue
         #: Whether a limit applies. While none does, the data path does not call `admit`.
         self.is_on = False
         #: Returns the request as its client has sent it. A gateway submits stand-ins.

@@ -25,7 +25,7 @@ from nbdserver.requests import Request
 from repl.core.actions import VolumeAction
 from repl.core.model.failover import FailoverMessage, PacemakerView, RegisterResult
 from repl.core.model.fitness import Ailment
-from repl.core.model.io_limits import IoLimits
+from repl.core.model.io_limits import IoLimits, LimitQueue
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.core.wire import Frame
@@ -144,6 +144,7 @@ class DataPath:
         # The parts that work on sockets.
         feeder = RequestFeeder(volume, backing, self._reader, resync_reader)
         pacer = Pacer(volume, connections, resync_reader, feeder.feed)
+        limit_queue: LimitQueue[Request] = LimitQueue()
         lane_host = Host(
             loop=loop,
             volume=volume,
@@ -153,6 +154,7 @@ class DataPath:
             writer=writer,
             applier=applier,
             pacer=pacer,
+            limits=limit_queue,
             spin=self.spin,
             latency=self.latency,
             peers=connections,
@@ -166,6 +168,7 @@ class DataPath:
             loop,
             volume,
             turns,
+            limit_queue=limit_queue,
             pacer=pacer,
             feeder=feeder,
             lane=self.lane,
@@ -204,6 +207,7 @@ class DataPath:
             applier=applier,
             disk_watch=self.disk_watch,
             undo=undo,
+            lane=self.lane,
         )
         executor = OutboxExecutor(
             loop=loop,
@@ -315,7 +319,6 @@ class DataPath:
 
     def set_io_limits(self, limits: IoLimits) -> None:
         """Apply other limits to the clients' requests, also to those that wait."""
-        self.lane.is_limited = limits.has_any
         self.limiter.set_limits(limits)
 
     def run(self) -> None:

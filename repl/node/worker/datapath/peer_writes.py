@@ -3,7 +3,8 @@
 The frames go to the `DiskQueue` in their order, which keeps that order where they overlap. They
 complete in any order, but the core hears of a frame only after all earlier ones. So a cumulative
 acknowledgement never covers a frame that is still in flight. If a frame fails or finds no free
-space, no further frame is started or reported. The core makes all replication decisions.
+space, no further frame is started or reported. The lane's frames have their places in that order
+too, without being in the queue. The core makes all replication decisions.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import cache, partial
 from hashlib import blake2b
+from itertools import islice
 from typing import Final, Protocol, cast
 
 from nbdserver.disk.cached_writes import CachedWrites
@@ -51,6 +53,26 @@ class ApplierCore(Protocol):
     def space_back(self) -> None: ...
 
 
+class LaneFrames(Protocol):
+    """The frames that the lane has sent to the disk, and has yet to count as applied."""
+
+    def frames(self) -> tuple[str, int, int]:
+        """Return their sender, and the numbers of the first and the last. Both are 0 for none."""
+
+    def recall(self) -> None:
+        """Give all of them to `Applier.adopt`."""
+
+
+class _NoLaneFrames:
+    """The `LaneFrames` of a volume without a lane."""
+
+    def frames(self) -> tuple[str, int, int]:
+        return "", 0, 0
+
+    def recall(self) -> None:
+        """There is nothing to recall."""
+
+
 class Applier:
     """An executor of `ApplyJob`s. A disk error is passed to `failed` and discards all jobs.
 
@@ -81,6 +103,8 @@ class Applier:
         self.orphans = 0
         #: How many jobs at the front of `_waiting` the requested sync must cover.
         self._before_sync = 0
+        #: The last frame of the lane that the requested sync must cover, or 0.
+        self._lane_seq_before_sync = 0
         #: The (offset, length) of the frame that found no free space. `probe` retries it.
         self._wanted: tuple[int, int] | None = None
         self._probing = False
@@ -88,8 +112,7 @@ class Applier:
         #: The blocks that a comparison could not read, or None if there were none. Writes to them
         #: are read back at the next sync.
         self._unreadable: Bitmap | None = None
-        #: Makes the lane give up its frames, through `adopt`. They follow all that are here.
-        self.recall: Callable[[], None] = lambda: None
+        self.lane: LaneFrames = _NoLaneFrames()
 
     @property
     def busy(self) -> bool:
@@ -106,7 +129,33 @@ class Applier:
     @property
     def sync_waits(self) -> bool:
         """Whether the requested sync must not be queued yet, because an earlier frame is not."""
+        if self._lane_seq_before_sync:
+            _sender, first_seq, _last_seq = self.lane.frames()
+            if 0 < first_seq <= self._lane_seq_before_sync:
+                return True
+            self._lane_seq_before_sync = 0
         return self._before_sync > 0
+
+    @property
+    def awaited_lane_seq(self) -> int:
+        """The frame of the lane after which a report or the requested sync may follow, or 0."""
+        awaited = [self._lane_seq_before_sync] if self._lane_seq_before_sync else []
+        if self._started and self._follows_lane(self._started[0]):
+            awaited.append(_jobs_of(self._started[0])[0].seq - 1)
+        return min(awaited, default=0)
+
+    @property
+    def has_report(self) -> bool:
+        """Whether `report_ended` has anything to do."""
+        if not self._started or not self._started[0].ended:
+            return False
+        return not self._follows_lane(self._started[0])
+
+    def _follows_lane(self, io: Io) -> bool:
+        """Return whether the lane has a frame that precedes those of an operation."""
+        sender, first_seq, _last_seq = self.lane.frames()
+        job = _jobs_of(io)[0]
+        return sender == job.peer and 0 < first_seq < job.seq
 
     @property
     def starved(self) -> bool:
@@ -125,15 +174,20 @@ class Applier:
 
     def adopt(self, job: ApplyJob) -> Io:
         """Take over a frame that the lane has sent to the disk."""
-        assert not self.has_waiting, "a frame has overtaken an earlier one"
+        assert not any(_precedes(each, job) for each in islice(self._waiting, 1)), (
+            "a frame has overtaken an earlier one"
+        )
         payload = cast(Buffer, job.payload)
         io = self._disk.adopt(job.offset, job.length, payload, self._on_ended, [job])
-        self._note(io)
+        position = len(self._started)
+        while position and not _precedes(_jobs_of(self._started[position - 1])[0], job):
+            position -= 1
+        self._started.insert(position, io)
+        self._started_bytes += io.length
         return io
 
     def apply(self, jobs: list[ApplyJob]) -> None:
         """Apply a turn's jobs in order, after those that are already queued."""
-        self.recall()
         for job in jobs:
             self._waiting.append(job)
             self._waiting_bytes += _payload_bytes(job)
@@ -145,10 +199,11 @@ class Applier:
         The sync does not wait for later jobs, because under load the queue is never empty.
         """
         self._before_sync = len(self._waiting)
+        _sender, _first_seq, self._lane_seq_before_sync = self.lane.frames()
 
     def discard(self, peer: str) -> None:
         """Drop the jobs of a peer whose connection has ended. Those in flight become orphans."""
-        self.recall()
+        self.lane.recall()
         jobs = list(self._waiting)
         self._waiting.clear()
         self._before_sync = sum(job.peer != peer for job in jobs[: self._before_sync])
@@ -259,7 +314,11 @@ class Applier:
         if error is not None and (io.changes or not self._is_mendable(io, error)):
             self._on_error(_jobs_of(io)[0], io.length, error)
             return
-        while self._started and self._started[0].ended:
+        self.report_ended()
+
+    def report_ended(self) -> None:
+        """Report the frames that have ended, up to the first gap. Call it within a turn."""
+        while self.has_report:
             oldest = self._started.popleft()
             self._started_bytes -= oldest.length
             if oldest.changes:
@@ -270,7 +329,7 @@ class Applier:
             self._start_waiting()
 
     def _on_error(self, job: ApplyJob, length: int, error: Exception) -> None:
-        self.recall()
+        self.lane.recall()
         self._waiting.clear()
         self._waiting_bytes = self._before_sync = 0
         while self._started:
@@ -346,6 +405,11 @@ class Applier:
 
 def _jobs_of(io: Io) -> list[ApplyJob]:
     return cast("list[ApplyJob]", io.context)
+
+
+def _precedes(job: ApplyJob, other: ApplyJob) -> bool:
+    """Return whether a frame has an earlier place in the same stream."""
+    return job.peer == other.peer and job.seq < other.seq
 
 
 def _payload_bytes(job: ApplyJob) -> int:

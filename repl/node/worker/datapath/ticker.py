@@ -16,6 +16,7 @@ from repl.node.worker.datapath.client_reads import ClientReader
 from repl.node.worker.datapath.client_writes import ClientWriter
 from repl.node.worker.datapath.clients import Clients
 from repl.node.worker.datapath.disk_watch import DiskWatch
+from repl.node.worker.datapath.lane.driver import LaneDriver
 from repl.node.worker.datapath.pacing import Pacer
 from repl.node.worker.datapath.peer_writes import Applier
 from repl.node.worker.datapath.peers import Peers
@@ -43,6 +44,7 @@ class Ticker:
     applier: Applier
     disk_watch: DiskWatch
     undo: UndoVersions
+    lane: LaneDriver
 
     _timer: asyncio.TimerHandle | None = field(default=None, init=False)
     #: Whether `_timer` was set with the long interval of a resting volume.
@@ -72,6 +74,7 @@ class Ticker:
         self.turns.begin()
         if not self.volume.light_tick():
             self._full_tick()
+        self.lane.tick()
         self._schedule(self.volume.tick_s)
         self.turns.run()
 
@@ -81,7 +84,7 @@ class Ticker:
         self.peers.tick()
         volume.set_clients(self.clients.names + self.clients.other_names)
         self.activity.sample()
-        is_unused = self.activity.used_s < volume.now and not self.disk.pending
+        is_unused = self.activity.used_s < volume.now and not self.disk.is_busy
         volume.tick(self.activity.is_quiet and is_unused)
         self.pacer.tick()
         self.reader.forget_holes()

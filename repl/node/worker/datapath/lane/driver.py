@@ -24,6 +24,7 @@ from nbdserver.linux.shortage import is_shortage
 from nbdserver.requests import Request
 from repl.core import wire
 from repl.core.lane.access import Permit
+from repl.core.model.io_limits import LimitQueue
 from repl.core.model.lane import Credit, Decline, Journal, total_bytes
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.volume import Volume
@@ -39,6 +40,7 @@ from repl.node.worker.datapath.client_writes import ClientWriter
 from repl.node.worker.datapath.lane.event_loop import WatchedLoop
 from repl.node.worker.datapath.lane.handover import Handover
 from repl.node.worker.datapath.lane.share import LaneShare
+from repl.node.worker.datapath.lane.stalls import Stalls, is_client_stalled, is_link_stalled
 from repl.node.worker.datapath.lane.streams import ClientStream, LinkStream, Stream
 from repl.node.worker.datapath.latency import IS_MEASURED, ReplicaLatency
 from repl.node.worker.datapath.pacing import Pacer
@@ -56,6 +58,8 @@ else:
 RUN_S_MAX: Final = 0.05
 #: After this time without traffic, the lane returns its sockets and sleeps.
 IDLE_S: Final = 0.02
+#: After this time, it also returns the memory of its slots.
+MEMORY_KEPT_S = 10.0
 #: A secondary's link wakes the lane only for this long after a WRITE frame. Pings alone do not.
 FRAMES_EXPECTED_S: Final = 5.0
 
@@ -72,6 +76,7 @@ class Host:
     writer: ClientWriter
     applier: Applier
     pacer: Pacer
+    limits: LimitQueue[Request]
     spin: BusyPoll
     latency: ReplicaLatency
     peers: dict[str, PeerConnection]
@@ -105,8 +110,6 @@ class LaneDriver:
         self.unavailable = _unavailable(host)
         #: The volume's setting. It may change at any time.
         self.is_enabled = True
-        #: Whether the volume has an I/O limit, which only the Python path applies.
-        self.is_limited = False
         self.share = LaneShare(self.unavailable or Decline.RESTING)
         self._lane: _native.Lane | None = None
         self._handover: Handover
@@ -118,8 +121,11 @@ class LaneDriver:
         self._request_latency: RequestLatency | None = None
         self._is_scheduled = False
         self._has_made_way = False
-        #: Whether the last run has left input for which no socket will become readable.
-        self._has_unparsed_input = False
+        #: Whether the last run has left work for which no socket will become readable.
+        self._has_left_work = False
+        self._stalls = Stalls()
+        #: Whether the slots have been used since their memory was last returned.
+        self._has_memory = False
         #: Whether requests in the lane have asked for a commit or a save that may still run.
         self._has_asked = False
         #: While the lane waits for those outside a run: `LaneAccess.preparations`, and since when.
@@ -150,12 +156,9 @@ class LaneDriver:
         """Count clients' requests that take the Python path."""
         if self._volume.forwards:
             self.share.reason = Decline.FORWARDING  # a gateway's clients never wake the lane
+        elif self._host.limits.is_exhausted(self._volume.now):
+            self.share.reason = Decline.IO_LIMIT
         self._count_python(requests, 0)
-
-    def on_limited_requests(self, requests: int) -> None:
-        """Like `on_python_requests`, while the volume has an I/O limit."""
-        self.share.reason = Decline.IO_LIMIT
-        self.on_python_requests(requests)
 
     def on_python_frames(self, frames: list[Frame]) -> None:
         """Count a peer's frames that take the Python path."""
@@ -183,6 +186,12 @@ class LaneDriver:
         is_overdue = self._volume.now - since_s > RUN_S_MAX
         if has_news or is_overdue or handover.has_results or handover.has_withdrawn:
             self._wake()
+
+    def tick(self) -> None:
+        """Return the memory of an idle lane."""
+        is_idle = self._volume.now - self._active_s >= MEMORY_KEPT_S
+        if self._has_memory and is_idle and self._lane is not None:
+            self._has_memory = not self._lane.free_memory()
 
     def close(self) -> None:
         """Wait until the kernel has left the lane's memory. No visit follows."""
@@ -219,6 +228,8 @@ class LaneDriver:
                 is_sender and now_s < self._frames_expected_until_s
             )
             return is_expected and not connection.has_hidden_input
+        if self._host.limits.is_exhausted(now_s):
+            return False
         if stream is None and self._free_client_index() is None:
             self.share.reason = Decline.LIMIT
             return False
@@ -308,11 +319,11 @@ class LaneDriver:
         host = self._host
         obstacle = Decline.UNDO if host.keeps_undo() else None
         credit = host.pacer.lane_credit() if self._volume.is_primary else Credit()
-        conditions = self._handover.conditions(obstacle, credit, host.backing.begin_sync())
+        allowance = host.limits.allowance()
+        may_sync = host.backing.begin_sync()
+        conditions = self._handover.conditions(obstacle, credit, allowance, may_sync)
         if not self.is_enabled:
             return self._volume.lane.permit_nothing(conditions, Decline.OFF)
-        if self.is_limited and self._volume.is_primary:
-            return self._volume.lane.permit_nothing(conditions, Decline.IO_LIMIT)
         permit = self._volume.lane.permit(conditions)
         for name in permit.link_names:
             if name and (name not in host.peers or host.peers[name].closed):
@@ -322,7 +333,14 @@ class LaneDriver:
     def _reclaim_streams(self, permit: Permit) -> bool:
         """Take back what the lane may not use in the next run. Return whether there was any."""
         for stream in self._streams.values():
-            if not (permit.permits_any and stream.is_usable and self._is_current(stream, permit)):
+            is_current = permit.permits_any and self._is_current(stream, permit)
+            if is_current and isinstance(stream, ClientStream) and not stream.is_usable:
+                self.share.reason = Decline.CLOSED
+                self._handover.empty_stream(stream.index)
+                self._resubmit()
+                self._close_stream(stream)
+                return True
+            if not (is_current and stream.is_usable):
                 self.share.reason = permit.refusal or Decline.CLOSED
                 self._close_streams()
                 return True
@@ -330,11 +348,15 @@ class LaneDriver:
                 if isinstance(stream, ClientStream):
                     has_backlog = not stream.connection.sends_directly
                     self.share.reason = Decline.BACKLOG if has_backlog else Decline.LIMIT
-                self._handover.withdraw(stream.index)
-                self._resubmit()
-                stream.return_input()
+                self._return_input(stream)
                 return True
         return False
+
+    def _return_input(self, stream: Stream) -> None:
+        """Give Python a stream's requests that have not begun, and all that follow them."""
+        self._handover.withdraw(stream.index)
+        self._resubmit()
+        stream.return_input()
 
     def _is_current(self, stream: Stream, permit: Permit) -> bool:
         if isinstance(stream, ClientStream):
@@ -346,9 +368,12 @@ class LaneDriver:
         self._handover.empty_lane()
         self._resubmit()
         for stream in list(self._streams.values()):
-            del self._streams[stream.index]
-            del self._stream_of[stream.connection]
-            stream.close()
+            self._close_stream(stream)
+
+    def _close_stream(self, stream: Stream) -> None:
+        del self._streams[stream.index]
+        del self._stream_of[stream.connection]
+        stream.close()
 
     def _open_streams(self, lane: _native.Lane, permit: Permit) -> None:
         host = self._host
@@ -379,7 +404,8 @@ class LaneDriver:
             self._checked_bytes = self._host.backing.size_bytes
             lane.set_checks(self._host.backing.quick_checks())
         duration_s, may_send = self._begin_run(lane, permit)
-        traffic, spun_s, unsubmitted = lane.run(duration_s, spin.is_allowed, may_send)
+        muted = sum([1 << stream.index for stream in self._streams.values() if stream.is_muted])
+        traffic, spun_s, unsubmitted = lane.run(duration_s, spin.is_allowed, may_send, muted)
         spin.spun_s += spun_s
         goes_on = self._end_run(permit, [Traffic._make(fields) for fields in traffic], unsubmitted)
         return goes_on and (unsubmitted > 0 or not self._park())
@@ -392,7 +418,7 @@ class LaneDriver:
         """
         handover, access = self._handover, self._volume.lane
         self._has_asked = self._has_asked and access.is_preparing
-        if not self._has_asked or self._is_scheduled or self._has_unparsed_input:
+        if not self._has_asked or self._is_scheduled or self._has_left_work:
             return False
         if handover.has_results or handover.has_withdrawn:
             return False
@@ -443,26 +469,33 @@ class LaneDriver:
         journal, outcome, why = handover.catch_up()
         newest = journal.written[-WRITTEN_OFFSETS_MAX:]
         host.backing.written_offsets.extend([offset for offset, _length in newest])
-        if why is Decline.SLOW and handover.has_withdrawn_read:
-            self.share.on_slow_reads(journal.now_s)
+        host.limits.on_carried(outcome.requests_paid_s, outcome.bytes_paid_s)
         if journal.begun and self._volume.is_primary:
             host.pacer.on_carried(total_bytes(journal.begun))
         self._has_asked = self._has_asked or bool(journal.unmarked or journal.unsaved)
-        self._has_unparsed_input = any(each.has_unparsed_input for each in traffic)
+        has_unparsed_input = any(each.has_unparsed_input for each in traffic)
+        self._has_left_work = has_unparsed_input or bool(outcome.leaving)
         if outcome.wants_credit:
             host.pacer.await_credit()
         if outcome.carried or journal.begun or any(each.received_bytes for each in traffic):
             self._active_s = journal.now_s
+            self._has_memory = True
         host.run_turn(self._end_failed_sync)
         self._count(journal, outcome)
         for each in traffic:
             self._streams[each.stream].follow_up(each)
         handover.pass_results_on()
+        self._leave_to_python(permit, outcome, why)
+        self._return_stalled(traffic, permit.grant.wait_s_max)
 
+    def _leave_to_python(self, permit: Permit, outcome: Outcome, why: Decline | None) -> None:
+        """Give Python what the lane has declined. With `why`, that is everything."""
+        if outcome.leaving:
+            self.share.reason = REASONS[outcome.leaving] or self.share.reason
         for _stream, number in outcome.declines:
             self.share.reason = REASONS[number] or permit.refusal or Decline.CONTROL_FRAME
             if self.share.reason is Decline.LINK:
-                self.share.reason = host.pacer.why_no_credit
+                self.share.reason = self._host.pacer.why_no_credit
         self.share.reason = why or self.share.reason
         self._resubmit()
         for index, number in outcome.declines:
@@ -474,6 +507,17 @@ class LaneDriver:
             stream.return_input()
         for stream in self._streams.values() if why is not None else ():
             stream.return_input()
+
+    def _return_stalled(self, traffic: list[Traffic], wait_s_max: float) -> None:
+        stalled = []
+        for each in traffic:
+            stream = self._streams[each.stream]
+            is_stalled = is_client_stalled if isinstance(stream, ClientStream) else is_link_stalled
+            if stream.is_lent and is_stalled(each):
+                stalled.append(each.stream)
+        for index in self._stalls.on_run(stalled, self._volume.now, wait_s_max):
+            self.share.reason = Decline.SLOW
+            self._return_input(self._streams[index])
 
     def _count(self, journal: Journal, outcome: Outcome) -> None:
         host = self._host

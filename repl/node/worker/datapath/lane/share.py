@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from typing import Final
 
@@ -17,10 +16,6 @@ REST_S: Final = 0.05
 #: While the core permits nothing, it is asked again after this time. Asking costs as much as
 #: several requests, so the time doubles with each further refusal, up to `REST_S`.
 REFUSED_REST_S: Final = 0.005
-#: The disk does a slow read twice, which takes up to half of a busy disk's time. So if reads are
-#: slow again this soon after the last ones, or after the rest for those, the lane rests long.
-SLOW_AGAIN_S = 0.5
-SLOW_REST_S = 2.0
 #: If the process lacks descriptors or memory for the lane, it tries again after this time.
 SHORTAGE_REST_S = 1.0
 
@@ -37,7 +32,6 @@ class LaneShare:
         self.rests_until_s = 0.0
         self._balance = 0
         self._refused_rest_s = REFUSED_REST_S
-        self._slow_until_s = -math.inf
 
     def on_carried(self, requests: int) -> None:
         """Count requests that the lane has carried to their end."""
@@ -72,12 +66,6 @@ class LaneShare:
         """Record that the lane could not be made, for lack of descriptors or memory."""
         self.reason = Decline.RESTING
         self.rests_until_s = now_s + SHORTAGE_REST_S
-
-    def on_slow_reads(self, now_s: float) -> None:
-        """Record that Python repeats reads which have been in the lane for too long."""
-        if now_s < self._slow_until_s:
-            self.rests_until_s = now_s + SLOW_REST_S
-        self._slow_until_s = max(now_s, self.rests_until_s) + SLOW_AGAIN_S
 
     def on_forwarded(self, now_s: float) -> None:
         """Record that this node has forwarded a client's request to the primary.

@@ -11,11 +11,17 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from nbdserver.connection import Connection
-from nbdserver.protocol import NBD_CMD_FLUSH, NBD_CMD_READ, NBD_CMD_WRITE
+from nbdserver.protocol import (
+    NBD_CMD_FLUSH,
+    NBD_CMD_READ,
+    NBD_CMD_TRIM,
+    NBD_CMD_WRITE,
+    NBD_CMD_WRITE_ZEROES,
+)
 from nbdserver.requests import Request
 from nbdserver.terms import ReplyStyle
 from repl.core.wire import Frame, Type
-from repl.lane.types import Handed, Kind, Speaks, Traffic
+from repl.lane.types import ClientTerms, Handed, Kind, Speaks, Traffic
 from repl.link.connection import PeerConnection
 
 if TYPE_CHECKING:
@@ -30,6 +36,8 @@ _COMMANDS: Final[dict[int, int]] = {
     Kind.READ: NBD_CMD_READ,
     Kind.WRITE: NBD_CMD_WRITE,
     Kind.FLUSH: NBD_CMD_FLUSH,
+    Kind.TRIM: NBD_CMD_TRIM,
+    Kind.ZEROES: NBD_CMD_WRITE_ZEROES,
 }
 
 
@@ -43,6 +51,8 @@ class Stream(ABC):
         self.index = index
         #: Whether the lane has the input. Python must then not read the socket.
         self.is_lent = False
+        #: Whether the event loop leaves the input unwatched, because it waits for a slot.
+        self.is_muted = False
 
     @property
     @abstractmethod
@@ -106,16 +116,26 @@ class ClientStream(Stream):
     def set_terms(self) -> None:
         """Tell the lane what this client may ask in the next run."""
         connection = self.connection
-        may_write = connection.write_gate is None and not connection.export.read_only
-        requests_max = self._in_flight + connection.free_requests
-        self._lane.set_client(
-            self.index,
-            connection.export.size_bytes,
-            may_write,
-            requests_max,
-            connection.free_bytes,
-            connection.shared_free_bytes,
+        export = connection.export
+        terms = ClientTerms(
+            size_bytes=export.size_bytes,
+            block_bytes=export.minimum_block_bytes,
+            may_write=connection.write_gate is None and not export.read_only,
+            requests_max=self._in_flight + connection.free_requests,
+            free_bytes=connection.free_bytes,
+            shared_free_bytes=connection.shared_free_bytes,
         )
+        self._lane.set_client(self.index, terms)
+
+    def return_input(self) -> None:
+        self._set_muted(False)
+        super().return_input()
+
+    def _set_muted(self, is_muted: bool) -> None:
+        # The connection may have begun to watch its socket again, so muting is repeated.
+        if is_muted or self.is_muted:
+            self.is_muted = is_muted
+            self.connection.watch_input(not is_muted)
 
     def count(self, traffic: Traffic) -> None:
         if traffic.unsent is not None:
@@ -138,6 +158,7 @@ class ClientStream(Stream):
         if traffic.error is not None:
             self.connection.on_carrier_error(_socket_error(traffic.error))
         self.connection.after_carrier()
+        self._set_muted(self.is_lent and traffic.is_starved)
 
     def adopt(self, handed: Handed) -> Request:
         """Return the `Request` for one that has left the lane."""
@@ -152,7 +173,8 @@ class ClientStream(Stream):
             payload,
         )
         self._in_flight -= 1
-        self._in_flight_bytes -= handed.length
+        if handed.kind in (Kind.READ, Kind.WRITE):
+            self._in_flight_bytes -= handed.length
         self.connection.adopt(request, handed.age_s)
         return request
 
@@ -203,7 +225,7 @@ class LinkStream(Stream):
 
 def frame_of(handed: Handed) -> Frame:
     """Return a withdrawn frame as the decoder would have."""
-    kind = Type.WRITE if handed.kind == Kind.WRITE_FRAME else Type.SYNC
+    kind = Type(handed.frame_type)
     payload = memoryview(handed.payload)
     return kind, handed.id, handed.offset, handed.length, handed.generation, handed.flags, payload
 

@@ -21,12 +21,11 @@ from nbdserver.terms import ReplyStyle
 from repl.core import link_queries, wire
 from repl.core.model.lane import Decline
 from repl.core.model.timeouts import PAUSE_S
-from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.pinning import Pinning
 from repl.core.wire import PAYLOAD_BYTES_MAX
 from repl.disk.replica.backing import Backing
 from repl.lane import _native
-from repl.node.worker.datapath.lane import handover, share
+from repl.node.worker.datapath.lane import handover
 from repl.node.worker.datapath.lane.driver import RUN_S_MAX
 from tests.fuzz.lane.client import FLUSH, Client, Exchange, Request, read, write
 from tests.fuzz.lane.pair import SIZE_BYTES, WARM_UP, Pair, Setup, run_pair
@@ -159,11 +158,8 @@ def test_more_clients_than_the_lane_has_streams_are_all_served(setup: Setup) -> 
 
 
 def test_a_client_with_a_deep_queue_does_not_keep_all_slots_from_a_later_one(
-    setup: Setup, monkeypatch: pytest.MonkeyPatch
+    setup: Setup,
 ) -> None:
-    # Its recall would free all slots at once.
-    monkeypatch.setattr(Checkpoints, "_checkpoint", lambda _checkpoints: None)
-
     async def scenario(pair: Pair) -> None:
         busy = await warm_client(pair)
         lane = pair.alpha.volume.state.lane
@@ -188,30 +184,6 @@ def test_a_client_with_a_deep_queue_does_not_keep_all_slots_from_a_later_one(
         await pair.until(lambda: exchange.has_succeeded, "the read's reply")
 
     run_pair(dataclasses.replace(setup, limits=Limits(in_flight_requests=1024)), scenario)
-
-
-def test_the_lane_leaves_reads_to_python_while_the_disk_is_too_slow_for_it(
-    setup: Setup, disk: FailingDisk, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(share, "SLOW_AGAIN_S", 1000.0)
-    monkeypatch.setattr(share, "SLOW_REST_S", 1000.0)
-
-    async def scenario(pair: Pair) -> None:
-        client = await warm_client(pair)
-        queue = pair.alpha.engine.disk
-        disk.hold("read")
-        monkeypatch.setattr(handover, "AGE_S_MAX", 0.0)
-        for repeated in (1, 2):
-            client.ask(read(repeated * MIB), cuts=False)
-            await pair.until(lambda: len(queue.running()) == repeated, "Python repeats it")  # noqa: B023
-        monkeypatch.setattr(handover, "AGE_S_MAX", 1000.0)
-        disk.release()
-        await pair.until(lambda: client.is_done, "the replies")
-        carried = pair.alpha.share.carried
-        assert (await pair.ask(client, read(0))).has_succeeded
-        assert pair.alpha.share.carried == carried
-
-    run_pair(on_disk(setup, "alpha", disk.mount), scenario)
 
 
 def test_a_read_that_hangs_in_the_lane_is_no_progress_of_the_disk(

@@ -23,7 +23,6 @@ HELD_BYTES_MAX = TOTAL_BYTES + CLIENTS * CHUNK_BYTES
 def eager_lane(monkeypatch: pytest.MonkeyPatch) -> None:
     """The lane rests only if the core refuses it, so it gets every chance to exceed a limit."""
     monkeypatch.setattr(share, "REST_REQUESTS", 1 << 30)
-    monkeypatch.setattr(share, "SLOW_REST_S", 0.0)
 
 
 async def warm_clients(pair: Pair) -> list[Client]:
