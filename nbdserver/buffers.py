@@ -154,6 +154,11 @@ class ByteBudget:
         for pool in self._pools:
             pool.drop_unused()
 
+    def release_memory(self) -> None:
+        """Make all pools free even the buffers that they keep when the budget runs short."""
+        for pool in self._pools:
+            pool.release_memory()
+
     def join(self, pool: ChunkPool) -> None:
         """Register `pool`, so that its unused buffers are reclaimed when the budget runs short."""
         self._pools.add(pool)
@@ -178,6 +183,7 @@ class ChunkPool:
         "_spare_bytes",
         "_spares",
         "budget",
+        "on_idle",
         "on_return",
         "on_shortage",
         "out_bytes",
@@ -194,6 +200,8 @@ class ChunkPool:
         self.on_return: Callable[[], None] | None = None
         #: Asks the reader to release its current receive chunk if that is unused.
         self.on_shortage: Callable[[], None] | None = None
+        #: The same, also for a chunk that the allowance covers.
+        self.on_idle: Callable[[], None] | None = None
         #: The name of the limit that caused the most recent failure of `take`.
         self.short_of = ""
         self._spares: list[Chunk] = []
@@ -294,6 +302,12 @@ class ChunkPool:
             self.on_shortage()
             self._drop_spares()
 
+    def release_memory(self) -> None:
+        """Free every chunk that holds no request and no part of one."""
+        if self.on_idle is not None:
+            self.on_idle()
+        self._drop_spares()
+
     def _drop_spares(self) -> None:
         spares, self._spares = self._spares, []
         self._spare_bytes = 0
@@ -303,7 +317,7 @@ class ChunkPool:
     def close(self) -> None:
         """Close the pool with its connection. Chunks still in use are freed when they return."""
         self._closed = True
-        self.on_return = self.on_shortage = None
+        self.on_return = self.on_shortage = self.on_idle = None
         self.drop_unused()
         self.budget.leave(self)
 

@@ -88,6 +88,7 @@ class ReceiveWindow:
         self._wanted_bytes = header_bytes
         self._skip_bytes = 0
         pool.on_shortage = self._release_unused
+        pool.on_idle = self._release_empty
 
     @property
     def in_mid_request(self) -> bool:
@@ -143,6 +144,12 @@ class ReceiveWindow:
         self._start = self._end = 0
         if chunk is not None:
             chunk.release()
+
+    def _release_empty(self) -> None:
+        """Release the chunk, unless it has unparsed input."""
+        if self._start == self._end:
+            self._wanted_bytes = self._header_bytes
+            self._release_chunk()
 
     def _release_unused(self) -> None:
         """Release a chunk that is charged to the shared budget, because other clients need memory.

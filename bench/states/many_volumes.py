@@ -27,7 +27,7 @@ def costs(comparison: Comparison) -> list[Figure]:
 
     return [
         figure("the start", " s", lambda each: each.start_s),
-        figure("idle processor time", " %", lambda each: statistics.mean(each.idle_percents)),
-        figure("idle memory", " MiB", lambda each: statistics.mean(each.idle_mib)),
+        figure("idle processor time", " %", lambda each: statistics.mean(each.idle.percents)),
+        figure("idle memory", " MiB", lambda each: statistics.mean(each.idle.mib)),
         figure("the failover", " s", lambda each: each.failover_s),
     ]

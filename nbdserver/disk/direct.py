@@ -129,6 +129,12 @@ def _sector_bytes(descriptor: int) -> int:
     return SECTOR_BYTES_MAX if found is None else max(found[2:])
 
 
+def release_scratch_memory() -> None:
+    """Free each thread's aligned buffer, as soon as that thread is done with it."""
+    global _scratch
+    _scratch = threading.local()
+
+
 def _scratch_view() -> memoryview:
     """Return the calling thread's aligned buffer."""
     view: memoryview | None = getattr(_scratch, "view", None)

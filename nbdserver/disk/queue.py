@@ -213,6 +213,11 @@ class DiskQueue:
         """The name of what carries out the transfers."""
         return "threads" if self._ring is None else self._ring.name
 
+    def release_memory(self) -> None:
+        """Free the staging buffers, if no operation uses them."""
+        if self._staging is not None:
+            self._staging.release_memory()
+
     # Operations. Buffers must stay unchanged and alive until `done` is called.
 
     def read(

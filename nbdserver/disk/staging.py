@@ -37,6 +37,7 @@ class Staging:
     def __init__(self) -> None:
         total_bytes = sum(size * count for size, count in _CLASSES)
         mapping = new_memory(total_bytes + HUGE_PAGE_BYTES)
+        self._mapping = mapping
         view = memoryview(mapping)
         position = -address_of(mapping) % HUGE_PAGE_BYTES
         self._free: list[list[Slot]] = []
@@ -58,3 +59,9 @@ class Staging:
             if free and free[-1].capacity >= length:
                 return free.pop()
         return None
+
+    def release_memory(self) -> None:
+        """Return the buffers' pages to the kernel, unless a buffer is in use."""
+        if sum(map(len, self._free)) == sum(count for _size, count in _CLASSES):
+            with contextlib.suppress(OSError):  # locked memory stays
+                self._mapping.madvise(mmap.MADV_DONTNEED)

@@ -102,6 +102,8 @@ class IoThreads:
                 # ended this thread instead, the call would never complete.
                 error = failure
             self._finished.append((done, result, error))
+            # The thread may now wait for hours, and must not keep the call's buffers alive.
+            del entry, call, args, done, result, error
             with self._wake_lock:
                 if self._wake_sent or self._closed:
                     continue

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import mmap
 from typing import Final
 
 HUGE_PAGE_BYTES: Final = 2 << 20
+
+_M_ARENA_MAX: Final = -8
+
+_libc: Final = ctypes.CDLL(None)
+#: Other C libraries lack these calls, and return free memory by themselves.
+_IS_GLIBC: Final = hasattr(_libc, "malloc_trim")
 
 
 def new_memory(size_bytes: int, *, is_huge: bool = False) -> mmap.mmap:
@@ -20,3 +27,18 @@ def new_memory(size_bytes: int, *, is_huge: bool = False) -> mmap.mmap:
         with contextlib.suppress(OSError):  # a kernel without them
             memory.madvise(mmap.MADV_HUGEPAGE)
     return memory
+
+
+def use_one_heap() -> None:
+    """Make all threads share malloc's main heap, the only one that `trim_heap` shrinks in full.
+
+    Call it before any thread starts. Under the interpreter's lock, they hardly compete for it.
+    """
+    if _IS_GLIBC:
+        _libc.mallopt(_M_ARENA_MAX, 1)
+
+
+def trim_heap() -> None:
+    """Return the free pages of malloc's heap to the kernel, also those between used ones."""
+    if _IS_GLIBC:
+        _libc.malloc_trim(ctypes.c_size_t(0))

@@ -13,6 +13,7 @@ not interpret frames.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import mmap
 import socket
 from collections import deque
@@ -66,6 +67,16 @@ class PeerConnection(FramedSocket):
     def keep_received(self) -> None:
         """Keep the receive buffer intact after this turn: the caller still uses slices of it."""
         self._kept = True
+
+    def release_memory(self) -> None:
+        """Free the receive buffers. A slice that is still in use keeps its own buffer alive."""
+        self._retired.clear()
+        if self._start != self._end:
+            return
+        with contextlib.suppress(OSError):  # the old buffer still serves
+            self._memory = new_memory(RECEIVE_BUFFER_BYTES)
+            self._buffer = memoryview(self._memory)
+            self._start = self._end = 0
 
     @property
     def may_lend_input(self) -> bool:
@@ -179,8 +190,8 @@ class PeerConnection(FramedSocket):
 
 def _last_large_bytes(frames: list[Frame]) -> int:
     """Return the size of the last large payload among the last few frames, or 0."""
-    for index in range(len(frames) - 1, max(len(frames) - 4, -1), -1):
-        size_bytes = len(cast(memoryview, frames[index][6]))
+    for frame in frames[:-4:-1]:
+        size_bytes = len(cast(memoryview, frame[6]))
         if size_bytes >= ALIGNED_PAYLOAD_BYTES_MIN:
             return size_bytes
     return 0

@@ -214,6 +214,21 @@ def test_a_kept_payload_survives_everything_received_after_it() -> None:
         assert payload == bytes([seq]) * (64 << 10)
 
 
+@pytest.mark.parametrize("sent_bytes", [0, 10, 100])
+def test_releasing_memory_harms_no_kept_payload_and_no_partial_frame(sent_bytes: int) -> None:
+    second = frame(2, b"second" * 50)
+
+    async def script(end: End, theirs: socket.socket) -> None:
+        end.keep = True
+        theirs.send(frame(1, b"first") + second[:sent_bytes])
+        await until(lambda: end.frames)
+        end.peer.release_memory()
+        theirs.send(second[sent_bytes:])
+        await until(lambda: len(end.frames) == 2)
+
+    assert payloads_of(play(script)) == [b"first", b"second" * 50]
+
+
 def test_a_partial_frame_behind_a_kept_one_is_not_lost() -> None:
     second = frame(2, b"second" * 50)
 

@@ -381,3 +381,18 @@ def test_arbitrary_bytes_violate_or_wait_and_leave_nothing_held(
         assert noise[:4] != struct.pack(">I", nbd.NBD_REQUEST_MAGIC) or len(noise) >= 56
     reading.reader.close()
     assert reading.pool.out_bytes == 0
+
+
+@pytest.mark.parametrize("sent_bytes", [0, 10, 100])
+def test_releasing_memory_harms_no_held_payload_and_no_partial_request(sent_bytes: int) -> None:
+    second = write(0, b"second" * 50)
+    reading = Reading(release=False).feed(write(0, b"first") + second[:sent_bytes])
+    reading.pool.budget.release_memory()
+    reading.feed(second[sent_bytes:])
+    assert list(map(held_payload, reading.held)) == [b"first", b"second" * 50]
+
+
+def test_an_idle_reader_keeps_no_chunk() -> None:
+    reading = Reading().feed(write(0, b"first"))
+    reading.pool.budget.release_memory()
+    assert reading.pool.out_bytes == 0

@@ -57,6 +57,10 @@ class UncachedReader:
             os.close(self._fd)
             raise
 
+    def release_memory(self) -> None:
+        """Free each thread's buffer, as soon as no result of `read` refers to it."""
+        self._buffers = threading.local()
+
     def close(self) -> None:
         """Close the descriptor. No thread may be inside another method."""
         os.close(self._fd)

@@ -80,6 +80,10 @@ class VolumeClients:
         self._budget.limit_bytes = limits.total_bytes
         self._budget.give(0)  # a waiting client may fit now
 
+    def release_memory(self) -> None:
+        """Free the clients' unused buffers."""
+        self._budget.release_memory()
+
     @property
     def can_multi_conn(self) -> bool:
         """Whether a client may spread its requests over several connections."""

@@ -27,6 +27,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from nbdserver import terms
+from nbdserver.linux.memory import use_one_heap
 from nbdserver.linux.process import become_io_flusher, die_with_parent
 from repl.api.commands import COMMANDS, caller_gone
 from repl.api.schema import VolumeStatus
@@ -310,6 +311,7 @@ def main(argv: list[str] | None = None) -> int:
     # A local device's write-back waits for this process. The threads inherit the mark.
     with contextlib.suppress(OSError):
         become_io_flusher()
+    use_one_heap()
     # Objects created at import live forever, so exclude them from garbage collection.
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS_MAX, 20, 20)

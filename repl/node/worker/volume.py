@@ -23,6 +23,8 @@ from threading import Thread
 from typing import TYPE_CHECKING, Any, cast
 
 from nbdserver.connection import Connection
+from nbdserver.disk.direct import release_scratch_memory
+from nbdserver.linux.memory import trim_heap
 from nbdserver.linux.shortage import is_shortage
 from repl.api import standby
 from repl.api.placeholders import closed_volume
@@ -60,6 +62,7 @@ from repl.node.worker.datapath.lane.report import LaneReport
 from repl.node.worker.datapath.limiter import Limiter
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.failover_link import FailoverLink
+from repl.node.worker.idle_memory import ReleaseSchedule
 from repl.node.worker.live_timeouts import LiveTimeouts
 from repl.node.worker.peer_links import PeerLinks
 from repl.node.worker.snapshot_dir import SnapshotDir
@@ -125,6 +128,7 @@ class ServedVolume:
         self._stopping = False
         self._writeback_guard = WritebackGuard(bool(settings.volume.lost_writes), on_watch_fd)
         self._clients = VolumeClients(loop, settings.nbd_limits, settings.nbd_writers)
+        self._releases = ReleaseSchedule()
         self._timeouts = LiveTimeouts(loop, settings, self._set_timeouts)
         self._client_sizes = ClientSizes(self._connections)
         #: The long actions of this core, for `Call.follow`.
@@ -625,8 +629,20 @@ class ServedVolume:
             unlimited = filterfalse(self._engine.limiter.has_waiting, self._connections())
             self._clients.slow_replicas.sample(self._engine.volume, unlimited)
             self._engine.volume.set_bound_clients(are_any_bound(self._connections(), self.settings))
+            self._poll_memory(self._engine)
         self._links.poll()
         self._tally.report(self.client_names(), time.monotonic())
+
+    def _poll_memory(self, engine: DataPath) -> None:
+        """Return the unused memory to the kernel while the volume is idle."""
+        if not self._releases.take_turn(engine.volume.now, engine.activity.used_s):
+            return
+        self._clients.release_memory()
+        engine.release_memory()
+        if self.forwarding is not None and self.forwarding.backend.link is not None:
+            self.forwarding.backend.link.release_memory()
+        release_scratch_memory()
+        trim_heap()
 
     def _may_open_now(self) -> bool:
         """Return whether the volume is closed for a reason that may have passed."""

@@ -70,6 +70,10 @@ class ClientReader:
         self._ended: list[Io] = []
         self._on_ended: Callable[[Io], None] = self._ended.append
 
+    def release_memory(self) -> None:
+        """Free the spare buffers."""
+        self._pool.release_memory()
+
     def close(self) -> None:
         """Release the backing. No request may be served afterwards."""
         self._page_cache.close()

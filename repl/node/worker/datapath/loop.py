@@ -124,6 +124,7 @@ class DataPath:
         undo = UndoVersions(files, threads.commit, cached)
         self.verify_host = VerifyHost(loop, volume, files, turns.run_turn)
         resync_reader = ResyncReader(volume, backing, disk, failed, self.verify_host.expected)
+        self._resync_reader = resync_reader
         verified = volume.verification.job_done
         verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
         self.grower = Grower(loop, volume, files, turns.run_turn)
@@ -316,6 +317,15 @@ class DataPath:
     def forget_cached(self) -> None:
         """Drop the backing's clean pages from the page cache before the next commit."""
         self._threads.commit.run(self.files.backing.forget_cached, done=assert_succeeded)
+
+    def release_memory(self) -> None:
+        """Free the buffers that are kept for later requests. Call it between turns."""
+        self._reader.release_memory()
+        self._resync_reader.release_memory()
+        self.disk.release_memory()
+        self.verify_host.release_memory()
+        for peer in self.peers.connections.values():
+            peer.release_memory()
 
     def set_io_limits(self, limits: IoLimits) -> None:
         """Apply other limits to the clients' requests, also to those that wait."""

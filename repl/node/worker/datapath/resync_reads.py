@@ -84,6 +84,10 @@ class ResyncReader:
         #: The chunks that the disk is reading and whose data will be sent: number → (peer, length).
         self._reading: dict[int, tuple[str, int]] = {}
 
+    def release_memory(self) -> None:
+        """Free the spare buffers."""
+        self._pool.release_memory()
+
     def reading_bytes(self, peer: str) -> int:
         """Return how much data the reads in progress may send to this peer."""
         return sum([length for name, length in self._reading.values() if name == peer])

@@ -69,6 +69,11 @@ class VerifyHost:
         """Return the stored digests of a range. Blocks."""
         return self.digests.expected(cover)
 
+    def release_memory(self) -> None:
+        """Free the buffers of the threads that read."""
+        if self._reader is not None:
+            self._reader.release_memory()
+
     def close(self) -> None:
         """Wait for the threads, and close the descriptor."""
         self._patience.is_over = True

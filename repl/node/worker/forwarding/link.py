@@ -66,6 +66,12 @@ class ForwardingLink(FramedSocket):
         """Take the volume's new size."""
         self._decoder.set_size(size_bytes)
 
+    def release_memory(self) -> None:
+        """Free a receive buffer that has grown for a large frame, unless a frame is incomplete."""
+        if self._start == self._end and len(self._buffer) > BUFFER_BYTES:
+            self._buffer = memoryview(bytearray(BUFFER_BYTES))
+            self._start = self._end = 0
+
     def _report_lost(self, reason: str) -> None:
         self._on_lost(reason)
 
