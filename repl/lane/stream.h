@@ -22,10 +22,16 @@ typedef enum { SPEAKS_SIMPLE, SPEAKS_STRUCTURED, SPEAKS_EXTENDED, SPEAKS_FRAMES 
 typedef struct {
     PyObject *decrypt;
     PyObject *encrypt;
+    /* The buffer of received ciphertext, its `write`, and the `read` of the one to send. */
     PyObject *received;
-    PyObject *to_send;
-    /* The session may hold plaintext, for which the socket will not become readable. */
+    PyObject *feed;
+    PyObject *drain;
+    /* The session may hold input, for which the socket will not become readable. */
     bool may_have_more;
+    /* The last read has left nothing behind, not even a part of a record. */
+    bool is_empty;
+    /* All that the session holds, if that has come in one receive and is unread. Otherwise 0. */
+    size_t fresh_bytes;
 } Tls;
 
 typedef struct {

@@ -73,13 +73,13 @@ class TlsSocket:
         return self._sock
 
     def session_objects(self) -> tuple[object, ...]:
-        """Return the calls that decrypt and encrypt, and the two buffers of ciphertext.
+        """Return the fields of the lane's `Tls`, which repl/lane/stream.h describes.
 
         Native code may use them between the calls of this class. It must then call `on_used`.
         """
         # Each method of an `SSLObject` only passes the call on to this object.
         session = getattr(self._session, "_sslobj", self._session)
-        return session.read, session.write, self._received, self._to_send
+        return session.read, session.write, self._received, self._received.write, self._to_send.read
 
     def on_used(self, unsent: bytes | None = None) -> None:
         """Record that other code has used the session, and take its unsent ciphertext."""
