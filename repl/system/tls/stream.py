@@ -9,13 +9,15 @@ import ssl
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-#: The most ciphertext that one receive reads from the socket.
-RECEIVE_BYTES: Final = 256 << 10
+#: The most ciphertext that one receive reads. All its copies fit into the processor's cache.
+RECEIVE_BYTES: Final = 112 << 10
 #: One `sendmsg` stops encrypting after this much plaintext. The peer then decrypts one part while
 #: the next is encrypted, and each copy of a part finds it in the processor's cache.
 ENCRYPT_BYTES_MAX: Final = 112 << 10
 #: Smaller buffers are joined first. That copy costs less than a record for each.
 RECORD_BYTES: Final = 16 << 10
+#: Such a record on the wire, with its header, the content's type and the tag.
+_FULL_RECORD_BYTES: Final = RECORD_BYTES + 5 + 1 + 16
 #: The limit on queued records that TLS generates itself: replies to the peer's key update requests.
 #: They are only sent with the next batch, so the peer could otherwise make them pile up.
 OWN_BYTES_MAX: Final = 1 << 20
@@ -37,8 +39,11 @@ class TlsSocket:
     ) -> None:
         self._sock = sock
         self._session = session
+        # Each method of an `SSLObject` only passes the call on to this object.
+        inner = getattr(session, "_sslobj", session)
         #: Given a buffer, it returns a count, and not the bytes that its type declares.
-        self._read: Callable[..., Any] = session.read
+        self._read: Callable[..., Any] = inner.read
+        self._write: Callable[[bytes | memoryview], int] = inner.write
         self._received = received
         #: The last read has filled its room, so the session may hold the rest of a record.
         self._was_filled = False
@@ -77,9 +82,7 @@ class TlsSocket:
 
         Native code may use them between the calls of this class. It must then call `on_used`.
         """
-        # Each method of an `SSLObject` only passes the call on to this object.
-        session = getattr(self._session, "_sslobj", self._session)
-        return session.read, session.write, self._received, self._received.write, self._to_send.read
+        return self._read, self._write, self._received, self._received.write, self._to_send.read
 
     def on_used(self, unsent: bytes | None = None) -> None:
         """Record that other code has used the session, and take its unsent ciphertext."""
@@ -100,36 +103,65 @@ class TlsSocket:
         """Decrypt into `room`; return the byte count, 0 at EOF. Raises BlockingIOError, OSError."""
         if self.is_flooded:
             raise OSError(errno.EPROTO, "the peer asks for new keys without end")
-        count = self._decrypt(room)
-        if count or (self._has_eof and self._received.eof):
+        count = self._decrypt(room) if self._has_eof or self.pending else 0
+        if count or self._has_eof:
             return count
+        if self._receive() == RECEIVE_BYTES:
+            count = self._decrypt_burst(room)
+        if count < len(room):
+            count += self._decrypt(room[count:] if count else room)
+        if not (count or self._has_eof):
+            raise BlockingIOError
+        return count
+
+    def _receive(self) -> int:
+        """Give the session what has arrived, and return its size."""
         taken = self._sock.recv_into(self._room)
         if taken:
             self._received.write(self._room[:taken])
         else:
             self._received.write_eof()
             self._has_eof = True
-        count = self._decrypt(room)
-        if not count and taken:
-            raise BlockingIOError
-        return count
+        return taken
 
-    def _decrypt(self, room: memoryview) -> int:
-        count, length = 0, len(room)
+    def _decrypt_burst(self, room: memoryview) -> int:
+        """Decrypt and receive in turns, for as long as each receive is a full one."""
+        count = 0
+        while True:
+            # The read of a record that is cut off would only cost an exception.
+            count += self._decrypt(room[count:], _FULL_RECORD_BYTES)
+            if count in (0, len(room)) or self._has_eof or self.is_flooded:
+                return count
+            try:
+                if self._receive() < RECEIVE_BYTES:
+                    return count
+            except OSError:
+                return count  # if the connection has failed, the next call finds its end
+
+    def _decrypt(self, room: memoryview, waiting_bytes_min: int = 1) -> int:
+        """Read a record, and more while the session has that much ciphertext."""
+        read = self._read
+        received = self._received
+        length = len(room)
+        count = 0
         try:
+            part: int = read(RECORD_BYTES, room)
+            count = part
             # Asking first saves the exception of a read that finds nothing.
-            while count < length and (self._has_eof or self.pending):
-                part: int = self._read(length - count, room[count:] if count else room)
-                if not part:
-                    break
+            while part and count < length and received.pending >= waiting_bytes_min:
+                part = read(RECORD_BYTES, room[count:])
                 count += part
-                self._was_filled = count == length
+            self._has_eof = self._has_eof or not part
         except ssl.SSLWantReadError:
             pass
         except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-            self._received.write_eof()
             self._has_eof = True
+        self._was_filled = count == length
         return count
+
+    def send(self, data: bytes) -> int:
+        """Do as `sendmsg`, with one buffer."""
+        return self.sendmsg((data,))
 
     def sendmsg(self, buffers: Sequence[bytes | bytearray | memoryview]) -> int:
         """Encrypt and send buffers, stopping once `ENCRYPT_BYTES_MAX` is reached.
@@ -149,13 +181,13 @@ class TlsSocket:
                 count += length
             else:
                 if small:
-                    self._session.write(b"".join(small))
+                    self._write(b"".join(small))
                     small.clear()
-                count += self._session.write(memoryview(buffer)[:ENCRYPT_BYTES_MAX])
+                count += self._write(memoryview(buffer)[:ENCRYPT_BYTES_MAX])
             if count >= ENCRYPT_BYTES_MAX:
                 break
         if small:
-            self._session.write(b"".join(small))
+            self._write(b"".join(small))
         self._unsent = memoryview(self._to_send.read())
         self.flush()
         return count
