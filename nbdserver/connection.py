@@ -25,7 +25,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from struct import Struct
-from typing import Final
+from typing import Final, cast
 
 from nbdserver.buffers import CHUNK_BYTES, ByteBudget, Chunk, ChunkPool
 from nbdserver.counters import End, TransmissionCounters
@@ -38,6 +38,7 @@ from nbdserver.logs import client_log, log
 from nbdserver.net.readiness import has_hung_up, is_ready
 from nbdserver.net.sendfile import FILE_DATA_TURN_BYTES_MAX, FileData, FileFailed
 from nbdserver.net.tcp_progress import TcpProgress, progress_of
+from nbdserver.net.tls_session import TlsSession
 from nbdserver.net.watchdog import Watchdog
 from nbdserver.protocol import NBD_CMD_READ, NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES
 from nbdserver.requests import Data, Extents, Part, Request, Responder
@@ -80,7 +81,8 @@ class Connection(Responder):
 
     `leftover` is the data received after the end of the handshake, and is consumed first. If a TLS
     proxy decrypts the client's data into `sock`, `wire` is the client's own socket, where a
-    disconnect shows first.
+    disconnect shows first. If this process decrypts, `tls` is the session on `sock`, which must
+    not block.
 
     `on_idle` is called once, when the connection is closed and none of its requests is in flight.
 
@@ -102,10 +104,12 @@ class Connection(Responder):
         "_counters",
         "_descriptor",
         "_held",
+        "_hidden_input_scheduled",
         "_idle_watchdog",
         "_in_budget_queue",
         "_in_flight_requests_max",
         "_in_turn",
+        "_is_input_lent",
         "_leftover",
         "_limits",
         "_loop",
@@ -134,6 +138,7 @@ class Connection(Responder):
         "reply_style",
         "requests",
         "requests_in_flight",
+        "tls",
         "write_gate",
     )
 
@@ -150,16 +155,21 @@ class Connection(Responder):
         terms: Terms | None = None,
         counters: TransmissionCounters | None = None,
         wire: socket.socket | None = None,
+        tls: TlsSession | None = None,
     ) -> None:
         terms = terms or Terms()
         super().__init__(peer_name, tells_holes=terms.style is not ReplyStyle.SIMPLE)
         self._loop = loop
-        self._sock = sock
+        self.tls = tls
+        #: What carries the plaintext.
+        self._sock = sock if tls is None else cast(socket.socket, tls)
         #: The client's own socket. Without TLS it is `_sock`.
         self._wire = sock if wire is None else wire
         self._descriptor = sock.fileno()
         #: The descriptor while it may be used past the socket's methods, which cost more; else -1.
-        self._bare_fd = self._descriptor if type(sock) is socket.socket else -1
+        self._bare_fd = self._descriptor if type(self._sock) is socket.socket else -1
+        self._hidden_input_scheduled = False
+        self._is_input_lent = False
         self._leftover = leftover
         self._replies = _QUEUES[terms.style]()
         self._reading = self._writing = self._closed = False
@@ -269,7 +279,8 @@ class Connection(Responder):
         if self._unread_fraction() > 0:
             return True
         # If the client has sent no request yet, its latest data was only the handshake.
-        asked = self.bytes_received > 0 or is_ready(self._descriptor, select.POLLIN)
+        has_input = self._has_hidden_input() or is_ready(self._descriptor, select.POLLIN)
+        asked = self.bytes_received > 0 or has_input
         return asked and self.tcp_progress().silent_s < quiet_s
 
     @property
@@ -292,13 +303,15 @@ class Connection(Responder):
         """Start serving the client."""
         if self._closed:
             return
-        self._sock.setblocking(False)
+        if self.tls is None:
+            self._sock.setblocking(False)
         if self._limits.idle_s:
             self._idle_watchdog.start()
         if self._leftover:
             self._schedule_continue()
         else:
             self._resume_reading()
+            self._watch_hidden_input()
 
     def sources(self) -> dict[int, Callable[[], bool]]:
         """Return the descriptor and its turn, for an owner that polls beside the event loop.
@@ -310,7 +323,7 @@ class Connection(Responder):
     def _polled(self) -> bool:
         if self._reading:
             self._on_readable()
-        return self._reading and not self._writing
+        return self._reading and not (self._writing or self._hidden_input_scheduled)
 
     def finish(self) -> None:
         """Stop reading, reply to the requests already received, then close."""
@@ -349,10 +362,13 @@ class Connection(Responder):
         """
         assert self.requests_in_flight
         try:
-            return self._replies.send_byte_early(self._sock)
+            is_sent = self._replies.send_byte_early(self._sock)
         except OSError as error:
             self._on_socket_error("sending", error)
             return False
+        if is_sent and self._has_backlog():
+            self._send()
+        return is_sent
 
     # For a carrier: other code that serves requests between the turns, and sends whole replies.
 
@@ -368,7 +384,7 @@ class Connection(Responder):
     @property
     def sends_directly(self) -> bool:
         """Whether nothing is queued that a carrier's replies would run into."""
-        return not self._replies.pieces
+        return not (self._replies.pieces or self._has_backlog())
 
     @property
     def free_requests(self) -> int:
@@ -396,14 +412,15 @@ class Connection(Responder):
     @property
     def may_lend_input(self) -> bool:
         """Whether a carrier may read the socket: a request begins next, and no limit is near."""
-        if not self._reading or self._bare_fd < 0 or self.divert is None:
+        if not self._reading or (self._bare_fd < 0 and self.tls is None) or self.divert is None:
             return False
         if self._leftover or self._reader.in_mid_request or self._held:
             return False
-        return not (self._replies.pieces or self._replies.has_early_bytes)
+        return self.sends_directly and not self._replies.has_early_bytes
 
     def lend_input(self) -> bytes:
         """Return what is received and not parsed, which is nothing at the start of a request."""
+        self._is_input_lent = True
         return b""
 
     def watch_input(self, is_watched: bool) -> None:
@@ -417,6 +434,8 @@ class Connection(Responder):
 
     def return_input(self, received: bytes) -> None:
         """Serve the requests in what a carrier has received and left."""
+        self._is_input_lent = False
+        self._watch_hidden_input()
         if not received or self._state is not State.OPEN:
             return
         self.bytes_received -= len(received)  # they are counted again
@@ -456,7 +475,7 @@ class Connection(Responder):
     def after_carrier(self) -> None:
         """Do what may follow from the calls above: send, read again, or end."""
         if not self._closed:
-            if self._replies.pieces or not self._reading:
+            if not (self.sends_directly and self._reading):
                 self.send_replies()
         elif not self.requests_in_flight:
             self._notify_idle()
@@ -555,11 +574,14 @@ class Connection(Responder):
             self._complete(request)
 
     def sends_at_once(self, length: int) -> bool:
-        return not self._writing and self._replies.unsent_bytes + length <= FILE_DATA_TURN_BYTES_MAX
+        if self._writing or self.tls is not None:  # sendfile would bypass the encryption
+            return False
+        return self._replies.unsent_bytes + length <= FILE_DATA_TURN_BYTES_MAX
 
     def reply_file(self, request: Request, data: FileData) -> None:
         if request.connection is not self or self._writing:
             raise LocalError("a second reply, a reply on the wrong connection, or a full socket")
+        assert self.tls is None, "sendfile would bypass the encryption"
         try:
             if not self._closed:
                 self._replies.add_file(request, data)
@@ -632,6 +654,22 @@ class Connection(Responder):
             self._receive()
         except Exception as bug:  # a server bug: close only this client
             self._on_bug(bug)
+
+    def _has_hidden_input(self) -> bool:
+        """Return whether TLS holds input, for which the socket will not become readable."""
+        return self.tls is not None and self.tls.pending
+
+    def _watch_hidden_input(self) -> None:
+        """Run turns for as long as there is such input, as the event loop does for the socket."""
+        if not self._hidden_input_scheduled and self._has_hidden_input():
+            self._hidden_input_scheduled = True
+            self._loop.call_soon(self._on_hidden_input)
+
+    def _on_hidden_input(self) -> None:
+        self._hidden_input_scheduled = False
+        if self._reading and not self._is_input_lent:
+            self._on_readable()
+            self._watch_hidden_input()
 
     def _on_bug(self, bug: Exception) -> None:
         """Handle an unexpected exception by closing this connection.
@@ -793,6 +831,8 @@ class Connection(Responder):
         elif self._state is State.OPEN:
             if not self._reading:
                 self._resume_reading()
+            if self.tls is not None:
+                self._watch_hidden_input()
             if reader.waits_for_large_payload:
                 self._payload_watchdog.start()
 
@@ -868,22 +908,28 @@ class Connection(Responder):
         return self._budget.steps(self.bytes_received) if self._reading else object()
 
     def _reply_progress(self) -> object | None:
-        if not self._replies.pieces:
+        if not self._writing:
             return None
         # A client may read its replies slowly as long as no other client waits for the budget.
         return self._budget.steps(self._replies.sent_bytes) if self._budget.contended else object()
 
     def _progress(self) -> object:
-        return object() if self.requests_in_flight or self._replies.pieces else self.bytes_received
+        return (
+            object() if self.requests_in_flight or not self.sends_directly else self.bytes_received
+        )
 
     # Sending.
+
+    def _has_backlog(self) -> bool:
+        """Return whether TLS holds replies that have left the queue, and not reached the socket."""
+        return self.tls is not None and self.tls.backlog
 
     def _send_replies(self) -> None:
         if self.latency is not None:
             self.latency.on_replies_sent()
         if self._closed:
             return
-        if self._replies.pieces and not self._writing:
+        if (self._replies.pieces or self._has_backlog()) and not self._writing:
             self._send()
         if self._in_turn:
             return
@@ -914,8 +960,11 @@ class Connection(Responder):
         that callback.
         """
         replies = self._replies
+        tls = self.tls
+        if tls is not None:
+            tls.flush()
         replies.send_to(self._sock, self._bare_fd)
-        if replies.pieces:
+        if replies.pieces or (tls is not None and tls.backlog):
             if not self._writing:
                 self._writing = True
                 self._loop.add_writer(self._descriptor, self._on_writable)
@@ -979,7 +1028,7 @@ class Connection(Responder):
         if (
             self._closed
             or self.requests_in_flight
-            or self._replies.pieces
+            or not self.sends_directly
             or self._leftover
             or self._reader.stopped_early
         ):
@@ -1003,8 +1052,11 @@ class Connection(Responder):
         Closing with unread input would send a reset, and the client could lose its last replies.
         """
         try:
-            self._sock.shutdown(socket.SHUT_WR)
-            self._sock.recv(DISCARD_AT_CLOSE_BYTES)
+            if self.tls is None:
+                self._sock.shutdown(socket.SHUT_WR)
+                self._sock.recv(DISCARD_AT_CLOSE_BYTES)
+            else:
+                self._wire.recv(DISCARD_AT_CLOSE_BYTES)  # the close still sends a close_notify
         except OSError:
             pass  # The client has already disconnected, or there is no unread input.
 

@@ -20,15 +20,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import select
 import socket
 import ssl
 import sys
 import traceback
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from nbdserver.linux import calls
-from nbdserver.net.readiness import has_hung_up
+from nbdserver.net.readiness import has_hung_up, is_ready
 from nbdserver.tls import reason_of
 
 #: The size of one receive, in either direction. All its copies fit into the processor's cache.
@@ -50,12 +51,23 @@ _plaintext: Final = memoryview(bytearray(RECEIVE_BYTES + _RECORD_BYTES))
 _NOTHING: Final = memoryview(b"")
 
 
+class Detached(NamedTuple):
+    """A relay's encrypted socket, the buffers of its session, and what it has not forwarded."""
+
+    client: socket.socket
+    incoming: ssl.MemoryBIO
+    outgoing: ssl.MemoryBIO
+    #: Ciphertext, and plaintext.
+    to_client: bytes
+    to_server: bytes
+
+
 class Relay:
     """A TLS relay between `client`, which it owns, and the server's socket given to `join`.
 
     `on_handshake` is called once, when the TLS handshake ends. On success its second argument is
     "", and it must call `join` or `close`. On failure that argument is the reason. `ended` is
-    called once, after both sockets are closed.
+    called once, after both sockets are closed or the relay is detached.
     """
 
     def __init__(
@@ -105,22 +117,43 @@ class Relay:
         server.setblocking(False)
         self._server, self._server_fd = server, server.fileno()
 
+    def detach(self) -> Detached | None:
+        """Take all that the server has sent, close its socket, and leave the rest to the caller.
+
+        If either side has ended, return None and go on as before.
+        """
+        while self._is_open() and is_ready(self._server_fd, select.POLLIN):
+            self._guarded(self._server_readable)
+        if self._server is None or not self._is_open():
+            return None
+        self._stop()
+        self._server.close()
+        self._ended(self)
+        unsent = bytes(self._to_client), bytes(self._to_server)
+        return Detached(self._client, self._incoming, self._outgoing, *unsent)
+
+    def _is_open(self) -> bool:
+        return not (self._closed or self._has_eof or self._client_ended or self._server_ended)
+
+    def _stop(self) -> None:
+        """Leave the event loop."""
+        self._closed = True
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+        for sock in filter(None, (self._client, self._server)):
+            self._read(sock, False)
+            self._write(sock, False)
+
     def close(self, reason: str = "") -> None:
         """Close both sides immediately, without a close_notify."""
         if self._closed:
             return
-        self._closed, self.failure = True, reason
-        if self._stall_timer is not None:
-            self._stall_timer.cancel()
-        for sock in (self._client, self._server):
-            if sock is not None:
-                self._read(sock, False)
-                self._write(sock, False)
-                with contextlib.suppress(OSError):
-                    # The server also holds the client's connection, so `close` alone would not end
-                    # it.
-                    sock.shutdown(socket.SHUT_RDWR)
-                sock.close()
+        self._stop()
+        self.failure = reason
+        for sock in filter(None, (self._client, self._server)):
+            # The server also holds the client's connection, so `close` alone would not end it.
+            with sock, contextlib.suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
         self._to_server = self._to_client = _NOTHING
         self._report(reason or "the client disconnected")
         self._ended(self)

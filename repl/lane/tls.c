@@ -10,8 +10,9 @@
 #include <sys/socket.h>
 
 enum {
-    /* As in repl/system/tls/stream.py, which gives the reasons. */
+    /* A round receives once, so this is more than in `TlsSocket`. */
     RECEIVE_BYTES = 256 << 10,
+    /* As in repl/system/tls/stream.py, which gives the reasons. */
     ENCRYPT_BYTES_MAX = 112 << 10,
     RECORD_BYTES = 16 << 10,
     /* The least that TLS 1.3 adds to a record: a header, the content's type, and the tag. */

@@ -1,18 +1,20 @@
 """The devices of holders and snapshots, and the writers of imports. See docs/internals/holder.md.
 
-The peer listener has checked that the preamble names a known node. On the peer port a TLS proxy
-authenticates that node. The worker checks its ticket, and NBD is negotiated. The worker then gets
-the socket, so the supervisor takes no part in the data path.
+The peer listener has checked that the preamble names a known node. On the peer port TLS
+authenticates that node: in the worker if the node holds the volume, and otherwise in a TLS proxy.
+The worker checks its ticket, and NBD is negotiated. The worker then gets the socket, so the
+supervisor takes no part in the data path.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Final
 
 from nbdserver.admission import Credentials
@@ -26,7 +28,7 @@ from nbdserver.tls import TlsRefused, TlsServerFiles
 from repl.api.commands import Admit, SnapshotExport
 from repl.api.images import export_in_ticket
 from repl.api.snapshots import SnapshotTicket
-from repl.api.status import holder_client
+from repl.api.status import holder_client, holders_of
 from repl.config.settings import Config
 from repl.link.causes import LinkFailure
 from repl.link.preamble import Preamble
@@ -35,8 +37,10 @@ from repl.node.contexts import contexts_of
 from repl.node.ipc import Message
 from repl.node.supervisor.nbd_listener import client_message, negotiation_limits, snapshot_info
 from repl.node.supervisor.worker_process import WorkerProcess
+from repl.system.tls.files import TlsFiles
 
 TICKET_BYTES_MAX: Final = 100
+REFUSAL_BYTES_MAX: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +71,8 @@ class HolderListener:
         self._workers = workers
         self._proxy_lost = proxy_lost
         self._is_removed = is_removed
-        #: Their processes start with the first device.
+        self._openings = itertools.count(1)
+        #: Their processes start with the first device that needs them.
         self._proxies: TlsProxies | None = None
 
     async def close(self) -> None:
@@ -83,7 +88,8 @@ class HolderListener:
         loop, limits = asyncio.get_running_loop(), negotiation_limits(self._config())
         prepare_client_socket(sock, limits)
         await loop.sock_sendall(sock, b"\n")
-        with await self._secure(sock, asked.sender) if asked.tls else sock.dup() as plain:
+        plain, tls_fields = await self._secure(sock, asked) if asked.tls else (sock.dup(), {})
+        with plain:
             ticket = await _read_line(plain)
             try:
                 worker = self._worker(asked.volume)
@@ -101,7 +107,7 @@ class HolderListener:
             def pass_on(served: socket.socket, agreed: Agreed, *_client: object) -> None:
                 message = client_message(agreed, admitted.client_name) | admitted.fields
                 with served:
-                    worker.pass_socket(message, served, *([sock] if asked.tls else []))
+                    worker.pass_socket(message | tls_fields, served, *([sock] if asked.tls else []))
 
             server = Server(_OneExport(admitted.export), pass_on, limits)
             if negotiating := server.take(plain.dup()):
@@ -143,13 +149,34 @@ class HolderListener:
             raise NoSuchThing(f"{self._config().node.name} has no replica of {name}.")
         return worker
 
-    async def _secure(self, sock: socket.socket, node: str) -> socket.socket:
-        """Return the plaintext of a connection whose certificate is that node's."""
+    async def _secure(self, sock: socket.socket, asked: Preamble) -> tuple[socket.socket, Message]:
+        """Return the plaintext of a connection whose certificate is the sender's.
+
+        The fields belong into the message that passes the plaintext to the worker.
+        """
         config = self._config()
         if config.tls is None:
             raise LinkFailure("LINK_TLS_FILES", "this node has no [tls] table any longer")
-        files = TlsServerFiles(config.tls.certificate, config.tls.key, config.tls.authority)
-        limits = config.nbd.limits
+        node = asked.sender
+        pinned = config.peers[node].fingerprint if node in config.peers else ""
+        worker = self._workers.get(asked.volume)
+        try:
+            if worker is not None and _encrypts_for(worker, node):
+                fields = {"opening": next(self._openings)}
+                order = fields | {"files": asdict(config.tls), "node": node, "fingerprint": pinned}
+                if plain := await _secure_in_worker(worker, order, sock):
+                    return plain, fields
+            return await self._secure_in_proxy(sock, config.tls, node, pinned), {}
+        except asyncio.CancelledError:
+            with contextlib.suppress(OSError):  # the other process has a descriptor too
+                sock.shutdown(socket.SHUT_RDWR)
+            raise
+
+    async def _secure_in_proxy(
+        self, sock: socket.socket, tls: TlsFiles, node: str, pinned: str
+    ) -> socket.socket:
+        files = TlsServerFiles(tls.certificate, tls.key, tls.authority)
+        limits = self._config().nbd.limits
         self._proxies = self._proxies or TlsProxies(
             files, limits.handshake_deadline_s, limits.tls_proxies, self._proxy_lost
         )
@@ -158,15 +185,37 @@ class HolderListener:
             plain, shown = await self._proxies.secure(sock)
         except TlsRefused as refusal:
             raise LinkFailure("LINK_TLS_FAILED", str(refusal)) from refusal
-        except asyncio.CancelledError:
-            with contextlib.suppress(OSError):  # the proxy has a descriptor too
-                sock.shutdown(socket.SHUT_RDWR)
-            raise
-        pinned = config.peers[node].fingerprint if node in config.peers else ""
         if node not in shown.dns_names or (pinned and shown.fingerprint not in pinned.split(",")):
             plain.close()
             raise LinkFailure("LINK_TLS_NAME", f"its certificate is not that of {node}")
         return plain
+
+
+def _encrypts_for(worker: WorkerProcess, node: str) -> bool:
+    """Return whether the worker should run TLS with this node. The answer admits no device."""
+    holders = holders_of(worker.last_volume())
+    return worker.takes_holder_tls and any(each["node"] == node for each in holders)
+
+
+async def _secure_in_worker(
+    worker: WorkerProcess, order: Message, sock: socket.socket
+) -> socket.socket | None:
+    """Return the plaintext from `HolderTls`, or None if the worker has left `sock` untouched."""
+    loop = asyncio.get_running_loop()
+    near, far = socket.socketpair()
+    with far:
+        far.setblocking(False)
+        with near:
+            if not worker.pass_socket(order | {"kind": "holder"}, sock, near):
+                return None
+        first = await loop.sock_recv(far, 1)
+        if first == b"\n":
+            return far.dup()
+        refusal = first + await loop.sock_recv(far, REFUSAL_BYTES_MAX)
+    code, _, why = refusal.decode(errors="replace").partition(" ")
+    if code == "LINK_TLS_FILES":
+        return None  # a proxy may still have the files as they last were usable
+    raise LinkFailure(code or "LINK_CLOSED", why or f"the worker of {worker.name} has lost it")
 
 
 async def _admit_holder(worker: WorkerProcess, node: str, ticket: str) -> _Admitted:

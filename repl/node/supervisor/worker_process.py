@@ -145,6 +145,8 @@ class _Run:
     heard_since_check: bool = False
     #: Whether the worker takes the message `reconfigure`. One of an older release would exit.
     takes_settings: bool = False
+    #: The same for the message `holder`.
+    takes_holder_tls: bool = False
     #: A reload has changed the settings, and the worker has not been sent them.
     has_old_settings: bool = False
     #: When it was last sent the message `ailments`; None unless it takes that message.
@@ -309,6 +311,11 @@ class WorkerProcess:
         """Whether the running worker is of a release that cannot take the new settings."""
         run = self._run
         return run is not None and run.up and run.has_old_settings and not run.takes_settings
+
+    @property
+    def takes_holder_tls(self) -> bool:
+        """Whether the running worker is of a release that can encrypt for a holder."""
+        return self._run is not None and self._run.takes_holder_tls
 
     def _send_settings(self, run: _Run) -> None:
         if run.has_old_settings and run.takes_settings and self.state is not WorkerState.STOPPING:
@@ -545,6 +552,7 @@ class WorkerProcess:
                     self.remember_disconnect(volume["cut_by"])
                 self._take_rest_report(message)
                 run.takes_settings = message.get("takes_settings", False)
+                run.takes_holder_tls = message.get("takes_holder_tls", False)
                 self._send_settings(run)
                 is_due = run.told_s is None or volume_now_s() - run.told_s >= AILMENTS_INTERVAL_S
                 if is_due and message.get("takes_ailments"):

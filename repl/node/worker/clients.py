@@ -25,6 +25,7 @@ from repl.api.schema import HistogramStatus, LatencyStatus, VolumeNbdStatus
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.latency import IS_MEASURED, ReplicaLatency
 from repl.node.worker.slow_replicas import SlowReplicas
+from repl.system.tls.stream import TlsSocket
 
 _COUNTERS: Final = tuple(field.name for field in dataclasses.fields(TransmissionCounters))
 #: A client is stalled when it has had requests in flight this long, and none has completed.
@@ -39,7 +40,8 @@ class NegotiatedClient(NamedTuple):
     """A negotiated client, as the supervisor passes it to the worker.
 
     `leftover` holds the bytes received after the handshake. For a TLS client, `sock` is the
-    plaintext socket from the TLS proxy and `wire` is the client's own connection.
+    plaintext socket from the TLS proxy and `wire` is the client's own connection. If the worker
+    itself decrypts, `tls` is the session on `sock`.
     """
 
     sock: socket.socket
@@ -51,6 +53,7 @@ class NegotiatedClient(NamedTuple):
     primary_only: bool = True
     #: For a holder's device: its node and its ticket.
     holder: tuple[str, str] | None = None
+    tls: TlsSocket | None = None
 
     def close(self) -> None:
         """Close the sockets of a client that cannot be served."""
@@ -113,6 +116,7 @@ class VolumeClients:
             terms,
             self._counters,
             client.wire,
+            client.tls,
         )
         connection.latency = self._latency if IS_MEASURED else None
         return connection

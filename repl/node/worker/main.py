@@ -44,6 +44,7 @@ from repl.node.worker import commands, forker
 from repl.node.worker.clients import NegotiatedClient
 from repl.node.worker.datapath.lane.event_loop import new_watched_loop
 from repl.node.worker.failover_link import FailoverLink, ailments_in
+from repl.node.worker.holder_tls import HolderTls
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
 
@@ -67,6 +68,7 @@ class Worker:
         self._channel = Channel(sock, loop, self._on_message, self._on_close)
         self._volume: ServedVolume | None = None
         self._tasks = Tasks()
+        self._holder_tls = HolderTls(loop)
         self._push_scheduled = False
         #: The heartbeat's interval while the volume is quiet, as the supervisor allows it.
         self._quiet_s = HEARTBEAT_S
@@ -91,7 +93,7 @@ class Worker:
         assert volume is not None, "settings come first"
         if kind == "request":
             self._tasks.start(self._reply(volume, message, fds.pop() if fds else None), kind)
-        elif not fds and kind in ("client", "peer"):
+        elif not fds and kind in ("client", "peer", "holder"):
             # This process is out of descriptors, so the message arrived without its socket.
             self._event(Note(ERROR, f"a {kind} connection was lost: out of file descriptors"))
         elif kind == "client":
@@ -104,7 +106,12 @@ class Worker:
             client = NegotiatedClient(sock, wire, agreed, leftover, name, primary_only)
             if holder := message.get("holder"):
                 client = client._replace(holder=(holder[0], holder[1]))
+            if "opening" in message:
+                client = self._holder_tls.take_over(message["opening"], client)
             volume.take_client(client)
+        elif kind == "holder":
+            wire = socket.socket(fileno=fds.pop(0))
+            self._holder_tls.begin(message, wire, socket.socket(fileno=fds.pop(0)))
         elif kind == "peer":
             sock = socket.socket(fileno=fds.pop(0))
             volume.take_peer(
@@ -227,7 +234,7 @@ class Worker:
             self._is_at_rest = self._is_quiet and _is_healthy(status)
             if self._volume.is_open:
                 self._volume.require_open().activity.is_quiet = self._is_quiet
-            takes = {"takes_settings": True, "takes_ailments": True}
+            takes = {"takes_settings": True, "takes_ailments": True, "takes_holder_tls": True}
             self._channel.send({"kind": "status", "volume": status} | takes | rest)
         if self._beat_s < before_s and self._beat is not None:
             self._beat.cancel()

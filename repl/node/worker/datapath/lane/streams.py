@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from nbdserver.connection import Connection
 from nbdserver.protocol import (
@@ -23,6 +23,7 @@ from nbdserver.terms import ReplyStyle
 from repl.core.wire import Frame, Type
 from repl.lane.types import ClientTerms, Handed, Kind, Speaks, Traffic
 from repl.link.connection import PeerConnection
+from repl.system.tls.stream import TlsSocket
 
 if TYPE_CHECKING:
     from repl.lane._native import Lane
@@ -107,7 +108,9 @@ class ClientStream(Stream):
         #: Its requests in the lane, which the connection counts as in flight.
         self._in_flight = 0
         self._in_flight_bytes = 0
-        lane.open_stream(index, connection.fileno(), _SPEAKS[connection.reply_style], None)
+        self._tls = cast(TlsSocket | None, connection.tls)
+        tls_objects = None if self._tls is None else self._tls.session_objects()
+        lane.open_stream(index, connection.fileno(), _SPEAKS[connection.reply_style], tls_objects)
 
     @property
     def is_usable(self) -> bool:
@@ -138,6 +141,8 @@ class ClientStream(Stream):
             self.connection.watch_input(not is_muted)
 
     def count(self, traffic: Traffic) -> None:
+        if self._tls is not None:
+            self._tls.on_used(traffic.unsent_ciphertext)
         if traffic.unsent is not None:
             self.connection.queue_carried(traffic.unsent)
         change_bytes = traffic.in_flight_bytes - self._in_flight_bytes
