@@ -22,6 +22,12 @@
  *   --structured     A client that asks gets its reads as structured replies, which cost it more
  *                    receive calls.
  *
+ * One COST is that of a rule which applies only after a snapshot:
+ *
+ *   --saves          Every write is a first write. Each node reads the old blocks, computes their
+ *                    CRC32C, appends them to the log FILE.saves, writes a notice, and syncs the
+ *                    log. Only then does it write. All blocks that are read share the next sync.
+ *
  * One more COST is no rule's, but that of keeping the decisions in Python:
  *
  *   --core-turns     Every 25 ms, a busy node stops for 0.6 ms, and for 1 us more for each write
@@ -39,6 +45,7 @@
 #include <err.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <linux/io_uring.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
@@ -84,6 +91,12 @@ enum {
     CORE_TURN_NS = 600000,
     CORE_NS_PER_WRITE = 1000,
     PERIODIC_SYNC_COOKIE = SLOTS,
+    LOG_WRITE_COOKIE,
+    LOG_SYNC_COOKIE,
+    OLD_DATA_BIT = 1 << 17,  /* in the cookie of a read for a save */
+    SECTOR_BYTES = 512,
+    LOG_START = 2 << 20,  /* the notice lies at 0, and the product's block index in between */
+    AHEAD_BYTES = 256 << 10,
     RECEIPT_BIT = 1 << 16,  /* in the cookie of a reply that is only a receipt */
     MARKER_BYTES = 16,
 };
@@ -140,6 +153,8 @@ struct slot {
     unsigned char *data;
     struct reply receipt;
     struct data_chunk chunk;
+    int holds;  /* what a write awaits before it goes to the disk: its receipt, and its save */
+    unsigned char *old_data;
 };
 
 static int file_fd;
@@ -147,7 +162,7 @@ static uint64_t file_bytes;
 static bool is_direct, is_secondary;
 static struct {
     bool receipts, checksums, kernel_thread, periodic_sync, stream_syncs, checks, structured;
-    bool core_turns;
+    bool saves, core_turns;
 } costs;
 static struct connection clients[CLIENTS_MAX], peer = {.fd = -1};
 static struct slot slots[SLOTS];
@@ -347,6 +362,82 @@ static void check_after_sync(void)
         errx(1, "the file was cut short");
 }
 
+/* The log of --saves. */
+static struct {
+    int fd;
+    uint64_t length, allocated_length;
+    /* The writes whose old blocks are read. The first `saving` of them are in the running save. */
+    struct slot *writes[SLOTS];
+    int count, saving;
+} saves;
+
+static void open_log(const char *file)
+{
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s.saves", file);
+    if ((saves.fd = open(path, O_RDWR | O_CREAT | O_TRUNC, 0600)) < 0)
+        err(1, "%s", path);
+}
+
+/* Queue the read of the blocks that a write will change. */
+static void read_old_data(const struct slot *slot)
+{
+    struct io_uring_sqe *entry = queue_entry(IORING_OP_READ, slot->request.cookie | OLD_DATA_BIT);
+    entry->addr = (uintptr_t)slot->old_data;
+    entry->len = be32toh(slot->request.length);
+    entry->off = be64toh(slot->request.offset);
+}
+
+/* Queue a write to the log's file. The next entry of the ring begins when it has ended. */
+static void queue_log_write(const struct iovec *pieces, int count, uint64_t offset)
+{
+    struct io_uring_sqe *entry = queue_entry(IORING_OP_WRITEV, LOG_WRITE_COOKIE);
+    entry->fd = saves.fd;
+    entry->flags |= IOSQE_IO_LINK | IOSQE_CQE_SKIP_SUCCESS;
+    entry->addr = (uintptr_t)pieces;
+    entry->len = (uint32_t)count;
+    entry->off = offset;
+}
+
+/* Make space for a batch. A small one gets zeroes ahead, so that its sync changes no metadata. */
+static void allocate_log(uint64_t batch_bytes)
+{
+    static unsigned char zeroes[AHEAD_BYTES];
+    static const struct iovec ahead = {zeroes, sizeof zeroes};
+    if (saves.length > file_bytes) {  /* a snapshot never takes more than its volume */
+        if (ftruncate(saves.fd, 0))
+            err(1, "ftruncate");
+        saves.length = 0;
+        saves.allocated_length = 0;
+    }
+    if (batch_bytes <= AHEAD_BYTES / 8 && saves.length + batch_bytes > saves.allocated_length) {
+        queue_log_write(&ahead, 1, LOG_START + saves.length);
+        saves.allocated_length = saves.length + AHEAD_BYTES;
+    }
+}
+
+/* Queue one batch with all old blocks that are read, its notice, and their sync. */
+static void start_save(void)
+{
+    static unsigned char header[SECTOR_BYTES];
+    static struct iovec batch[1 + SLOTS] = {{header, sizeof header}};
+    uint64_t batch_bytes = sizeof header;
+    for (; saves.saving < saves.count; saves.saving++) {
+        const struct slot *slot = saves.writes[saves.saving];
+        uint32_t length = be32toh(slot->request.length);
+        checksum(slot->old_data, length);
+        batch[1 + saves.saving] = (struct iovec){slot->old_data, length};
+        batch_bytes += length;
+    }
+    allocate_log(batch_bytes);
+    queue_log_write(batch, 1 + saves.saving, LOG_START + saves.length);
+    queue_log_write(batch, 1, 0);
+    struct io_uring_sqe *entry = queue_entry(IORING_OP_FSYNC, LOG_SYNC_COOKIE);
+    entry->fd = saves.fd;
+    entry->fsync_flags = IORING_FSYNC_DATASYNC;
+    saves.length += batch_bytes;
+}
+
 /* Requests. */
 
 /* Add the header of a read's only chunk to its client's output. */
@@ -402,6 +493,29 @@ static void start_direct(struct slot *slot)
         count_write(entry->len);
 }
 
+/* End one of a write's holds, and start the write after the last. */
+static void release(struct slot *slot)
+{
+    if (!--slot->holds)
+        start_direct(slot);
+}
+
+/* Take the result of an operation of --saves. */
+static void on_save_step(uint64_t cookie, int32_t result)
+{
+    if (result < 0 || cookie == LOG_WRITE_COOKIE)
+        errx(1, "a step of a save ended with %d", result);
+    if (cookie & OLD_DATA_BIT) {
+        saves.writes[saves.count++] = &slots[cookie ^ OLD_DATA_BIT];
+        return;
+    }
+    for (int i = 0; i < saves.saving; i++)
+        release(saves.writes[i]);
+    saves.count -= saves.saving;
+    memmove(saves.writes, saves.writes + saves.saving, (size_t)saves.count * sizeof *saves.writes);
+    saves.saving = 0;
+}
+
 /* In the page cache, the flushes of one receive share a sync, as the product's do. */
 static void start_here(struct slot *slot, bool *has_synced)
 {
@@ -410,7 +524,11 @@ static void start_here(struct slot *slot, bool *has_synced)
     uint64_t offset = be64toh(slot->request.offset);
     if (is_direct) {
         bool awaits_receipt = costs.receipts && type == NBD_CMD_WRITE && peer.fd >= 0;
-        if (!awaits_receipt)
+        bool awaits_save = costs.saves && type == NBD_CMD_WRITE;
+        slot->holds = awaits_receipt + awaits_save;
+        if (awaits_save)
+            read_old_data(slot);
+        if (!slot->holds)
             start_direct(slot);
     } else if (type == NBD_CMD_READ) {
         done_here(slot, pread(file_fd, slot->data, length, (off_t)offset));
@@ -465,7 +583,7 @@ static void take_requests(struct connection *client)
         struct slot *slot = taken[count++] = &slots[spare[--spares]];
         struct reply reply = {.magic = htobe32(NBD_REPLY_MAGIC), .cookie = request.cookie};
         request.cookie = (uint64_t)(slot - slots);
-        *slot = (struct slot){client, request, reply, 1, slot->data, {0}, {0}};
+        *slot = (struct slot){client, request, reply, 1, slot->data, {0}, {0}, 0, slot->old_data};
         client->in_flight++;
         if (type == NBD_CMD_WRITE) {
             take(client->fd, &received, slot->data, length);
@@ -498,7 +616,7 @@ static void take_acknowledgements(void)
     for (size_t i = 0; i * sizeof *replies < (size_t)got; i++) {
         uint64_t cookie = replies[i].cookie;
         if (cookie & RECEIPT_BIT)
-            start_direct(&slots[cookie ^ RECEIPT_BIT]);
+            release(&slots[cookie ^ RECEIPT_BIT]);
         else
             done(&slots[cookie]);
     }
@@ -511,6 +629,10 @@ static void take_completions(void)
     bool has_read = false;
     for (; head != __atomic_load_n(ring.cq_tail, __ATOMIC_ACQUIRE); head++) {
         struct io_uring_cqe *completion = &ring.completions[head & ring.cq_mask];
+        if (completion->user_data > PERIODIC_SYNC_COOKIE) {
+            on_save_step(completion->user_data, completion->res);
+            continue;
+        }
         struct slot *slot = NULL;
         if (completion->user_data != PERIODIC_SYNC_COOKIE)
             slot = &slots[completion->user_data];
@@ -526,6 +648,9 @@ static void take_completions(void)
     if (costs.checks && has_read)
         check_after_reads();
     __atomic_store_n(ring.cq_head, head, __ATOMIC_RELEASE);
+    if (saves.count && !saves.saving)
+        start_save();
+    submit();
 }
 
 /* Connections. */
@@ -640,6 +765,7 @@ static void serve(int listener)
     for (; spares < SLOTS; spares++) {
         spare[spares] = spares;
         slots[spares].data = map(REQUEST_BYTES_MAX, -1, 0);
+        slots[spares].old_data = map(REQUEST_BYTES_MAX, -1, 0);
     }
     puts("ready");
     fflush(stdout);
@@ -689,6 +815,8 @@ static bool add_cost(const char *option)
         costs.checks = true;
     else if (!strcmp(option, "--structured"))
         costs.structured = true;
+    else if (!strcmp(option, "--saves"))
+        costs.saves = true;
     else if (!strcmp(option, "--core-turns"))
         costs.core_turns = true;
     else
@@ -727,6 +855,8 @@ int main(int count, char **arguments)
         open_ring();
     if (costs.checks)
         open_watch(file);
+    if (costs.saves)
+        open_log(file);
     if (peer_port)
         connect_peer(peer_port);
     if (!strcmp(arguments[1], "secondary") && listen_port) {

@@ -46,6 +46,7 @@ CONTENDERS: dict[str, Contender] = {
             Limit(f"limit-{cost}", f"C baseline with --{cost}", replicated=True, costs=(cost,))
             for cost in COSTS
         ),
+        Limit("limit-saves", "C baseline with --saves", replicated=True, costs=("saves",)),
         QemuPair("mirror-tcp", "qemu mirror over TCP"),
         QemuPair("mirror-unix", "qemu mirror over a Unix socket", unix=True),
         Repl("repl-single", "this project, one copy", replicated=False),

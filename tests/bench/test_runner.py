@@ -184,7 +184,8 @@ def test_copy_that_was_not_written_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("is_cached", "costs"), [(True, ()), (False, ()), (False, COSTS_WITH_CORE)]
+    ("is_cached", "costs"),
+    [(True, ()), (False, ()), (False, COSTS_WITH_CORE), (False, (*COSTS_WITH_CORE, "saves"))],
 )
 def test_limit_answers_flushes_mixes_and_large_blocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cached: bool, costs: tuple[str, ...]
