@@ -42,8 +42,14 @@ from repl.disk.delta.format import (
     Damaged,
     Gone,
     Layout,
+    Saved,
     Spoiled,
 )
+
+try:
+    import repl.disk.delta._append as _in_c
+except ImportError:  # an installation without a compiler
+    _in_c = None
 
 #: A checkpoint is due at this many changed pages of the index, which are kept in memory,
 CHANGED_PAGES_MAX = 1024
@@ -60,8 +66,6 @@ _SCAN_BYTES: Final = 1 << 20
 
 #: (first block, data): whole blocks.
 Piece = tuple[int, Buffer]
-#: (block, checksum, data). The data is None for zeroes.
-Saved = tuple[int, int, Buffer | None]
 
 
 class Delta:
@@ -202,6 +206,10 @@ class Delta:
     def lacking(self, pieces: Iterable[Piece]) -> list[Saved]:
         """Return the blocks among the pieces that the delta lacks, each once, for `append`."""
         lacking: list[Saved] = []
+        if _in_c is not None:
+            known = self.block_count, self._changed, self._directory
+            lacking = _in_c.lacking(pieces, *known, self.page)
+            return lacking
         wanted = _Wanted(self)
         for first, data in pieces:
             view = memoryview(data)
@@ -281,14 +289,26 @@ class Delta:
             self._allocated_length = self.length + AHEAD_BYTES
             self._file.write([bytes(AHEAD_BYTES)], self._layout.log_offset + self.length)
 
+    def release_ahead(self) -> bool:
+        """Free the zeroes behind the log, and return whether there were any.
+
+        Unlike `_cut_off`, this may fail for lack of space without harm, because only zeroes stay.
+        """
+        if self._allocated_length <= self.length:
+            return False
+        self._allocated_length = 0
+        self._file.truncate(self._layout.log_offset + self.length)
+        return True
+
     def _give_notice(self, blocks: list[Saved], end: int) -> None:
         """Record an append outside the log, so that `open` notices if the log loses its end."""
-        if len(blocks) <= NOTICED_BLOCKS_MAX:
-            notice = AppendNotice(self.length, end, [(saved[0], saved[1]) for saved in blocks])
-        else:
+        durable_length = self.length
+        if len(blocks) > NOTICED_BLOCKS_MAX:
             sync_or_fail(self._file)  # a durable length needs no list of blocks
-            notice = AppendNotice(end, end, [])
-        self._file.write([formats.encode_notices(self._salt, notice)], 0)
+            durable_length = end
+            blocks = []
+        encode = (_in_c or formats).encode_notices
+        self._file.write([encode(self._salt, durable_length, end, blocks)], 0)
 
     def sync(self) -> None:
         sync_or_fail(self._file)
@@ -304,23 +324,12 @@ class Delta:
 
     def _write_batch(self, start: int, blocks: list[Saved]) -> Batch:
         log_offset = self._layout.log_offset
-        offset = log_offset + start + formats.header_bytes(len(blocks))
-        if offset + len(blocks) * BLOCK_BYTES > FILE_BYTES_MAX:
+        if log_offset + start + _batch_bytes(len(blocks)) > FILE_BYTES_MAX:
             raise OSError(errno.ENOSPC, "a file has reached the size that its format allows")
-        entries: list[int] = []
-        buffers: list[Buffer] = [b""]
-        for _block, checksum, data in blocks:
-            if data is None:
-                entries.append(ZEROES)
-            else:
-                entries.append(offset // SECTOR_BYTES << SUM_BITS | checksum)
-                buffers.append(data)
-                offset += BLOCK_BYTES
-        numbers = tuple([saved[0] for saved in blocks])
-        batch = Batch(start, offset - log_offset, self.length, numbers, tuple(entries))
-        buffers[0] = formats.encode_header(self._salt, batch)
+        encode = (_in_c or formats).encode_batch
+        buffers, end, numbers, entries = encode(self._salt, log_offset, start, self.length, blocks)
         self._file.write(buffers, log_offset + start)
-        return batch
+        return Batch(start, end, self.length, numbers, entries)
 
     def _index(self, batch: Batch) -> None:
         changed = self._changed
@@ -329,9 +338,13 @@ class Delta:
                 page_no = block // PAGE_BLOCKS
                 entries = changed.get(page_no)
                 if entries is None:
-                    entries = changed[page_no] = self._page(page_no)
-                    self._page_count += not self.has_page(page_no)
-                    self._directory[page_no >> 3] |= 1 << (page_no & 7)
+                    bit = 1 << (page_no & 7)
+                    if self._directory[page_no >> 3] & bit:
+                        entries = changed[page_no] = self._page(page_no)
+                    else:
+                        entries = changed[page_no] = [ABSENT] * PAGE_BLOCKS
+                        self._page_count += 1
+                        self._directory[page_no >> 3] |= bit
                 entries[block - page_no * PAGE_BLOCKS] = entry
         self.length = batch.end
 
@@ -345,11 +358,7 @@ class Delta:
         if self.is_indexed:
             return
         layout = self._layout
-        if self._allocated_length > self.length:
-            # A closed delta never uses that space. Unlike `_cut_off`, this may fail for lack of
-            # room without harm, because only zeroes stay behind.
-            self._allocated_length = 0
-            self._file.truncate(layout.log_offset + self.length)
+        self.release_ahead()  # a closed delta never uses that space
         # A reader takes these pages from memory meanwhile.
         for page_no in sorted(self._changed):
             page = formats.encode_page(self._salt, page_no, self._changed[page_no])
@@ -453,9 +462,8 @@ class Delta:
 
     def _confirm(self) -> None:
         """Record the log's length as durable, because a crash may have kept a batch unnoticed."""
-        notice = AppendNotice(self.length, self.length, [])
         try:
-            self._file.write([formats.encode_notices(self._salt, notice)], 0)
+            self._file.write([formats.encode_notices(self._salt, self.length, self.length, [])], 0)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
@@ -532,4 +540,7 @@ def _was_saved_as(data: Buffer, checksum: int) -> bool:
 
 def bytes_for(blocks: list[Saved]) -> int:
     """Return about how much space appending these blocks takes."""
-    return sum([16 if data is None else BLOCK_BYTES + 16 for _block, _checksum, data in blocks])
+    size_bytes = 0
+    for _block, _checksum, data in blocks:
+        size_bytes += 16 if data is None else BLOCK_BYTES + 16
+    return size_bytes

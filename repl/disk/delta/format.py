@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
+from nbdserver.linux.transfers import Buffer
+
 #: Format 2 begins with the notices. Format 1 has none.
 FORMAT_VERSION: Final = 2
 BLOCK_BYTES: Final = 4096
@@ -47,6 +49,10 @@ _BATCH: Final = struct.Struct("<HHQQQ")
 _NOTICE: Final = struct.Struct("<IQQQ")
 _BLANK: Final = bytes(SECTOR_BYTES)
 _SECTOR: Final = struct.Struct(f"<I{SECTOR_BLOCKS}Q")
+
+
+#: (block, checksum, data). The data is None for zeroes.
+Saved = tuple[int, int, Buffer | None]
 
 
 class Damaged(OSError):
@@ -158,11 +164,26 @@ def header_bytes(count: int) -> int:
     return length + -length % SECTOR_BYTES
 
 
-def encode_header(salt: int, batch: Batch) -> bytes:
-    count = len(batch.blocks)
-    head = _BATCH.pack(count, count, salt, batch.start, batch.durable_length)
-    body = head + struct.pack(f"<{2 * count}Q", *batch.blocks, *batch.entries)
-    return _sealed(body.ljust(header_bytes(count) - _SUM.size, b"\0"))
+def encode_batch(
+    salt: int, log_offset: int, start: int, durable_length: int, blocks: list[Saved]
+) -> tuple[list[Buffer], int, tuple[int, ...], tuple[int, ...]]:
+    """Return the buffers of a batch at `start` in the log, its end, its blocks and its entries."""
+    count = len(blocks)
+    offset = log_offset + start + header_bytes(count)
+    entries: list[int] = []
+    buffers: list[Buffer] = []
+    for _block, checksum, data in blocks:
+        if data is None:
+            entries.append(ZEROES)
+        else:
+            entries.append(offset // SECTOR_BYTES << SUM_BITS | checksum)
+            buffers.append(data)
+            offset += BLOCK_BYTES
+    numbers = tuple([saved[0] for saved in blocks])
+    head = _BATCH.pack(count, count, salt, start, durable_length)
+    body = head + struct.pack(f"<{2 * count}Q", *numbers, *entries)
+    header = _sealed(body.ljust(header_bytes(count) - _SUM.size, b"\0"))
+    return [header, *buffers], offset - log_offset, numbers, tuple(entries)
 
 
 def announced_bytes(salt: int, start: int, sector: bytes) -> int:
@@ -185,13 +206,13 @@ def decode_header(raw: bytes) -> Batch | None:
     return Batch(start, end, durable_length, blocks, entries)
 
 
-def encode_notices(salt: int, notice: AppendNotice) -> bytes:
+def encode_notices(salt: int, durable_length: int, end: int, blocks: list[Saved]) -> bytes:
     """Return as many sectors as the blocks need, and at least one. Each is a whole notice."""
-    numbers = [block << SUM_BITS | checksum for block, checksum in notice.blocks]
+    numbers = [block << SUM_BITS | checksum for block, checksum, _data in blocks]
     sectors = []
     for first in range(0, max(1, len(numbers)), NOTICE_BLOCKS):
         own = numbers[first : first + NOTICE_BLOCKS]
-        head = _NOTICE.pack(len(own), salt, notice.durable_length, notice.end)
+        head = _NOTICE.pack(len(own), salt, durable_length, end)
         body = head + struct.pack(f"<{len(own)}Q", *own)
         sectors.append(_sealed(body.ljust(SECTOR_BYTES - _SUM.size, b"\0")))
     return b"".join(sectors)

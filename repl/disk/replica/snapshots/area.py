@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
@@ -29,9 +29,9 @@ from repl.core.model.differences import Span
 from repl.core.model.snapshot_index import IMAGE, Bookmark, Snapshot, SnapshotIndex
 from repl.core.model.snapshot_jobs import Holdings
 from repl.disk.delta import chain
-from repl.disk.delta.delta import Delta, Piece, Saved, bytes_for, spoiled
+from repl.disk.delta.delta import Delta, Piece, bytes_for, spoiled
 from repl.disk.delta.files import Folder
-from repl.disk.delta.format import BLOCK_BYTES, Damaged
+from repl.disk.delta.format import BLOCK_BYTES, Damaged, Saved
 from repl.disk.replica.backing import BAD_SECTOR, is_no_space
 from repl.disk.replica.snapshots import records, transfer
 from repl.disk.replica.snapshots.checking import Checker, blocks_of
@@ -265,6 +265,8 @@ class Area:
                     raise
             else:
                 return
+            if self._release_ahead():
+                continue
             if self._fetch is not None:
                 self._end_fetch()
             elif dropped:
@@ -353,13 +355,42 @@ class Area:
             self._store(index.with_cut(snapshot, number), {number: delta})
 
     def save(
-        self, pieces: list[Piece], checker: Checker | None = None, unread: Iterable[Span] = ()
+        self, pieces: list[Piece], checker: Checker | None = None, unread: Sequence[Span] = ()
     ) -> None:
         """Put blocks into the live delta, durably unless it is fleeting. May give up snapshots.
 
         `unread` is read from the backing first. A block that cannot be read, or that differs from
         its stored digest, is saved so that no read accepts it.
         """
+        bad: set[int] = set()
+        if unread or checker is not None:
+            pieces, bad = self._examine(pieces, checker, unread)
+        while (live := self._live) is not None and (blocks := live.lacking(pieces)):
+            if bad:
+                bad &= {block for block, _checksum, _data in blocks}
+                blocks = [spoiled(each) if each[0] in bad else each for each in blocks]
+            size_bytes = bytes_for(blocks)
+            # A cut may have to sync what is left, while clients wait.
+            syncs = not self._is_fleeting or self._unsynced_bytes + size_bytes > STEP_BYTES
+            # A save into allocated space takes no room. A look takes seven system calls.
+            fits = live.has_allocated(len(blocks)) and self._has_room(size_bytes + ROOMY_BYTES)
+            allocates = False
+            if not fits:
+                self._look(size_bytes)
+                fits = self._has_room(size_bytes)
+                allocates = self._has_room(size_bytes + ROOMY_BYTES)
+            if fits and _appends(live, blocks, syncs, allocates):
+                self._free_bytes -= size_bytes
+                self._unsynced_bytes = 0 if syncs else self._unsynced_bytes + size_bytes
+                if bad:
+                    self._note_spoiled(live, sorted(bad))
+                return
+            self._make_room()
+
+    def _examine(
+        self, pieces: list[Piece], checker: Checker | None, unread: Sequence[Span]
+    ) -> tuple[list[Piece], set[int]]:
+        """Return the pieces with those of `unread`, and the blocks that are to be spoiled."""
         unreadable: list[Span] = []
         pieces = pieces + [
             (offset // BLOCK_BYTES, read_readable(self._unchanged, offset, length, unreadable))
@@ -369,24 +400,7 @@ class Area:
         for first, data in pieces if checker is not None else ():
             assert checker is not None
             bad |= blocks_of(checker.damaged(first * BLOCK_BYTES, data))
-        while (live := self._live) is not None and (blocks := live.lacking(pieces)):
-            if bad:
-                bad &= {block for block, _checksum, _data in blocks}
-                blocks = [spoiled(each) if each[0] in bad else each for each in blocks]
-            size_bytes = bytes_for(blocks)
-            # A cut may have to sync what is left, while clients wait.
-            syncs = not self._is_fleeting or self._unsynced_bytes + size_bytes > STEP_BYTES
-            # A save into allocated space takes no room. A look takes seven system calls.
-            if not (live.has_allocated(len(blocks)) and self._has_room(size_bytes + ROOMY_BYTES)):
-                self._look(size_bytes)
-            is_roomy = self._has_room(size_bytes + ROOMY_BYTES)
-            if (is_roomy or self._has_room(size_bytes)) and _appends(live, blocks, syncs, is_roomy):
-                self._free_bytes -= size_bytes
-                self._unsynced_bytes = 0 if syncs else self._unsynced_bytes + size_bytes
-                if bad:
-                    self._note_spoiled(live, sorted(bad))
-                return
-            self._make_room()
+        return pieces, bad
 
     def _note_spoiled(self, live: Delta, blocks: list[int]) -> None:
         """Record the snapshots that read one of these blocks from the live delta."""
@@ -432,7 +446,12 @@ class Area:
         return is_within and needed_bytes <= self._free_bytes
 
     def _make_room(self) -> None:
-        """Discard an unfinished fetch, or else the oldest snapshot. The pinned one goes last."""
+        """Free the space that is allocated ahead, an unfinished fetch, or the oldest snapshot.
+
+        The pinned one goes last.
+        """
+        if self._release_ahead():
+            return
         if self._fetch is not None:
             self._end_fetch()
             return
@@ -441,6 +460,12 @@ class Area:
         # Otherwise the filesystem would still be full at the next look, which costs one more.
         for number in sorted(deltas.keys() - self.view.deltas.keys()):
             deltas[number].discard()
+
+    def _release_ahead(self) -> bool:
+        """Free the zeroes behind one delta's log, and return whether a delta had any."""
+        with _postponed():
+            return any(delta.release_ahead() for delta in self.view.deltas.values())
+        return True  # that delta does not try again
 
     def _oldest(self, index: SnapshotIndex) -> Snapshot:
         snapshots = index.snapshots

@@ -17,7 +17,7 @@ BLOCKS = 40
 
 
 def stocked(count=4):
-    """Return a node whose deltas have no block in common."""
+    """Return a node whose deltas have no block in common, and no space allocated ahead."""
     node = Node()
     node.fill(0, (count + 2) * BLOCKS)
     for number in range(count):
@@ -104,6 +104,45 @@ def test_only_a_save_that_takes_new_space_looks_at_the_filesystem():
         node.area.save([(block, node.area._read_block(block))])
         assert node.place.free_bytes() >= 0
     assert node.held == [2, 3, 4]
+
+
+def with_space_ahead(*, is_live):
+    """Return a node whose live delta, or the one before it, has zeroes behind its log."""
+    node = stocked(2)
+    node.fill(2 * BLOCKS)
+    if not is_live:
+        node.cut()
+    assert sum(delta.has_allocated(BLOCKS) for delta in node.area.view.deltas.values()) == 1
+    return node
+
+
+@pytest.mark.parametrize("run_short", FULL)
+@pytest.mark.parametrize("is_live", [False, True])
+def test_space_that_is_allocated_ahead_goes_before_a_save_costs_a_snapshot(run_short, is_live):
+    node = with_space_ahead(is_live=is_live)
+    run_short(node)
+    node.fill(3 * BLOCKS, 4)
+    assert node.given_up == []
+    check_after_a_power_cut(node)
+
+
+def test_space_that_is_allocated_ahead_goes_before_a_snapshot_index_costs_a_snapshot():
+    node = with_space_ahead(is_live=True)
+    fill_up(node)
+    node.area.suspect()
+    assert node.area.take_given_up() == ()
+    assert node.area.view.index.suspect == (1, 2)
+
+
+def test_space_that_is_allocated_ahead_goes_before_a_full_backing_costs_a_snapshot():
+    node = with_space_ahead(is_live=True)
+    reach_the_reserve(node)
+    node.place.size_bytes -= BLOCK_BYTES
+    node.place.shares_backing = lambda: True
+    for _ in range(3):
+        node.tidy(is_backing_full=True)
+    assert node.held == [1, 2]
+    check_after_a_power_cut(node)
 
 
 def test_a_merge_leaves_the_reserve_free():
