@@ -135,9 +135,10 @@ _SQE_ASYNC: Final = 1 << 4
 class IoUring(Ring):
     """io_uring. The kernel moves an operation that would block to a thread of its own."""
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int, *, may_block: bool = False) -> None:
+        """With `may_block`, `submit` may wait for the file system, which saves a hand-over."""
         super().__init__("io_uring")
-        self._sqe_flags = _SQE_ASYNC if _is_direct_file(descriptor) else 0
+        self._sqe_flags = _SQE_ASYNC if _is_direct_file(descriptor) and not may_block else 0
         self._fd, params = _set_up_uring()
         # struct io_uring_params in 32-bit words: sq_off begins at 10, cq_off at 20.
         layout = Layout(params[11], params[20], params[21], params[25], params[1])

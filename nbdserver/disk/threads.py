@@ -8,7 +8,9 @@ of them and runs the outstanding callbacks.
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
@@ -133,3 +135,46 @@ class IoThreads:
                 if finished and not self._closed:
                     self._loop.call_soon(self._deliver)
                 raise
+
+
+class PolledThread(IoThreads):
+    """One thread, started on demand, whose results a busy callback of the loop can take itself.
+
+    It wakes the loop through a descriptor. Unlike a scheduled callback, that can be taken back.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, use: str) -> None:
+        super().__init__(loop, use, 1, on_demand=True)
+        self._wake_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        # An abandoned thread may still write to it, so it lives as long as this object.
+        weakref.finalize(self, os.close, self._wake_fd).atexit = False
+        loop.add_reader(self._wake_fd, self._on_readable)
+
+    def next_result(self) -> object:
+        """Return the result of the oldest call that has ended and is not reported, or None."""
+        return self._finished[0][1] if self._finished else None
+
+    def drop_result(self) -> None:
+        """Skip the callback of the only pending call, whose result `next_result` has returned."""
+        assert self.pending == 1
+        self._finished.popleft()
+        self.pending = 0
+        self._on_readable()
+
+    def _on_readable(self) -> None:
+        try:  # noqa: SIM105 (`suppress` costs three calls)
+            os.eventfd_read(self._wake_fd)
+        except BlockingIOError:
+            pass  # the thread has yet to write, which then wakes the loop in vain
+        self._deliver()
+
+    def close(self) -> None:
+        self._loop.remove_reader(self._wake_fd)
+        super().close()
+
+    def abandon(self) -> None:
+        self._loop.remove_reader(self._wake_fd)
+        super().abandon()
+
+    def _wake_loop(self) -> None:
+        os.eventfd_write(self._wake_fd, 1)

@@ -19,6 +19,8 @@ class Rules:
         """Set what one client may ask of the lane."""
     def journal(self) -> tuple[Any, ...]:
         """Return the run's `Journal`. The core must take it once, before anything else."""
+    def offer_saves(self, serve: Callable[[list[tuple[int, int]]], bool]) -> bool:
+        """Call `serve` with the journal's `unsaved`. If it returns True, they leave the journal."""
     def outcome(self) -> tuple[Any, ...]:
         """Return the run's `Outcome`."""
     def spans(self) -> list[tuple[int, int]]:
@@ -105,6 +107,7 @@ class Lane(Rules):
     `loop_fd` is the event loop's epoll descriptor, and a non-zero `loop_news[0]` says that the loop
     has new work. Unless the quick checks pass, `judge_reads` is called after a batch of reads, and
     `judge_sync` with the result of a sync. Each returns whether the operation counts.
+    `serve_saves` is for `offer_saves`. If it returns False, the run ends.
     """
 
     def __init__(
@@ -116,6 +119,7 @@ class Lane(Rules):
         loop_news: bytearray,
         judge_reads: Callable[[], bool],
         judge_sync: Callable[[int], bool],
+        serve_saves: Callable[[list[tuple[int, int]]], bool],
         /,
     ) -> None: ...
     def fileno(self) -> int:

@@ -85,6 +85,15 @@ PyObject *journal_take(RulesObject *self, PyObject *Py_UNUSED(unused))
                          count_writes_in_flight(rules));
 }
 
+PyObject *journal_offer_saves(RulesObject *self, PyObject *serve)
+{
+    Spans *unsaved = &self->rules.journal.unsaved;
+    PyObject *verdict = PyObject_CallFunction(serve, "(N)", list_of(unsaved));
+    if (verdict == Py_True)
+        unsaved->count = 0;
+    return verdict;
+}
+
 static PyObject *declines(const Rules *rules)
 {
     PyObject *list = PyList_New(0);

@@ -53,6 +53,8 @@ typedef struct {
     Checks checks;
     PyObject *judge_reads;
     PyObject *judge_sync;
+    /* Begins and ends the snapshots' saves that need no turn of the core. */
+    PyObject *serve_saves;
 } Lane;
 
 /* Return false with an exception set if the fields do not fit. */

@@ -76,8 +76,9 @@ bool blocks_seek_intents(Rules *rules, Slot *slot)
     return intents == INTENTS_DURABLE;
 }
 
-/* Return whether the snapshots let a write change the disk. If not, ask the core for a save.
+/* Return whether the snapshots let a write change the disk. If not, ask for a save.
  *
+ * The run need not end for that, if `journal_offer_saves` finds a taker.
  * A save that has ended may have gone into an earlier snapshot's delta, so it is asked for again.
  */
 bool blocks_seek_save(Rules *rules, Slot *slot)
@@ -87,7 +88,6 @@ bool blocks_seek_save(Rules *rules, Slot *slot)
     if (slot->save_number <= rules->grant.last_save) {
         slot->save_number = rules->grant.next_save;
         journal_add(&rules->journal.unsaved, slot);
-        rules->needs_core = true;
     }
     return false;
 }

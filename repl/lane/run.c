@@ -61,7 +61,7 @@ static void end_transfer(Rules *rules, Slot *first, int32_t result)
     }
 }
 
-/* Call one of the backing's checks. Return -1 with an exception set if the call itself fails. */
+/* Take the verdict of a call of Python. Return -1 with an exception set if the call itself fails. */
 static int passes(PyObject *verdict)
 {
     int has_passed = verdict ? verdict == Py_True : -1;
@@ -211,7 +211,13 @@ bool lane_run(Lane *lane, double duration_s)
         bool may_go_on = has_ended_some && rules_has_waiting(rules);
         for (int index = 0; index < lane->open_count; index++)
             may_go_on |= has_ended_some && lane->open[index]->is_starved;
-        if (!poller_wait(lane, may_go_on ? 0 : until_s) && !may_go_on)
-            return true;
+        bool asks_for_save = rules->journal.unsaved.count > 0;
+        if (!asks_for_save && (poller_wait(lane, may_go_on ? 0 : until_s) || may_go_on))
+            continue;
+        /* If the event loop has work, that may be only the end of a save. */
+        int is_served = passes(journal_offer_saves(&lane->base, lane->serve_saves));
+        if (is_served != 1)
+            return is_served == 0;
+        poller_wait(lane, 0);
     }
 }

@@ -243,6 +243,21 @@ def _held_write() -> Lane:
     return lane
 
 
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_a_wish_for_a_save_stays_in_the_journal_unless_it_is_taken(is_taken: bool) -> None:
+    lane = _held_write()
+    offered: list[tuple[int, int]] = []
+
+    def serve(spans: list[tuple[int, int]]) -> bool:
+        offered.extend(spans)
+        return is_taken
+
+    assert lane.rules.offer_saves(serve) is is_taken
+    assert offered == [(0, 2 * BLOCK)]
+    assert lane.round() == []
+    assert lane.journal.unsaved == ([] if is_taken else offered)
+
+
 def test_a_held_write_waits_for_a_read_of_python() -> None:
     lane = _held_write()
     lane.rules.begin(writes(LINK, busy=BUSY))

@@ -201,6 +201,7 @@ class DiskWork:
             cast(IoThreads, _Threads(node, "transfers", 4)),
             node.in_turn,
         )
+        self.is_direct = direct
         cached = None if direct else CachedWrites(self.disk.order, lambda: node.world.clock.now_s)
         self.applier = Applier(volume, backing, self.disk, cached, node.disk_failed)
         #: Number of a sync that waits until the frames before it are started, or 0.

@@ -132,6 +132,13 @@ class Coverage:
         """Whether `covers_of_unsaved` also knows the blocks that wait for their save."""
         return self._outgoing is not None
 
+    @property
+    def covers_any_unsaved(self) -> bool:
+        """Whether `has_outgoing`, and `covers_of_unsaved` may find a digest for some range."""
+        if self._outgoing is None or not self.is_on:
+            return False
+        return bool(self._outgoing.count) or self.uncovered.count < self.uncovered.bits
+
     def covers_of_unsaved(self, offset: int, length: int) -> list[Cover]:
         """Describe a range for a snapshot, with a cover for each extent that has a digest for it.
 

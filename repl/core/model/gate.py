@@ -33,7 +33,8 @@ class Gate:
         self._zeroings: list[Span] = []
         #: The changes that were marked while the gate was closed, and do not wait.
         self._unsaved: list[Span] = []
-        self._running: deque[Save] = deque()
+        #: The saves that have been taken, each with the volume's size at that time.
+        self._running: deque[tuple[Save, int]] = deque()
         self._waiters: dict[int, list[Callable[[], None]]] = {}
 
     def request(self, offset: int, length: int, is_zeroing: bool) -> int:
@@ -49,6 +50,11 @@ class Gate:
         """Mark the changes that the lane has begun. It has looked at `saved_view` itself."""
         if self.is_on:
             self._changed.mark_spans(spans)
+
+    def request_for_lane(self, spans: list[Span]) -> None:
+        """Ask for the save of writes that wait in the lane. `on_carried` marks them later."""
+        self._writes += spans
+        self.is_wanted = True
 
     def saved_view(self) -> tuple[dict[int, bytearray], int, int] | None:
         """Return the blocks that may change without a save, or None if all may."""
@@ -89,6 +95,11 @@ class Gate:
         self._waiters.setdefault(save_number, []).append(then)
 
     @property
+    def has_waiters(self) -> bool:
+        """Whether the end of a save may do more than mark its blocks as saved."""
+        return bool(self._waiters) or self.is_closed
+
+    @property
     def is_saving(self) -> bool:
         """Whether a save has been taken and has not ended."""
         return bool(self._running)
@@ -97,9 +108,10 @@ class Gate:
         """Return the save for the changes of this turn, in whole blocks, or None."""
         if self.is_closed or not self.is_wanted:
             return None
-        save = Save(self._whole_blocks(self._writes), self._whole_blocks(self._zeroings))
+        zeroings = self._whole_blocks(self._zeroings) if self._zeroings else []
+        save = Save(self._whole_blocks(self._writes), zeroings)
         self._writes, self._zeroings, self.is_wanted = [], [], False
-        self._running.append(save)
+        self._running.append((save, self._blocks.size_bytes))
         return save
 
     def _whole_blocks(self, spans: list[Span]) -> list[Span]:
@@ -116,12 +128,15 @@ class Gate:
 
     def on_saved(self) -> None:
         """Record that the oldest running save is durable."""
-        save, saved = self._running.popleft(), self._saved
+        (save, size_bytes), saved = self._running.popleft(), self._saved
         if saved is not None:
             if saved.size_bytes != self._blocks.size_bytes:
                 saved = self._saved = self._blank()
-            for offset, length in save.writes:
-                saved.mark_whole(offset, length)
+            if size_bytes == saved.size_bytes:
+                saved.mark_spans(save.writes)
+            else:  # the volume has grown, so the save may have only a part of its former last block
+                for offset, length in save.writes:
+                    saved.mark_whole(offset, length)
         self.passed += 1
         for then in self._waiters.pop(self.passed, ()):
             then()

@@ -35,7 +35,7 @@ class SaveGuard:
     def with_covers(self, save: Save, index: SnapshotIndex) -> Save:
         """Return the save with the covers of the blocks that are to be checked."""
         volume, coverage = self._volume, self._volume.coverage
-        if not coverage.has_outgoing:
+        if not coverage.covers_any_unsaved:
             return save
         gained = (volume.now - self._counted_s) * CHECKS_PER_S
         self._checks, self._counted_s = min(CHECKS_MAX, self._checks + gained), volume.now

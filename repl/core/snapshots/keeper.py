@@ -17,7 +17,7 @@ from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.outbox import MapName
 from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_index import IMAGE, Snapshot, SnapshotIndex
-from repl.core.model.snapshot_jobs import Holdings, SnapshotJob, SnapshotResult, Work
+from repl.core.model.snapshot_jobs import Holdings, SnapshotJob, SnapshotResult, Span, Work
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.snapshots.guard import SaveGuard
 from repl.core.snapshots.state import SnapshotState
@@ -172,10 +172,13 @@ class Keeper:
 
     def submit(self, work: Work, then: Then | None = None) -> None:
         """Give the data path a job. `then` gets its result, also if the area is given up."""
+        self._volume.outbox.add_snapshot_job(self._new_job(work, then))
+
+    def _new_job(self, work: Work, then: Then | None) -> SnapshotJob:
         self._number += 1
         job = SnapshotJob(self._number, self._area_id, work, self.bytes_max, self.pinned_id)
         self._jobs[job.number] = job, then
-        self._volume.outbox.add_snapshot_job(job)
+        return job
 
     def on_job_done(self, number: int, result: SnapshotResult) -> None:
         job, then = self._jobs.pop(number)
@@ -379,6 +382,31 @@ class Keeper:
         """Save the blocks that this turn's writes wait for."""
         if (save := self._gate.take()) is not None:
             self.submit(self._guard.with_covers(save, self.index))
+
+    def save_between_turns(self, spans: list[Span]) -> SnapshotJob | None:
+        """Announce the lane's writes to the gate. Return a save if none is running.
+
+        The caller carries it out. Writes that come meanwhile share the next one.
+        """
+        gate = self._gate
+        if spans:
+            gate.request_for_lane(spans)
+        if not gate.is_wanted or gate.is_saving or (save := gate.take()) is None:
+            return None
+        return self._new_job(self._guard.with_covers(save, self.index), None)
+
+    def end_between_turns(self, number: int, result: SnapshotResult) -> bool:
+        """Like `on_job_done`, if that would only mark blocks as saved. Return whether it was so."""
+        holdings = result.holdings
+        if holdings is None or holdings.index is not self.holdings.index or result.damaged:
+            return False
+        if self._gate.has_waiters or not self.is_save(number):
+            return False
+        del self._jobs[number]
+        self._silent_s = self._waited_s = 0.0
+        self.holdings = holdings
+        self._gate.on_saved()
+        return True
 
     def _tidy(self) -> None:
         # The area may be on the disk that has failed, and an error there would cost it.

@@ -48,6 +48,12 @@ def test_a_digest_outlives_only_the_change_that_waits_for_the_save(volume, since
     )
 
 
+def test_the_last_digests_of_a_volume_outlive_their_change(volume):
+    volume.coverage.on_change(0, SIZE_BYTES)
+    guard = SaveGuard(volume, SimpleNamespace(damaged=()))
+    assert checked(guard, [(0, BLOCK)]) == [(0, BLOCK)]
+
+
 def test_beyond_the_budget_only_known_damage_and_a_backups_blocks_are_checked(volume):
     verify = SimpleNamespace(damaged=())
     guard, span = SaveGuard(volume, verify), (0, 4 * BLOCK)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from typing import Any
 
 import pytest
 
-from nbdserver.disk.threads import IoThreads
+from nbdserver.disk.threads import IoThreads, PolledThread
 from tests.support.patience import PATIENCE
 
 DEADLINE_S = 20.0 * PATIENCE
@@ -133,5 +134,26 @@ def test_a_call_given_from_a_done_is_carried_out() -> None:
         again(50)
         await finished.wait()
         pool.close()
+
+    run_on_loop(body)
+
+
+def test_a_polled_threads_result_goes_either_to_its_taker_or_to_its_callback() -> None:
+    async def body(loop: asyncio.AbstractEventLoop) -> None:
+        thread = PolledThread(loop, "polled")
+        reported: asyncio.Queue[Any] = asyncio.Queue()
+
+        def done(result: Any, _error: Exception | None) -> None:
+            reported.put_nowait(result)
+
+        thread.run(abs, -1, done=done)
+        while thread.next_result() is None:
+            os.sched_yield()
+        assert thread.next_result() == 1
+        thread.drop_result()
+        assert (thread.pending, thread.next_result()) == (0, None)
+        thread.run(abs, -2, done=done)
+        assert await reported.get() == 2
+        thread.close()
 
     run_on_loop(body)

@@ -98,6 +98,7 @@ class SimulatedDriver(LaneDriver):
             deliver_frames=self._deliver_frames,
             queue_sync=work.queue_sync,
             keeps_undo=lambda: self._habits.keeps_undo and node.keeps_version,
+            serve_saves=self.serve_saves,
             now_s=lambda: self._clock.now_s * node.clock_rate,
         )
 
@@ -119,6 +120,13 @@ class SimulatedDriver(LaneDriver):
         self.counts["withdrawn"] += len(frames)
         if self.is_alive:
             self._node.port_to(name).frames_arrived(connection, frames)
+
+    def serve_saves(self, spans: list[tuple[int, int]]) -> bool:
+        snapshots = self._node.snapshots
+        is_served = snapshots is not None and snapshots.jobs.serve_lane(spans)
+        if is_served:
+            self.counts["saves asked for in a run" if spans else "saves ended in a run"] += 1
+        return is_served
 
     def _has_obstacle(self) -> bool:
         return self._choice.random() < self._habits.obstacles

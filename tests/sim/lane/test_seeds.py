@@ -38,7 +38,7 @@ def test_the_lane_carries_recalls_withdraws_and_prepares() -> None:
 @pytest.mark.parametrize(
     ("features", "wanted"),
     [
-        ("lane,snapshots,growth", {"saves prepared"}),
+        ("lane,snapshots,growth", {"saves asked for in a run", "saves ended in a run"}),
         ("lane,digests,etcd", set()),
         ("lane,moves,holders", set()),
     ],

@@ -9,6 +9,7 @@ from tests.sim.mutants import (
     migrations,
     power_cuts,
     provisional,
+    saves,
     three,
     three_damage,
 )
@@ -1877,4 +1878,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *power_cuts.MUTANTS,
     *lane_rules.MUTANTS,
     *lane_core.MUTANTS,
+    *saves.MUTANTS,
 )

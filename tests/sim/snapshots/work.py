@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from repl.core.model import snapshot_jobs as jobs
-from repl.core.model.snapshot_jobs import SnapshotJob, SnapshotResult
+from repl.core.model.snapshot_jobs import SnapshotJob, SnapshotResult, Span
+from repl.disk.delta.delta import Piece
+from repl.disk.delta.format import BLOCK_BYTES
+from repl.disk.replica.snapshots.area import read_blocks
 from repl.node.worker.datapath.snapshot_jobs import SnapshotJobs
 from tests.sim.client_port import ClientPort
 from tests.sim.disk import SECTOR_BYTES
@@ -49,6 +53,26 @@ class Backing:
         return found[0], min(found[1], self.size_bytes)
 
 
+class OldBlocks:
+    """The reads that the area's thread makes of the data disk, past its queue."""
+
+    def __init__(self, backing: Backing) -> None:
+        self._backing = backing
+
+    def read(self, spans: list[Span]) -> tuple[list[Piece], list[Span]]:
+        pieces: list[Piece] = []
+        failed: list[Span] = []
+        for offset, length in spans:
+            try:
+                pieces.append((offset // BLOCK_BYTES, read_blocks(self._backing, offset, length)))
+            except OSError:
+                failed.append((offset, length))
+        return pieces, failed
+
+    def close(self) -> None:
+        """It holds nothing."""
+
+
 class SnapshotWork:
     """The snapshots' disk of one machine, and the jobs of its present process."""
 
@@ -70,9 +94,12 @@ class SnapshotWork:
     def on_start(self) -> None:
         node = self._node
         self.port, self.finishing = ClientPort(node), None
-        threads = (_Thread(node, self), _Thread(node, self))
+        threads = (_Thread(node, self, is_polled=True), _Thread(node, self))
         parts = self.place, Backing(node), node.work.disk, threads, self.request, _at_once
-        self.jobs = SnapshotJobs(self, *parts, self.expected, pause=lambda _pause_s: None)
+        old_blocks = OldBlocks(Backing(node)) if node.work.is_direct else None
+        self.jobs = SnapshotJobs(
+            self, *parts, self.expected, pause=lambda _pause_s: None, old_blocks=old_blocks
+        )
         node.core.snapshots.configure(self.bytes_max)
 
     def expected(self, cover):
@@ -93,6 +120,12 @@ class SnapshotWork:
 
     def job_moved(self, number: int, result: SnapshotResult) -> None:
         self._node.core.snapshots.job_moved(number, result)
+
+    def save_between_turns(self, spans: list[Span]) -> SnapshotJob | None:
+        return self._node.core.snapshots.save_between_turns(spans)
+
+    def end_between_turns(self, number: int, result: SnapshotResult) -> bool:
+        return self._node.core.snapshots.end_between_turns(number, result)
 
     # The owner of the writes of a rollback or a restore.
 
@@ -135,22 +168,60 @@ def _at_once(feed: Callable[[], None]) -> None:
 class _Thread:
     """Each call takes effect at one moment, and is reported at a later one."""
 
-    def __init__(self, node: Node, work: SnapshotWork) -> None:
+    def __init__(self, node: Node, work: SnapshotWork, *, is_polled: bool = False) -> None:
         self._node = node
         self._work = work
+        #: Whether it stands for a `PolledThread`, and the result that a running lane may take.
+        self._is_polled = is_polled
+        self._offered: object = None
 
-    def run(self, call, *, done) -> None:
+    def run(self, call, *arguments, done) -> None:
         node, clock = self._node, self._node.world.clock
 
         def carry_out() -> None:
             if clock.now_s < self._work.hangs_until_s:
-                node.later(0.25, carry_out)
+                self._beside_lane(0.25, carry_out)
                 return
             self._work.place.is_in_job = True
             try:
-                result = call()
+                result = call(*arguments)
             finally:
                 self._work.place.is_in_job = False
-            node.later(node.world.disk_delay_s(node), lambda: done(result, None))
+            self._beside_lane(node.world.disk_delay_s(node), partial(self._report, result, done))
 
-        node.later(node.world.disk_delay_s(node) * 2, carry_out)
+        self._beside_lane(node.world.disk_delay_s(node) * 2, carry_out)
+
+    def next_result(self) -> object:
+        return self._offered
+
+    def drop_result(self) -> None:
+        self._offered = None
+
+    def _report(self, result: object, done) -> None:
+        node = self._node
+        if self._is_polled and node.lane is not None and node.lane.stepped.is_waiting:
+            self._offered = result
+            node.lane.stepped.offer_end_of_save()
+            if self._offered is None:
+                return
+            self._offered = None
+        if node.lane is not None and node.lane.stepped.is_running:
+            node.turn(partial(done, result, None))
+        else:
+            done(result, None)  # in the turn that `_beside_lane` has begun
+
+    def _beside_lane(self, delay_s: float, action: Callable[[], None]) -> None:
+        """Like `Node.later`, but a run of the lane goes on."""
+        node, incarnation = self._node, self._node.incarnation
+
+        def go_on() -> None:
+            if node.lane is not None and node.lane.stepped.is_running:
+                node.until_death(action)
+            else:
+                node.turn(action)
+
+        def event() -> None:
+            if node.incarnation == incarnation and node.running:
+                node.backlog.unless_frozen(go_on)
+
+        node.world.clock.after(delay_s, event)

@@ -18,7 +18,7 @@ from typing import Any
 from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.direct import DirectRefused
 from nbdserver.disk.queue import DiskQueue
-from nbdserver.disk.ring import OpenRing, Ring, open_ring
+from nbdserver.disk.ring import IoUring, OpenRing, Ring, open_ring
 from nbdserver.limits import Limits
 from nbdserver.linux.zeroing import is_on_fuse
 from nbdserver.requests import Request
@@ -31,6 +31,7 @@ from repl.core.volume import Volume
 from repl.core.wire import Frame
 from repl.disk.replica.backing import Backing, UnchangedBlocks
 from repl.disk.replica.open import ReplicaFiles
+from repl.disk.replica.snapshots.old_blocks import OldBlocks
 from repl.disk.replica.snapshots.place import DiskPlace
 from repl.link.connection import PeerConnection
 from repl.messages.events import Note
@@ -129,6 +130,7 @@ class DataPath:
         verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
         self.grower = Grower(loop, volume, files, turns.run_turn)
         self._prober = Prober(files, threads.commit, threads.disk, self._on_probed)
+        has_direct_ring = backing.direct is not None and isinstance(ring, IoUring)
         self.snapshot_jobs = SnapshotJobs(
             volume.snapshots,
             DiskPlace(snapshot_dir, volume.name, volume.node, files.state_dir, backing),
@@ -139,6 +141,7 @@ class DataPath:
             turns.run_turn,
             self.verify_host.expected,
             unchanged=UnchangedBlocks(backing),
+            old_blocks=OldBlocks(backing) if has_direct_ring else None,
         )
         self.disk_watch = DiskWatch(volume, files, disk, threads.disk, turns.run_turn)
 
@@ -163,6 +166,7 @@ class DataPath:
             deliver_frames=self._on_frames_from_lane,
             queue_sync=syncer.start,
             keeps_undo=undo.is_active,
+            serve_saves=self.snapshot_jobs.serve_lane,
         )
         self.lane = LaneDriver(lane_host)
         self.clients = Clients(
@@ -207,6 +211,7 @@ class DataPath:
             writer=writer,
             applier=applier,
             disk_watch=self.disk_watch,
+            snapshot_jobs=self.snapshot_jobs,
             undo=undo,
             lane=self.lane,
         )
@@ -324,6 +329,7 @@ class DataPath:
         self._resync_reader.release_memory()
         self.disk.release_memory()
         self.verify_host.release_memory()
+        self.snapshot_jobs.release_memory()
         for peer in self.peers.connections.values():
             peer.release_memory()
 

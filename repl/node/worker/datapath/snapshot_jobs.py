@@ -1,7 +1,8 @@
 """Carrying out the core's `SnapshotJob`s.
 
-The jobs that change the area run in one thread, in their order. A save first reads its blocks
-through the disk queue. All saves whose blocks have been read then share one write and one sync.
+The jobs that change the area run in one thread, in their order. That thread also reads the old
+blocks of a small save. Any other save first reads them through the disk queue. All saves that are
+ready then share one write and one sync.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
+from operator import itemgetter
 from typing import Final, Protocol, cast
 
 from nbdserver.disk.queue import DiskQueue, Io
-from nbdserver.disk.threads import IoThreads
+from nbdserver.disk.threads import IoThreads, PolledThread
 from nbdserver.linux.shortage import is_shortage
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.coverage import Cover
@@ -25,11 +27,15 @@ from repl.disk.replica.digests import Expected
 from repl.disk.replica.snapshots import reading
 from repl.disk.replica.snapshots.area import Area, Declined, Image
 from repl.disk.replica.snapshots.checking import Checker, Contradicted
+from repl.disk.replica.snapshots.old_blocks import GROUP_BYTES
 from repl.disk.replica.snapshots.patience import Patience, describe
 from repl.disk.replica.snapshots.place import AreaDirectory
+from repl.node.worker.datapath.threads import assert_succeeded
 
 #: A longer span is read in several operations.
 READ_BYTES: Final = 1 << 20
+
+_length_of: Final = itemgetter(1)
 
 #: Makes the request for a rollback's write from its offset, its length and its data or None.
 MakeRequest = Callable[[int, int, bytes | None], Hashable]
@@ -40,6 +46,15 @@ class SnapshotCore(Protocol):
 
     def job_done(self, number: int, result: SnapshotResult) -> None: ...
     def job_moved(self, number: int, result: SnapshotResult) -> None: ...
+    def save_between_turns(self, spans: list[Span]) -> SnapshotJob | None: ...
+    def end_between_turns(self, number: int, result: SnapshotResult) -> bool: ...
+
+
+class BlockReader(Protocol):
+    """The methods of `OldBlocks`."""
+
+    def read(self, spans: list[Span]) -> tuple[list[Piece], list[Span]]: ...
+    def close(self) -> None: ...
 
 
 class _Waiting:
@@ -53,13 +68,16 @@ class _Waiting:
         self.pieces: list[Piece] = []
         self.failed: list[Span] = []
         self.zeroings: deque[Span] = deque()
+        #: What the area's thread is to read for it.
+        self.unread: list[Span] = []
 
 
 class SnapshotJobs:
     """An executor of `Outbox.snapshots`. `run_turn` runs a turn that starts with its argument.
 
     `expected` reads the stored digests. Without it, no block of the backing is checked.
-    `pause` lets a thread sleep during a shortage. `unchanged` is for `Area`.
+    `pause` lets a thread sleep during a shortage. `unchanged` is for `Area`. Without
+    `old_blocks`, every save reads through the disk queue.
     """
 
     def __init__(
@@ -68,13 +86,15 @@ class SnapshotJobs:
         place: AreaDirectory,
         backing: Image,
         disk: DiskQueue,
-        threads: tuple[IoThreads, IoThreads],
+        threads: tuple[PolledThread, IoThreads],
         make_request: MakeRequest,
         run_turn: Callable[[Callable[[], None]], None],
         expected: Callable[[Cover], Expected] | None = None,
         pause: Callable[[float], None] = time.sleep,
         unchanged: Image | None = None,
+        old_blocks: BlockReader | None = None,
     ) -> None:
+        self._old_blocks = old_blocks
         self._unchanged = unchanged
         self._pause = pause
         self._expected = expected
@@ -88,7 +108,11 @@ class SnapshotJobs:
         #: The area that the core has not given up, if any.
         self.area: Area | None = None
         self._waiting: deque[_Waiting] = deque()
-        self._is_working = False
+        #: The jobs that the area's thread has.
+        self._batch: list[_Waiting] = []
+        #: The job for which that thread is reading the backing, or None.
+        self._reading: _Waiting | None = None
+        self._is_closed = False
 
     def carry_out(self, new_jobs: list[SnapshotJob]) -> None:
         """Begin jobs. The core hears of their ends in later turns."""
@@ -109,15 +133,65 @@ class SnapshotJobs:
                 self._read_old_data(waiting, work)
         self._start()
 
+    def serve_lane(self, spans: list[Span]) -> bool:
+        """End the saves that are done and begin one for these ranges, without a turn.
+
+        The lane calls it in its run. False means that this has nothing to do, or that it takes a
+        turn. Nothing has then happened.
+        """
+        if self.area is None or not self._suits_thread(spans):
+            return False
+        result = self._area_thread.next_result()
+        if isinstance(result, SnapshotResult):
+            if not self._end_between_turns(result):
+                return False
+        elif not spans:
+            return False
+        if (job := self._core.save_between_turns(spans)) is not None:
+            assert isinstance(job.work, jobs.Save)
+            waiting = _Waiting(job, self.area)
+            waiting.unread = job.work.writes
+            waiting.zeroings.extend(job.work.zeroings)
+            self._waiting.append(waiting)
+        if self._waiting:
+            self._start()
+        return True
+
+    def _end_between_turns(self, result: SnapshotResult) -> bool:
+        """Report the result of the thread's batch, unless that takes a turn."""
+        batch = self._batch
+        if batch[-1].zeroings or not self._core.end_between_turns(batch[0].job.number, result):
+            return False
+        for waiting in batch[1:]:
+            has_ended = self._core.end_between_turns(waiting.job.number, result)
+            assert has_ended, "saves that share a sync have the same result"
+        self._area_thread.drop_result()
+        self._batch = []
+        return True
+
+    def running(self) -> dict[Hashable, str]:
+        """Like `DiskQueue.running`, so that a hung backing is not taken for a hung area."""
+        waiting = self._reading
+        return {} if waiting is None else {waiting: "a read"}
+
     @property
     def shortage(self) -> str:
         """The error of a shortage for whose end a job is waiting, or ""."""
         return "" if self.area is None else self.area.patience.shortage
 
+    def release_memory(self) -> None:
+        """Free what `old_blocks` keeps for later saves, unless the area's thread may use it."""
+        if self._old_blocks is not None and not self._batch:
+            self._old_blocks.close()
+
     def close(self) -> None:
         """Begin no further job. One that runs may hang, so this does not wait for it."""
         self._give_up()
         self._waiting.clear()
+        self.release_memory()
+        if self._batch and self._old_blocks is not None and not self._is_closed:
+            self._area_thread.run(self._old_blocks.close, done=assert_succeeded)
+        self._is_closed = True
         self._area_thread.abandon()
         self.read_threads.abandon()
 
@@ -130,11 +204,22 @@ class SnapshotJobs:
 
     def _read_old_data(self, waiting: _Waiting, save: jobs.Save) -> None:
         waiting.zeroings.extend(save.zeroings)
+        if self._suits_thread(save.writes):
+            waiting.unread = save.writes
+            return
         for offset, length in save.writes:
             for start in range(offset, offset + length, READ_BYTES):
                 waiting.reads += 1
                 size = min(READ_BYTES, offset + length - start)
                 self._disk.read(start, size, None, self._on_old_data, waiting)
+
+    def _suits_thread(self, spans: list[Span]) -> bool:
+        """Return whether the area's thread may read these blocks, which saves a turn."""
+        # A repair changes its block unsaved, and only the queue lets a read wait for that.
+        if self._old_blocks is None or self._disk.order.changing:
+            return False
+        # The queue reads a large save while the thread writes the one before.
+        return sum(map(_length_of, spans)) <= GROUP_BYTES
 
     def _on_old_data(self, io: Io) -> None:
         waiting = cast(_Waiting, io.context)
@@ -150,13 +235,13 @@ class SnapshotJobs:
             self._start()
 
     def _start(self) -> None:
-        if self._is_working or not self._waiting or self._waiting[0].reads:
+        if self._batch or not self._waiting or self._waiting[0].reads:
             return
         batch = [self._waiting.popleft()]
         while self._waiting and _share_a_sync(batch[-1], self._waiting[0]):
             batch.append(self._waiting.popleft())
-        self._is_working = True
-        self._area_thread.run(partial(self._work, batch), done=partial(self._on_worked, batch))
+        self._batch = batch
+        self._area_thread.run(self._work, batch, done=self._on_worked)
 
     def _work(self, batch: list[_Waiting]) -> SnapshotResult:
         last = batch[-1]
@@ -168,33 +253,61 @@ class SnapshotJobs:
             if area is None or area.is_void:
                 return SnapshotResult(error="the snapshots had to be deleted")
             area.bytes_max, area.pinned_id = job.bytes_max, job.pinned_id
+            is_save = isinstance(job.work, jobs.Save)
             try:
-                saves = [each.job.work for each in batch if isinstance(each.job.work, jobs.Save)]
-                covers = [cover for save in saves for cover in save.covers]
-                _change(area, batch, self._checker(covers) if covers else None)
+                if is_save:
+                    self._save(area, batch)
+                else:
+                    _change(area, job.work)
             except Declined as refusal:
                 error = str(refusal.strerror)
             given_up, damaged = area.take_given_up(), area.take_damaged()
-            holdings = area.holdings(looks=bool(given_up) or not saves)
+            holdings = area.holdings(looks=bool(given_up) or not is_save)
             return SnapshotResult(holdings, error, given_up=given_up, damaged=damaged)
         except OSError as failure:
             if area is not None:
                 area.is_void = True
             return SnapshotResult(error=describe(failure))
 
+    def _save(self, area: Area, batch: list[_Waiting]) -> None:
+        pieces: list[Piece] = []
+        failed: list[Span] = []
+        unread: list[Span] = []
+        covers: list[Cover] = []
+        for each in batch:
+            assert isinstance(each.job.work, jobs.Save)
+            covers += each.job.work.covers
+            pieces += each.pieces
+            failed += each.failed
+            unread += each.unread
+        last = batch[-1]
+        if unread:
+            assert self._old_blocks is not None
+            self._reading = last
+            more_pieces, more_failed = self._old_blocks.read(unread)
+            self._reading = None
+            if area.is_void:  # the backing's descriptor may have been closed during the read
+                raise reading.Gone
+            pieces += more_pieces
+            failed += more_failed
+        checker = self._checker(covers) if covers else None
+        if last.zeroings:
+            failed += area.next_step(last.zeroings, checker)
+        area.save(pieces, checker, failed)
+
     def _checker(self, covers: Iterable[Cover]) -> Checker | None:
         return None if self._expected is None else Checker(self._expected, covers)
 
-    def _on_worked(
-        self, batch: list[_Waiting], result: SnapshotResult | None, bug: Exception | None
-    ) -> None:
+    def _on_worked(self, result: SnapshotResult | None, bug: Exception | None) -> None:
         if bug is not None:
             raise bug
         assert result is not None
-        self._is_working, last_number = False, batch[-1].job.number
+        batch = self._batch
+        self._batch = []
+        last_number = batch[-1].job.number
         if batch[-1].zeroings and not result.error:
             # The rest of a long zeroing takes further steps.
-            batch[-1].pieces, batch[-1].failed = [], []
+            batch[-1].pieces, batch[-1].failed, batch[-1].unread = [], [], []
             self._waiting.appendleft(batch.pop())
         self._start()
         self._run_turn(partial(self._report, batch, last_number, result))
@@ -271,14 +384,8 @@ def _share_a_sync(earlier: _Waiting, later: _Waiting) -> bool:
     return are_saves and earlier.area is later.area and not (earlier.zeroings or later.reads)
 
 
-def _change(area: Area, batch: list[_Waiting], checker: Checker | None) -> None:
-    last = batch[-1]
-    work = last.job.work
-    if isinstance(work, jobs.Save):
-        failed = [span for each in batch for span in each.failed]
-        unread = failed + area.next_step(last.zeroings, checker)
-        area.save([piece for each in batch for piece in each.pieces], checker, unread)
-    elif isinstance(work, jobs.Load):
+def _change(area: Area, work: jobs.Work) -> None:
+    if isinstance(work, jobs.Load):
         area.patience.insist(area.load, work)
     elif isinstance(work, jobs.Cut):
         area.cut(work)

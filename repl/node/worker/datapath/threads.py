@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from nbdserver.disk.threads import IoThreads
+from nbdserver.disk.threads import IoThreads, PolledThread
 
 
 class ThreadPools:
@@ -16,7 +16,7 @@ class ThreadPools:
         self.disk = IoThreads(loop, "disk", 4, on_demand=True)
         #: Zeroing can take minutes, and must not delay syncs or reads.
         self.zero = IoThreads(loop, "zero", 4, on_demand=True)
-        self.snapshots = IoThreads(loop, "snapshots", 1, on_demand=True)
+        self.snapshots = PolledThread(loop, "snapshots")
         self.snapshot_reads = IoThreads(loop, "snapshot-reads", 4, on_demand=True)
 
     def all(self) -> list[IoThreads]:

@@ -20,6 +20,7 @@ from repl.node.worker.datapath.lane.driver import LaneDriver
 from repl.node.worker.datapath.pacing import Pacer
 from repl.node.worker.datapath.peer_writes import Applier
 from repl.node.worker.datapath.peers import Peers
+from repl.node.worker.datapath.snapshot_jobs import SnapshotJobs
 from repl.node.worker.datapath.turns import Turns
 from repl.node.worker.datapath.undo import UndoVersions
 
@@ -44,6 +45,7 @@ class Ticker:
     applier: Applier
     disk_watch: DiskWatch
     undo: UndoVersions
+    snapshot_jobs: SnapshotJobs
     lane: LaneDriver
 
     _timer: asyncio.TimerHandle | None = field(default=None, init=False)
@@ -80,7 +82,8 @@ class Ticker:
 
     def _full_tick(self) -> None:
         volume = self.volume
-        volume.fitness.watch_disk(self.disk.running(), self.disk.ended)
+        running = self.disk.running() | self.snapshot_jobs.running()
+        volume.fitness.watch_disk(running, self.disk.ended)
         self.peers.tick()
         volume.set_clients(self.clients.names + self.clients.other_names)
         self.activity.sample()

@@ -86,6 +86,8 @@ class Host:
     queue_sync: Callable[[int], None]
     #: Whether an undo version is kept or is being begun, which must see each write first.
     keeps_undo: Callable[[], bool]
+    #: `SnapshotJobs.serve_lane`, which the lane calls in its run.
+    serve_saves: Callable[[list[tuple[int, int]]], bool]
     now_s: Callable[[], float] = volume_now_s
 
 
@@ -280,6 +282,7 @@ class LaneDriver:
                 self._loop.news,
                 self._judge_reads,
                 self._judge_sync,
+                host.serve_saves,
             )
         except (OSError, MemoryError) as error:
             self._knocking.clear()
