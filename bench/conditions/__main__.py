@@ -33,10 +33,11 @@ from tests.support.daemon import ROOT
     show_default=True,
     help="Samples of each load.",
 )
+@click.option("--no-saves", is_flag=True, help="Leave the C baseline out of `first-writes`.")
 @click.option(
     "--tree", default=str(ROOT), help="Measure this commit or built folder, and not this tree."
 )
-def main(groups: tuple[str, ...], only: str, rounds: int, tree: str) -> None:
+def main(groups: tuple[str, ...], only: str, rounds: int, no_saves: bool, tree: str) -> None:
     """Print a table for each group as soon as it is measured."""
     unwind_on_signals()
     if reason := fio.missing():
@@ -49,7 +50,7 @@ def main(groups: tuple[str, ...], only: str, rounds: int, tree: str) -> None:
                 tempfile.TemporaryDirectory(prefix="repl-bench-") as folder,
                 contextlib.redirect_stdout(sys.stderr),
             ):
-                run = Run(Path(folder), root, only, rounds)
+                run = Run(Path(folder), root, only, rounds, has_saves=not no_saves)
                 rows = run.selected(GROUPS[name].rows)
                 try:
                     result = table(GROUPS[name].measure(run, rows)) if rows else "No load matches."

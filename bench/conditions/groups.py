@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from bench import lane_share
 from bench.conditions import replay
-from bench.conditions.sampling import Row, Run, watch_lane
+from bench.conditions.sampling import Row, Run, ratio, watch_lane
 from bench.contender import Served
 from bench.contenders import CONTENDERS
 from bench.contenders.ours import VOLUME, Tls, wait_in_sync
@@ -26,6 +26,9 @@ from repl.core.replication.checkpoint import CHECKPOINT_INTERVAL_S
 #: The keys of the contender in the condition, and of the one that it is divided by.
 OURS = "ours"
 PLAIN = "plain"
+#: The C baseline, and the same if it saves the old blocks of every write.
+BASELINE = "limit"
+SAVES = "limit-saves"
 #: The sparse volume of the scattered writes is this many times as large as the others.
 SCATTER_FACTOR = 64
 REQUESTS_PER_TRIM = 100
@@ -35,7 +38,9 @@ def first_writes(run: Run, rows: Sequence[Row]) -> list[Figure]:
     """Measure writes of which each is the first to its block: each sample has a new snapshot."""
     figures = []
     snapshot_bytes = (len(rows) * run.rounds + 2) * run.size_bytes
-    with run.filled({OURS: run.pair(f"snapshot_size = {snapshot_bytes}"), PLAIN: run.pair()}) as up:
+    pairs = {OURS: run.pair(f"snapshot_size = {snapshot_bytes}"), PLAIN: run.pair()}
+    baselines = {key: CONTENDERS[key] for key in (SAVES, BASELINE) if run.has_saves}
+    with run.filled({**pairs, **baselines}) as up:
         primary = Client(str(up[OURS].nodes[0].control))
         numbers = itertools.count()
 
@@ -49,6 +54,9 @@ def first_writes(run: Run, rows: Sequence[Row]) -> list[Figure]:
             taken = run.bursts(commands, take_snapshot)
             name = "First writes ÷ no snapshot"
             figures.append(row.figure(name, taken, OURS, PLAIN, lane.in_words()))
+            if run.has_saves:
+                figures.append(ratio("The same for the C baseline", taken, SAVES, BASELINE))
+                figures.append(ratio("Our first writes ÷ the C baseline's", taken, OURS, SAVES))
         _require_snapshots(up[OURS], len(rows) * run.rounds)
     return figures
 
@@ -63,7 +71,7 @@ def _require_snapshots(served: Served, count: int) -> None:
 def cold(run: Run, rows: Sequence[Row]) -> list[Figure]:
     """Measure writes that begin without any write intent, beside the C baseline."""
     (row,) = rows
-    with run.filled({OURS: run.pair(), PLAIN: CONTENDERS["limit"]}) as up:
+    with run.filled({OURS: run.pair(), PLAIN: CONTENDERS[BASELINE]}) as up:
 
         def cool(key: str) -> None:
             if key == OURS:

@@ -57,6 +57,8 @@ class Run:
     #: A regular expression for the keys of the rows.
     only: str = ""
     rounds: int = 5
+    #: Whether the C baseline takes part in the first writes.
+    has_saves: bool = True
     sample_s: float = 1.0
     size_bytes: int = cells.SIZES[cells.Stage.DISK]
 
