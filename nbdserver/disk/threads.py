@@ -16,6 +16,8 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
+from nbdserver.linux.shortage import retrying
+
 Result = TypeVar("Result")
 #: A completion callback: `done(result, None)` on success, `done(None, error)` on failure.
 Done = Callable[[Result | None, Exception | None], None]
@@ -145,7 +147,7 @@ class PolledThread(IoThreads):
 
     def __init__(self, loop: asyncio.AbstractEventLoop, use: str) -> None:
         super().__init__(loop, use, 1, on_demand=True)
-        self._wake_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._wake_fd = retrying(os.eventfd, 0, os.EFD_CLOEXEC | os.EFD_NONBLOCK, is_brief=True)
         # An abandoned thread may still write to it, so it lives as long as this object.
         weakref.finalize(self, os.close, self._wake_fd).atexit = False
         loop.add_reader(self._wake_fd, self._on_readable)
