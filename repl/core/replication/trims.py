@@ -20,6 +20,9 @@ from repl.core.replication.zeroings import Zeroings, is_small, joined
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import FLAG_HOLE, ZERO_BYTES_MAX, Type
 
+#: A longer trim is always surveyed, because its holes keep their digests.
+UNSURVEYED_BYTES_MAX = 64 << 10
+
 
 class Trims:
     """The trims and zeroings that have locked their range, until `admit` gets their last piece."""
@@ -45,12 +48,21 @@ class Trims:
 
     def begin(self, write: Write) -> None:
         """Continue with a trim or a zeroing that has locked its range."""
-        if write.kind is WriteKind.TRIM:
+        if write.kind is WriteKind.TRIM and self._may_gain_from_survey(write):
             self.in_survey[write.op] = write
             survey = DiskJob(write.op, WriteKind.SURVEY, write.offset, write.length)
             self._volume.outbox.disk.append(survey)
         else:
             self._schedule(write)
+
+    def _may_gain_from_survey(self, trim: Write) -> bool:
+        """Return whether a trim's holes could spare a commit, a save or dirty bits."""
+        volume = self._volume
+        if trim.length > UNSURVEYED_BYTES_MAX or volume.gate.is_on or volume.intents.unlinked:
+            return True
+        if not all(peer.is_established for peer in volume.peers_and_guest()):
+            return True
+        return not volume.intents.durable(trim.offset, trim.length)
 
     def on_surveyed(self, op: Op, parts: list[Span]) -> None:
         """Continue a trim, of whose range only these ascending parts hold data.

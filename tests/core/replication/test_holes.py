@@ -95,3 +95,25 @@ def test_trim_that_is_abandoned_during_its_survey_is_released_once() -> None:
     pair.alpha.hold_disk = False
     pair.run()
     assert pair.alpha.forgotten == [op] and not pair.alpha.replies
+
+
+@pytest.mark.parametrize(("offset", "is_surveyed"), [(BLOCK, False), (EXTENT, True)])
+def test_small_trim_is_surveyed_only_outside_the_intents(offset: int, is_surveyed: bool) -> None:
+    pair = established_pair()
+    pair.alpha.write(0, data(1))
+    pair.run()
+    pair.alpha.hold_disk = True
+    pair.alpha.write(offset, BLOCK, kind=WriteKind.TRIM)
+    pair.run()
+    assert bool(pair.alpha.volume.parts.writes.trims.in_survey) is is_surveyed
+
+
+def test_small_trim_of_a_hole_under_an_intent_marks_nothing_for_an_absent_peer() -> None:
+    pair = pair_with_blocks()
+    pair.cut()
+    pair.alpha.write(0, data(1))
+    pair.advance(2)
+    pair.alpha.write(0, data(2))
+    pair.alpha.write(BLOCK, BLOCK, kind=WriteKind.TRIM)
+    pair.run()
+    assert pair.alpha.volume.maps.dirty["beta"].set_bytes == BLOCK
