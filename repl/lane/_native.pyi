@@ -1,5 +1,5 @@
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeAlias
 
 from repl.core.model.lane import Grant
 from repl.lane.types import ClientTerms, Geometry
@@ -10,6 +10,8 @@ STREAMS: int
 RANGES_MAX: int
 TRANSFER_BYTES_MAX: int
 
+_Prepare: TypeAlias = Callable[[list[tuple[int, int]], list[tuple[int, int]]], bool]
+
 class Rules:
     """The deciding part. Tuples come back plain, with the fields of the class that is named."""
 
@@ -19,8 +21,8 @@ class Rules:
         """Set what one client may ask of the lane."""
     def journal(self) -> tuple[Any, ...]:
         """Return the run's `Journal`. The core must take it once, before anything else."""
-    def offer_saves(self, serve: Callable[[list[tuple[int, int]]], bool]) -> bool:
-        """Call `serve` with the journal's `unsaved`. If it returns True, they leave the journal."""
+    def offer_preparations(self, prepare: _Prepare) -> bool:
+        """Call `prepare` with `unmarked` and `unsaved`. They leave the journal if it agrees."""
     def outcome(self) -> tuple[Any, ...]:
         """Return the run's `Outcome`."""
     def spans(self) -> list[tuple[int, int]]:
@@ -107,7 +109,7 @@ class Lane(Rules):
     `loop_fd` is the event loop's epoll descriptor, and a non-zero `loop_news[0]` says that the loop
     has new work. Unless the quick checks pass, `judge_reads` is called after a batch of reads, and
     `judge_sync` with the result of a sync. Each returns whether the operation counts.
-    `serve_saves` is for `offer_saves`. If it returns False, the run ends.
+    `prepare` is for `offer_preparations`. If it returns False, the run ends.
     """
 
     def __init__(
@@ -119,7 +121,7 @@ class Lane(Rules):
         loop_news: bytearray,
         judge_reads: Callable[[], bool],
         judge_sync: Callable[[int], bool],
-        serve_saves: Callable[[list[tuple[int, int]]], bool],
+        prepare: _Prepare,
         /,
     ) -> None: ...
     def fileno(self) -> int:

@@ -82,7 +82,7 @@ static PyMethodDef methods[] = {
     {"begin", METHOD(grant_begin), METH_O, NULL},
     {"set_client", METHOD(grant_set_client), METH_VARARGS, NULL},
     {"journal", METHOD(journal_take), METH_NOARGS, NULL},
-    {"offer_saves", METHOD(journal_offer_saves), METH_O, NULL},
+    {"offer_preparations", METHOD(journal_offer_preparations), METH_O, NULL},
     {"outcome", METHOD(journal_outcome), METH_NOARGS, NULL},
     {"spans", METHOD(inspect_spans), METH_NOARGS, NULL},
     {"written_seq", METHOD(inspect_written_seq), METH_VARARGS, NULL},

@@ -74,9 +74,9 @@ PyObject *handover_take_results(RulesObject *self, PyObject *unused);
 
 PyObject *journal_take(RulesObject *self, PyObject *unused);
 PyObject *journal_outcome(RulesObject *self, PyObject *unused);
-/* Call `serve` with the ranges that need a save, and return its verdict. If that is true, the
- * ranges leave the journal.
+/* Call `prepare` with the ranges that need intents and those that need a save, and return its
+ * verdict. If that is true, the ranges leave the journal.
  */
-PyObject *journal_offer_saves(RulesObject *self, PyObject *serve);
+PyObject *journal_offer_preparations(RulesObject *self, PyObject *prepare);
 
 #endif

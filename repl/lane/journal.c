@@ -85,12 +85,15 @@ PyObject *journal_take(RulesObject *self, PyObject *Py_UNUSED(unused))
                          count_writes_in_flight(rules));
 }
 
-PyObject *journal_offer_saves(RulesObject *self, PyObject *serve)
+PyObject *journal_offer_preparations(RulesObject *self, PyObject *prepare)
 {
+    Spans *unmarked = &self->rules.journal.unmarked;
     Spans *unsaved = &self->rules.journal.unsaved;
-    PyObject *verdict = PyObject_CallFunction(serve, "(N)", list_of(unsaved));
-    if (verdict == Py_True)
+    PyObject *verdict = PyObject_CallFunction(prepare, "(NN)", list_of(unmarked), list_of(unsaved));
+    if (verdict == Py_True) {
+        unmarked->count = 0;
         unsaved->count = 0;
+    }
     return verdict;
 }
 

@@ -14,11 +14,11 @@ static PyObject *lane_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSE
         return NULL;
     self->ring.fd = -1;
     self->checks.writeback_fd = -1;
-    PyObject *geometry, *judge_reads, *judge_sync, *serve_saves;
+    PyObject *geometry, *judge_reads, *judge_sync, *prepare;
     int file_fd, uses_threads;
     bool is_open = PyArg_ParseTuple(args, "Oipiw*OOO", &geometry, &file_fd, &uses_threads,
                                     &self->loop_fd, &self->loop_news, &judge_reads, &judge_sync,
-                                    &serve_saves) &&
+                                    &prepare) &&
                    frames_open() && binding_open(&self->base, geometry, &lane_effects);
     if (is_open && self->loop_news.len < 1) {
         PyErr_SetString(PyExc_ValueError, "the event loop's flag needs a byte");
@@ -34,7 +34,7 @@ static PyObject *lane_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSE
     }
     self->judge_reads = Py_NewRef(judge_reads);
     self->judge_sync = Py_NewRef(judge_sync);
-    self->serve_saves = Py_NewRef(serve_saves);
+    self->prepare = Py_NewRef(prepare);
     return (PyObject *)self;
 }
 
@@ -65,7 +65,7 @@ static PyObject *lane_close(Lane *self, PyObject *Py_UNUSED(unused))
     PyBuffer_Release(&self->loop_news);
     Py_CLEAR(self->judge_reads);
     Py_CLEAR(self->judge_sync);
-    Py_CLEAR(self->serve_saves);
+    Py_CLEAR(self->prepare);
     Py_RETURN_NONE;
 }
 

@@ -53,8 +53,8 @@ typedef struct {
     Checks checks;
     PyObject *judge_reads;
     PyObject *judge_sync;
-    /* Begins and ends the snapshots' saves that need no turn of the core. */
-    PyObject *serve_saves;
+    /* Begins and ends the commits of intents and the saves that need no turn of the core. */
+    PyObject *prepare;
 } Lane;
 
 /* Return false with an exception set if the fields do not fit. */

@@ -64,21 +64,19 @@ bool blocks_are_pinned(const Rules *rules, const Slot *slot)
     return false;
 }
 
-/* Return whether a write has durable intents. If a region has none, ask the core for them. */
+/* Return whether a write has durable intents. If a region has none, ask for them. */
 bool blocks_seek_intents(Rules *rules, Slot *slot)
 {
     Intents intents = rules->facts->intents_of(rules, slot->header.offset, slot->header.length);
     if (intents == INTENTS_MISSING && !slot->has_asked_for_intents) {
         slot->has_asked_for_intents = true;
         journal_add(&rules->journal.unmarked, slot);
-        rules->needs_core = true;
     }
     return intents == INTENTS_DURABLE;
 }
 
 /* Return whether the snapshots let a write change the disk. If not, ask for a save.
  *
- * The run need not end for that, if `journal_offer_saves` finds a taker.
  * A save that has ended may have gone into an earlier snapshot's delta, so it is asked for again.
  */
 bool blocks_seek_save(Rules *rules, Slot *slot)

@@ -211,11 +211,11 @@ bool lane_run(Lane *lane, double duration_s)
         bool may_go_on = has_ended_some && rules_has_waiting(rules);
         for (int index = 0; index < lane->open_count; index++)
             may_go_on |= has_ended_some && lane->open[index]->is_starved;
-        bool asks_for_save = rules->journal.unsaved.count > 0;
-        if (!asks_for_save && (poller_wait(lane, may_go_on ? 0 : until_s) || may_go_on))
+        bool has_asked = rules->journal.unmarked.count || rules->journal.unsaved.count;
+        if (!has_asked && (poller_wait(lane, may_go_on ? 0 : until_s) || may_go_on))
             continue;
-        /* If the event loop has work, that may be only the end of a save. */
-        int is_served = passes(journal_offer_saves(&lane->base, lane->serve_saves));
+        /* If the event loop has work, that may be only the end of a commit or a save. */
+        int is_served = passes(journal_offer_preparations(&lane->base, lane->prepare));
         if (is_served != 1)
             return is_served == 0;
         poller_wait(lane, 0);

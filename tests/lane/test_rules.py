@@ -248,11 +248,11 @@ def test_a_wish_for_a_save_stays_in_the_journal_unless_it_is_taken(is_taken: boo
     lane = _held_write()
     offered: list[tuple[int, int]] = []
 
-    def serve(spans: list[tuple[int, int]]) -> bool:
-        offered.extend(spans)
+    def serve(_unmarked: list[tuple[int, int]], unsaved: list[tuple[int, int]]) -> bool:
+        offered.extend(unsaved)
         return is_taken
 
-    assert lane.rules.offer_saves(serve) is is_taken
+    assert lane.rules.offer_preparations(serve) is is_taken
     assert offered == [(0, 2 * BLOCK)]
     assert lane.round() == []
     assert lane.journal.unsaved == ([] if is_taken else offered)

@@ -25,6 +25,7 @@ from repl.node.worker.datapath.client_writes import ClientWriter
 from repl.node.worker.datapath.peer_writes import Applier, digests_of
 from tests.sim import growth_work
 from tests.sim.cells import Event
+from tests.sim.commit_thread import Committer
 from tests.sim.disk import SECTOR_BYTES, Operation, SectorDisk, SyncMark
 from tests.sim.violation import Rule, Violation
 
@@ -202,6 +203,7 @@ class DiskWork:
             node.in_turn,
         )
         self.is_direct = direct
+        self.committer = Committer(node)
         cached = None if direct else CachedWrites(self.disk.order, lambda: node.world.clock.now_s)
         self.applier = Applier(volume, backing, self.disk, cached, node.disk_failed)
         #: Number of a sync that waits until the frames before it are started, or 0.
@@ -306,12 +308,15 @@ class DiskWork:
     def _commit_step(
         self, commit: Commit, steps: list[tuple[int, bytes] | None], index: int
     ) -> None:
-        delay_s = self._node.world.disk_delay_s(self._node)
+        node = self._node
+        delay_s = node.world.disk_delay_s(node)
+        # The checkers of a record look at the core, which must have caught up for that.
+        later = node.beside_lane if commit.record is None else node.later
         if index < len(steps):
             step = lambda: self._commit_do(commit, steps, index)  # noqa: E731
-            self._node.later(delay_s, lambda: self._node.unless_held("commits", step))
+            later(delay_s, lambda: node.unless_held("commits", step))
         else:
-            self._node.later(0.0, lambda: self._committed(commit))
+            later(0.0, lambda: self._committed(commit))
 
     def _commit_do(self, commit: Commit, steps: list[tuple[int, bytes] | None], index: int) -> None:
         step, meta = steps[index], self._node.meta
@@ -359,7 +364,7 @@ class DiskWork:
             )
         node.step("commits its bitmaps" if commit.record is None else "commits its record")
         node.note(Event.METADATA_DONE)
-        node.core.metadata_done(commit.number, self._pins.table)
+        self.committer.report(commit.number, self._pins.table)
 
     # The backing.
 

@@ -516,6 +516,22 @@ class Node:
 
         self.world.clock.after(delay_s, event)
 
+    def beside_lane(self, delay_s: float, action: Callable[[], None]) -> None:
+        """Like `later`, for a thread's step: a run of the lane goes on."""
+        incarnation = self.incarnation
+
+        def go_on() -> None:
+            if self.lane is not None and self.lane.stepped.is_running:
+                self.until_death(action)
+            else:
+                self.turn(action)
+
+        def event() -> None:
+            if self.incarnation == incarnation and self.running:
+                self.backlog.unless_frozen(go_on)
+
+        self.world.clock.after(delay_s, event)
+
     def release(self) -> None:
         """Nothing is held back any more."""
         self.held.clear()

@@ -1,8 +1,8 @@
 """The core's three dealings with the lane: grant a run, catch up after it, and adopt its writes.
 
-Nothing else in the core runs between a grant and the catch-up. A write that is still in the lane
-afterwards is in all of the core's bitmaps and logs, but not in its tables of writes in flight. Code
-that needs those tables complete calls `VolumeState.lane.recall` first.
+Between a grant and the catch-up, the core only stores new write intents and saves old blocks. A
+write that is still in the lane afterwards is in all of the core's bitmaps and logs, but not in its
+tables of writes in flight. Code that needs those complete calls `VolumeState.lane.recall` first.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from repl.core.model.lane import (
     SyncGrant,
     WriteGrant,
 )
-from repl.core.model.outbox import Op, WriteKind
+from repl.core.model.outbox import Commit, Op, WriteKind
+from repl.core.model.pins import PinTable
 from repl.core.model.write import Stage, Write
 from repl.core.parts import Parts
 from repl.core.replication.receiver import Receiver
@@ -247,6 +248,34 @@ class LaneAccess:
         """The number of the sync that has begun last."""
         return self._volume.syncs.begun
 
+    # In a run. These change only which intents are set and durable, which the lane reads itself.
+
+    def mark_between_turns(self, spans: list[Span]) -> bool:
+        """Set the intents for writes that wait in the lane. Return False if that takes a turn."""
+        if self._receiver is None and self._parts.checkpoints.are_slots_due:
+            return False
+        return self._prepare_intents(spans)
+
+    def commit_between_turns(self) -> Commit | None:
+        """Return the commit that is due, if it only stores new intents."""
+        commits, record = self._volume.commits, self._volume.record
+        if not (commits.is_due and commits.next_only_marks(record)):
+            return None
+        return commits.take(record) if self._parts.eagerness.is_settled else None
+
+    def end_between_turns(self, number: int, pins: PinTable) -> bool:
+        """Like `Volume.metadata_done`, if only the lane waits for it. Return whether that is so."""
+        commits = self._volume.commits
+        if not commits.ends_without_effect(pins):
+            return False
+        commits.done(number, pins)
+        return True
+
+    @property
+    def is_commit_due(self) -> bool:
+        """Whether a commit is requested, and none is running."""
+        return self._volume.commits.is_due
+
     # After a run. `Volume.catch_up` calls these three.
 
     def fold(self, journal: Journal) -> None:
@@ -286,23 +315,30 @@ class LaneAccess:
         synced, self._synced = self._synced, []
         for then in synced:
             then()
+        if journal.unmarked and self._parts.checkpoints.are_slots_due:
+            self._parts.checkpoints.free_slots()  # the next tick may come after the last slot
 
     def prepare(self, journal: Journal) -> Decline | None:
         """Start the commits, saves and syncs that the lane's requests wait for.
 
         If that cannot be done for all, return why. Python must then take the waiting requests.
         """
-        volume, receiver = self._volume, self._receiver
+        volume = self._volume
         if journal.wants_sync and not self.hand_back_sync():
             volume.syncs.request_background()
-        if journal.unmarked:
-            if receiver is not None:
-                receiver.prepare_intents(journal.unmarked)
-            elif not self._writes.prepare_intents(journal.unmarked):
-                return Decline.INTENT_SLOTS
+        has_slots = not journal.unmarked or self._prepare_intents(journal.unmarked)
+        self._writes.use_prepared_number()
+        if not has_slots:
+            return Decline.INTENT_SLOTS
         for offset, length in journal.unsaved:
             volume.gate.request(offset, length, False)
         return None
+
+    def _prepare_intents(self, spans: list[Span]) -> bool:
+        if self._receiver is None:
+            return self._writes.prepare_intents(spans)
+        self._receiver.prepare_intents(spans)
+        return True
 
     @property
     def is_preparing(self) -> bool:

@@ -164,6 +164,36 @@ class Bitmap:
         self.count += added
         return added
 
+    def mark_block(self, block: int) -> int:
+        """Like `mark_blocks`, for one block."""
+        page_no, bit = divmod(block, self.page_bytes * 8)
+        page = self._pages.get(page_no)
+        if page is None or block >= self.bits:
+            return self.mark_blocks(block, block + 1)
+        mask = 1 << (bit & 7)
+        if page[bit >> 3] & mask:
+            return 0
+        page[bit >> 3] |= mask
+        self._in_page[page_no] += 1
+        self._changed.add(page_no)
+        self.count += 1
+        return 1
+
+    def clear_block(self, block: int) -> int:
+        """Like `clear_blocks`, for one block."""
+        page_no, bit = divmod(block, self.page_bytes * 8)
+        if self._in_page.get(page_no, 0) <= 1:
+            return self.clear_blocks(block, block + 1)
+        page = self._pages[page_no]
+        mask = 1 << (bit & 7)
+        if not page[bit >> 3] & mask:
+            return 0
+        page[bit >> 3] ^= mask
+        self._in_page[page_no] -= 1
+        self._changed.add(page_no)
+        self.count -= 1
+        return 1
+
     def clear_blocks(self, first: int, last: int) -> int:
         """Clear the blocks `first` (inclusive) to `last` (exclusive); return how many were set."""
         removed = 0
@@ -396,6 +426,18 @@ class Bitmap:
         self._order = None
         if after != before:
             self._changed.add(page_no)
+
+    def replace_page(self, page_no: int, bits: bytes) -> None:
+        """Take a page from a bitmap of the same shape, in place of this one's."""
+        assert len(bits) == self.page_bytes
+        count = int.from_bytes(bits).bit_count()
+        self.count += count - self._in_page.pop(page_no, 0)
+        self._pages.pop(page_no, None)
+        if count:
+            self._pages[page_no] = bytearray(bits)
+            self._in_page[page_no] = count
+        self._changed.add(page_no)
+        self._order = None
 
     def set_pages(self) -> list[int]:
         """Return the numbers of the pages that have a set bit, in ascending order."""

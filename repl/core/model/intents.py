@@ -93,8 +93,11 @@ class Intents:
     def missing(self, offset: int, length: int) -> int:
         """Return how many regions of a range are not hot."""
         hot = self.hot
-        regions = range(offset >> self.shift, ((offset + length - 1) >> self.shift) + 1)
-        return sum(region not in hot for region in regions)
+        first = offset >> self.shift
+        last = (offset + length - 1) >> self.shift
+        if first == last:
+            return int(first not in hot)
+        return sum(region not in hot for region in range(first, last + 1))
 
     def has_free_slots(self, regions: int) -> bool:
         """Whether `regions` more regions may become hot.
@@ -129,6 +132,20 @@ class Intents:
         if first == last and first in hot and not (self.coming and first in self.coming):
             hot[first] = number
             return ready
+        return self.make_hot(offset, length, number, ahead_extents) and ready
+
+    def make_hot(
+        self, offset: int, length: int, number: int, ahead_extents: int = AHEAD_EXTENTS
+    ) -> bool:
+        """Set the intents for write `number`, and return whether they are durable.
+
+        Unlike `touch`, it does not record the change itself. The lane's writes wait for their
+        intents before they begin, and `on_carried` records them then.
+        """
+        first = offset >> self.shift
+        last = (offset + length - 1) >> self.shift
+        hot = self.hot
+        ready = True
         is_cold = False
         for region in range(first, last + 1):
             if region not in hot and self._mark(region):
@@ -176,12 +193,26 @@ class Intents:
 
     def _mark(self, region: int) -> bool:
         """Set all bits of a region. Return whether one was clear, and now waits for a commit."""
-        first, end = self._extents(region)
-        if not self.bitmap.mark_blocks(first, end) and not self._is_resizing:
+        if self.doublings:
+            added = self.bitmap.mark_blocks(*self._extents(region))
+        else:
+            added = self.bitmap.mark_block(region)
+        if not added and not self._is_resizing:
             return False
         self.coming.add(region)
         self._storing.discard(region)
         return True
+
+    @property
+    def _is_scattered(self) -> bool:
+        """Whether enough commits, with the next one, were for scattered writes."""
+        has_enough_commits = self._scatters and self._scatter_commits + 1 >= SCATTER_COMMITS
+        return has_enough_commits and len(self.hot) > SCATTER_REGIONS
+
+    @property
+    def next_commit_only_marks(self) -> bool:
+        """Whether the next commit clears no bit, and leaves the size of the regions as it is."""
+        return not (self.has_cleared or (self.may_widen and self._is_scattered))
 
     def on_commit_begins(self) -> None:
         """Record that a commit is about to take all changed pages of the bitmap.
@@ -190,9 +221,10 @@ class Intents:
         waits for this commit, which stores the wider regions too.
         """
         if self._scatters:
+            is_scattered = self._is_scattered
             self._scatters = False
             self._scatter_commits += 1
-            if self._scatter_commits >= SCATTER_COMMITS and len(self.hot) > SCATTER_REGIONS:
+            if is_scattered:
                 self._widen()
         self._storing = set(self.coming)
         if self.coverage is not None:
@@ -331,16 +363,22 @@ class Intents:
         cleared = 0
         for region in regions:
             del self.hot[region]
-            offset = region << self.shift
-            length = min(1 << self.shift, self.bitmap.size_bytes - offset)
-            bits = 0
-            for piece_bytes, is_suspect in self.suspect.extents(offset, length):
-                if not is_suspect:
-                    bits += self.bitmap.clear(offset, piece_bytes)
-                offset += piece_bytes
-            cleared += bits > 0
+            cleared += self._clear_unless_suspect(region) > 0
             self.has_cleared = True
         return cleared
+
+    def _clear_unless_suspect(self, region: int) -> int:
+        """Clear those extents of a region that are not suspect, and return how many."""
+        if not self.doublings:
+            return 0 if self.suspect.is_set(region) else self.bitmap.clear_block(region)
+        offset = region << self.shift
+        length = min(1 << self.shift, self.bitmap.size_bytes - offset)
+        bits = 0
+        for piece_bytes, is_suspect in self.suspect.extents(offset, length):
+            if not is_suspect:
+                bits += self.bitmap.clear(offset, piece_bytes)
+            offset += piece_bytes
+        return bits
 
     # Suspect intents.
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Hashable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from repl.core.model.failover import FailoverMessage
 from repl.core.model.fitness import Probe
@@ -49,8 +50,7 @@ class MapName(enum.Enum):
     TABLED = "tabled"
 
 
-@dataclass(frozen=True, slots=True)
-class MapPage:
+class MapPage(NamedTuple):
     """The contents of one bitmap page at the time the commit was built."""
 
     map: MapName

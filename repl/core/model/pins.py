@@ -179,6 +179,15 @@ class Pins:
 
     # Commits.
 
+    @property
+    def is_changed(self) -> bool:
+        """Whether the next commit stores other pins than the last one."""
+        return self._is_changed
+
+    def stay_with(self, stored: PinTable) -> bool:
+        """Return whether `on_commit_done` would change nothing that a write must ask about."""
+        return self._stored == self._storing == stored == self._wanted
+
     def on_commit_begins(self) -> PinTable | None:
         """Return the pins that the commit must store, or None if they stay as they are."""
         is_changed, self._is_changed = self._is_changed, False

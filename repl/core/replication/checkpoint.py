@@ -155,6 +155,12 @@ class Checkpoints:
 
     # Freeing intent slots.
 
+    @property
+    def are_slots_due(self) -> bool:
+        """Whether intent slots run short, and none are being freed yet."""
+        intents = self._volume.intents
+        return intents.crowded and not (self._checkpointing or intents.clearing)
+
     def free_slots(self) -> None:
         """Free intent slots by clearing the least recently written hot extents.
 

@@ -42,6 +42,13 @@ class Eagerness:
         volume = self._volume
         self._writes.is_eager = volume.record.is_eager and volume.commits.stored.is_eager
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether `check` would change nothing."""
+        if not self._volume.record.is_eager:
+            return True
+        return self._writes.is_eager and self._suits(EAGER_BYTES_MAX)
+
     def check(self) -> None:
         """End eager writing if too much is marked. Call it before a commit takes new intents."""
         volume, peers = self._volume, self._volume.peers.values()

@@ -328,7 +328,7 @@ class Receiver:
     def prepare_intents(self, spans: list[tuple[int, int]]) -> None:
         """Store the intents for the frames that wait in the lane, with one commit."""
         for offset, length in spans:
-            if not self._volume.intents.touch(offset, length, self._last_seq + 1):
+            if not self._volume.intents.make_hot(offset, length, self._last_seq + 1):
                 self._volume.commits.request()
 
     # Output at the end of a turn.

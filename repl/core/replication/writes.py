@@ -83,6 +83,8 @@ class ClientWrites:
         self.is_eager = False
         #: The number of the last admitted write. Each hot region records that of its last write.
         self.number = 0
+        #: The number that the regions of the lane's waiting writes were last given.
+        self._prepared_number = 0
         #: Reads and flushes that wait for the read lease: (method, request).
         self._awaiting_lease: list[tuple[Callable[[Op], None], Op]] = []
         #: `number` at the last flush, and how many flushes in a row followed a single write.
@@ -602,16 +604,23 @@ class ClientWrites:
             volume.commits.pins.note_all(journal.written)
 
     def prepare_intents(self, spans: list[tuple[int, int]]) -> bool:
-        """Store the intents for writes that wait in the lane. Return False if slots are short."""
+        """Store the intents for writes that wait in the lane. Return False if slots are short.
+
+        The lane may be in its run, and number writes itself. `use_prepared_number` must follow.
+        """
         intents = self._volume.intents
         # The regions need a number above those that a running checkpoint may clear.
-        self.number += 1
+        number = self._prepared_number = self.number + 1
         for offset, length in spans:
             if not intents.has_free_slots(intents.missing(offset, length)):
                 return False
-            if not intents.touch(offset, length, self.number):
+            if not intents.make_hot(offset, length, number):
                 self._volume.commits.request()
         return True
+
+    def use_prepared_number(self) -> None:
+        """Let the prepared regions cool, even if none of their writes ever begins."""
+        self.number = max(self.number, self._prepared_number)
 
     def adopt(self, write: Write) -> None:
         """Enter a write that the lane has launched. It waits only for the local disk so far."""

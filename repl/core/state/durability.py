@@ -82,6 +82,21 @@ class Commits:
         """Whether `take` would begin a commit."""
         return self._wanted and self._in_flight is None
 
+    def next_only_marks(self, record: VolumeRecord) -> bool:
+        """Return whether `take` would store nothing but new write intents."""
+        if self._with_maps or self._emptied or record is not self.stored or self.pins.is_changed:
+            return False
+        coverage = self._intents.coverage
+        if coverage is not None and coverage.guards.wants_maps:
+            return False
+        return self._intents.next_commit_only_marks
+
+    def ends_without_effect(self, pins: PinTable) -> bool:
+        """Return whether `done` would do no more than record that write intents are durable."""
+        commit = self._in_flight
+        assert commit is not None
+        return commit.record is None and not self._carried and self.pins.stay_with(pins)
+
     def request(self, then: Then | None = None, *, with_maps: bool = False) -> None:
         """Request a commit of the state in memory, and call `then` when it is durable.
 

@@ -91,6 +91,10 @@ class Sampler:
         #: The ranges (offset, length) that are listed, or that a repair changes. Any thread may
         #: replace the list. From the next commit on, no sample lies in them.
         self.exempt: list[tuple[int, int]] = []
+        #: What `_stored` was made with. None if the samples have changed since.
+        self._stored_exempt: list[tuple[int, int]] | None = None
+        #: Whether it has a pin with data. If not, `_seed_pins` may add some for any commit.
+        self._has_stored_data = False
 
     def compare(self) -> Comparison:
         """Read the sampled pieces and compare them. Call it before the first commit."""
@@ -122,6 +126,7 @@ class Sampler:
         """Drop all samples; the next commit takes new ones."""
         self._pieces.clear()
         self.pins.forget()
+        self._stored_exempt = None
 
     def on_resized(self) -> None:
         """Take the backing's new size. Call it just before the commit that stores that size."""
@@ -150,6 +155,9 @@ class Sampler:
         if not adopted:
             self._seed_pins()  # before this commit's intents, which may cover every sample
         previous = self._apply_intents(commit)
+        only_marks = commit.record is None and commit.pins is None and previous is None
+        if only_marks and not idle and self._is_up_to_date(exempt):
+            return self._stored  # as for most commits, and a write waits for each of them
         seal = idle and self._record.clean and self._flush()
         due: list[int] = []
         if previous is not None or seal:
@@ -178,7 +186,15 @@ class Sampler:
         self._pinned = {pin.offset: self._described(pin) for pin in stored.pins}
         pieces, pins = tuple(self._pieces.values()), tuple(self._pinned.values())
         self._stored = replace(stored, pieces=pieces, pins=pins, sealed=seal)
+        self._stored_exempt = exempt
+        self._has_stored_data = self.pins.has_data
         return self._stored
+
+    def _is_up_to_date(self, exempt: list[tuple[int, int]]) -> bool:
+        """Return whether the stored samples are all that this sampler has, and are not sealed."""
+        if not self._started or self._stored.sealed or exempt is not self._stored_exempt:
+            return False
+        return self.pins.has_data == self._has_stored_data
 
     def _described(self, pin: Sample) -> Sample:
         """Return a pin with its digest and its round."""
@@ -202,19 +218,15 @@ class Sampler:
         intents = self._intents
         pages = [page for page in commit.pages if page.map is MapName.INTENTS]
         emptied = (MapName.INTENTS, "") in commit.emptied
-        shrunk = [
-            page.page_no
+        shrunk = any(
+            int.from_bytes(intents.page(page.page_no)) & ~int.from_bytes(page.bits)
             for page in pages
-            if int.from_bytes(intents.page(page.page_no)) & ~int.from_bytes(page.bits)
-        ]
+        )
         previous = intents.copy() if emptied or shrunk else None
         if emptied:
             intents.clear_all()
-        page_bits = intents.page_bytes * 8
-        for page_no in shrunk:
-            intents.clear_blocks(page_no * page_bits, min((page_no + 1) * page_bits, intents.bits))
         for page in pages:
-            intents.load_page(page.page_no, page.bits)
+            intents.replace_page(page.page_no, page.bits)
         return previous
 
     def _take(self, offsets: Iterable[int]) -> None:

@@ -166,3 +166,29 @@ def test_a_write_outside_the_ranges_of_the_pins_is_one_that_admits_lets_pass(see
         pins.note(choice.randrange(0, 12 * PIN_BYTES, 512))
         has_spent |= Pin.SPENT in pins._stored.values()
     assert has_spent
+
+
+@SEEDS
+def test_one_block_changes_like_a_range_of_one(seed: int) -> None:
+    choice = random.Random(seed)
+    single = _bitmap(15)
+    ranged = _bitmap(15)
+    for _ in range(200):
+        block = choice.choice((0, 1, 9, 127, 128, single.bits - 1))
+        if choice.random() < 0.5:
+            assert single.mark_block(block) == ranged.mark_blocks(block, block + 1)
+        else:
+            assert single.clear_block(block) == ranged.clear_blocks(block, block + 1)
+        assert _state(single) == _state(ranged)
+
+
+@SEEDS
+def test_replacing_the_changed_pages_keeps_a_copy_equal(seed: int) -> None:
+    choice = random.Random(seed)
+    original = _bitmap()
+    copy = _bitmap()
+    for span in _spans(choice, 30):
+        choice.choice((original.mark, original.clear))(*span)
+        for page_no in original.take_changed():
+            copy.replace_page(page_no, original.page(page_no))
+        assert _state(copy)[:3] == _state(original)[:3]

@@ -380,3 +380,13 @@ def test_no_torn_write_makes_the_right_disk_look_blank(tmp_path, pinned, writes,
     if is_blank_refused:
         overwrite(image, 3 * MIB, bytes(4096))
         replica.assert_refused()
+
+
+def test_a_commit_of_new_intents_alone_drops_the_samples_of_an_exempt_range(tmp_path):
+    replica = Replica(tmp_path, blank(tmp_path / "disk"))
+    one_block_at_rest(replica)
+    assert replica.files.metadata.samples.pieces
+    replica.files.exempt_from_samples([(0, SIZE_BYTES)])
+    replica.write(2 * MIB, b"y" * 4096)
+    assert not replica.files.metadata.samples.pieces
+    replica.end(clean=False)

@@ -98,7 +98,8 @@ class SimulatedDriver(LaneDriver):
             deliver_frames=self._deliver_frames,
             queue_sync=work.queue_sync,
             keeps_undo=lambda: self._habits.keeps_undo and node.keeps_version,
-            serve_saves=self.serve_saves,
+            serve_intents=self._serve_intents,
+            serve_saves=self._serve_saves,
             now_s=lambda: self._clock.now_s * node.clock_rate,
         )
 
@@ -121,7 +122,16 @@ class SimulatedDriver(LaneDriver):
         if self.is_alive:
             self._node.port_to(name).frames_arrived(connection, frames)
 
-    def serve_saves(self, spans: list[tuple[int, int]]) -> bool:
+    def prepare(self, unmarked: list[tuple[int, int]], unsaved: list[tuple[int, int]]) -> bool:
+        return self._prepare(unmarked, unsaved)
+
+    def _serve_intents(self, spans: list[tuple[int, int]]) -> bool:
+        is_served = self._node.work.committer.serve_lane(spans)
+        if is_served:
+            self.counts["intents asked for in a run" if spans else "commits ended in a run"] += 1
+        return is_served
+
+    def _serve_saves(self, spans: list[tuple[int, int]]) -> bool:
         snapshots = self._node.snapshots
         is_served = snapshots is not None and snapshots.jobs.serve_lane(spans)
         if is_served:

@@ -195,15 +195,19 @@ class SteppedLane:
         has_unsent = [link.needs_python() for link in links]
         if any(has_unsent) or self._rules.needs_core() or self._clock.now_s >= self._until_s:
             self._step(self._driver.end_run)
-        elif Journal._make(self._rules.journal()).unsaved:
-            self._step(self._offer_saves)
+        elif self._has_asked():
+            self._step(self._offer_preparations)
         elif replies or self._has_news:
             self._after(self._habits.step_s(self._choice), self._round)
         else:
             self._is_busy = False
 
-    def _offer_saves(self) -> None:
-        if self._rules.offer_saves(self._driver.serve_saves):
+    def _has_asked(self) -> bool:
+        journal = Journal._make(self._rules.journal())
+        return bool(journal.unmarked or journal.unsaved)
+
+    def _offer_preparations(self) -> None:
+        if self._rules.offer_preparations(self._driver.prepare):
             self._after(self._habits.step_s(self._choice), self._round)
         else:
             self._driver.end_run()
@@ -213,10 +217,12 @@ class SteppedLane:
         """Whether a run is between two rounds."""
         return self.is_running and not self._is_busy
 
-    def offer_end_of_save(self) -> None:
+    def offer_result(self) -> None:
         """Do as a waiting run does when the event loop has work, but leave its end to a turn."""
-        if self._rules.offer_saves(self._driver.serve_saves):
+        if self._rules.offer_preparations(self._driver.prepare):
             self.on_event()
+        elif self._node.core.lane.is_commit_due:
+            self._driver.end_run()
 
     def _step(self, step: Callable[[], None]) -> None:
         if delay_s := self._habits.step_s(self._choice):

@@ -11,7 +11,15 @@ from tests.sim.lane.seeds import share_of
 from tests.sim.scenario import run_seed
 
 #: What the lanes of any few seeds do.
-USUAL = {"carried", "frames", "recalled", "withdrawn", "intents prepared", "syncs prepared"}
+USUAL = {
+    "carried",
+    "frames",
+    "recalled",
+    "withdrawn",
+    "intents asked for in a run",
+    "commits ended in a run",
+    "syncs prepared",
+}
 
 
 def _counts(seeds: range, features: str) -> Counter[str]:

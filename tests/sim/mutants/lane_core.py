@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.sim.mutants.mutant import Mutant, mutant
 from tests.sim.violation import Rule
 
+_BETWEEN_TURNS = "tests/core/lane/test_between_turns.py"
 _CATCHING_UP = "tests/core/lane/test_catching_up.py"
 _LIMITS = "tests/lane/test_limits.py"
 _PERMISSIONS = "tests/core/lane/test_permissions.py"
@@ -563,8 +564,8 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "lane-prepares-under-an-old-number",
         "ClientWrites.prepare_intents",
-        "self.number += 1",
-        "pass",
+        "self.number + 1",
+        "self.number",
         unit_tests=_CATCHING_UP,
     ),
     mutant(
@@ -573,6 +574,47 @@ MUTANTS: tuple[Mutant, ...] = (
         "not intents.has_free_slots(intents.missing(offset, length))",
         "False",
         unit_tests=_CATCHING_UP,
+    ),
+    # Commits in a run.
+    mutant(
+        "lane-leaves-a-prepared-region-hot-for-ever",
+        "ClientWrites.use_prepared_number",
+        "max(self.number, self._prepared_number)",
+        "self.number",
+        unit_tests=_BETWEEN_TURNS,
+    ),
+    *(
+        mutant(f"lane-commits-{name}-in-a-run", where, old, new, unit_tests=_BETWEEN_TURNS)
+        for name, where, old, new in (
+            ("dirty-bits", "Commits.next_only_marks", "self._with_maps or ", ""),
+            ("an-emptied-map", "Commits.next_only_marks", "self._emptied or ", ""),
+            ("the-record", "Commits.next_only_marks", "record is not self.stored or ", ""),
+            ("pins", "Commits.next_only_marks", " or self.pins.is_changed", ""),
+            ("a-cleared-intent", "Intents.next_commit_only_marks", "self.has_cleared", "False"),
+            ("wider-regions", "Intents.next_commit_only_marks", "self._is_scattered", "False"),
+            ("beyond-eagerness", "Eagerness.is_settled", " and self._suits(EAGER_BYTES_MAX)", ""),
+        )
+    ),
+    *(
+        mutant(
+            f"lane-ends-a-commit-{name}-in-a-run",
+            "Commits.ends_without_effect",
+            condition,
+            "True",
+            unit_tests=_BETWEEN_TURNS,
+        )
+        for name, condition in (
+            ("of-the-record", "commit.record is None"),
+            ("with-a-waiter", "not self._carried"),
+            ("with-new-pins", "self.pins.stay_with(pins)"),
+        )
+    ),
+    mutant(
+        "lane-marks-until-no-slot-is-left",
+        "LaneAccess.mark_between_turns",
+        "self._parts.checkpoints.are_slots_due",
+        "False",
+        unit_tests=_BETWEEN_TURNS,
     ),
     # Recalls.
     mutant(

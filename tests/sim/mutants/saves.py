@@ -119,7 +119,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     mutant(
         "lane-forgets-a-save-that-found-no-taker",
-        "journal.c:journal_offer_saves",
+        "journal.c:journal_offer_preparations",
         "verdict == Py_True",
         "verdict",
         unit_tests="tests/lane/test_rules.py",

@@ -180,16 +180,16 @@ class _Thread:
 
         def carry_out() -> None:
             if clock.now_s < self._work.hangs_until_s:
-                self._beside_lane(0.25, carry_out)
+                node.beside_lane(0.25, carry_out)
                 return
             self._work.place.is_in_job = True
             try:
                 result = call(*arguments)
             finally:
                 self._work.place.is_in_job = False
-            self._beside_lane(node.world.disk_delay_s(node), partial(self._report, result, done))
+            node.beside_lane(node.world.disk_delay_s(node), partial(self._report, result, done))
 
-        self._beside_lane(node.world.disk_delay_s(node) * 2, carry_out)
+        node.beside_lane(node.world.disk_delay_s(node) * 2, carry_out)
 
     def next_result(self) -> object:
         return self._offered
@@ -201,27 +201,11 @@ class _Thread:
         node = self._node
         if self._is_polled and node.lane is not None and node.lane.stepped.is_waiting:
             self._offered = result
-            node.lane.stepped.offer_end_of_save()
+            node.lane.stepped.offer_result()
             if self._offered is None:
                 return
             self._offered = None
         if node.lane is not None and node.lane.stepped.is_running:
             node.turn(partial(done, result, None))
         else:
-            done(result, None)  # in the turn that `_beside_lane` has begun
-
-    def _beside_lane(self, delay_s: float, action: Callable[[], None]) -> None:
-        """Like `Node.later`, but a run of the lane goes on."""
-        node, incarnation = self._node, self._node.incarnation
-
-        def go_on() -> None:
-            if node.lane is not None and node.lane.stepped.is_running:
-                node.until_death(action)
-            else:
-                node.turn(action)
-
-        def event() -> None:
-            if node.incarnation == incarnation and node.running:
-                node.backlog.unless_frozen(go_on)
-
-        node.world.clock.after(delay_s, event)
+            done(result, None)  # in the turn that `beside_lane` has begun

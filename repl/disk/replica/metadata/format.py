@@ -13,7 +13,7 @@ import json
 import re
 import struct
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from crc32c import crc32c
 
@@ -385,8 +385,7 @@ def decode_marker(raw: bytes) -> Marker:
     return Marker(bool(closed), serial)
 
 
-@dataclass(frozen=True, slots=True)
-class PageKey:
+class PageKey(NamedTuple):
     """The address of a page: a bitmap id and the page number within that bitmap."""
 
     map_id: int

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from typing import cast
 
 from nbdserver.disk.queue import DiskQueue
-from nbdserver.disk.threads import IoThreads
+from nbdserver.disk.threads import PolledThread
 from repl.core.model.outbox import Commit
 from repl.core.model.pins import PinTable
 from repl.core.volume import Volume
@@ -23,7 +23,7 @@ class Committer:
         volume: Volume,
         turns: Turns,
         files: ReplicaFiles,
-        commit_thread: IoThreads,
+        commit_thread: PolledThread,
         disk: DiskQueue,
         peers: dict[str, PeerConnection],
         on_fatal: Callable[[str], None],
@@ -35,19 +35,48 @@ class Committer:
         self._disk = disk
         self._peers = peers
         self._on_fatal = on_fatal
+        #: The number of the commit that the thread is carrying out, or 0.
+        self._running = 0
 
     def start(self, commit: Commit) -> None:
         """Begin a commit. The core hears of its end in a later turn."""
         is_closing = commit.record is not None and commit.record.clean
         is_idle = is_closing and self._is_idle()
-        done = partial(self._on_committed, commit.number)
-        self._commit_thread.run(self._files.commit, commit, is_idle, done=done)
+        self._running = commit.number
+        self._commit_thread.run(self._files.commit, commit, is_idle, done=self._on_committed)
+
+    def serve_lane(self, spans: list[tuple[int, int]]) -> bool:
+        """End a commit that is done, and store the intents for these ranges, without a turn.
+
+        The lane calls it in its run. False means that this has nothing to do, or that it takes a
+        turn.
+        """
+        access = self._volume.lane
+        has_ended = self._end_between_turns()
+        if spans and not access.mark_between_turns(spans):
+            return False
+        if (commit := access.commit_between_turns()) is not None:
+            self.start(commit)
+        return has_ended or bool(spans)
+
+    def _end_between_turns(self) -> bool:
+        thread = self._commit_thread
+        if not self._running or thread.pending != 1:
+            return False  # the thread has other calls too
+        pins = cast("PinTable | None", thread.next_result())
+        if pins is None or not self._volume.lane.end_between_turns(self._running, pins):
+            return False
+        self._running = 0
+        thread.drop_result()
+        return True
 
     def _is_idle(self) -> bool:
         """Return whether no write is in flight, and no peer can send one."""
         return self._volume.is_drained and not self._peers and not self._disk.pending
 
-    def _on_committed(self, number: int, pins: PinTable | None, error: Exception | None) -> None:
+    def _on_committed(self, pins: PinTable | None, error: Exception | None) -> None:
+        number = self._running
+        self._running = 0
         if self._turns.is_closed:
             return  # called from `DataPath.close`; the core takes no more input
         if error is not None:

@@ -12,7 +12,7 @@ class ThreadPools:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         #: A single thread. Each call therefore ends before any later commit begins.
-        self.commit = IoThreads(loop, "commit", 1)
+        self.commit = PolledThread(loop, "commit")
         self.disk = IoThreads(loop, "disk", 4, on_demand=True)
         #: Zeroing can take minutes, and must not delay syncs or reads.
         self.zero = IoThreads(loop, "zero", 4, on_demand=True)

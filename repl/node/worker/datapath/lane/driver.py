@@ -86,7 +86,8 @@ class Host:
     queue_sync: Callable[[int], None]
     #: Whether an undo version is kept or is being begun, which must see each write first.
     keeps_undo: Callable[[], bool]
-    #: `SnapshotJobs.serve_lane`, which the lane calls in its run.
+    #: `serve_lane` of `Committer` and of `SnapshotJobs`, which the lane calls in its run.
+    serve_intents: Callable[[list[tuple[int, int]]], bool]
     serve_saves: Callable[[list[tuple[int, int]]], bool]
     now_s: Callable[[], float] = volume_now_s
 
@@ -282,7 +283,7 @@ class LaneDriver:
                 self._loop.news,
                 self._judge_reads,
                 self._judge_sync,
-                host.serve_saves,
+                self._prepare,
             )
         except (OSError, MemoryError) as error:
             self._knocking.clear()
@@ -545,6 +546,21 @@ class LaneDriver:
 
     def _adopt(self, handed: Handed) -> Request:
         return cast(ClientStream, self._streams[handed.stream]).adopt(handed)
+
+    # In a run.
+
+    def _prepare(self, unmarked: list[tuple[int, int]], unsaved: list[tuple[int, int]]) -> bool:
+        """Begin and end routine commits and saves. Return whether the run may go on.
+
+        If not, the catch-up gets the same ranges. Asking twice does no harm.
+        """
+        has_committed = self._host.serve_intents(unmarked)
+        if unmarked and not has_committed:
+            return False
+        has_saved = self._host.serve_saves(unsaved)
+        if unsaved and not has_saved:
+            return False
+        return (has_committed or has_saved) and not self._volume.lane.is_commit_due
 
     # The backing's checks. The lane calls the first two in its run, so they leave the core alone.
 
