@@ -6,7 +6,8 @@
  * The primary is an NBD server on a Unix socket. It passes each WRITE and FLUSH on to the secondary
  * over TCP, as the same NBD request, and answers when both nodes have done it. With --direct, a
  * node uses O_DIRECT and io_uring. Without, it calls pread and pwrite on the page cache. While at
- * most one request is in flight, it polls for 300 us before it sleeps.
+ * most one request is in flight, it polls for 300 us before it sleeps. With --direct, a TRIM
+ * punches a hole on both nodes.
  *
  * Each COST adds the work of one of the product's rules, but not its benefit. Give both nodes the
  * same ones.
@@ -106,9 +107,9 @@ enum {
     NBD_OPT_EXPORT_NAME = 1, NBD_OPT_ABORT = 2, NBD_OPT_INFO = 6, NBD_OPT_GO = 7,
     NBD_OPT_STRUCTURED_REPLY = 8, NBD_REPLY_FLAG_DONE = 1, NBD_REPLY_TYPE_OFFSET_DATA = 1,
     NBD_REP_ACK = 1, NBD_REP_INFO = 3, NBD_INFO_EXPORT = 0,
-    NBD_CMD_READ = 0, NBD_CMD_WRITE = 1, NBD_CMD_DISC = 2, NBD_CMD_FLUSH = 3,
-    /* has flags, flush, several connections see the same */
-    EXPORT_FLAGS = 1 | 1 << 2 | 1 << 8,
+    NBD_CMD_READ = 0, NBD_CMD_WRITE = 1, NBD_CMD_DISC = 2, NBD_CMD_FLUSH = 3, NBD_CMD_TRIM = 4,
+    /* has flags, flush, trim, several connections see the same */
+    EXPORT_FLAGS = 1 | 1 << 2 | 1 << 5 | 1 << 8,
 };
 static const uint64_t NBD_MAGIC = 0x4e42444d41474943, NBD_OPTION_MAGIC = 0x49484156454f5054,
                       NBD_OPTION_REPLY_MAGIC = 0x3e889045565a9;
@@ -471,9 +472,18 @@ static void done(struct slot *slot)
 
 static void done_here(struct slot *slot, ssize_t result)
 {
-    if (result != be32toh(slot->request.length))
+    bool is_trim = be16toh(slot->request.type) == NBD_CMD_TRIM;
+    if (result != (is_trim ? 0 : be32toh(slot->request.length)))
         errx(1, "a request of type %u ended with %zd", be16toh(slot->request.type), result);
     done(slot);
+}
+
+static void queue_punch(const struct slot *slot)
+{
+    struct io_uring_sqe *entry = queue_entry(IORING_OP_FALLOCATE, slot->request.cookie);
+    entry->off = be64toh(slot->request.offset);
+    entry->addr = be32toh(slot->request.length);
+    entry->len = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE;
 }
 
 /* Queue a request's operation in the ring. */
@@ -482,6 +492,10 @@ static void start_direct(struct slot *slot)
     uint16_t type = be16toh(slot->request.type);
     if (type == NBD_CMD_FLUSH) {
         queue_sync(slot->request.cookie);
+        return;
+    }
+    if (type == NBD_CMD_TRIM) {
+        queue_punch(slot);
         return;
     }
     uint8_t opcode = type == NBD_CMD_READ ? IORING_OP_READ : IORING_OP_WRITE;
@@ -575,7 +589,8 @@ static void take_requests(struct connection *client)
         take(client->fd, &received, &request, sizeof request);
         uint16_t type = be16toh(request.type);
         uint32_t length = be32toh(request.length);
-        if (be32toh(request.magic) != NBD_REQUEST_MAGIC || type > NBD_CMD_FLUSH ||
+        if (be32toh(request.magic) != NBD_REQUEST_MAGIC ||
+            type > (is_direct ? NBD_CMD_TRIM : NBD_CMD_FLUSH) ||
             length > REQUEST_BYTES_MAX || !spares)
             errx(1, "a request that no client of the benchmark sends");
         if ((has_ended = type == NBD_CMD_DISC))

@@ -29,6 +29,9 @@ PLAIN = "plain"
 #: The C baseline, and the same if it saves the old blocks of every write.
 BASELINE = "limit"
 SAVES = "limit-saves"
+#: The C baseline with the syncs that bound our recovery, and the one that gets the trims.
+SYNCS = "limit-periodic-sync"
+TRIMS = "limit-trims"
 #: The sparse volume of the scattered writes is this many times as large as the others.
 SCATTER_FACTOR = 64
 REQUESTS_PER_TRIM = 100
@@ -71,7 +74,8 @@ def _require_snapshots(served: Served, count: int) -> None:
 def cold(run: Run, rows: Sequence[Row]) -> list[Figure]:
     """Measure writes that begin without any write intent, beside the C baseline."""
     (row,) = rows
-    with run.filled({OURS: run.pair(), PLAIN: CONTENDERS[BASELINE]}) as up:
+    baselines = {key: CONTENDERS[key] for key in (BASELINE, SYNCS)}
+    with run.filled({OURS: run.pair(), **baselines}) as up:
 
         def cool(key: str) -> None:
             if key == OURS:
@@ -79,8 +83,11 @@ def cold(run: Run, rows: Sequence[Row]) -> list[Figure]:
 
         lane = watch_lane(up[OURS])
         taken = run.bursts({key: run.command(row.load, each) for key, each in up.items()}, cool)
+        name = "Without a warm-up ÷ the C baseline"
         return [
-            row.figure("Without a warm-up ÷ the C baseline", taken, OURS, PLAIN, lane.in_words())
+            row.figure(name, taken, OURS, BASELINE, lane.in_words()),
+            ratio("The C baseline with `--periodic-sync` ÷ without", taken, SYNCS, BASELINE),
+            ratio("Ours ÷ the C baseline with `--periodic-sync`", taken, OURS, SYNCS),
         ]
 
 
@@ -129,10 +136,11 @@ def trims(run: Run, rows: Sequence[Row]) -> list[Figure]:
     trace = run.folder / "trace"
 
     def write_trace(key: str) -> None:
-        trim_every = REQUESTS_PER_TRIM if key == OURS else 0
+        trim_every = REQUESTS_PER_TRIM if key in (OURS, TRIMS) else 0
         replay.write_trace(trace, run.size_bytes, row.load.block_bytes, trim_every)
 
-    with run.filled({OURS: run.pair(), PLAIN: run.pair()}) as up:
+    baselines = dict.fromkeys((TRIMS, BASELINE), CONTENDERS[BASELINE])
+    with run.filled({OURS: run.pair(), PLAIN: run.pair(), **baselines}) as up:
         lane = watch_lane(up[OURS])
         commands = {key: run.command(row.load, up[key]) + replay.options(trace) for key in up}
         taken = run.bursts(commands, write_trace)
@@ -140,7 +148,10 @@ def trims(run: Run, rows: Sequence[Row]) -> list[Figure]:
             if os.lseek(backing.fileno(), 0, os.SEEK_HOLE) == run.size_bytes:
                 raise ContenderBroke("no trim has reached the backing")
         name = f"One trim in {REQUESTS_PER_TRIM} requests ÷ no trims"
-        return [row.figure(name, taken, OURS, PLAIN, lane.in_words())]
+        return [
+            row.figure(name, taken, OURS, PLAIN, lane.in_words()),
+            ratio("The same for the C baseline", taken, TRIMS, BASELINE),
+        ]
 
 
 def holder(run: Run, rows: Sequence[Row]) -> list[Figure]:
