@@ -106,7 +106,7 @@ class ReplicaFiles:
         else:
             samples = self._sampler.samples_for(commit, idle=idle)
             self.metadata.carry_out(self.metadata.prepare(commit, samples))
-        return self._sampler.pins.table
+        return self._sampler.pin_table
 
     def probe_metadata(self) -> None:
         """Try the metadata file's disk, between two commits. Blocks. Raises OSError."""

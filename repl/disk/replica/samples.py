@@ -80,7 +80,7 @@ class Sampler:
         #: By offset, oldest first.
         self._pieces = {sample.offset: sample for sample in stored.pieces}
         self._pinned = {sample.offset: sample for sample in stored.pins}
-        #: The number of the last commit, counted on from those in the stored samples.
+        #: The number of the last round, counted on from those in the stored samples.
         self._round = max([1, *(each.since for each in (*stored.pieces, *stored.pins))])
         #: By offset: the last round after which a piece is known to have had its sampled content.
         self._steady: dict[int, int] = {}
@@ -88,13 +88,15 @@ class Sampler:
         self._pending: dict[int, None] = {}
         self._started = False
         self.pins = PinnedBlocks(self._read_block, stored)
+        #: The pins of the last commit. Nobody may change it.
+        self.pin_table = self.pins.table
         #: The ranges (offset, length) that are listed, or that a repair changes. Any thread may
         #: replace the list. From the next commit on, no sample lies in them.
         self.exempt: list[tuple[int, int]] = []
-        #: What `_stored` was made with. None if the samples have changed since.
+        #: The `exempt` of the last round. None if the samples have changed since.
         self._stored_exempt: list[tuple[int, int]] | None = None
-        #: Whether it has a pin with data. If not, `_seed_pins` may add some for any commit.
-        self._has_stored_data = False
+        #: Whether that round only set intents. More such commits need no round of their own.
+        self._has_only_marked = False
 
     def compare(self) -> Comparison:
         """Read the sampled pieces and compare them. Call it before the first commit."""
@@ -137,15 +139,30 @@ class Sampler:
         self._intents.resize(size_bytes, extent_shift_for(size_bytes))
         self._fixed = _fixed_offsets(size_bytes, spread=self._spread)
         self._started = False
+        self._stored_exempt = None
 
     def samples_for(self, commit: Commit, *, idle: bool) -> Samples:
         """Return the samples to store with this commit. May read and sync the backing.
 
         Pass `idle` only if no write is in flight or waiting. A clean close is sealed only then.
         """
-        before, self._record = self._record, commit.record or self._record
         exempt = self.exempt  # before any read, because the repair may end during this call
         self._note_writes()
+        clears = self._clears_intents(commit)
+        has_more = clears or idle or commit.record is not None or commit.pins is not None
+        only_marks = not has_more and exempt is self._stored_exempt
+        if only_marks and self._has_only_marked:
+            # As most commits, and a write waits for each. The last round has done all there is.
+            self._apply_intents(commit)
+            return self._stored
+        self._has_only_marked = only_marks
+        self._stored_exempt = exempt
+        return self._sample_round(commit, exempt, clears=clears, idle=idle)
+
+    def _sample_round(
+        self, commit: Commit, exempt: list[tuple[int, int]], *, clears: bool, idle: bool
+    ) -> Samples:
+        before, self._record = self._record, commit.record or self._record
         self._round += 1
         # A write to a piece without an intent waits for this commit at least.
         self._steady |= {at: self._round for at in self._pieces if not self._is_marked(at)}
@@ -154,10 +171,8 @@ class Sampler:
             self.pins.take(self.pins.table if commit.pins is None else commit.pins, anew=adopted)
         if not adopted:
             self._seed_pins()  # before this commit's intents, which may cover every sample
-        previous = self._apply_intents(commit)
-        only_marks = commit.record is None and commit.pins is None and previous is None
-        if only_marks and not idle and self._is_up_to_date(exempt):
-            return self._stored  # as for most commits, and a write waits for each of them
+        previous = self._intents.copy() if clears else None
+        self._apply_intents(commit)
         seal = idle and self._record.clean and self._flush()
         due: list[int] = []
         if previous is not None or seal:
@@ -186,15 +201,8 @@ class Sampler:
         self._pinned = {pin.offset: self._described(pin) for pin in stored.pins}
         pieces, pins = tuple(self._pieces.values()), tuple(self._pinned.values())
         self._stored = replace(stored, pieces=pieces, pins=pins, sealed=seal)
-        self._stored_exempt = exempt
-        self._has_stored_data = self.pins.has_data
+        self.pin_table = self.pins.table
         return self._stored
-
-    def _is_up_to_date(self, exempt: list[tuple[int, int]]) -> bool:
-        """Return whether the stored samples are all that this sampler has, and are not sealed."""
-        if not self._started or self._stored.sealed or exempt is not self._stored_exempt:
-            return False
-        return self.pins.has_data == self._has_stored_data
 
     def _described(self, pin: Sample) -> Sample:
         """Return a pin with its digest and its round."""
@@ -213,21 +221,22 @@ class Sampler:
         while len(self._pending) > PENDING_PIECES_MAX:
             del self._pending[next(iter(self._pending))]
 
-    def _apply_intents(self, commit: Commit) -> Bitmap | None:
-        """Apply the commit's write intents. If it clears any, return the previous bitmap."""
-        intents = self._intents
-        pages = [page for page in commit.pages if page.map is MapName.INTENTS]
-        emptied = (MapName.INTENTS, "") in commit.emptied
-        shrunk = any(
-            int.from_bytes(intents.page(page.page_no)) & ~int.from_bytes(page.bits)
-            for page in pages
-        )
-        previous = intents.copy() if emptied or shrunk else None
-        if emptied:
-            intents.clear_all()
-        for page in pages:
-            intents.replace_page(page.page_no, page.bits)
-        return previous
+    def _clears_intents(self, commit: Commit) -> bool:
+        if (MapName.INTENTS, "") in commit.emptied:
+            return True
+        for page in commit.pages:
+            if page.map is MapName.INTENTS:
+                stored = int.from_bytes(self._intents.page(page.page_no))
+                if stored & ~int.from_bytes(page.bits):
+                    return True
+        return False
+
+    def _apply_intents(self, commit: Commit) -> None:
+        if (MapName.INTENTS, "") in commit.emptied:
+            self._intents.clear_all()
+        for page in commit.pages:
+            if page.map is MapName.INTENTS:
+                self._intents.replace_page(page.page_no, page.bits)
 
     def _take(self, offsets: Iterable[int]) -> None:
         """Resample these pieces, and drop the oldest samples beyond the limit."""
