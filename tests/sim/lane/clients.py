@@ -41,6 +41,7 @@ class ClientSocket(Connection):
         self.divert: Callable[[Connection], bool] | None = None
         self.reply_style = ReplyStyle.SIMPLE
         self.write_gate = None
+        self.tls = None
         self.latency = None
         self.export = SimpleNamespace(
             minimum_block_bytes=1,
