@@ -12,7 +12,7 @@ from nbdserver import protocol as nbd
 from nbdserver.connection import Connection
 from nbdserver.terms import ReplyStyle
 from tests.fuzz.inputs import claim
-from tests.fuzz.lane.socket_end import SocketEnd
+from tests.fuzz.lane.socket_end import Session, SocketEnd
 from tests.nbdserver.raw_client import Chunk, chunks, request
 
 _SIMPLE_MAGIC: Final = b"\x67\x44\x66\x98"
@@ -89,10 +89,12 @@ class Exchange:
 class Client:
     """The other end of `connection`."""
 
-    def __init__(self, sock: socket.socket, connection: Connection, seed: int) -> None:
+    def __init__(
+        self, sock: socket.socket, connection: Connection, seed: int, tls: Session | None
+    ) -> None:
         self.connection = connection
         self.style = connection.reply_style
-        self.end = SocketEnd(sock, seed, self._parse)
+        self.end = SocketEnd(sock, seed, self._parse, tls)
         self._cookies = itertools.count(0xFEDC << 48)
         self.waiting: dict[int, Exchange] = {}
 

@@ -233,6 +233,8 @@ class Pair:
         ours, theirs = socket_pair(setup.are_clients_tcp)
         if setup.has_small_buffers:
             theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SMALL_BUFFER_BYTES)
+        theirs.setblocking(False)
+        their_tls, our_tls = tls_sessions() if setup.has_tls else (None, None)
         export = ExportInfo("r0", SIZE_BYTES, writers=setup.writers)
         connection = Connection(
             self._loop,
@@ -242,10 +244,11 @@ class Pair:
             limits=setup.limits,
             budget=self.budget,
             terms=Terms(style),
+            tls=their_tls and TlsSocket(theirs, *their_tls),
         )
         connection.latency = self.latency
         self.alpha.engine.clients.add(connection)
-        client = Client(ours, connection, setup.seed + len(self._ends))
+        client = Client(ours, connection, setup.seed + len(self._ends), our_tls)
         self._ends.append(client.end)
         self._clients.append(client)
         return client

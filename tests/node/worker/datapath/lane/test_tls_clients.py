@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 import random
-import socket
 import ssl
 
 import pytest
 
-from nbdserver.connection import Connection
-from nbdserver.export import ExportInfo
 from nbdserver.limits import Limits
 from nbdserver.protocol import NBD_CMD_DISC
-from repl.system.tls.stream import TlsSocket
 from tests.fuzz.lane.client import Client, Exchange, Request, read, write
-from tests.fuzz.lane.pair import SIZE_BYTES, SMALL_BUFFER_BYTES, Pair, Setup, run_pair
-from tests.fuzz.lane.socket_end import socket_pair, tls_sessions
+from tests.fuzz.lane.pair import Pair, Setup, run_pair
 
 BLOCK = 4096
 MIB = 1 << 20
@@ -29,30 +23,8 @@ def setup(request: pytest.FixtureRequest) -> Setup:
     return Setup(has_lane=request.param, has_tls=True, are_clients_tcp=True)
 
 
-def tls_client(pair: Pair) -> Client:
-    ours, theirs = socket_pair(pair.setup.are_clients_tcp)
-    theirs.setblocking(False)
-    if pair.setup.has_small_buffers:
-        theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SMALL_BUFFER_BYTES)
-    their_tls, our_tls = tls_sessions()
-    clients = pair.alpha.engine.clients
-    connection = Connection(
-        asyncio.get_running_loop(),
-        theirs,
-        ExportInfo("r0", SIZE_BYTES),
-        clients,
-        limits=pair.setup.limits,
-        tls=TlsSocket(theirs, *their_tls),
-    )
-    clients.add(connection)
-    client = Client(ours, connection, seed=1)
-    client.end._tls = our_tls
-    pair._ends.append(client.end)
-    return client
-
-
 async def warm_client(pair: Pair) -> Client:
-    client = tls_client(pair)
+    client = pair.client()
     await pair.warm_up(client)
     return client
 
@@ -114,7 +86,7 @@ def test_a_damaged_record_ends_the_connection_and_writes_nothing(setup: Setup) -
         damaged = write(MIB, b"d" * BLOCK).encoded(client.style, 1)
         client.end.send(damaged, damages_record=True)
         await pair.until(lambda: client.end.has_ended, "the close")
-        assert (await pair.ask(tls_client(pair), read(MIB))).data == bytes(BLOCK)
+        assert (await pair.ask(pair.client(), read(MIB))).data == bytes(BLOCK)
 
     run_pair(setup, scenario)
 
@@ -134,6 +106,6 @@ def test_bytes_behind_a_close_notify_do_not_keep_the_connection_open(setup: Setu
 
 def test_no_data_is_sent_from_a_file_past_the_session(setup: Setup) -> None:
     async def scenario(pair: Pair) -> None:
-        assert not tls_client(pair).connection.sends_at_once(BLOCK)
+        assert not pair.client().connection.sends_at_once(BLOCK)
 
     run_pair(setup, scenario)
