@@ -12,8 +12,6 @@ import re
 import ssl
 from dataclasses import dataclass
 
-from repl.system.tls.suites import prefer_aes_128
-
 #: The lines that begin and end a PEM block, whole or not.
 _MARKER = re.compile(rb"^-.*", re.MULTILINE)
 _END = re.compile(rb"-----END [A-Z0-9 ]+-----\s*")
@@ -45,8 +43,6 @@ def make_context(files: TlsFiles, *, server: bool) -> ssl.SSLContext:
     if server:
         # Connections are few and long-lived, so session tickets would go unused.
         context.num_tickets = 0
-        # The server's order decides.
-        prefer_aes_128(context)
     return context
 
 
