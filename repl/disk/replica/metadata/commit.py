@@ -14,7 +14,6 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
 from typing import NamedTuple, Protocol
 
 from repl.core.model.bitmap import Bitmap
@@ -400,8 +399,11 @@ class Metadata:
     def _write_pages(self, pages: Iterable[PageWrite]) -> None:
         layout, node_id = self._state.body.layout, self._state.body.facts.node_id
         run, run_offset = bytearray(), 0
+        map_id = -1
         for page in sorted(pages):
-            region = _region(layout, page.key.map_id)
+            if page.key.map_id != map_id:
+                map_id = page.key.map_id
+                region = layout.region(map_id)
             assert 0 <= page.key.page_no < region.page_count
             offset = region.offset + page.key.page_no * region.page_bytes
             if run and (offset != run_offset + len(run) or len(run) >= WRITE_BYTES_MAX):
@@ -423,9 +425,6 @@ class Loaded:
     #: Messages that describe any damage found and how it was handled. Empty if there was none.
     reports: list[str]
     metadata: Metadata
-
-
-_region = lru_cache(maxsize=MAP_COUNT)(Layout.region)
 
 
 def read_body(file: MetadataFile, name: str) -> Body:
