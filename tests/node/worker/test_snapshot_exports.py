@@ -26,10 +26,10 @@ MIB = 1 << 20
 )
 def test_a_good_read_rests_only_if_the_volume_has_used_its_disk(pending, ended, error, rests):
     async def scenario():
-        disk = SimpleNamespace(pending=0, ended=0)
+        disk = SimpleNamespace(is_busy=False, ended=0)
         reply = asyncio.get_running_loop().create_future()
         done = making_way(disk, Budget(), lambda *outcome: reply.set_result(outcome))
-        disk.pending, disk.ended = pending, ended
+        disk.is_busy, disk.ended = pending > 0, ended
         done(b"data", error)
         assert reply.done() != rests
         assert await reply == (b"data", error)

@@ -456,9 +456,9 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     mutant(
         "acknowledge-a-frame-in-flight-behind-one-that-has-ended",
-        "Applier._on_ended",
-        "and self._started[0].ended:",
-        "and (self._started[0].ended or self._started[0].changes):",
+        "Applier.has_report",
+        "not self._started[0].ended:",
+        "not (self._started[0].ended or self._started[0].changes):",
         *DATA,
     ),
     mutant(

@@ -24,7 +24,7 @@ class Scene:
         self.failures: list[str] = []
         self.checks: list[Callable[[object, Exception | None], None]] = []
         self.volume: Any = SimpleNamespace(now=START_S, failed="", disk_failed=self.failures.append)
-        disk: Any = SimpleNamespace(pending=0)
+        disk: Any = SimpleNamespace(is_busy=False)
         threads: Any = SimpleNamespace(run=lambda _call, done: self.checks.append(done))
         self.watch = DiskWatch(self.volume, files, disk, threads, lambda feed: feed())
         self.watch.tick(START_S)

@@ -128,6 +128,8 @@ def test_a_deep_queue_on_a_slow_disk_stays_through_checkpoints(
     setup: Setup, disk: FailingDisk, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint, "CHECKPOINT_INTERVAL_S", 0.2)
+    # Each round would pin half of these few blocks, and a write to a pin is an odd request.
+    monkeypatch.setattr(Pins, "begin_round", lambda pins, _is_busy: None)
 
     async def scenario(pair: Pair) -> None:
         client = await warm_client(pair)
