@@ -191,6 +191,8 @@ class Receiver:
             dirty = self._volume.maps.dirty[third.name]
             marked_seq = self._second_log.move_to(dirty, self._last_seq if seq is None else seq)
             self._marked_seq = max(self._marked_seq, marked_seq)
+            if marked_seq:
+                third.missed.forget()  # it is from when this node was primary, and lacks these
 
     def on_level(self, seq: int) -> bool:
         """Forget the changes that the third replica has applied. Raises `PeerError`.

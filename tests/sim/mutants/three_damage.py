@@ -111,6 +111,15 @@ MUTANTS: tuple[Mutant, ...] = (
         case="a_lost_block_stays_listed_when_the_two_that_missed_it_meet",
         cases="tests.sim.three.damage_cases",
     ),
+    Mutant(
+        "spare-a-listed-block-that-another-primary-wrote",
+        "Receiver.mark_for_third",
+        "third.missed.forget()",
+        "pass",
+        frozenset({Rule.LEDGER}),
+        case="a_listed_block_that_another_primary_wrote_reaches_the_follower",
+        cases="tests.sim.three.damage_cases",
+    ),
     _bug(
         "send-the-follower-zeroes-for-a-lost-block",
         "a_resync_leaves_the_follower_its_older_copy_of_a_lost_block",

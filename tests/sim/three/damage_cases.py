@@ -67,6 +67,14 @@ class Damaged(Three):
         self.c.start()
         self.until(lambda: self.world.trio.is_in_sync)
 
+    def switch(self, former: Node, successor: Node) -> None:
+        self.await_pair(former, successor)
+        former.demote(lambda _verdict: None)
+        self.until(lambda: not former.core.is_primary)
+        self.run(0.5)
+        self.world.promote(successor)
+        self.until(lambda: successor.serving)
+
     def begin(self, order: VerifyOrder, node: Node) -> None:
         """Give an order, and repeat it while the other nodes have not answered."""
         verdicts: list[Verdict] = []
@@ -320,6 +328,27 @@ def a_resync_leaves_the_follower_its_older_copy_of_a_lost_block(three: Damaged) 
     three.run(2.0)
     expect(disk_of(three.c).shown(AT, BLOCK_BYTES) == older, Rule.SPREAD, "it is overwritten")
     expect_listed(three.a, *three.nodes)
+
+
+@case
+def a_listed_block_that_another_primary_wrote_reaches_the_follower(three: Damaged) -> None:
+    a, b, c = three.nodes
+    three.lose_follower()
+    three.write(a, AT + 16 * BLOCK_BYTES)
+    three.flush(a)
+    c.start()
+    while a.core.state.third.missed.blocks is None:
+        three.run(0.0005)
+    c.crash()
+    three.switch(a, b)
+    three.write(b)
+    three.flush(b)
+    three.switch(b, a)
+    three.rot(b)
+    three.verify()
+    three.start_follower()
+    is_current = c.data.image[AT : AT + BLOCK_BYTES] == a.data.image[AT : AT + BLOCK_BYTES]
+    expect(is_current, Rule.LEDGER, "the follower lacks a write")
 
 
 @case
