@@ -16,6 +16,7 @@ from repl.core.model.io_limits import IoLimits
 from repl.core.model.lane import Decline
 from repl.core.model.pins import Pins
 from repl.core.replication import checkpoint
+from repl.disk.replica.samples import Sampler
 from repl.node.worker.datapath.lane import driver, handover
 from repl.node.worker.datapath.lane.driver import RUN_S_MAX, LaneDriver
 from tests.fuzz.lane.client import Client, Request, read, write
@@ -39,6 +40,7 @@ def setup(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Se
     """A pair without pins, whose writes would leave too. Its lanes never go to sleep."""
     monkeypatch.setattr(Pins, "end_round", lambda pins: [])
     monkeypatch.setattr(Pins, "begin_round", lambda pins, _is_busy: None)
+    monkeypatch.setattr(Sampler, "_seed_pins", lambda sampler: None)
     monkeypatch.setattr(driver, "IDLE_S", 1000.0)
     return Setup(event_loop=request.param, limits=Limits(in_flight_requests=1024))
 
@@ -128,8 +130,6 @@ def test_a_deep_queue_on_a_slow_disk_stays_through_checkpoints(
     setup: Setup, disk: FailingDisk, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint, "CHECKPOINT_INTERVAL_S", 0.2)
-    # Each round would pin half of these few blocks, and a write to a pin is an odd request.
-    monkeypatch.setattr(Pins, "begin_round", lambda pins, _is_busy: None)
 
     async def scenario(pair: Pair) -> None:
         client = await warm_client(pair)
