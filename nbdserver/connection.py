@@ -416,6 +416,8 @@ class Connection(Responder):
             return False
         if self._leftover or self._reader.in_mid_request or self._held:
             return False
+        if self.tls is not None and self.tls.is_flooded:
+            return False
         return self.sends_directly and not self._replies.has_early_bytes
 
     def lend_input(self) -> bytes:

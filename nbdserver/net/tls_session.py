@@ -17,6 +17,10 @@ class TlsSession(Protocol):
     def backlog(self) -> bool:
         """Whether it holds output that it has accepted, and the socket has not."""
 
+    @property
+    def is_flooded(self) -> bool:
+        """Whether the client has asked for new keys so often that `recv_into` fails."""
+
     def flush(self) -> None:
         """Send as much of the backlog as the socket accepts."""
 

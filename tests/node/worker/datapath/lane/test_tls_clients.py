@@ -104,6 +104,20 @@ def test_bytes_behind_a_close_notify_do_not_keep_the_connection_open(setup: Setu
     run_pair(setup, scenario)
 
 
+def test_a_client_that_has_asked_for_too_many_new_keys_is_not_lent(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(pair: Pair) -> None:
+        connection = (await warm_client(pair)).connection
+        monkeypatch.setattr(connection, "divert", lambda _connection: False)
+        assert connection.may_lend_input
+        with monkeypatch.context() as patch:
+            patch.setattr("repl.system.tls.stream.OWN_BYTES_MAX", -1)
+            assert not connection.may_lend_input
+
+    run_pair(setup, scenario)
+
+
 def test_no_data_is_sent_from_a_file_past_the_session(setup: Setup) -> None:
     async def scenario(pair: Pair) -> None:
         assert not pair.client().connection.sends_at_once(BLOCK)
