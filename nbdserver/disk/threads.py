@@ -140,16 +140,20 @@ class IoThreads:
 
 
 class PolledThread(IoThreads):
-    """One thread, started on demand, whose results a busy callback of the loop can take itself.
+    """One thread whose results a busy callback of the loop can take itself.
 
     It wakes the loop through a descriptor. Unlike a scheduled callback, that can be taken back.
+    It also sets the byte `flag`, for a callback that is too busy to look at the descriptor.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, use: str) -> None:
-        super().__init__(loop, use, 1, on_demand=True)
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, use: str, flag: memoryview, *, on_demand: bool
+    ) -> None:
+        self._flag = flag
         self._wake_fd = retrying(os.eventfd, 0, os.EFD_CLOEXEC | os.EFD_NONBLOCK, is_brief=True)
         # An abandoned thread may still write to it, so it lives as long as this object.
         weakref.finalize(self, os.close, self._wake_fd).atexit = False
+        super().__init__(loop, use, 1, on_demand=on_demand)
         loop.add_reader(self._wake_fd, self._on_readable)
 
     def next_result(self) -> object:
@@ -164,6 +168,7 @@ class PolledThread(IoThreads):
         self._on_readable()
 
     def _on_readable(self) -> None:
+        self._flag[0] = 0
         try:  # noqa: SIM105 (`suppress` costs three calls)
             os.eventfd_read(self._wake_fd)
         except BlockingIOError:
@@ -179,4 +184,5 @@ class PolledThread(IoThreads):
         super().abandon()
 
     def _wake_loop(self) -> None:
+        self._flag[0] = 1
         os.eventfd_write(self._wake_fd, 1)

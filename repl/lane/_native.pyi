@@ -107,8 +107,9 @@ class Lane(Rules):
     """The rules with real sockets, a ring on `file_fd`, and the clock.
 
     `loop_fd` is the event loop's epoll descriptor, and a non-zero `loop_news[0]` says that the loop
-    has new work. Unless the quick checks pass, `judge_reads` is called after a batch of reads, and
-    `judge_sync` with the result of a sync. Each returns whether the operation counts.
+    has new work. A thread sets `loop_news[1]` when it has a result for `prepare`. Unless the quick
+    checks pass, `judge_reads` is called after a batch of reads, and `judge_sync` with the result of
+    a sync. Each returns whether the operation counts.
     `prepare` is for `offer_preparations`. If it returns False, the run ends.
     """
 

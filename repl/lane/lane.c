@@ -20,8 +20,8 @@ static PyObject *lane_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSE
                                     &self->loop_fd, &self->loop_news, &judge_reads, &judge_sync,
                                     &prepare) &&
                    frames_open() && binding_open(&self->base, geometry, &lane_effects);
-    if (is_open && self->loop_news.len < 1) {
-        PyErr_SetString(PyExc_ValueError, "the event loop's flag needs a byte");
+    if (is_open && self->loop_news.len < 2) {
+        PyErr_SetString(PyExc_ValueError, "the event loop's flags need two bytes");
         is_open = false;
     }
     if (is_open && !ring_open(&self->ring, file_fd, uses_threads)) {

@@ -46,7 +46,7 @@ typedef struct {
     int open_count;
     Spin spin;
 
-    /* The event loop's epoll descriptor, and a byte that is set when the loop has new work. */
+    /* The event loop's epoll descriptor, and flags for its new work and for a thread's result. */
     int loop_fd;
     Py_buffer loop_news;
     /* The backing's checks after a batch of reads and after a sync, and their quick form. */

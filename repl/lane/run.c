@@ -190,6 +190,15 @@ static bool has_loop_news(const Lane *lane)
     return *(const uint8_t *)lane->loop_news.buf != 0;
 }
 
+/* Return whether a commit or a save may have ended. A busy lane would not see that in its poll. */
+static bool take_thread_news(Lane *lane)
+{
+    uint8_t *flag = (uint8_t *)lane->loop_news.buf + 1;
+    bool has_news = *flag != 0;
+    *flag = 0;
+    return has_news;
+}
+
 bool lane_run(Lane *lane, double duration_s)
 {
     Rules *rules = &lane->base.rules;
@@ -212,7 +221,8 @@ bool lane_run(Lane *lane, double duration_s)
         for (int index = 0; index < lane->open_count; index++)
             may_go_on |= has_ended_some && lane->open[index]->is_starved;
         bool has_asked = rules->journal.unmarked.count || rules->journal.unsaved.count;
-        if (!has_asked && (poller_wait(lane, may_go_on ? 0 : until_s) || may_go_on))
+        bool must_offer = take_thread_news(lane) || has_asked;
+        if (!must_offer && (poller_wait(lane, may_go_on ? 0 : until_s) || may_go_on))
             continue;
         /* If the event loop has work, that may be only the end of a commit or a save. */
         int is_served = passes(journal_offer_preparations(&lane->base, lane->prepare));

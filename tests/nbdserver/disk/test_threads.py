@@ -138,9 +138,24 @@ def test_a_call_given_from_a_done_is_carried_out() -> None:
     run_on_loop(body)
 
 
+def test_a_polled_threads_flag_is_set_until_the_result_is_reported() -> None:
+    async def body(loop: asyncio.AbstractEventLoop) -> None:
+        flag = memoryview(bytearray(1))
+        thread = PolledThread(loop, "polled", flag, on_demand=False)
+        reported = asyncio.Event()
+        thread.run(abs, -1, done=lambda _result, _error: reported.set())
+        while not flag[0]:
+            os.sched_yield()
+        await reported.wait()
+        assert not flag[0]
+        thread.close()
+
+    run_on_loop(body)
+
+
 def test_a_polled_threads_result_goes_either_to_its_taker_or_to_its_callback() -> None:
     async def body(loop: asyncio.AbstractEventLoop) -> None:
-        thread = PolledThread(loop, "polled")
+        thread = PolledThread(loop, "polled", memoryview(bytearray(1)), on_demand=True)
         reported: asyncio.Queue[Any] = asyncio.Queue()
 
         def done(result: Any, _error: Exception | None) -> None:

@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 
 from nbdserver.disk.threads import IoThreads, PolledThread
+from repl.node.worker.datapath.lane.event_loop import WatchedLoop
 
 
 class ThreadPools:
     """One pool for each kind of blocking call, so that a slow kind delays no other."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        flag = loop.thread_news if isinstance(loop, WatchedLoop) else memoryview(bytearray(1))
         #: A single thread. Each call therefore ends before any later commit begins.
-        self.commit = PolledThread(loop, "commit")
+        self.commit = PolledThread(loop, "commit", flag, on_demand=False)
         self.disk = IoThreads(loop, "disk", 4, on_demand=True)
         #: Zeroing can take minutes, and must not delay syncs or reads.
         self.zero = IoThreads(loop, "zero", 4, on_demand=True)
-        self.snapshots = PolledThread(loop, "snapshots")
+        self.snapshots = PolledThread(loop, "snapshots", flag, on_demand=True)
         self.snapshot_reads = IoThreads(loop, "snapshot-reads", 4, on_demand=True)
 
     def all(self) -> list[IoThreads]:

@@ -25,8 +25,10 @@ class WatchedLoop(asyncio.AbstractEventLoop):
     """A mixin that notes whatever is scheduled on a loop."""
 
     def __init__(self, *arguments: Any) -> None:
-        #: Its one byte is set when a callback or a descriptor is added. The lane reads it.
-        self.news = bytearray(1)
+        #: The lane reads this. Its first byte is set when a callback or a descriptor is added.
+        self.news = bytearray(2)
+        #: Its second byte, for the `PolledThread`s.
+        self.thread_news = memoryview(self.news)[1:]
         #: A heap of the times at which timers are due. Cancelled timers stay in it.
         self._due_s: list[float] = []
         super().__init__(*arguments)
