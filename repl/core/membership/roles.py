@@ -233,6 +233,9 @@ class Roles:
         self._generations.promote(origin, permit, self._during(self._promoted), asked, image_id)
 
     def _promoted(self) -> None:
+        if (rival := _member_that_may_take_over(self._volume)) is not None:
+            self._give_up_promotion(rival)
+            return
         number, self._number = self._number, 0
         self._volume.cancel_resume()
         self._end()
@@ -246,6 +249,16 @@ class Roles:
             if self._restores_image:
                 cause = self._volume.reason("promoted-to-image", evidence=cause)
             self._volume.answer(number, granted(cause))
+
+    def _give_up_promotion(self, rival: Peer) -> None:
+        """Fail a stored promotion. If the member is really gone, this node takes over instead."""
+        volume = self._volume
+        reason = f"{rival.name} fell silent during the promotion, and may have taken over"
+        volume.note("warning", reason)
+        self.fail_task(reason)
+        volume.give_up_stored_role()
+        volume.commits.request()
+        rival.drop(reason)
 
     # Resuming after a restart.
 
@@ -609,6 +622,21 @@ class Roles:
         self._asked = None
         self._granted = None
         self._on_comparison_stored = None
+
+
+def _member_that_may_take_over(volume: VolumeState) -> Peer | None:
+    """Return a member that has been out of touch for so long that it may have claimed the volume.
+
+    Without the lease, this node would answer no request. But as a primary it would start its
+    services, and take their addresses from the node that serves.
+    """
+    if volume.arbiter_id == PACEMAKER or not volume.lease.reads_wait:
+        return None
+    for peer in volume.members():
+        is_out_of_touch = peer.phase not in AGREED or volume.now > peer.promise_ends_s
+        if peer.terms.shares_arbiter and is_out_of_touch:
+            return peer
+    return None
 
 
 def _origin(request: PromoteRequest) -> Origin:
