@@ -68,6 +68,7 @@ ENDINGS = {
     "give-up-peer",
     "keep-failed",
     "keep-failed-of-three",
+    "newer-node-is-inconsistent",
     "serve-instead",
     "serve-on-peer",
     "third-promoted",

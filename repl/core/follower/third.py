@@ -24,6 +24,7 @@ from repl.core.membership import (
     peer_names,
     revalidation,
     succession,
+    survivors,
 )
 from repl.core.membership.connect import forget_decision
 from repl.core.membership.generations import Generations
@@ -154,6 +155,9 @@ class Third(Feature):
         away_s = volume.now - self._peer.absence.since_s
         is_away = self._peer.phase in (Phase.DOWN, Phase.HANDSHAKE)
         is_stranded = is_away and away_s >= volume.timeouts.peer_timeout_s
+        # A peer that shows a newer generation never counts as away, even if it cannot serve.
+        sighting = survivors.recent_sighting(self._peer)
+        is_stranded |= sighting is not None and sighting.replica.inconsistent
         # Only a handshake can show that a promoted or diverged third replica was discarded since.
         is_barred = succession.refusal(volume) is not None or bool(account.sides(volume))
         return is_stranded or is_barred or revalidation.awaits_follower(volume)

@@ -68,12 +68,23 @@ def needed(volume: VolumeState) -> list[str]:
 
 
 def better_node(volume: VolumeState) -> Reason | None:
-    """Return the advice to turn to a node that runs and has a better claim, if there is one."""
+    """Return the advice if a node that runs has a better claim. That is usually to turn to it."""
+    is_candidate = not (volume.is_primary or volume.record.fresh or volume.record.inconsistent)
+    broken: Peer | None = None
     for each in volume.others():
         sighting = recent_sighting(each)
-        if sighting is not None and sighting.has_better_claim:
+        if sighting is None or not sighting.has_better_claim:
+            continue
+        if not (is_candidate and sighting.replica.inconsistent):
             return each.reason("see-better-node")
-    return None
+        broken = each
+    if broken is None:
+        return None
+    # That node only asks for a consistent replica, so the advice must not end there.
+    resort = volume.reason("lose-data")
+    if absent := unheard(volume):
+        return volume.reason("give-up-peer", peer=absent[0], resort=resort)
+    return broken.reason("newer-node-is-inconsistent", resort=resort)
 
 
 def advice(volume: VolumeState) -> Reason:

@@ -116,6 +116,11 @@ TEMPLATES: dict[str, Template | str] = {
     "see-better-node": Template(
         "", peer_status("{peer} is running, and has the better replica; see")
     ),
+    "newer-node-is-inconsistent": Template(
+        "",
+        peer_status("{peer} has a newer replica, which is inconsistent; see"),
+        StepsOf("resort", "or, to serve this older one", loses="the writes that it lacks"),
+    ),
     "may-have-better-replica": Template(
         "",
         Step(

@@ -11,8 +11,9 @@ from collections.abc import Callable
 
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.states import Phase
+from tests.sim.advice import advice_of
 from tests.sim.directed import AT
-from tests.sim.disk import BLOCK_BYTES, Loss
+from tests.sim.disk import BLOCK_BYTES, Loss, Operation
 from tests.sim.node import Node
 from tests.sim.three.cases import FAILOVER_S, Three, in_sync
 from tests.sim.violation import Rule, Violation
@@ -202,6 +203,54 @@ def a_follower_with_a_later_generation_has_what_the_secondary_has_lost(three: Th
     three.power_off(b)
     b.start()
     follow_advice(three, b, c)
+
+
+@case
+def a_dropped_follower_serves_if_both_members_are_inconsistent(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    lose_etcd(three)
+    three.part(c, a, b)
+    three.write(a)
+    three.stop(b)
+    three.write(a)
+    three.flush(a)
+    b.held.add("transfers")
+    b.start()
+    three.until(lambda: a.phase_towards(b) is Phase.SOURCE)
+    a.data.failing.add(Operation.WRITE)
+    three.submit(a)
+    three.until(lambda: a.laws.record.inconsistent)
+    a.crash()
+    a.data.mend()
+    a.start()
+    b.release()
+    three.world.trio.parted.clear()
+    follow_advice(three, a, b, c)
+
+
+@case
+def a_follower_hears_both_members_if_its_peer_is_newer_and_inconsistent(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    lose_etcd(three)
+    three.part(c, a, b)
+    three.until(lambda: not b.laws.record.generation.follower)
+    for node in (a, b):
+        node.data.failing.add(Operation.WRITE)
+    three.submit(a)
+    three.until(lambda: a.laws.record.inconsistent and b.laws.record.inconsistent)
+    for node in (a, b):
+        node.crash()
+        node.data.mend()
+        node.start()
+    three.run(FAILOVER_S)
+    three.world.trio.parted.clear()
+    three.run(FAILOVER_S)
+    operator = three.scenario.operators.advice
+    ways = operator.open_ways(advice_of(c), c)
+    if not ways:
+        raise Violation(Rule.ADVICE, "the only consistent replica has no usable advice")
+    operator.take(ways[0])
+    three.write(c)
 
 
 def play(name: str, *, verbose: bool = False) -> None:
