@@ -176,6 +176,7 @@ class Levels(Feature):
             return  # no log has the frames in between, so the bitmap and its base must stay
         # The other receiver may yet lose what this one forgets now. Only its intents tell of that.
         other.set_exact(False)
+        other.missed.forget()
         if receiver.on_level(fields.number("seq")):
             self._empty_bitmap(other)
         known = volume.record.peer(other.name)

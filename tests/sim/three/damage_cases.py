@@ -17,7 +17,7 @@ from repl.core.model.findings import Findings, RunState
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import Fetched, VerifyOrder
-from tests.sim.disk import BLOCK_BYTES
+from tests.sim.disk import BLOCK_BYTES, Loss
 from tests.sim.features import plan_of
 from tests.sim.geometry import MIB, Geometry, applied
 from tests.sim.healing import seeds
@@ -343,6 +343,32 @@ def a_listed_block_that_another_primary_wrote_reaches_the_follower(three: Damage
     three.switch(a, b)
     three.write(b)
     three.flush(b)
+    three.switch(b, a)
+    three.rot(b)
+    three.verify()
+    three.start_follower()
+    is_current = c.data.image[AT : AT + BLOCK_BYTES] == a.data.image[AT : AT + BLOCK_BYTES]
+    expect(is_current, Rule.LEDGER, "the follower lacks a write")
+
+
+@case
+def a_listed_block_that_the_follower_lost_after_a_level_reaches_it(three: Damaged) -> None:
+    a, b, c = three.nodes
+    three.lose_follower()
+    three.write(a, AT + 16 * BLOCK_BYTES)
+    three.flush(a)
+    c.start()
+    while a.core.state.third.missed.blocks is None:
+        three.run(0.0005)
+    c.crash()
+    three.switch(a, b)
+    three.start_follower()
+    c.held.add("syncs")
+    three.write(b)
+    three.run(2.5)
+    three.power_off(c, Loss.ALL)
+    c.release()
+    three.until(lambda: not b.core.record.generation.follower)
     three.switch(b, a)
     three.rot(b)
     three.verify()
