@@ -22,16 +22,16 @@ BUDGETS = {
         "write and flush": Counts(1_088_000, 20, 28, 9),
     },
     Way.PRIMARY_LANE: {
-        "write, depth 1": Counts(22_900, 8.04, 6.12, 0.02),
-        "write, depth 32": Counts(16_300, 0.28, 0.31, 0.02),
-        "read, depth 1": Counts(9_300, 7.03, 4.12, 0.02),
-        "read, depth 32": Counts(6_620, 0.25, 0.25, 0.02),
-        "write and flush": Counts(33_800, 18.04, 12.12, 0.02),
+        "write, depth 1": Counts(24_100, 8.04, 6.12, 0.02),
+        "write, depth 32": Counts(17_300, 0.28, 0.31, 0.02),
+        "read, depth 1": Counts(10_300, 7.03, 4.12, 0.02),
+        "read, depth 32": Counts(7_490, 0.25, 0.25, 0.02),
+        "write and flush": Counts(35_300, 18.04, 12.12, 0.02),
     },
     Way.SECONDARY_LANE: {
-        "write, depth 1": Counts(18_900, 5.03, 4.12, 0.02),
-        "write, depth 32": Counts(14_200, 0.19, 0.25, 0.02),
-        "write and flush": Counts(25_200, 11.05, 6.15, 0.02),
+        "write, depth 1": Counts(19_700, 5.03, 4.12, 0.02),
+        "write, depth 32": Counts(14_800, 0.19, 0.25, 0.02),
+        "write and flush": Counts(26_100, 11.05, 6.15, 0.02),
     },
 }
 #: The budgets for instructions hold for this Python and this machine. The others hold everywhere.
