@@ -39,6 +39,7 @@ def test_both_nodes_keep_the_old_blocks_and_need_no_turn_to_begin_a_save(
         await write_all(1)
         before = pair.alpha.content()[: (2 * COUNT + 1) * BLOCK]
         await pair.command(actions.TakeSnapshot("s1"))
+        await pair.warm_up(client)  # a lane that the cut has refused rests for a moment
         nodes = (pair.alpha, pair.beta)
         spies = [mock.Mock(wraps=node.volume.snapshots.save_between_turns) for node in nodes]
         for node, spy in zip(nodes, spies, strict=True):
