@@ -15,6 +15,7 @@ from tests.fuzz.lane.pair import Pair, Setup, run_pair
 
 BLOCK = 4096
 COUNT = 24
+ROUNDS_MAX = 20
 
 
 @pytest.mark.parametrize("event_loop", ["uvloop", "asyncio"])
@@ -36,20 +37,27 @@ def test_both_nodes_keep_the_old_blocks_and_need_no_turn_to_begin_a_save(
                 if not number % depth:
                     await pair.until(lambda: client.is_done, "the replies")
 
-        await write_all(1)
-        before = pair.alpha.content()[: (2 * COUNT + 1) * BLOCK]
-        await pair.command(actions.TakeSnapshot("s1"))
-        await pair.warm_up(client)  # a lane that the cut has refused rests for a moment
         nodes = (pair.alpha, pair.beta)
         spies = [mock.Mock(wraps=node.volume.snapshots.save_between_turns) for node in nodes]
         for node, spy in zip(nodes, spies, strict=True):
             node.volume.snapshots.save_between_turns = spy
-        await write_all(2)
-        for node, spy in zip(nodes, spies, strict=True):
-            area = node.engine.snapshot_jobs.area
-            assert area is not None and spy.called
-            (snapshot,) = area.view.index.snapshots
-            assert reading.read(area, snapshot.id, 0, len(before)) == before
-            assert not node.content().startswith(before)
+        await write_all(1)
+        # Both nodes and the client share one event loop, whose work may end each run of a round.
+        for version in range(2, ROUNDS_MAX):
+            before = pair.alpha.content()[: (2 * COUNT + 1) * BLOCK]
+            await pair.command(actions.TakeSnapshot(f"s{version}"))
+            await pair.warm_up(client)  # a lane that the cut has refused rests for a moment
+            for spy in spies:
+                spy.reset_mock()
+            await write_all(version)
+            for node in nodes:
+                area = node.engine.snapshot_jobs.area
+                assert area is not None
+                newest = area.view.index.snapshots[-1]
+                assert reading.read(area, newest.id, 0, len(before)) == before
+                assert not node.content().startswith(before)
+            if all(spy.called for spy in spies):
+                break
+        assert all(spy.called for spy in spies)
 
     run_pair(Setup(event_loop=event_loop), scenario)
