@@ -687,7 +687,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "Applier.has_report",
         "not self._follows_lane(self._started[0])",
         "True",
-        Rule.PROTOCOL,
+        Rule.LEDGER,
         script="lane-frame-precedes-one-of-python",
     ),
     mutant(
@@ -732,7 +732,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "Applier.adopt",
         "position -= 1",
         "break",
-        Rule.PROTOCOL,
+        Rule.LEDGER,
         script="lane-frame-is-recalled-before-one-of-python",
     ),
     mutant(
@@ -740,7 +740,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "Handover.pass_results_on",
         "self._applier.has_report",
         "False",
-        Rule.LIVENESS,
+        Rule.PROTOCOL,
         script="lane-frame-precedes-one-of-python",
     ),
     mutant(
