@@ -88,7 +88,7 @@ class Sampler:
         self._pending: dict[int, None] = {}
         self._started = False
         self.pins = PinnedBlocks(self._read_block, stored)
-        #: The pins of the last commit. Nobody may change it.
+        #: The pins of the last commit. The core keeps this dict, so it is replaced, never changed.
         self.pin_table = self.pins.table
         #: The ranges (offset, length) that are listed, or that a repair changes. Any thread may
         #: replace the list. From the next commit on, no sample lies in them.

@@ -58,7 +58,8 @@ class HolderTls:
             _refuse(near, "LINK_TLS_NAME", f"its certificate is not that of {message['node']}")
             relay.close()
             return
-        with contextlib.suppress(OSError):  # the relay notices that the supervisor has given up
+        # If the supervisor has closed its end, the relay sees that at its next read.
+        with contextlib.suppress(OSError):
             near.send(b"\n")
         relay.join(near)
         self._openings[message["opening"]] = relay
