@@ -32,8 +32,8 @@ def extensions() -> list[Extension]:
         return []
     table = tomllib.loads(Path("pyproject.toml").read_text())["tool"]["repl"]
     found = []
-    for name, pattern in table["c-modules"].items():
-        sources = sorted(str(source) for source in Path().glob(pattern))
+    for name, patterns in table["c-modules"].items():
+        sources = sorted(str(file) for each in patterns.split() for file in Path().glob(each))
         if sources:
             found.append(Extension(name, sources, extra_compile_args=table["c-flags"]))
     return found

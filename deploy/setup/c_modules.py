@@ -54,10 +54,20 @@ SANITIZED = Variant(
 RUNNING = SANITIZED if "sanitized_imports" in sys.modules else ORDINARY
 
 
-def settings(root: Path) -> tuple[dict[str, str], list[str]]:
-    """Return the pattern of each module's sources, by the module's name, and the common flags."""
+def settings(root: Path) -> tuple[dict[str, list[Path]], list[str]]:
+    """Return each module's sources, by the module's name, and the common flags."""
     table = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["repl"]
-    return table["c-modules"], table["c-flags"]
+    sources = {
+        name: sorted(file for each in patterns.split() for file in root.glob(each))
+        for name, patterns in table["c-modules"].items()
+    }
+    return sources, table["c-flags"]
+
+
+def headers_of(modules: dict[str, list[Path]]) -> list[Path]:
+    """Return the headers that lie beside the sources."""
+    folders = {source.parent for sources in modules.values() for source in sources}
+    return sorted(header for folder in folders for header in folder.glob("*.h"))
 
 
 def include_flags() -> list[str]:
@@ -70,14 +80,12 @@ def build(root: Path = ROOT, variant: Variant = RUNNING) -> list[str]:
 
     Raises BuildFailed, after it has removed the outdated module.
     """
-    patterns, common_flags = settings(root)
+    modules, common_flags = settings(root)
     command = [*_installation_command(), *common_flags, *STRICT_FLAGS, *variant.flags]
-    folders = {(root / pattern).parent for pattern in patterns.values()}
-    headers = sorted(header for folder in folders for header in folder.glob("*.h"))
+    headers = headers_of(modules)
     compiled = []
-    for name, pattern in patterns.items():
+    for name, sources in modules.items():
         module = root / (name.replace(".", "/") + variant.suffix)
-        sources = sorted(root.glob(pattern))
         if not sources:
             module.unlink(missing_ok=True)
         elif _update(root, module, command, sources, headers):

@@ -32,8 +32,8 @@ CPPCHECK = (
 def sources() -> list[str]:
     """Return the C files of all modules, relative to the top of the tree."""
     root = c_modules.ROOT
-    patterns, _ = c_modules.settings(root)
-    files = [file for pattern in patterns.values() for file in root.glob(pattern)]
+    modules, _ = c_modules.settings(root)
+    files = {file for its in modules.values() for file in its}
     return sorted(str(file.relative_to(root)) for file in files)
 
 

@@ -78,7 +78,8 @@ size_t stream_sent(Stream *stream, ssize_t result)
     return 0;
 }
 
-size_t stream_received(Stream *stream, ssize_t result)
+/* The same for a receive, which also finds the end. */
+static size_t stream_received(Stream *stream, ssize_t result)
 {
     if (result == 0)
         stream->has_ended = true;
@@ -115,7 +116,9 @@ void stream_receive(Stream *stream)
 
     size_t got;
     if (stream->tls.decrypt) {
-        got = tls_receive(stream, spaces, count);
+        got = tls_receive(&stream->tls, stream->fd, spaces, count, &stream->has_ended);
+        if (stream->has_ended && PyErr_Occurred())
+            stream_fail(stream);
     } else if (count == 1) {
         got = stream_received(stream, recv(stream->fd, spaces->iov_base, spaces->iov_len, 0));
     } else {

@@ -5,6 +5,8 @@
 
 #include "binding.h"
 
+#include "../system/tls/session.h"
+
 #include <sys/uio.h>
 
 enum {
@@ -17,22 +19,6 @@ enum {
 
 /* What a socket speaks. The first three are in the order of nbdserver's `ReplyStyle`. */
 typedef enum { SPEAKS_SIMPLE, SPEAKS_STRUCTURED, SPEAKS_EXTENDED, SPEAKS_FRAMES } Speaks;
-
-/* The objects of Python's `ssl` module that hold a session. `decrypt` is NULL without TLS. */
-typedef struct {
-    PyObject *decrypt;
-    PyObject *encrypt;
-    /* The buffer of received ciphertext, its `write`, and the `read` of the one to send. */
-    PyObject *received;
-    PyObject *feed;
-    PyObject *drain;
-    /* The session may hold input, for which the socket will not become readable. */
-    bool may_have_more;
-    /* The last read has left nothing behind, not even a part of a record. */
-    bool is_empty;
-    /* All that the session holds, if that has come in one receive and is unread. Otherwise 0. */
-    size_t fresh_bytes;
-} Tls;
 
 typedef struct {
     int index;
@@ -101,15 +87,11 @@ void stream_flush(Stream *stream);
 void stream_keep_ciphertext(Stream *stream, const char *bytes, size_t count);
 /* Take the exception that is set as the end of the connection. */
 void stream_fail(Stream *stream);
-/* Return the result of a receive or a send as a count, and note an error or the end. */
-size_t stream_received(Stream *stream, ssize_t result);
+/* Return the result of a send as a count, and note an error. */
 size_t stream_sent(Stream *stream, ssize_t result);
 
-/* tls.c. Both return the number of plaintext bytes. */
+/* tls.c. It returns the number of plaintext bytes. */
 
-bool tls_open(Tls *tls, PyObject *objects);
-void tls_close(Tls *tls);
-size_t tls_receive(Stream *stream, const struct iovec *spaces, int count);
 size_t tls_send(Stream *stream);
 
 /* nbd.c and frames.c. Parsing stops at what the rules decline, and for lack of a slot. */

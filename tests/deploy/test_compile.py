@@ -68,9 +68,9 @@ def test_a_wheel_from_the_sdist_has_every_c_module_and_stub(checkout: Path, tmp_
     (wheel,) = unpacked.glob("dist/*.whl")
     with zipfile.ZipFile(wheel) as archive:
         packed = set(archive.namelist())
-    patterns, _ = c_modules.settings(ROOT)
+    modules, _ = c_modules.settings(ROOT)
     suffix = c_modules.ORDINARY.suffix
-    listed = [name for name, pattern in patterns.items() if any(ROOT.glob(pattern))]
+    listed = [name for name, sources in modules.items() if sources]
     assert {name for name in packed if ".so" in name} == {
         name.replace(".", "/") + suffix for name in listed
     }

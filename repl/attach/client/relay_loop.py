@@ -156,7 +156,7 @@ class Relay:
 
     def _is_ordinary(self) -> bool:
         """Return whether the last turn has left nothing that only the Python code can finish."""
-        return not (self._was_full or self._had_unsent or self._replay.has_partial_reply)
+        return not (self._was_full or self._had_unsent)
 
     def _run_native(self, run: NativeLoop, server: Connection) -> None:
         """Let the native loop serve, and then take up whatever has stopped it."""
@@ -165,18 +165,19 @@ class Relay:
             stop, stop_bytes, failure, held_bytes, self._replay.free_bytes = run(
                 (self._fuse, self._link.fileno(), server.descriptor),
                 server.send,
-                server.receive,
                 server.tls,
                 self._polling.after_read if server.may_spin else None,
                 self._replay.requests,
                 self._replay.free_bytes,
                 server.unsent,
                 self._message,
-                self._replay.space(),
+                self._replay.lend(),
             )
         except OSError as error:
             end_unless_passing(error)
             raise
+        if server.tls is not None:
+            server.tls.on_used()
         if stop == Stop.OTHER_REQUEST:
             self._on_request(stop_bytes)
         elif stop == Stop.PARTLY_SENT:

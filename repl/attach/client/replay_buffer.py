@@ -76,11 +76,6 @@ class ReplayBuffer:
         """Whether reading from the client must pause until a reply arrives."""
         return self.free_bytes <= 0
 
-    @property
-    def has_partial_reply(self) -> bool:
-        """Whether the beginning of a reply has been received, and its end has not."""
-        return self._end > self._start
-
     def keep(self, request: bytes) -> None:
         """Keep a complete and valid request, with an unused cookie, until its reply arrives."""
         self.requests[request[COOKIE]] = request
@@ -105,6 +100,16 @@ class ReplayBuffer:
         self._start = 0
         self._end = held
         return self._from_server[held:end]
+
+    def lend(self) -> tuple[memoryview, int]:
+        """Return the whole buffer for replies, and the length of the partial one at its start.
+
+        That reply is now the caller's, who leaves what it still holds there for `on_received`.
+        """
+        self.space()
+        held_bytes = self._end
+        self._end = 0
+        return self._from_server, held_bytes
 
     def on_received(self, count: int) -> Iterable[Answer]:
         """Consume `count` bytes in `space`. Return the answers, valid until its next call.

@@ -78,7 +78,7 @@ class TlsSocket:
         return self._sock
 
     def session_objects(self) -> tuple[object, ...]:
-        """Return the fields of the lane's `Tls`, which repl/lane/stream.h describes.
+        """Return the fields of the C code's `Tls`, which session.h describes.
 
         Native code may use them between the calls of this class. It must then call `on_used`.
         """

@@ -16,6 +16,7 @@ import select
 import socket
 import sys
 import termios
+import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -29,10 +30,12 @@ from repl.attach.client.fuse_file import FALLOCATE_IN, TRANSFER_IN, FuseFile
 from repl.attach.client.native import native_loop
 from repl.attach.client.relay_loop import LOST, SERVE, SIZE, Relay
 from repl.attach.client.replay_buffer import PENDING_BYTES_MAX, RECEIVE_BYTES
+from repl.system.tls import stream as tls_stream
 from repl.system.tls.files import TlsFiles
 from tests.attach.client.relay_rig import DEADLINE_S, Rig, pair
 
 INTERRUPT = 36
+RECORD_OVERHEAD_BYTES = 22
 #: So many bytes arrive together, with TLS too.
 ATOMIC_BYTES = 16_000
 SMALL_SIZES = [0, 1, 512, 4096, 4096, 4096, 20_000]
@@ -289,6 +292,47 @@ def test_ordinary_requests_and_split_replies_need_no_python(script: Script) -> N
             script.send(stream[start : start + 25])
         script.take_all_answers()
     assert not script.open
+
+
+def test_native_loop_takes_over_within_a_stream_of_large_replies(script: Script) -> None:
+    script.ask([(fuse_file.READ, TRANSFER_IN.pack(0, 400_000))] * 3)
+    stream = b"".join(map(script.reply_to, script.open))
+    script.send(stream[:20])
+    script.ask_the_relay(fuse_file.GETATTR)
+    script.send(stream[20:40])
+    script.ask([FSYNC])
+    with mock.patch.object(FuseFile, "reply_to", side_effect=AssertionError):
+        script.send(stream[40:] + script.reply_to(max(script.open)))
+        script.take_all_answers()
+    assert not script.open
+
+
+@pytest.mark.parametrize("tls", ["tls"], indirect=True)
+@pytest.mark.parametrize("excess_bytes", [-1, 0, 1])
+def test_reply_that_fills_a_receive_just_before_the_end_is_passed_on(
+    script: Script, excess_bytes: int
+) -> None:
+    overhead_bytes = nbd.SIMPLE_REPLY_BYTES + 7 * RECORD_OVERHEAD_BYTES
+    length = tls_stream.RECEIVE_BYTES - overhead_bytes + excess_bytes
+    script.ask([(fuse_file.READ, TRANSFER_IN.pack(0, length))])
+    has_ended = threading.Event()
+    # The relay asks this before it receives, so it finds all bytes and the end at once.
+    waiting = property(lambda _tls: not has_ended.wait(DEADLINE_S))
+    with mock.patch.object(tls_stream.TlsSocket, "is_flooded", waiting):
+        script.rig.server.sendall(script.reply_to(*script.open))
+        script.rig.server.shutdown(socket.SHUT_WR)
+        has_ended.set()
+        script.reconnect()
+    assert not script.open
+
+
+@pytest.mark.parametrize("tls", ["tls"], indirect=True)
+def test_server_that_floods_the_session_with_key_updates_is_dropped(script: Script) -> None:
+    script.ask([READ])
+    with mock.patch.object(tls_stream, "OWN_BYTES_MAX", -1):
+        script.rig.server.sendall(script.reply_to(*script.open))
+        assert script.rig.link.recv(999).startswith(LOST)
+    assert not select.select([script.rig.kernel], [], [], 0)[0]
 
 
 def test_native_loop_resumes_while_requests_are_outstanding(script: Script) -> None:

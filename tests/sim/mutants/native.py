@@ -21,10 +21,11 @@ OBJECTS = ROOT / "build/mutants"
 def build(changed: dict[Path, str], folder: Path) -> Path:
     """Build the module in a folder, with these texts in place of their files. Return its path."""
     compiler = shlex.split(sysconfig.get_config_var("CC"))
-    flags = [*c_modules.settings(ROOT)[1], *c_modules.include_flags(), f"-I{ROOT / LANE}"]
+    modules, common_flags = c_modules.settings(ROOT)
+    flags = [*common_flags, *c_modules.include_flags(), f"-I{ROOT / LANE}"]
     command = [*compiler, *flags, "-fPIC", "-DNDEBUG", "-w"]
     inputs = []
-    for source in sorted((ROOT / LANE).glob("*.c")):
+    for source in modules["repl.lane._native"]:
         if source in changed:
             inputs.append(folder / source.name)
             inputs[-1].write_text(changed[source])
@@ -36,7 +37,7 @@ def build(changed: dict[Path, str], folder: Path) -> Path:
 
 
 def _compiled(command: list[str], source: Path) -> Path:
-    headers = sorted(source.parent.glob("*.h"))
+    headers = c_modules.headers_of(c_modules.settings(ROOT)[0])
     compiled = OBJECTS / f"{c_modules.digest(command, [source, *headers])[:16]}.o"
     if not compiled.exists():
         OBJECTS.mkdir(parents=True, exist_ok=True)

@@ -36,21 +36,20 @@ class NativeLoop(Protocol):
         self,
         fuse_link_and_server: tuple[int, int, int],
         send: Callable[[list[Buffer]], int],
-        receive: Callable[[memoryview], int],
         tls: TlsSocket | None,
         after_read: Callable[[], object] | None,
         requests: dict[bytes, bytes],
         free_bytes: int,
         unsent: list[Buffer],
         message: memoryview,
-        replies: memoryview,
+        replies_and_held_bytes: tuple[memoryview, int],
         /,
     ) -> tuple[int, int, OSError | None, int, int]:
         """Serve until something is not ordinary. Raises OSError if /dev/fuse fails.
 
-        No byte may be unsent, no reply partly received, and the replay buffer not full.
-        Returns the `Stop`, `stop_bytes`, `failure`, the number of bytes in `replies` that were
-        received and not passed on, and the new `free_bytes`.
+        No byte may be unsent or wait in the TLS session, and the replay buffer must not be full.
+        The held bytes are those at the start of `replies` that were received and not passed on.
+        Returns the `Stop`, `stop_bytes`, `failure`, and the new `held_bytes` and `free_bytes`.
         """
 
 

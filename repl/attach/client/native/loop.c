@@ -78,18 +78,30 @@ static PyObject *take_exception(void)
     return value ? value : Py_NewRef(Py_None);
 }
 
+/* Borrow the TLS session, if there is one. Return false on an exception. */
+static bool open_session(struct loop *loop)
+{
+    if (loop->tls == Py_None)
+        return true;
+    PyObject *objects = PyObject_CallMethod(loop->tls, "session_objects", NULL);
+    bool is_open = objects && tls_open(&loop->session, objects);
+    Py_XDECREF(objects);
+    return is_open;
+}
+
 /* The module's one function, which `NativeLoop` in __init__.py describes. */
 static PyObject *run(PyObject *Py_UNUSED(module), PyObject *arguments)
 {
     struct loop loop = {0};
-    if (!PyArg_ParseTuple(arguments, "(iii)OOOOO!LO!w*w*", &loop.fuse_fd, &loop.link_fd,
-                          &loop.server_fd, &loop.send, &loop.receive, &loop.tls, &loop.after_read,
-                          &PyDict_Type, &loop.requests, &loop.free_bytes, &PyList_Type,
-                          &loop.unsent, &loop.message, &loop.replies))
+    if (!PyArg_ParseTuple(arguments, "(iii)OOOO!LO!w*(w*n)", &loop.fuse_fd, &loop.link_fd,
+                          &loop.server_fd, &loop.send, &loop.tls, &loop.after_read, &PyDict_Type,
+                          &loop.requests, &loop.free_bytes, &PyList_Type, &loop.unsent,
+                          &loop.message, &loop.replies, &loop.held_bytes))
         return NULL;
-    enum stop stop = STOP_NONE;
+    enum stop stop = open_session(&loop) ? STOP_NONE : STOP_RAISE;
     while (stop == STOP_NONE)
         stop = take_turn(&loop);
+    tls_close(&loop.session);
     PyBuffer_Release(&loop.message);
     PyBuffer_Release(&loop.replies);
     if (stop == STOP_RAISE)

@@ -5,6 +5,8 @@
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
+#include "../../../system/tls/session.h"
+
 #include <stdbool.h>
 #include <stdint.h>
 
@@ -24,11 +26,11 @@ struct loop {
     int link_fd;
     int server_fd;
     PyObject *send;
-    PyObject *receive;
     PyObject *tls;        /* the TlsSocket, or None */
     PyObject *after_read; /* ReadPolling.after_read, or None */
     PyObject *requests;   /* ReplayBuffer.requests */
     PyObject *unsent;
+    Tls session;
     Py_buffer message; /* for one message of the kernel */
     Py_buffer replies; /* for the server's bytes */
 

@@ -3,7 +3,9 @@
 #include "relay.h"
 
 #include <endian.h>
+#include <errno.h>
 #include <linux/fuse.h>
+#include <sys/socket.h>
 #include <sys/uio.h>
 #include <unistd.h>
 
@@ -11,6 +13,8 @@ enum {
     NBD_SIMPLE_REPLY_MAGIC = 0x67446698,
     /* The most replies in one receive. The kernel has no more requests in the background. */
     BATCH_REPLIES_MAX = 256,
+    /* As in replay_buffer.py. */
+    RECEIVE_BYTES = 256 << 10,
 };
 
 /* An NBD simple reply's header. Its numbers are big-endian. */
@@ -27,8 +31,8 @@ struct batch {
     PyObject *requests[BATCH_REPLIES_MAX];
 };
 
-/* Return the request that a reply answers successfully, and for the first time. Else NULL. */
-static PyObject *request_of(const struct loop *loop, const struct batch *batch, const char *reply)
+/* Return the request that a reply answers successfully, or else NULL. */
+static PyObject *request_of(const struct loop *loop, const char *reply)
 {
     struct nbd_reply header;
     memcpy(&header, reply, sizeof header);
@@ -37,11 +41,17 @@ static PyObject *request_of(const struct loop *loop, const struct batch *batch, 
     PyObject *cookie = PyBytes_FromStringAndSize((char *)&header.cookie, sizeof header.cookie);
     PyObject *request = cookie ? PyDict_GetItemWithError(loop->requests, cookie) : NULL;
     Py_XDECREF(cookie);
+    return request;
+}
+
+/* Return whether a batch has a reply to this request already. */
+static bool is_in_batch(const struct batch *batch, const PyObject *request)
+{
     for (int index = 0; index < batch->count; index++) {
         if (batch->requests[index] == request)
-            return NULL;
+            return true;
     }
-    return request;
+    return false;
 }
 
 /* Find the complete replies, and change nothing. Return false if any header is not ordinary. */
@@ -51,8 +61,8 @@ static bool find_batch(const struct loop *loop, struct batch *batch)
     batch->count = 0;
     batch->bytes = 0;
     while (loop->held_bytes - batch->bytes >= header_bytes) {
-        PyObject *request = request_of(loop, batch, (char *)loop->replies.buf + batch->bytes);
-        if (!request || batch->count == BATCH_REPLIES_MAX)
+        PyObject *request = request_of(loop, (char *)loop->replies.buf + batch->bytes);
+        if (!request || is_in_batch(batch, request) || batch->count == BATCH_REPLIES_MAX)
             return false;
         Py_ssize_t reply_bytes = header_bytes + read_bytes_of(request);
         /* The Python code enlarges the buffer if a reply and the next header do not fit. */
@@ -106,33 +116,54 @@ static enum stop pass_on(struct loop *loop)
     return STOP_NONE;
 }
 
+/* Return the place for the server's next bytes, as `ReplayBuffer.space` does. */
+static struct iovec space_of(const struct loop *loop)
+{
+    const Py_ssize_t header_bytes = sizeof(struct nbd_reply);
+    char *buffer = loop->replies.buf;
+    PyObject *awaited = loop->held_bytes >= header_bytes ? request_of(loop, buffer) : NULL;
+    Py_ssize_t end = Py_MAX(RECEIVE_BYTES, awaited ? 2 * header_bytes + read_bytes_of(awaited) : 0);
+    assert(loop->held_bytes < end && end <= loop->replies.len);
+    return (struct iovec){buffer + loop->held_bytes, (size_t)(end - loop->held_bytes)};
+}
+
+/* Receive once without TLS, and otherwise like `tls_receive`. */
+static size_t receive_plain(int fd, struct iovec space, bool *has_ended)
+{
+    ssize_t count = recv(fd, space.iov_base, space.iov_len, 0);
+    if (count < 0 && (errno == EAGAIN || errno == EINTR))
+        return 0;
+    if (count < 0)
+        PyErr_SetFromErrno(PyExc_OSError);
+    *has_ended = count <= 0;
+    return (size_t)Py_MAX(count, 0);
+}
+
 /* Receive once, behind the bytes that are held, and pass on what is then complete. */
 static enum stop receive(struct loop *loop)
 {
-    PyObject *space = PySequence_GetSlice(loop->replies.obj, loop->held_bytes, loop->replies.len);
-    if (!space)
+    struct iovec space = space_of(loop);
+    if (PyErr_Occurred())
         return STOP_RAISE;
-    PyObject *result = PyObject_CallOneArg(loop->receive, space);
-    Py_DECREF(space);
-    if (!result)
+    bool has_ended = false;
+    size_t count = loop->tls == Py_None
+                       ? receive_plain(loop->server_fd, space, &has_ended)
+                       : tls_receive(&loop->session, loop->server_fd, &space, 1, &has_ended);
+    if (PyErr_Occurred())
         return after_server_error(STOP_NONE);
-    Py_ssize_t count = PyLong_AsSsize_t(result);
-    Py_DECREF(result);
-    if (count <= 0)
-        return count < 0 ? STOP_RAISE : STOP_SERVER_FAILED;
-    loop->held_bytes += count;
-    return pass_on(loop);
+    loop->held_bytes += (Py_ssize_t)count;
+    enum stop stop = pass_on(loop);
+    return stop == STOP_NONE && has_ended ? STOP_SERVER_FAILED : stop;
 }
 
 /* Take what the server has sent. `poll` does not see the bytes that wait in a TLS session. */
 enum stop take_replies(struct loop *loop)
 {
-    int has_more = 1;
-    while (has_more > 0) {
-        enum stop stop = receive(loop);
-        if (stop != STOP_NONE)
-            return stop;
-        has_more = ask_tls(loop, "pending");
-    }
-    return has_more < 0 ? STOP_RAISE : STOP_NONE;
+    int is_flooded = ask_tls(loop, "is_flooded");
+    if (is_flooded)
+        return is_flooded < 0 ? STOP_RAISE : STOP_OTHER_WORK;
+    enum stop stop = receive(loop);
+    while (stop == STOP_NONE && loop->session.may_have_more)
+        stop = receive(loop);
+    return stop;
 }
