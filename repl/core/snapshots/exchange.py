@@ -481,7 +481,7 @@ class Exchange:
         doubts_all = self._doubts_all or self._volume.record.everything_suspect
         doubted = (all_ids if doubts_all else index.doubted)[-LISTED_MAX:]
         mine = SnapshotListing(
-            tuple(each for each in index.snapshots if each.kind != IMAGE)[-LISTED_MAX:],
+            self._offered(),
             doubted,
             self._deleted,
             self.in_use,
@@ -500,6 +500,18 @@ class Exchange:
             body = {} if before[:2] == told[:2] else mine.to_json()
             peer.send_control(Type.SNAPSHOTS, body | {"room_bytes": room_bytes})
         return told
+
+    def _offered(self) -> tuple[Snapshot, ...]:
+        """Return the snapshots to list. An image is among them only as the target of a rollback.
+
+        It is listed as an anchor, because every release refuses a listing that has an image.
+        """
+        keeper = self._keeper
+        return tuple(
+            replace(each, kind=ANCHOR) if each.kind == IMAGE else each
+            for each in keeper.index.snapshots
+            if each.kind != IMAGE or each.id == keeper.pinned_id
+        )[-LISTED_MAX:]
 
     def _damaged_beside(self, receiver: Peer) -> tuple[int, ...]:
         """Return the damaged snapshots of the other receiver, to which this one has no link."""
@@ -671,12 +683,15 @@ class Exchange:
     def _wanted_from(self, source: Peer) -> Snapshot | None:
         """Return the snapshot to fetch next: the target of a rollback, or else the newest."""
         keeper, index = self._keeper, self._keeper.index
-        ids = {each.name: each.id for each in index.snapshots}
+        ids = {each.name: each.id for each in index.snapshots if each.name}
+        # A nameless target is another node's image. Only the node that rolls back has a use for it.
+        needed_id = keeper.pinned_id if self._volume.is_primary else 0
         good = {each.id for each in index.snapshots} - set(index.doubted)
         wanted = [
             each
             for each in self._clean(source, self._listing_of(source).snapshots)
-            if each.name and each.id not in good and each.size_bytes <= self._sizes.served_bytes
+            if each.name or each.id == needed_id
+            if each.id not in good and each.size_bytes <= self._sizes.served_bytes
             if ids.get(each.name, each.id) == each.id
         ]
         pinned = [each for each in wanted if each.id == keeper.pinned_id]
@@ -688,15 +703,16 @@ class Exchange:
         error: Awaited[str] = Awaited()
         yield from self._copy_blocks(source, snapshot, base, error)
         self.fetched, self._volume.outbox.changed = None, True
+        name = snapshot.name or IMAGE
         if not error():
             self._copies[snapshot.id] = self._copies[snapshot.id].after_fetch()
-            fetched = source.reason("SNAPSHOT_FETCHED", name=snapshot.name)
-            self._volume.emit("SNAPSHOT_FETCHED", fetched, name=snapshot.name)
+            fetched = source.reason("SNAPSHOT_FETCHED", name=name)
+            self._volume.emit("SNAPSHOT_FETCHED", fetched, name=name)
             self._retry_s = RETRY_S
             if all(self._keeper.index.find(each.id) for each in self.known()):
                 self._keeper.forget_loss()
         elif error.value:
-            self._volume.emit("SNAPSHOT_MISSED", name=snapshot.name, error=error.value)
+            self._volume.emit("SNAPSHOT_MISSED", name=name, error=error.value)
             self._wait()
 
     def _copy_blocks(

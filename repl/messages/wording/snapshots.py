@@ -171,6 +171,7 @@ TEMPLATES: dict[str, Template | str] = {
     "ROLLBACK_UNFINISHED": Template(
         "the rollback of {volume} cannot finish, so no client is served: {why}",
         "if a peer holds the snapshot, wait until {node} has fetched it",
+        Step("if that does not happen, let the peer try", "replctl switch {volume}"),
         Step("otherwise roll back to another one", _LIST),
         Step("if none is left, see --abandon", "replctl snapshot rollback --help"),
     ),
