@@ -133,7 +133,7 @@ class Exchange:
         The target of a rollback is left out, because it stays until the rollback has ended.
         """
         listed = {*self._deleted, *self.theirs.deleted, *self.of_follower.deleted}
-        return listed - {self._keeper.pinned_id}
+        return listed - self._state.target_ids
 
     def find(self, name: str) -> Snapshot | None:
         return next((each for each in reversed(self.known()) if each.name == name), None)
@@ -429,7 +429,7 @@ class Exchange:
             each
             for each in index.snapshots
             if (each.id in deleted or not (each.name or each.id in unnamed))
-            and each.id != keeper.pinned_id
+            and each.id not in self._state.target_ids
         ]
         target_id = volume.record.generation.rollback_to if volume.record.lineage else 0
         assert all(each.id != target_id for each in dropped), "rollback rule: its target is dropped"

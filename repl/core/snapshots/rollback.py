@@ -90,8 +90,10 @@ class Rollback:
     def update(self) -> None:
         """Derive from the records whether clients must stay out, and which snapshot must stay."""
         volume = self._volume
-        target_id = self._preparing_id or _mark(volume.record) or _mark(volume.commits.stored)
+        ids = self._preparing_id, _mark(volume.record), _mark(volume.commits.stored)
+        target_id = next(filter(None, ids), 0)
         self._keeper.pinned_id = target_id
+        self._state.target_ids = frozenset(filter(None, ids))
         is_rolling_back = bool(target_id) or self._is_held
         is_standby = bool(_standby(volume.record) or _standby(volume.commits.stored))
         volume.is_withheld = is_rolling_back or is_standby or self._holder.is_changing

@@ -325,7 +325,7 @@ class Snapshots(Feature):
             return refused("VOLUME_BUSY", volume.reason("changing"))
         if snapshot is None:
             return refused("NO_SUCH_SNAPSHOT", volume.reason("no-such-snapshot", name=name))
-        if snapshot.id == self.keeper.pinned_id:
+        if snapshot.id in self.state.target_ids:
             return refused("ROLLBACK_UNFINISHED", volume.reason("rolling-back"))
         if users := [node for node, ids in self.in_use_by_node().items() if snapshot.id in ids]:
             return refused(

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class SnapshotState:
-    """`Keeper` changes the first two fields, `Rollback` the next two, and `Suspicion` the last."""
+    """`Keeper` changes the first two fields, `Rollback` three more, and `Suspicion` the last."""
 
     #: Whether this node knows the frames of snapshots. Its hello says so.
     keeps_snapshots: bool = False
@@ -15,6 +15,8 @@ class SnapshotState:
     image_id: int = 0
     #: No client may be served, because a rollback to a snapshot has not ended.
     is_rolling_back: bool = False
+    #: The snapshots that must stay. While a rollback replaces a stuck one, both targets do.
+    target_ids: frozenset[int] = frozenset()
     #: Whether the volume follows the backups of another one.
     is_standby: bool = False
     #: A promotion or a resync waits until the snapshots are marked as suspect.

@@ -78,3 +78,25 @@ def test_deletion_is_promised_for_an_absent_peer_only_if_it_is_stored(
     scenario.calm()
 
     assert _held(node) == _held(peer) == (["s1"] if code else [])
+
+
+def test_target_of_a_stuck_rollback_stays_while_another_is_prepared(scenario: Scenario) -> None:
+    node = scenario.world.primary()
+    seeds.take(node, "s2")
+    scenario.run(1.0)
+    scenario.pause_clients(30.0)
+    scenario.run(3.0)
+    scenario.world.snapshots.excused.add(node.name)
+    seeds.roll_back(node, "s1")
+    scenario.run_until(1.0, lambda: bool(node.core.record.generation.rollback_to))
+    node.snapshots.place.failing.add("read")
+    scenario.run(1.0)
+    node.snapshots.place.failing.clear()
+    assert node.core.snapshots.rollback.status()["problem"]
+    node.snapshots.hangs_until_s = scenario.world.clock.now_s + 1.5
+    seeds.roll_back(node, "s2")
+
+    verdicts = seeds.delete(node, "s1")
+    scenario.run(0.5)
+
+    assert [each.code for each in verdicts] == ["ROLLBACK_UNFINISHED"]

@@ -1,4 +1,4 @@
-"""A rollback to the image of a resync target, which another node has to finish."""
+"""An interrupted rollback to the image of a resync target."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from repl.core.model.verdict import Verdict
 from repl.messages.steps import Advice
 from tests.sim.node import Node
 from tests.sim.scenario import Scenario
+from tests.sim.snapshots import seeds
 from tests.sim.snapshots.test_deleting import scenario  # noqa: F401
 
 # The tests take the imported fixture as their argument.
@@ -91,3 +92,40 @@ def test_primary_that_cannot_fetch_advises_a_switch_that_ends_the_rollback(
 
     assert owner.serving
     assert peer.data.image == owner.data.image == whole
+
+
+def get_stuck(scenario: Scenario) -> tuple[Node, bytes]:
+    """Promote the node with the image while it cannot read that. Return it and the image."""
+    owner, _peer, whole = interrupt_rollback(scenario)
+    scenario.world.snapshots.excused.add(owner.name)
+    owner.snapshots.place.failing.add("read")
+    scenario.world.promote(owner)
+    scenario.run(1.0)
+    owner.snapshots.place.failing.clear()
+    assert owner.core.snapshots.rollback.status()["problem"]
+    return owner, whole
+
+
+def test_stuck_rollback_to_the_image_can_be_replaced_by_another(scenario: Scenario) -> None:
+    owner, _whole = get_stuck(scenario)
+    wanted = scenario.world.snapshots.truth[owner.core.snapshots.find("s1").id]
+
+    verdicts = seeds.roll_back(owner, "s1")
+    scenario.run(3.0)
+
+    assert [each.ok for each in verdicts] == [True]
+    assert owner.serving and owner.data.image == wanted
+    assert "" not in names(owner)
+
+
+def test_image_outlasts_another_rollback_that_is_refused(scenario: Scenario) -> None:
+    owner, whole = get_stuck(scenario)
+    owner.snapshots.place.failing.add("read")
+
+    verdicts = seeds.roll_back(owner, "s1")
+    scenario.run_until(1.0, lambda: bool(verdicts))
+    owner.snapshots.place.failing.clear()
+    scenario.run(10.0)
+
+    assert [each.code for each in verdicts] == ["SNAPSHOT_FAILED"]
+    assert owner.serving and owner.data.image == whole
