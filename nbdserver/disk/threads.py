@@ -143,18 +143,21 @@ class PolledThread(IoThreads):
     """One thread whose results a busy callback of the loop can take itself.
 
     It wakes the loop through a descriptor. Unlike a scheduled callback, that can be taken back.
-    It also sets the byte `flag`, for a callback that is too busy to look at the descriptor.
+    It also sets the byte `flag`, for a callback that is too busy to look at the descriptor. A call
+    that goes on may signal its progress in the same two ways.
     """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, use: str, flag: memoryview, *, on_demand: bool
     ) -> None:
-        self._flag = flag
-        self._wake_fd = retrying(os.eventfd, 0, os.EFD_CLOEXEC | os.EFD_NONBLOCK, is_brief=True)
+        self.flag = flag
+        #: Called on the loop after each wake-up that `take_signal` has not taken back.
+        self.on_signal: Callable[[], None] = lambda: None
+        self.wake_fd = retrying(os.eventfd, 0, os.EFD_CLOEXEC | os.EFD_NONBLOCK, is_brief=True)
         # An abandoned thread may still write to it, so it lives as long as this object.
-        weakref.finalize(self, os.close, self._wake_fd).atexit = False
+        weakref.finalize(self, os.close, self.wake_fd).atexit = False
         super().__init__(loop, use, 1, on_demand=on_demand)
-        loop.add_reader(self._wake_fd, self._on_readable)
+        loop.add_reader(self.wake_fd, self._on_readable)
 
     def next_result(self) -> object:
         """Return the result of the oldest call that has ended and is not reported, or None."""
@@ -167,22 +170,35 @@ class PolledThread(IoThreads):
         self.pending = 0
         self._on_readable()
 
-    def _on_readable(self) -> None:
-        self._flag[0] = 0
-        try:  # noqa: SIM105 (`suppress` costs three calls)
-            os.eventfd_read(self._wake_fd)
+    def take_signal(self) -> bool:
+        """Take a wake-up back. Return False if there is none, or if a result needs it."""
+        has_signal = self._clear()
+        if self._finished:
+            self._wake_loop()
+            return False
+        return has_signal
+
+    def _clear(self) -> bool:
+        self.flag[0] = 0
+        try:
+            os.eventfd_read(self.wake_fd)
         except BlockingIOError:
-            pass  # the thread has yet to write, which then wakes the loop in vain
+            return False  # the thread may have yet to write, which then wakes the loop in vain
+        return True
+
+    def _on_readable(self) -> None:
+        self._clear()
+        self.on_signal()
         self._deliver()
 
     def close(self) -> None:
-        self._loop.remove_reader(self._wake_fd)
+        self._loop.remove_reader(self.wake_fd)
         super().close()
 
     def abandon(self) -> None:
-        self._loop.remove_reader(self._wake_fd)
+        self._loop.remove_reader(self.wake_fd)
         super().abandon()
 
     def _wake_loop(self) -> None:
-        self._flag[0] = 1
-        os.eventfd_write(self._wake_fd, 1)
+        self.flag[0] = 1
+        os.eventfd_write(self.wake_fd, 1)

@@ -152,3 +152,28 @@ class Lane(Rules):
         Return a `Traffic` for each stream, the time spent spinning, and how many operations the
         kernel has yet to take.
         """
+
+class BlockReader:
+    """What `Additions` needs to read from `file_fd`. One thread at a time may use it."""
+
+    def __init__(self, file_fd: int, /) -> None: ...
+    def watch_fileno(self) -> int:
+        """Return its own descriptor of the file, for `QuickChecks.writeback_fd`."""
+    def set_checks(self, checks: tuple[int, bool, int, int, int, bytes], /) -> None:
+        """Take the backing's `QuickChecks`. No read succeeds without them."""
+
+class Additions:
+    """The protocol of that name in repl/node/worker/datapath/open_saves.py, with real reads.
+
+    `take` waits `linger_s` for an addition. After a batch, it sets `flag[0]` and writes to the
+    eventfd `wake_fd`.
+    """
+
+    def __init__(
+        self, reader: BlockReader, linger_s: float, wake_fd: int, flag: memoryview, /
+    ) -> None: ...
+    def add(self, blocks: list[tuple[int, int]], covers: tuple[Any, ...], /) -> bool: ...
+    def close(self) -> None: ...
+    def take_saved(self) -> list[tuple[int, int]]: ...
+    def running_read(self) -> int: ...
+    def take(self, saved: list[tuple[int, int]], /) -> Any: ...

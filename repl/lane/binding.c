@@ -120,7 +120,8 @@ PyMODINIT_FUNC PyInit__native(void)
     if (!module)
         return NULL;
     if (PyModule_AddType(module, &rules_type) || PyModule_AddType(module, &stepper_type) ||
-        PyModule_AddType(module, &lane_type) || PyModule_AddIntMacro(module, LINKS) ||
+        PyModule_AddType(module, &lane_type) || PyModule_AddType(module, &reader_type) ||
+        PyModule_AddType(module, &additions_type) || PyModule_AddIntMacro(module, LINKS) ||
         PyModule_AddIntMacro(module, STREAMS) || PyModule_AddIntMacro(module, RANGES_MAX) ||
         PyModule_AddIntMacro(module, TRANSFER_BYTES_MAX))
         Py_CLEAR(module);

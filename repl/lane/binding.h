@@ -44,6 +44,8 @@ static inline uint64_t frames_for(const Rules *rules, uint64_t length)
 extern PyTypeObject rules_type;
 extern PyTypeObject stepper_type;
 extern PyTypeObject lane_type;
+extern PyTypeObject reader_type;
+extern PyTypeObject additions_type;
 
 /* Set up a new object from a `Geometry`. Return false with an exception set if that fails. */
 bool binding_open(RulesObject *self, PyObject *geometry, const Effects *effects);

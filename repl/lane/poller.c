@@ -15,6 +15,8 @@ static const double WINDOW_S = 300e-6;
 static const double CROWDED_S = 1e-3;
 static const double REST_S_MIN = 0.1;
 static const double REST_S_MAX = 2.0;
+/* A save takes a read and a sync. Over that time, too, a sleep would cost more than it saves. */
+static const double SAVE_WINDOW_S = 1e-3;
 /* Polling goes on while others take at most this share of the time, or this much beyond it. */
 static const double TOLERATED_SHARE = 0.2;
 static const double LOST_S_MAX = 9e-3;
@@ -62,7 +64,8 @@ void poller_note_round(Lane *lane, bool has_received)
         spin->streak = Py_MIN(spin->streak + 1, 2 * STREAK_ROUNDS);
     else if (has_received)
         spin->streak = Py_MAX(spin->streak - LATE_ROUNDS, 0);
-    spin->until_s = now_s + WINDOW_S;
+    double window_s = lane->base.rules.journal.unsaved.count ? SAVE_WINDOW_S : WINDOW_S;
+    spin->until_s = Py_MAX(spin->until_s, now_s + window_s);
 }
 
 static bool may_spin(const Spin *spin, double now_s)

@@ -14,6 +14,8 @@ enum {
     ENTRIES = 256,
     /* Since Linux 5.19: post completions at the next system call, without an interrupt. */
     SETUP_COOPERATIVE = 1 << 8,
+    /* The pause after a passing shortage. */
+    RETRY_US = 1000,
 };
 
 static int set_up(struct io_uring_params *params)
@@ -78,7 +80,7 @@ void ring_close(Ring *ring)
     *ring = (Ring){.fd = -1};
 }
 
-static struct io_uring_sqe *add_entry(Ring *ring, uint8_t opcode, const Slot *slot)
+static struct io_uring_sqe *add_entry(Ring *ring, uint8_t opcode, uint64_t tag)
 {
     assert(ring->in_flight < ENTRIES);
     struct io_uring_sqe *entry = &ring->entries[ring->tail++ % ENTRIES];
@@ -86,7 +88,7 @@ static struct io_uring_sqe *add_entry(Ring *ring, uint8_t opcode, const Slot *sl
     entry->opcode = opcode;
     entry->flags = ring->uses_threads ? IOSQE_ASYNC : 0;
     entry->fd = ring->file_fd;
-    entry->user_data = (uintptr_t)slot;
+    entry->user_data = tag;
     ring->unsubmitted++;
     ring->in_flight++;
     ring->run_end = NULL;
@@ -133,7 +135,7 @@ void ring_add_transfer(Ring *ring, Slot *slot)
         return;
     }
     uint8_t opcode = is_change(slot) ? IORING_OP_WRITE : IORING_OP_READ;
-    struct io_uring_sqe *entry = add_entry(ring, opcode, slot);
+    struct io_uring_sqe *entry = add_entry(ring, opcode, (uintptr_t)slot);
     entry->addr = (uintptr_t)slot->data;
     entry->len = (uint32_t)slot->header.length;
     entry->off = slot->header.offset;
@@ -145,7 +147,20 @@ void ring_add_transfer(Ring *ring, Slot *slot)
 
 void ring_add_sync(Ring *ring)
 {
-    add_entry(ring, IORING_OP_FSYNC, NULL)->fsync_flags = IORING_FSYNC_DATASYNC;
+    add_entry(ring, IORING_OP_FSYNC, 0)->fsync_flags = IORING_FSYNC_DATASYNC;
+}
+
+void ring_add_read(Ring *ring, uint8_t *data, uint32_t length, uint64_t offset, uint64_t tag)
+{
+    struct io_uring_sqe *entry = add_entry(ring, IORING_OP_READ, tag);
+    entry->addr = (uintptr_t)data;
+    entry->len = length;
+    entry->off = offset;
+}
+
+static bool may_pass(int error)
+{
+    return error == EAGAIN || error == EBUSY || error == EINTR || error == ENOMEM;
 }
 
 bool ring_submit(Ring *ring)
@@ -155,7 +170,7 @@ bool ring_submit(Ring *ring)
         __atomic_store_n(ring->shared_tail, ring->tail, __ATOMIC_RELEASE);
         long taken = syscall(SYS_io_uring_enter, ring->fd, ring->unsubmitted, 0, 0, NULL, 0);
         if (taken < 0)
-            return errno == EAGAIN || errno == EBUSY || errno == EINTR || errno == ENOMEM;
+            return may_pass(errno);
         if (taken == 0)
             return true;
         ring->unsubmitted -= (unsigned)taken;
@@ -164,18 +179,40 @@ bool ring_submit(Ring *ring)
     return true;
 }
 
+bool ring_await_all(Ring *ring)
+{
+    __atomic_store_n(ring->shared_tail, ring->tail, __ATOMIC_RELEASE);
+    long taken = syscall(SYS_io_uring_enter, ring->fd, ring->unsubmitted, ring->in_flight,
+                         IORING_ENTER_GETEVENTS, NULL, 0);
+    if (taken < 0 && !may_pass(errno))
+        return false;
+    if (taken > 0)
+        ring->unsubmitted -= (unsigned)taken;
+    if (ring->unsubmitted)
+        usleep(RETRY_US);
+    return true;
+}
+
 bool ring_has_result(const Ring *ring)
 {
     return *ring->completion_head != __atomic_load_n(ring->completion_tail, __ATOMIC_ACQUIRE);
 }
 
-int32_t ring_take_result(Ring *ring, Slot **slot)
+int32_t ring_take_tagged(Ring *ring, uint64_t *tag)
 {
     uint32_t head = *ring->completion_head;
     const struct io_uring_cqe *completion = &ring->completions[head & ring->completion_mask];
     int32_t result = completion->res;
-    *slot = (Slot *)(uintptr_t)completion->user_data;
+    *tag = completion->user_data;
     __atomic_store_n(ring->completion_head, head + 1, __ATOMIC_RELEASE);
     ring->in_flight--;
+    return result;
+}
+
+int32_t ring_take_result(Ring *ring, Slot **slot)
+{
+    uint64_t tag;
+    int32_t result = ring_take_tagged(ring, &tag);
+    *slot = (Slot *)(uintptr_t)tag;
     return result;
 }

@@ -48,4 +48,11 @@ bool ring_has_result(const Ring *ring);
 /* Take the next result. `slot` becomes the first of the operation's slots, or NULL for a sync. */
 int32_t ring_take_result(Ring *ring, Slot **slot);
 
+/* For a thread that may block, and whose reads have numbers in place of slots. */
+
+void ring_add_read(Ring *ring, uint8_t *data, uint32_t length, uint64_t offset, uint64_t tag);
+/* Start the operations, and wait for them. This may return early. False means a lasting failure. */
+bool ring_await_all(Ring *ring);
+int32_t ring_take_tagged(Ring *ring, uint64_t *tag);
+
 #endif

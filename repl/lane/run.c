@@ -199,6 +199,12 @@ static bool take_thread_news(Lane *lane)
     return has_news;
 }
 
+/* Let Python begin and end routine commits and saves. Return whether the run may go on, or -1. */
+static int offer_preparations(Lane *lane)
+{
+    return passes(journal_offer_preparations(&lane->base, lane->prepare));
+}
+
 bool lane_run(Lane *lane, double duration_s)
 {
     Rules *rules = &lane->base.rules;
@@ -209,6 +215,11 @@ bool lane_run(Lane *lane, double duration_s)
         int carried = rules->journal.carried;
         if (!run_round(lane))
             return false;
+        /* Even in the last round, because what the catch-up is asked for takes far longer. */
+        bool has_asked = rules->journal.unmarked.count || rules->journal.unsaved.count;
+        int is_served = has_asked && !rules->needs_core ? offer_preparations(lane) : 1;
+        if (is_served != 1)
+            return is_served == 0;
         if (rules->needs_core || rules->now_s >= until_s || has_loop_news(lane))
             return true;
         if (!poller_is_loop_hidden(lane))
@@ -217,15 +228,13 @@ bool lane_run(Lane *lane, double duration_s)
             return true;
         /* A request may have waited for the slot or the blocks of one that has just ended. */
         bool has_ended_some = rules->journal.carried != carried;
-        bool may_go_on = has_ended_some && rules_has_waiting(rules);
+        bool may_go_on = has_asked || (has_ended_some && rules_has_waiting(rules));
         for (int index = 0; index < lane->open_count; index++)
             may_go_on |= has_ended_some && lane->open[index]->is_starved;
-        bool has_asked = rules->journal.unmarked.count || rules->journal.unsaved.count;
-        bool must_offer = take_thread_news(lane) || has_asked;
-        if (!must_offer && (poller_wait(lane, may_go_on ? 0 : until_s) || may_go_on))
+        if (!take_thread_news(lane) && (poller_wait(lane, may_go_on ? 0 : until_s) || may_go_on))
             continue;
         /* If the event loop has work, that may be only the end of a commit or a save. */
-        int is_served = passes(journal_offer_preparations(&lane->base, lane->prepare));
+        is_served = offer_preparations(lane);
         if (is_served != 1)
             return is_served == 0;
         poller_wait(lane, 0);

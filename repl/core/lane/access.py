@@ -206,7 +206,7 @@ class LaneAccess:
             region_shift=intents.shift,
             saved=gate.saved_view(),
             last_save=gate.passed,
-            next_save=gate.next_number,
+            next_save=gate.next_number_for_lane,
             pins=self._volume.commits.pins.ranges(),
         )
 
@@ -348,8 +348,8 @@ class LaneAccess:
 
     @property
     def preparations(self) -> int:
-        """The number of commits and saves that have ended."""
-        return self._volume.commits.ended + self._volume.gate.passed
+        """The number of commits that have ended, and of batches that have been saved."""
+        return self._volume.commits.ended + self._volume.gate.batches
 
     # At a recall.
 

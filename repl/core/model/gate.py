@@ -29,6 +29,8 @@ class Gate:
         self.is_wanted = False
         #: The number of the last save that has ended.
         self.passed = 0
+        #: Grows whenever blocks have been saved.
+        self.batches = 0
         self._writes: list[Span] = []
         self._zeroings: list[Span] = []
         #: The changes that were marked while the gate was closed, and do not wait.
@@ -50,11 +52,6 @@ class Gate:
         """Mark the changes that the lane has begun. It has looked at `saved_view` itself."""
         if self.is_on:
             self._changed.mark_spans(spans)
-
-    def request_for_lane(self, spans: list[Span]) -> None:
-        """Ask for the save of writes that wait in the lane. `on_carried` marks them later."""
-        self._writes += spans
-        self.is_wanted = True
 
     def saved_view(self) -> tuple[dict[int, bytearray], int, int] | None:
         """Return the blocks that may change without a save, or None if all may."""
@@ -78,6 +75,12 @@ class Gate:
         return self.passed + len(self._running) + 1
 
     @property
+    def next_number_for_lane(self) -> int:
+        """The first save that may take the blocks for which the lane asks from now on."""
+        is_open = bool(self._running) and self._running[-1][0].is_open
+        return self.next_number - is_open
+
+    @property
     def saves(self) -> bool:
         """Whether a change may have to wait for a save."""
         return self.is_closed or self._saved is not None
@@ -95,11 +98,6 @@ class Gate:
         self._waiters.setdefault(save_number, []).append(then)
 
     @property
-    def has_waiters(self) -> bool:
-        """Whether the end of a save may do more than mark its blocks as saved."""
-        return bool(self._waiters) or self.is_closed
-
-    @property
     def is_saving(self) -> bool:
         """Whether a save has been taken and has not ended."""
         return bool(self._running)
@@ -108,13 +106,22 @@ class Gate:
         """Return the save for the changes of this turn, in whole blocks, or None."""
         if self.is_closed or not self.is_wanted:
             return None
-        zeroings = self._whole_blocks(self._zeroings) if self._zeroings else []
-        save = Save(self._whole_blocks(self._writes), zeroings)
+        zeroings = self.whole_blocks(self._zeroings) if self._zeroings else []
+        save = Save(self.whole_blocks(self._writes), zeroings)
         self._writes, self._zeroings, self.is_wanted = [], [], False
         self._running.append((save, self._blocks.size_bytes))
         return save
 
-    def _whole_blocks(self, spans: list[Span]) -> list[Span]:
+    def take_open(self) -> Save | None:
+        """Return an open save, or None if the lane's writes must wait for an ordinary one."""
+        # A change that waits has been promised the next save number.
+        if self.is_closed or self.is_wanted or self._saved is None:
+            return None
+        save = Save([], [], is_open=True)
+        self._running.append((save, self._blocks.size_bytes))
+        return save
+
+    def whole_blocks(self, spans: list[Span]) -> list[Span]:
         """Round the spans outwards, and join those that continue each other."""
         mask, size_bytes = (1 << self._blocks.block_shift) - 1, self._blocks.size_bytes
         joined: list[Span] = []
@@ -126,17 +133,26 @@ class Gate:
             joined.append((start, end - start))
         return joined
 
+    def on_batch_saved(self, spans: list[Span]) -> None:
+        """Record that the oldest running save has made these whole blocks durable."""
+        saved = self._saved
+        self.batches += 1
+        if saved is None:
+            return
+        if saved.size_bytes != self._blocks.size_bytes:
+            saved = self._saved = self._blank()
+        _save, size_bytes = self._running[0]
+        if size_bytes == saved.size_bytes:
+            saved.mark_spans(spans)
+        else:  # the volume has grown, so the save may have only a part of its former last block
+            for offset, length in spans:
+                saved.mark_whole(offset, length)
+
     def on_saved(self) -> None:
         """Record that the oldest running save is durable."""
-        (save, size_bytes), saved = self._running.popleft(), self._saved
-        if saved is not None:
-            if saved.size_bytes != self._blocks.size_bytes:
-                saved = self._saved = self._blank()
-            if size_bytes == saved.size_bytes:
-                saved.mark_spans(save.writes)
-            else:  # the volume has grown, so the save may have only a part of its former last block
-                for offset, length in save.writes:
-                    saved.mark_whole(offset, length)
+        save, _size_bytes = self._running[0]
+        self.on_batch_saved(save.writes)
+        self._running.popleft()
         self.passed += 1
         for then in self._waiters.pop(self.passed, ()):
             then()

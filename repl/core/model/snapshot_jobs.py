@@ -16,6 +16,8 @@ from repl.core.model.snapshot_index import Snapshot, SnapshotIndex
 
 #: (offset, length).
 Span = tuple[int, int]
+#: Whole blocks for an open save, and the covers of those that are to be checked.
+Addition = tuple[list[Span], tuple[Cover, ...]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,8 @@ class Save:
     zeroings: list[Span]
     #: A block that differs from its digest in these is saved as damaged.
     covers: tuple[Cover, ...] = ()
+    #: It has no blocks of its own. The lane adds some while it runs.
+    is_open: bool = False
 
 
 @dataclass(frozen=True, slots=True)

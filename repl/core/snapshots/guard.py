@@ -10,7 +10,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from repl.core.model.differences import overlapping
+from repl.core.model.coverage import Cover
+from repl.core.model.differences import Span, overlapping
 from repl.core.model.snapshot_index import BACKUP, SnapshotIndex
 from repl.core.model.snapshot_jobs import Save
 from repl.core.state.volume_state import VolumeState
@@ -34,21 +35,28 @@ class SaveGuard:
 
     def with_covers(self, save: Save, index: SnapshotIndex) -> Save:
         """Return the save with the covers of the blocks that are to be checked."""
+        covers = self.covers(save.writes, save.zeroings, index)
+        return replace(save, covers=covers) if covers else save
+
+    def covers(
+        self, writes: list[Span], zeroings: list[Span], index: SnapshotIndex
+    ) -> tuple[Cover, ...]:
+        """Return the covers of those blocks of a save that are to be checked."""
         volume, coverage = self._volume, self._volume.coverage
         if not coverage.covers_any_unsaved:
-            return save
+            return ()
         gained = (volume.now - self._counted_s) * CHECKS_PER_S
         self._checks, self._counted_s = min(CHECKS_MAX, self._checks + gained), volume.now
         is_backing_up = any(each.kind == BACKUP for each in index.snapshots)
-        covers = [cover for span in save.zeroings for cover in coverage.covers_of_unsaved(*span)]
-        for offset, length in save.writes:
+        covers = [cover for span in zeroings for cover in coverage.covers_of_unsaved(*span)]
+        for offset, length in writes:
             if is_backing_up or self._affords(1 + length // CHECK_BYTES):
                 covers += coverage.covers_of_unsaved(offset, length)
             elif self._verify.damaged:
                 for start, end, _ in overlapping(self._verify.damaged, offset, offset + length):
                     start, end = max(start, offset), min(end, offset + length)
                     covers += coverage.covers_of_unsaved(start, end - start)
-        return replace(save, covers=tuple(covers)) if covers else save
+        return tuple(covers)
 
     def _affords(self, checks: int) -> bool:
         if checks > self._checks:

@@ -30,6 +30,8 @@ HANG_S = 10.0
 STUCK_S = 2.0
 #: The time between two checks of the free space, and two updates of the volume record.
 TIDY_INTERVAL_S = 2.0
+#: An open save takes no blocks after this time, because only its end reports the area's state.
+OPEN_S_MAX: Final = 0.5
 #: The share of the limit from which the operator is warned.
 LOW_SHARE: Final = 0.8
 
@@ -72,6 +74,7 @@ class Keeper:
         self._silent_s = self._waited_s = 0.0
         self._ticked_s = self._tidied_s = volume.now
         self._was_low = False
+        self._open_until_s = 0.0
 
     def open(self, *, has_crashed: bool, is_doubted: bool) -> None:
         """Load the area that the record names. Call it once, before the first write."""
@@ -383,30 +386,32 @@ class Keeper:
         if (save := self._gate.take()) is not None:
             self.submit(self._guard.with_covers(save, self.index))
 
-    def save_between_turns(self, spans: list[Span]) -> SnapshotJob | None:
-        """Announce the lane's writes to the gate. Return a save if none is running.
+    # The open save. The lane calls these in its run.
 
-        The caller carries it out. Writes that come meanwhile share the next one.
-        """
-        gate = self._gate
-        if spans:
-            gate.request_for_lane(spans)
-        if not gate.is_wanted or gate.is_saving or (save := gate.take()) is None:
+    def open_save(self) -> SnapshotJob | None:
+        """Return a save to which the lane can add blocks, or None. The caller carries it out."""
+        save = self._gate.take_open()
+        if save is None:
             return None
-        return self._new_job(self._guard.with_covers(save, self.index), None)
+        self._open_until_s = self._volume.now + OPEN_S_MAX
+        return self._new_job(save, None)
 
-    def end_between_turns(self, number: int, result: SnapshotResult) -> bool:
-        """Like `on_job_done`, if that would only mark blocks as saved. Return whether it was so."""
-        holdings = result.holdings
-        if holdings is None or holdings.index is not self.holdings.index or result.damaged:
-            return False
-        if self._gate.has_waiters or not self.is_save(number):
-            return False
-        del self._jobs[number]
-        self._silent_s = self._waited_s = 0.0
-        self.holdings = holdings
-        self._gate.on_saved()
-        return True
+    def add_to_save(self, number: int, spans: list[Span]) -> jobs.Addition | None:
+        """Return what an open save must do for these writes, or None if it takes no more."""
+        job, _then = self._jobs[number]
+        if self._gate.is_closed or self._volume.now > self._open_until_s:
+            return None
+        if job.bytes_max != self.bytes_max or job.pinned_id != self.pinned_id:
+            return None
+        blocks = self._gate.whole_blocks(spans)
+        return blocks, self._guard.covers(blocks, [], self.holdings.index)
+
+    def on_batch_saved(self, number: int, blocks: list[Span]) -> None:
+        """Let the writes pass whose blocks an open save has made durable."""
+        job, _then = self._jobs[number]
+        if job.area_id == self._area_id:
+            self._silent_s = self._waited_s = 0.0
+            self._gate.on_batch_saved(blocks)
 
     def _tidy(self) -> None:
         # The area may be on the disk that has failed, and an error there would cost it.

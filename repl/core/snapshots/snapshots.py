@@ -56,8 +56,9 @@ class Snapshots(Feature):
         state = self.state = SnapshotState()
         self.keeper = Keeper(volume, state, SaveGuard(volume, verification.state))
         # The lane calls these for each first write, where a method in between would count.
-        self.save_between_turns = self.keeper.save_between_turns
-        self.end_between_turns = self.keeper.end_between_turns
+        self.open_save = self.keeper.open_save
+        self.add_to_save = self.keeper.add_to_save
+        self.on_batch_saved = self.keeper.on_batch_saved
         self.suspicion = Suspicion(volume, state, self.keeper)
         self.exchange = Exchange(volume, state, sizes, self.keeper, verification.urgent)
         self.check = SnapshotCheck(volume, self.keeper, self.exchange, verification)

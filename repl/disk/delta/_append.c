@@ -1,21 +1,23 @@
-/* The work on each block of an append, which delta.py and format.py also have in Python.
+/* What a save does for each block, and a whole small append. delta.py has both in Python too.
  *
- * It makes no system call. docs/internals/snapshot-format.md has the bytes.
+ * docs/internals/snapshot-format.md has the bytes.
  */
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
+#include <errno.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <string.h>
+#include <sys/uio.h>
+#include <unistd.h>
 
 /* As in format.py. */
 enum {
     BLOCK_BYTES = 4096,
     SECTOR_BYTES = 512,
     PAGE_BLOCKS = 504,
-    BATCH_BLOCKS_MAX = 1023,
     NOTICE_BLOCKS = 60,
     SUM_BITS = 28,
     SUM_MASK = (1 << SUM_BITS) - 1,
@@ -24,8 +26,11 @@ enum {
 /* The offsets in a batch's header and in a notice, whose numbers are little-endian. */
 enum { COUNT = 4, COUNT_AGAIN = 6, SALT = 8, LIST = 32 };
 enum { BATCH_START = 16, BATCH_DURABLE = 24, NOTICE_DURABLE = 16, NOTICE_END = 24 };
+/* A small append has as many blocks as one notice names, and so a header of one or two sectors. */
+enum { SMALL_BLOCKS_MAX = NOTICE_BLOCKS, SMALL_HEADER_BYTES_MAX = 2 * SECTOR_BYTES };
 
 static PyObject *crc32c;
+static PyObject *sync_failed;
 
 /* Store the low `count` bytes of a number. */
 static void put(char *at, uint64_t value, int count)
@@ -44,25 +49,28 @@ static bool take_number(PyObject *object, uint64_t *number)
     return *number != UINT64_MAX || !PyErr_Occurred();
 }
 
-/* Put the checksum of the rest into the first bytes of a header or a notice. */
-static bool seal(char *unit, Py_ssize_t size)
+/* Compute a CRC-32C. Return false with an exception set on failure. */
+static bool take_checksum(const char *bytes, size_t count, uint64_t *sum)
 {
-    uint64_t sum;
-    PyObject *rest = PyMemoryView_FromMemory(unit + COUNT, size - COUNT, PyBUF_READ);
-    bool has_sum = rest && take_number(PyObject_CallOneArg(crc32c, rest), &sum);
-    Py_XDECREF(rest);
-    if (has_sum)
-        put(unit, sum, COUNT);
+    PyObject *view = PyMemoryView_FromMemory((char *)bytes, (Py_ssize_t)count, PyBUF_READ);
+    bool has_sum = view && take_number(PyObject_CallOneArg(crc32c, view), sum);
+    Py_XDECREF(view);
     return has_sum;
 }
 
-/* Return a new bytes object of zeroes, which the caller may still fill. */
-static PyObject *new_blank(Py_ssize_t size)
+/* Put the checksum of the rest into the first bytes of a header or a notice. */
+static bool seal(char *unit, size_t size)
 {
-    PyObject *blank = PyBytes_FromStringAndSize(NULL, size);
-    if (blank)
-        memset(PyBytes_AS_STRING(blank), 0, (size_t)size);
-    return blank;
+    uint64_t sum;
+    if (!take_checksum(unit + COUNT, size - COUNT, &sum))
+        return false;
+    put(unit, sum, COUNT);
+    return true;
+}
+
+static bool is_zero_block(const char *bytes)
+{
+    return !bytes[0] && !memcmp(bytes, bytes + 1, BLOCK_BYTES - 1);
 }
 
 /* What `lacking` knows of a delta. */
@@ -118,7 +126,7 @@ static int takes(Wanted *wanted, uint64_t block, PyObject *number)
 static bool append_saved(PyObject *found, PyObject *number, PyObject *view, Py_ssize_t at)
 {
     const char *bytes = (const char *)PyMemoryView_GET_BUFFER(view)->buf + at;
-    bool is_zeroes = !bytes[0] && !memcmp(bytes, bytes + 1, BLOCK_BYTES - 1);
+    bool is_zeroes = is_zero_block(bytes);
     uint64_t sum;
     PyObject *data = PySequence_GetSlice(view, at, at + BLOCK_BYTES);
     PyObject *saved = NULL;
@@ -179,131 +187,249 @@ static PyObject *lacking(PyObject *Py_UNUSED(module), PyObject *args)
     return found;
 }
 
-/* Take the block's number and its checksum from a `Saved`. */
-static bool take_block(PyObject *saved, uint64_t *block, uint64_t *sum)
-{
-    if (!PyTuple_Check(saved) || PyTuple_GET_SIZE(saved) != 3) {
-        PyErr_SetString(PyExc_TypeError, "a block must be a tuple of three");
-        return false;
-    }
-    return take_number(Py_NewRef(PyTuple_GET_ITEM(saved, 0)), block) &&
-           take_number(Py_NewRef(PyTuple_GET_ITEM(saved, 1)), sum);
-}
-
-/* A batch while it is encoded. The header is the first of the buffers. */
+/* A `QuickTerms`. */
 typedef struct {
-    char *header;
-    PyObject *buffers;
-    PyObject *numbers;
-    PyObject *entries;
-    /* Where the next block's data goes in the file. */
-    uint64_t offset;
-} Batch;
+    int fd;
+    unsigned long long salt;
+    unsigned long long log_offset;
+    unsigned long long block_count;
+    unsigned long long allocated_length;
+    unsigned long long allocated_batch_bytes_max;
+    unsigned long long length_max;
+    PyObject *changed;
+    PyObject *page_to_change;
+} Terms;
 
-/* Make a `Saved` the batch's block with this index. */
-static bool add_block(Batch *batch, Py_ssize_t index, PyObject *saved)
+typedef struct {
+    uint64_t number;
+    /* NULL for zeroes. */
+    const char *data;
+    uint64_t sum;
+    uint64_t entry;
+    /* The list that gets its entry. */
+    PyObject *page;
+} Block;
+
+/* A small append. It owns a reference to the page of each block. */
+typedef struct {
+    Block blocks[SMALL_BLOCKS_MAX];
+    int count;
+    /* The pieces have more blocks than that, or are not plain bytes. */
+    bool is_refused;
+    uint64_t start;
+    uint64_t end;
+    char header[SMALL_HEADER_BYTES_MAX];
+    char notice[SECTOR_BYTES];
+    struct iovec buffers[1 + SMALL_BLOCKS_MAX];
+    int buffer_count;
+} Append;
+
+/* Return the list with the entries of a page, which the next checkpoint writes. */
+static PyObject *page_to_change(const Terms *terms, uint64_t page_no)
 {
-    uint64_t block, sum;
-    if (!take_block(saved, &block, &sum))
+    PyObject *key = PyLong_FromUnsignedLongLong(page_no);
+    PyObject *page = key ? Py_XNewRef(PyDict_GetItemWithError(terms->changed, key)) : NULL;
+    if (!page && !PyErr_Occurred())
+        page = PyObject_CallOneArg(terms->page_to_change, key);
+    Py_XDECREF(key);
+    if (page && !(PyList_CheckExact(page) && PyList_GET_SIZE(page) == PAGE_BLOCKS)) {
+        PyErr_SetString(PyExc_TypeError, "a page must be a list of all its entries");
+        Py_CLEAR(page);
+    }
+    return page;
+}
+
+static bool has_block(const Append *append, uint64_t number)
+{
+    for (int index = 0; index < append->count; index++) {
+        if (append->blocks[index].number == number)
+            return true;
+    }
+    return false;
+}
+
+/* Add a block if the delta lacks it. Return false with an exception set on failure. */
+static bool offer_block(Append *append, const Terms *terms, uint64_t number, const char *data)
+{
+    if (number >= terms->block_count || has_block(append, number))
+        return true;
+    Block block = {.number = number, .page = page_to_change(terms, number / PAGE_BLOCKS)};
+    if (!block.page)
         return false;
-    uint64_t entry = ZEROES;
-    PyObject *data = PyTuple_GET_ITEM(saved, 2);
-    if (data != Py_None) {
-        entry = batch->offset / SECTOR_BYTES << SUM_BITS | sum;
-        batch->offset += BLOCK_BYTES;
-        if (PyList_Append(batch->buffers, data))
-            return false;
+    PyObject *known = Py_NewRef(PyList_GET_ITEM(block.page, number % PAGE_BLOCKS));
+    bool is_sound = take_number(known, &block.entry);
+    bool is_lacking = is_sound && !block.entry;
+    append->is_refused |= is_lacking && append->count == SMALL_BLOCKS_MAX;
+    if (!is_lacking || append->is_refused) {
+        Py_DECREF(block.page);
+        return is_sound;
     }
-    put(batch->header + LIST + 8 * index, block, 8);
-    put(batch->header + LIST + 8 * (PyTuple_GET_SIZE(batch->numbers) + index), entry, 8);
-    PyObject *entry_object = PyLong_FromUnsignedLongLong(entry);
-    PyTuple_SET_ITEM(batch->numbers, index, Py_NewRef(PyTuple_GET_ITEM(saved, 0)));
-    PyTuple_SET_ITEM(batch->entries, index, entry_object);
-    return entry_object != NULL;
+    is_sound = take_checksum(data, BLOCK_BYTES, &block.sum);
+    block.sum &= SUM_MASK;
+    block.data = is_zero_block(data) ? NULL : data;
+    append->blocks[append->count++] = block;
+    return is_sound;
 }
 
-/* encode_batch(salt, log_offset, start, durable_length, blocks) -> as in format.py */
-static PyObject *encode_batch(PyObject *Py_UNUSED(module), PyObject *args)
+static bool offer_piece(Append *append, const Terms *terms, PyObject *piece)
 {
-    unsigned long long salt, log_offset, start, durable_length;
-    PyObject *blocks;
-    if (!PyArg_ParseTuple(args, "KKKKO!", &salt, &log_offset, &start, &durable_length,
-                          &PyList_Type, &blocks))
-        return NULL;
-    Py_ssize_t count = PyList_GET_SIZE(blocks);
-    if (count > BATCH_BLOCKS_MAX)
-        return PyErr_Format(PyExc_ValueError, "a batch has too many blocks");
-    Py_ssize_t size = (LIST + 16 * count + SECTOR_BYTES - 1) / SECTOR_BYTES * SECTOR_BYTES;
-    PyObject *header = new_blank(size);
-    if (!header)
-        return NULL;
-    Batch batch = {
-        .header = PyBytes_AS_STRING(header),
-        .buffers = Py_BuildValue("[N]", header),
-        .numbers = PyTuple_New(count),
-        .entries = PyTuple_New(count),
-        .offset = log_offset + start + (uint64_t)size,
-    };
-    bool is_sound = batch.buffers && batch.numbers && batch.entries;
-    for (Py_ssize_t index = 0; is_sound && index < count; index++) {
-        PyObject *saved = PyList_GetItem(blocks, index);
-        is_sound = saved && add_block(&batch, index, saved);
+    unsigned long long number;
+    PyObject *data;
+    if (!PyTuple_Check(piece) || !PyArg_ParseTuple(piece, "KO", &number, &data)) {
+        PyErr_SetString(PyExc_TypeError, "a piece must be a block's number and its data");
+        return false;
     }
-    PyObject *result = NULL;
-    if (is_sound) {
-        put(batch.header + COUNT, (uint64_t)count, 2);
-        put(batch.header + COUNT_AGAIN, (uint64_t)count, 2);
-        put(batch.header + SALT, salt, 8);
-        put(batch.header + BATCH_START, start, 8);
-        put(batch.header + BATCH_DURABLE, durable_length, 8);
-        unsigned long long end = batch.offset - log_offset;
-        if (seal(batch.header, size))
-            result = Py_BuildValue("OKOO", batch.buffers, end, batch.numbers, batch.entries);
-    }
-    Py_XDECREF(batch.buffers);
-    Py_XDECREF(batch.numbers);
-    Py_XDECREF(batch.entries);
-    return result;
-}
-
-/* List the blocks from `first` on in a notice, as many as it takes. */
-static bool list_blocks(char *notice, PyObject *blocks, Py_ssize_t first)
-{
-    Py_ssize_t count = 0;
-    for (; count < NOTICE_BLOCKS && first + count < PyList_GET_SIZE(blocks); count++) {
-        uint64_t block, sum;
-        if (!take_block(PyList_GET_ITEM(blocks, first + count), &block, &sum))
+    /* Only these cannot change or move while the GIL is released. */
+    append->is_refused |= !PyBytes_Check(data);
+    for (Py_ssize_t at = 0; !append->is_refused; at += BLOCK_BYTES) {
+        if (at + BLOCK_BYTES > PyBytes_GET_SIZE(data))
+            break;
+        if (!offer_block(append, terms, number++, PyBytes_AS_STRING(data) + at))
             return false;
-        put(notice + LIST + 8 * count, block << SUM_BITS | sum, 8);
     }
-    put(notice + COUNT, (uint64_t)count, 4);
     return true;
 }
 
-/* encode_notices(salt, durable_length, end, blocks) -> as in format.py */
-static PyObject *encode_notices(PyObject *Py_UNUSED(module), PyObject *args)
+/* Give each block its place in the log, and set the batch's end. */
+static void lay_out(Append *append, const Terms *terms)
 {
-    unsigned long long salt, durable_length, end;
-    PyObject *blocks;
-    if (!PyArg_ParseTuple(args, "KKKO!", &salt, &durable_length, &end, &PyList_Type, &blocks))
-        return NULL;
-    Py_ssize_t count = Py_MAX(1, (PyList_GET_SIZE(blocks) + NOTICE_BLOCKS - 1) / NOTICE_BLOCKS);
-    PyObject *sectors = new_blank(count * SECTOR_BYTES);
-    for (Py_ssize_t index = 0; sectors && index < count; index++) {
-        char *notice = PyBytes_AS_STRING(sectors) + index * SECTOR_BYTES;
-        put(notice + SALT, salt, 8);
-        put(notice + NOTICE_DURABLE, durable_length, 8);
-        put(notice + NOTICE_END, end, 8);
-        if (!list_blocks(notice, blocks, index * NOTICE_BLOCKS) || !seal(notice, SECTOR_BYTES))
-            Py_CLEAR(sectors);
+    size_t listed_bytes = LIST + 16 * (size_t)append->count;
+    size_t header_bytes = (listed_bytes + SECTOR_BYTES - 1) / SECTOR_BYTES * SECTOR_BYTES;
+    append->buffers[0] = (struct iovec){append->header, header_bytes};
+    append->buffer_count = 1;
+    append->end = append->start + header_bytes;
+    for (Block *block = append->blocks; block < append->blocks + append->count; block++) {
+        block->entry = ZEROES;
+        if (!block->data)
+            continue;
+        block->entry = (terms->log_offset + append->end) / SECTOR_BYTES << SUM_BITS | block->sum;
+        append->buffers[append->buffer_count++] = (struct iovec){(char *)block->data, BLOCK_BYTES};
+        append->end += BLOCK_BYTES;
     }
-    return sectors;
+}
+
+/* Return whether the append is within its limit, and is not one that would allocate ahead. */
+static bool fits(const Append *append, const Terms *terms)
+{
+    uint64_t most_bytes = append->buffers[0].iov_len + (uint64_t)append->count * BLOCK_BYTES;
+    bool is_allocated = append->start + most_bytes <= terms->allocated_length;
+    bool allocates = most_bytes <= terms->allocated_batch_bytes_max && !is_allocated;
+    return append->end <= terms->length_max && !allocates;
+}
+
+static bool encode(Append *append, const Terms *terms)
+{
+    char *header = memset(append->header, 0, sizeof append->header);
+    char *notice = memset(append->notice, 0, sizeof append->notice);
+    put(header + COUNT, (uint64_t)append->count, 2);
+    put(header + COUNT_AGAIN, (uint64_t)append->count, 2);
+    put(header + SALT, terms->salt, 8);
+    put(header + BATCH_START, append->start, 8);
+    put(header + BATCH_DURABLE, append->start, 8);
+    put(notice + COUNT, (uint64_t)append->count, 4);
+    put(notice + SALT, terms->salt, 8);
+    put(notice + NOTICE_DURABLE, append->start, 8);
+    put(notice + NOTICE_END, append->end, 8);
+    for (int index = 0; index < append->count; index++) {
+        const Block *block = &append->blocks[index];
+        put(header + LIST + 8 * index, block->number, 8);
+        put(header + LIST + 8 * (append->count + index), block->entry, 8);
+        put(notice + LIST + 8 * index, block->number << SUM_BITS | block->sum, 8);
+    }
+    return seal(header, append->buffers[0].iov_len) && seal(notice, SECTOR_BYTES);
+}
+
+/* Return whether a write was complete. If not, errno says why. */
+static bool is_written(ssize_t result, uint64_t wanted_bytes)
+{
+    if (result >= 0 && (uint64_t)result != wanted_bytes)
+        errno = EAGAIN;
+    return result >= 0 && (uint64_t)result == wanted_bytes;
+}
+
+static bool is_synced(int fd)
+{
+    while (fdatasync(fd)) {
+        if (errno != EINTR)
+            return false;
+    }
+    return true;
+}
+
+/* Write the batch and its notice, and sync. Return false with an exception set on failure. */
+static bool store(const Append *append, const Terms *terms)
+{
+    off_t offset = (off_t)(terms->log_offset + append->start);
+    PyObject *failure = NULL;
+    Py_BEGIN_ALLOW_THREADS
+    ssize_t result = pwritev(terms->fd, append->buffers, append->buffer_count, offset);
+    if (!is_written(result, append->end - append->start) ||
+        !is_written(pwrite(terms->fd, append->notice, SECTOR_BYTES, 0), SECTOR_BYTES))
+        failure = PyExc_OSError;
+    else if (!is_synced(terms->fd))
+        failure = sync_failed;
+    Py_END_ALLOW_THREADS
+    if (failure)
+        PyErr_SetFromErrno(failure);
+    return !failure;
+}
+
+static bool enter_blocks(const Append *append)
+{
+    for (const Block *block = append->blocks; block < append->blocks + append->count; block++) {
+        PyObject *entry = PyLong_FromUnsignedLongLong(block->entry);
+        if (!entry || PyList_SetItem(block->page, block->number % PAGE_BLOCKS, entry))
+            return false;
+    }
+    return true;
+}
+
+static PyObject *carry_out(Append *append, const Terms *terms, PyObject *pieces)
+{
+    for (Py_ssize_t index = 0; index < PyTuple_GET_SIZE(pieces); index++) {
+        if (!offer_piece(append, terms, PyTuple_GET_ITEM(pieces, index)))
+            return NULL;
+    }
+    if (append->is_refused)
+        Py_RETURN_NONE;
+    if (!append->count)
+        return PyLong_FromUnsignedLongLong(append->start);
+    lay_out(append, terms);
+    if (!fits(append, terms))
+        Py_RETURN_NONE;
+    if (!encode(append, terms) || !store(append, terms) || !enter_blocks(append))
+        return NULL;
+    return PyLong_FromUnsignedLongLong(append->end);
+}
+
+/* append(terms, length, pieces) -> the log's new length, or None if it has written nothing */
+static PyObject *append(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Terms terms;
+    unsigned long long length;
+    PyObject *given;
+    if (!PyArg_ParseTuple(args, "(iKKKKKKO!O)KO", &terms.fd, &terms.salt, &terms.log_offset,
+                          &terms.block_count, &terms.allocated_length,
+                          &terms.allocated_batch_bytes_max, &terms.length_max, &PyDict_Type,
+                          &terms.changed, &terms.page_to_change, &length, &given))
+        return NULL;
+    PyObject *pieces = PySequence_Tuple(given);
+    if (!pieces)
+        return NULL;
+    Append append;
+    append.count = 0;
+    append.is_refused = false;
+    append.start = length;
+    PyObject *result = carry_out(&append, &terms, pieces);
+    for (int index = 0; index < append.count; index++)
+        Py_DECREF(append.blocks[index].page);
+    Py_DECREF(pieces);
+    return result;
 }
 
 static PyMethodDef functions[] = {
     {"lacking", lacking, METH_VARARGS, NULL},
-    {"encode_batch", encode_batch, METH_VARARGS, NULL},
-    {"encode_notices", encode_notices, METH_VARARGS, NULL},
+    {"append", append, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 
@@ -314,10 +440,17 @@ static PyModuleDef definition = {
     .m_methods = functions,
 };
 
+static PyObject *import_from(const char *module_name, const char *name)
+{
+    PyObject *module = PyImport_ImportModule(module_name);
+    PyObject *found = module ? PyObject_GetAttrString(module, name) : NULL;
+    Py_XDECREF(module);
+    return found;
+}
+
 PyMODINIT_FUNC PyInit__append(void)
 {
-    PyObject *library = PyImport_ImportModule("crc32c");
-    crc32c = library ? PyObject_GetAttrString(library, "crc32c") : NULL;
-    Py_XDECREF(library);
-    return crc32c ? PyModule_Create(&definition) : NULL;
+    crc32c = import_from("crc32c", "crc32c");
+    sync_failed = crc32c ? import_from("nbdserver.linux.shortage", "SyncFailed") : NULL;
+    return sync_failed ? PyModule_Create(&definition) : NULL;
 }

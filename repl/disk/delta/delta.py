@@ -13,7 +13,8 @@ import errno
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
@@ -62,10 +63,28 @@ DISCARD_BYTES = 256 << 20
 CACHED_BYTES: Final = 4 << 20
 #: A small append allocates this much behind itself. The syncs of the next ones change no metadata.
 AHEAD_BYTES: Final = 256 << 10
+AHEAD_BATCH_BYTES_MAX: Final = AHEAD_BYTES // 8
 _SCAN_BYTES: Final = 1 << 20
 
 #: (first block, data): whole blocks.
 Piece = tuple[int, Buffer]
+#: Makes the lacking blocks of some pieces durable, or returns False and leaves the delta as it was.
+QuickAppend = Callable[[list[Piece]], bool]
+
+
+class QuickTerms(NamedTuple):
+    """What `_append.c` must know of a delta, besides the length of its log."""
+
+    fd: int
+    salt: int
+    log_offset: int
+    block_count: int
+    #: A batch up to the second size must end within the zeroes behind the log.
+    allocated_length: int
+    allocated_batch_bytes_max: int
+    length_max: int
+    changed: dict[int, list[int]]
+    page_to_change: Callable[[int], list[int]]
 
 
 class Delta:
@@ -80,7 +99,7 @@ class Delta:
         #: The durable length of the log.
         self.length = checkpoint.length
         self.block_count = layout.block_count
-        #: Held while the next two change, and while a page of the index is read or written.
+        #: Held while the next two gain or lose a page, and while a stored page is read.
         self._lock = threading.Lock()
         self._directory = bytearray(checkpoint.directory)
         self._changed: dict[int, list[int]] = {}
@@ -279,13 +298,49 @@ class Delta:
             self._uncached_length = end - end % PAGE_BYTES
             self._file.forget_cached(self._layout.log_offset + start, self._uncached_length - start)
 
+    def quick_append(self, size_bytes: int) -> QuickAppend | None:
+        """Return a cheaper way to make small appends of so many bytes in all, if there is one.
+
+        It holds until the next other call that changes the delta. It raises only SyncFailed.
+        """
+        layout = self._layout
+        if _in_c is None or not layout.notices_bytes or (fd := self._file.fileno()) is None:
+            return None
+        terms = QuickTerms(
+            fd=fd,
+            salt=self._salt,
+            log_offset=layout.log_offset,
+            block_count=self.block_count,
+            allocated_length=self._allocated_length,
+            allocated_batch_bytes_max=AHEAD_BATCH_BYTES_MAX,
+            length_max=min(self.length + size_bytes, FILE_BYTES_MAX - layout.log_offset),
+            changed=self._changed,
+            page_to_change=self._page_to_change,
+        )
+        return partial(self._append_quickly, terms)
+
+    def _append_quickly(self, terms: QuickTerms, pieces: list[Piece]) -> bool:
+        if len(self._changed) >= CHANGED_PAGES_MAX:
+            return False
+        try:
+            length = _in_c.append(terms, self.length, pieces)
+        except SyncFailed:
+            raise
+        except OSError:  # `append` meets it again, and knows whether to wait
+            self._cut_off()
+            return False
+        if length is None:
+            return False
+        self.length = length
+        return True
+
     def has_allocated(self, count: int) -> bool:
         """Return whether an append of so many blocks fits into the zeroes behind the log."""
         return self.length + _batch_bytes(count) <= self._allocated_length
 
     def _allocate(self, count: int) -> None:
         """Put zeroes behind the log for an append of so many blocks, and for those that follow."""
-        if _batch_bytes(count) <= AHEAD_BYTES // 8 and not self.has_allocated(count):
+        if _batch_bytes(count) <= AHEAD_BATCH_BYTES_MAX and not self.has_allocated(count):
             self._allocated_length = self.length + AHEAD_BYTES
             self._file.write([bytes(AHEAD_BYTES)], self._layout.log_offset + self.length)
 
@@ -307,8 +362,7 @@ class Delta:
             sync_or_fail(self._file)  # a durable length needs no list of blocks
             durable_length = end
             blocks = []
-        encode = (_in_c or formats).encode_notices
-        self._file.write([encode(self._salt, durable_length, end, blocks)], 0)
+        self._file.write([formats.encode_notices(self._salt, durable_length, end, blocks)], 0)
 
     def sync(self) -> None:
         sync_or_fail(self._file)
@@ -326,27 +380,30 @@ class Delta:
         log_offset = self._layout.log_offset
         if log_offset + start + _batch_bytes(len(blocks)) > FILE_BYTES_MAX:
             raise OSError(errno.ENOSPC, "a file has reached the size that its format allows")
-        encode = (_in_c or formats).encode_batch
+        encode = formats.encode_batch
         buffers, end, numbers, entries = encode(self._salt, log_offset, start, self.length, blocks)
         self._file.write(buffers, log_offset + start)
         return Batch(start, end, self.length, numbers, entries)
 
     def _index(self, batch: Batch) -> None:
         changed = self._changed
-        with self._lock:
-            for block, entry in zip(batch.blocks, batch.entries, strict=True):
-                page_no = block // PAGE_BLOCKS
-                entries = changed.get(page_no)
-                if entries is None:
-                    bit = 1 << (page_no & 7)
-                    if self._directory[page_no >> 3] & bit:
-                        entries = changed[page_no] = self._page(page_no)
-                    else:
-                        entries = changed[page_no] = [ABSENT] * PAGE_BLOCKS
-                        self._page_count += 1
-                        self._directory[page_no >> 3] |= bit
-                entries[block - page_no * PAGE_BLOCKS] = entry
+        for block, entry in zip(batch.blocks, batch.entries, strict=True):
+            page_no = block // PAGE_BLOCKS
+            entries = changed.get(page_no) or self._page_to_change(page_no)
+            entries[block - page_no * PAGE_BLOCKS] = entry
         self.length = batch.end
+
+    def _page_to_change(self, page_no: int) -> list[int]:
+        """Add a page to the changed ones, and return its entries. Raises Damaged."""
+        bit = 1 << (page_no & 7)
+        with self._lock:
+            if self._directory[page_no >> 3] & bit:
+                entries = self._changed[page_no] = self._page(page_no)
+            else:
+                entries = self._changed[page_no] = [ABSENT] * PAGE_BLOCKS
+                self._page_count += 1
+                self._directory[page_no >> 3] |= bit
+        return entries
 
     @property
     def is_indexed(self) -> bool:

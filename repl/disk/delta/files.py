@@ -37,6 +37,9 @@ class File(Protocol):
     def forget_cached(self, offset: int, length: int = 0) -> None:
         """Drop the clean pages of a range from the page cache. A length of 0 means all the rest."""
 
+    def fileno(self) -> int | None:
+        """Return a descriptor on which native code may write and sync, if there is one."""
+
 
 class Folder(Protocol):
     """A directory. A change of its names is durable only after `sync`."""
@@ -100,6 +103,9 @@ class DiskFile:
     def forget_cached(self, offset: int, length: int = 0) -> None:
         os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_DONTNEED)
 
+    def fileno(self) -> int:
+        return self._fd
+
 
 class Tail:
     """The part of a file from `start` on, as a `File`."""
@@ -124,6 +130,9 @@ class Tail:
 
     def forget_cached(self, offset: int, length: int = 0) -> None:
         self._file.forget_cached(self._start + offset, length)
+
+    def fileno(self) -> None:
+        """There is none, because its offsets would be wrong."""
 
 
 def _close(fd: int) -> None:

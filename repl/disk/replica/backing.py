@@ -366,10 +366,16 @@ class Backing:
             self._checks.sync_failed = True
             raise
 
-    def quick_checks(self) -> QuickChecks:
-        """Describe the checks after reads and syncs for the lane. Only for direct mode."""
-        assert self._lane_fd >= 0
-        return self._checks.quick_form(self._lane_fd)
+    def quick_checks(self, writeback_fd: int | None = None) -> QuickChecks:
+        """Describe the checks after reads and syncs for native code.
+
+        `writeback_fd` is an open file that only the caller uses. By default it is the lane's,
+        which exists only in direct mode.
+        """
+        if writeback_fd is None:
+            assert self._lane_fd >= 0
+            writeback_fd = self._lane_fd
+        return self._checks.quick_form(writeback_fd)
 
     def on_sync_failed(self) -> None:
         """Make every later sync fail, because one on this descriptor has failed."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
 import threading
 from typing import Any
 
@@ -148,6 +149,34 @@ def test_a_polled_threads_flag_is_set_until_the_result_is_reported() -> None:
             os.sched_yield()
         await reported.wait()
         assert not flag[0]
+        thread.close()
+
+    run_on_loop(body)
+
+
+def test_a_signal_goes_either_to_its_taker_or_to_the_loop() -> None:
+    async def body(loop: asyncio.AbstractEventLoop) -> None:
+        thread = PolledThread(loop, "polled", memoryview(bytearray(1)), on_demand=True)
+        signalled = asyncio.Event()
+        thread.on_signal = signalled.set
+        os.eventfd_write(thread.wake_fd, 1)
+        assert (thread.take_signal(), thread.take_signal()) == (True, False)
+        os.eventfd_write(thread.wake_fd, 1)
+        await signalled.wait()
+        assert not thread.take_signal()
+        thread.close()
+
+    run_on_loop(body)
+
+
+def test_the_wake_up_for_a_result_is_not_taken_for_a_signal() -> None:
+    async def body(loop: asyncio.AbstractEventLoop) -> None:
+        thread = PolledThread(loop, "polled", memoryview(bytearray(1)), on_demand=True)
+        reported = asyncio.Event()
+        thread.run(abs, -1, done=lambda _result, _error: reported.set())
+        select.select([thread.wake_fd], [], [])
+        assert not thread.take_signal()
+        await reported.wait()
         thread.close()
 
     run_on_loop(body)

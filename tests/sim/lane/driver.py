@@ -135,7 +135,7 @@ class SimulatedDriver(LaneDriver):
         snapshots = self._node.snapshots
         is_served = snapshots is not None and snapshots.jobs.serve_lane(spans)
         if is_served:
-            self.counts["saves asked for in a run" if spans else "saves ended in a run"] += 1
+            self.counts["saves asked for in a run" if spans else "batches saved in a run"] += 1
         return is_served
 
     def _has_obstacle(self) -> bool:

@@ -217,12 +217,17 @@ class SteppedLane:
         """Whether a run is between two rounds."""
         return self.is_running and not self._is_busy
 
-    def offer_result(self) -> None:
-        """Do as a waiting run does when the event loop has work, but leave its end to a turn."""
-        if self._rules.offer_preparations(self._driver.prepare):
+    def offer_result(self) -> bool:
+        """Do as a waiting run does when the event loop has work, and return whether it goes on.
+
+        Its end is left to a turn.
+        """
+        goes_on = self._rules.offer_preparations(self._driver.prepare)
+        if goes_on:
             self.on_event()
         elif self._node.core.lane.is_commit_due:
             self._driver.end_run()
+        return goes_on
 
     def _step(self, step: Callable[[], None]) -> None:
         if delay_s := self._habits.step_s(self._choice):

@@ -46,7 +46,7 @@ def test_the_lane_carries_recalls_withdraws_and_prepares() -> None:
 @pytest.mark.parametrize(
     ("features", "wanted"),
     [
-        ("lane,snapshots,growth", {"saves asked for in a run", "saves ended in a run"}),
+        ("lane,snapshots,growth", {"saves asked for in a run", "batches saved in a run"}),
         ("lane,digests,etcd", set()),
         ("lane,moves,holders", set()),
     ],

@@ -192,6 +192,9 @@ class MemoryFile:
         self._place.do("sync")
         self._undo, self._sizes = [], [len(self.data)]
 
+    def fileno(self):
+        """Native code cannot write to it."""
+
     def forget_cached(self, offset, length=0):
         pass
 

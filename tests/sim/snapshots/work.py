@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
 from repl.core.model import snapshot_jobs as jobs
-from repl.core.model.snapshot_jobs import SnapshotJob, SnapshotResult, Span
+from repl.core.model.coverage import Cover
+from repl.core.model.snapshot_jobs import Addition, SnapshotJob, SnapshotResult, Span
 from repl.disk.delta.delta import Piece
 from repl.disk.delta.format import BLOCK_BYTES
 from repl.disk.replica.snapshots.area import read_blocks
+from repl.node.worker.datapath.open_saves import Batch
 from repl.node.worker.datapath.snapshot_jobs import SnapshotJobs
 from tests.sim.client_port import ClientPort
 from tests.sim.disk import SECTOR_BYTES
@@ -53,23 +56,55 @@ class Backing:
         return found[0], min(found[1], self.size_bytes)
 
 
-class OldBlocks:
-    """The reads that the area's thread makes of the data disk, past its queue."""
+class Additions:
+    """Those of an open save, in place of additions.c. Its thread never waits for more."""
 
-    def __init__(self, backing: Backing) -> None:
+    def __init__(self, backing: Backing, signal: Callable[[], None]) -> None:
         self._backing = backing
+        self._signal = signal
+        self._queued: deque[Addition] = deque()
+        self._saved: list[Span] = []
+        self._is_closed = False
 
-    def read(self, spans: list[Span]) -> tuple[list[Piece], list[Span]]:
+    def add(self, blocks: list[Span], covers: tuple[Cover, ...]) -> bool:
+        if not self._is_closed:
+            self._queued.append((blocks, covers))
+        return not self._is_closed
+
+    def close(self) -> None:
+        self._is_closed = True
+
+    def take_saved(self) -> list[Span]:
+        saved = self._saved
+        self._saved = []
+        return saved
+
+    def running_read(self) -> int:
+        return 0
+
+    def take(self, saved: list[Span]) -> Batch | None:
+        if saved:
+            self._saved += saved
+            self._signal()
+        if not self._queued:
+            self.close()
+            return None
+        blocks, covers = self._queued.popleft()
         pieces: list[Piece] = []
         failed: list[Span] = []
-        for offset, length in spans:
+        for offset, length in blocks:
             try:
                 pieces.append((offset // BLOCK_BYTES, read_blocks(self._backing, offset, length)))
             except OSError:
                 failed.append((offset, length))
-        return pieces, failed
+        return blocks, pieces, failed, list(covers)
 
-    def close(self) -> None:
+
+class AdditionsMaker:
+    def __init__(self, backing: Backing, signal: Callable[[], None]) -> None:
+        self.make = partial(Additions, backing, signal)
+
+    def release_memory(self) -> None:
         """It holds nothing."""
 
 
@@ -94,11 +129,11 @@ class SnapshotWork:
     def on_start(self) -> None:
         node = self._node
         self.port, self.finishing = ClientPort(node), None
-        threads = (_Thread(node, self, is_polled=True), _Thread(node, self))
+        threads = (_Thread(node, self), _Thread(node, self))
         parts = self.place, Backing(node), node.work.disk, threads, self.request, _at_once
-        old_blocks = OldBlocks(Backing(node)) if node.work.is_direct else None
+        additions = AdditionsMaker(Backing(node), threads[0].signal)
         self.jobs = SnapshotJobs(
-            self, *parts, self.expected, pause=lambda _pause_s: None, old_blocks=old_blocks
+            self, *parts, self.expected, pause=lambda _pause_s: None, additions=additions
         )
         node.core.snapshots.configure(self.bytes_max)
 
@@ -121,11 +156,14 @@ class SnapshotWork:
     def job_moved(self, number: int, result: SnapshotResult) -> None:
         self._node.core.snapshots.job_moved(number, result)
 
-    def save_between_turns(self, spans: list[Span]) -> SnapshotJob | None:
-        return self._node.core.snapshots.save_between_turns(spans)
+    def open_save(self) -> SnapshotJob | None:
+        return self._node.core.snapshots.open_save()
 
-    def end_between_turns(self, number: int, result: SnapshotResult) -> bool:
-        return self._node.core.snapshots.end_between_turns(number, result)
+    def add_to_save(self, number: int, spans: list[Span]) -> Addition | None:
+        return self._node.core.snapshots.add_to_save(number, spans)
+
+    def on_batch_saved(self, number: int, blocks: list[Span]) -> None:
+        self._node.core.snapshots.on_batch_saved(number, blocks)
 
     # The owner of the writes of a rollback or a restore.
 
@@ -168,12 +206,10 @@ def _at_once(feed: Callable[[], None]) -> None:
 class _Thread:
     """Each call takes effect at one moment, and is reported at a later one."""
 
-    def __init__(self, node: Node, work: SnapshotWork, *, is_polled: bool = False) -> None:
+    def __init__(self, node: Node, work: SnapshotWork) -> None:
         self._node = node
         self._work = work
-        #: Whether it stands for a `PolledThread`, and the result that a running lane may take.
-        self._is_polled = is_polled
-        self._offered: object = None
+        self.on_signal: Callable[[], None] = lambda: None
 
     def run(self, call, *arguments, done) -> None:
         node, clock = self._node, self._node.world.clock
@@ -191,21 +227,26 @@ class _Thread:
 
         node.beside_lane(node.world.disk_delay_s(node) * 2, carry_out)
 
-    def next_result(self) -> object:
-        return self._offered
+    def signal(self) -> None:
+        """Wake the event loop from within a call. The call's end may be reported first."""
+        node = self._node
+        node.beside_lane(node.world.disk_delay_s(node) / 2, self._on_wake_up)
 
-    def drop_result(self) -> None:
-        self._offered = None
+    def take_signal(self) -> bool:
+        return False
+
+    def _on_wake_up(self) -> None:
+        lane = self._node.lane
+        if lane is not None and lane.stepped.is_waiting and lane.stepped.offer_result():
+            return
+        self._in_turn(self.on_signal)
 
     def _report(self, result: object, done) -> None:
+        self._in_turn(partial(done, result, None))
+
+    def _in_turn(self, action: Callable[[], None]) -> None:
         node = self._node
-        if self._is_polled and node.lane is not None and node.lane.stepped.is_waiting:
-            self._offered = result
-            node.lane.stepped.offer_result()
-            if self._offered is None:
-                return
-            self._offered = None
         if node.lane is not None and node.lane.stepped.is_running:
-            node.turn(partial(done, result, None))
+            node.turn(action)
         else:
-            done(result, None)  # in the turn that `beside_lane` has begun
+            action()  # in the turn that `beside_lane` has begun

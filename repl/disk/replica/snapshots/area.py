@@ -29,7 +29,7 @@ from repl.core.model.differences import Span
 from repl.core.model.snapshot_index import IMAGE, Bookmark, Snapshot, SnapshotIndex
 from repl.core.model.snapshot_jobs import Holdings
 from repl.disk.delta import chain
-from repl.disk.delta.delta import Delta, Piece, bytes_for, spoiled
+from repl.disk.delta.delta import Delta, Piece, QuickAppend, bytes_for, spoiled
 from repl.disk.delta.files import Folder
 from repl.disk.delta.format import BLOCK_BYTES, Damaged, Saved
 from repl.disk.replica.backing import BAD_SECTOR, is_no_space
@@ -44,6 +44,8 @@ STEP_BYTES = 16 << 20
 MERGE_BYTES = 1 << 20
 #: With so much room left, a save allocates ahead. That space does not count against the limit.
 ROOMY_BYTES = 16 << 20
+#: Quick saves may then take this much, before an ordinary one measures the free space again.
+QUICK_BYTES: Final = 1 << 20
 #: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
 FETCH_SHARE: Final = 0.9
 
@@ -174,6 +176,11 @@ class Area:
         """Return each snapshot that was given up since the last call, with its damage or ""."""
         given_up, self._given_up = tuple(self._given_up), []
         return given_up
+
+    @property
+    def has_damage(self) -> bool:
+        """Whether `take_damaged` has anything."""
+        return bool(self._damaged)
 
     def take_damaged(self) -> tuple[tuple[int, str], ...]:
         """Return (snapshot id, reason) for the damage that was found since the last call."""
@@ -386,6 +393,15 @@ class Area:
                     self._note_spoiled(live, sorted(bad))
                 return
             self._make_room()
+
+    def quick_save(self) -> QuickAppend | None:
+        """Return a cheaper way to save a few sound blocks, if no save can need room soon.
+
+        It holds until the next other call. `save` must take what it refuses.
+        """
+        if self._live is None or self._is_fleeting or not self._has_room(ROOMY_BYTES):
+            return None
+        return self._live.quick_append(QUICK_BYTES)
 
     def _examine(
         self, pieces: list[Piece], checker: Checker | None, unread: Sequence[Span]

@@ -134,3 +134,6 @@ class PatientFile:
 
     def forget_cached(self, offset: int, length: int = 0) -> None:
         self._insist(self._file.forget_cached, offset, length)
+
+    def fileno(self) -> int | None:
+        return self._file.fileno()

@@ -20,7 +20,7 @@ import select
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from nbdserver.disk.threads import IoThreads
+from nbdserver.disk.threads import IoThreads, PolledThread
 from repl.node.clock import volume_now_s
 
 #: How long the loop keeps polling after a turn.
@@ -130,6 +130,14 @@ class BusyPoll:
         """Whether the setting allows spinning, and no thread needs the processor."""
         for threads in self._threads:
             if threads.pending:
+                return False
+        return self._enabled
+
+    @property
+    def is_allowed_in_lane(self) -> bool:
+        """Like `is_allowed`, but the lane polls without the GIL, and for a `PolledThread` too."""
+        for threads in self._threads:
+            if threads.pending and not isinstance(threads, PolledThread):
                 return False
         return self._enabled
 

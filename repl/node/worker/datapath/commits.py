@@ -51,6 +51,8 @@ class Committer:
         The lane calls it in its run. False means that this has nothing to do, or that it takes a
         turn.
         """
+        if not (spans or self._running):
+            return False
         access = self._volume.lane
         has_ended = self._end_between_turns()
         if spans and not access.mark_between_turns(spans):

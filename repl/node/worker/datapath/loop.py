@@ -18,7 +18,7 @@ from typing import Any
 from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.direct import DirectRefused
 from nbdserver.disk.queue import DiskQueue
-from nbdserver.disk.ring import IoUring, OpenRing, Ring, open_ring
+from nbdserver.disk.ring import OpenRing, Ring, open_ring
 from nbdserver.limits import Limits
 from nbdserver.linux.zeroing import is_on_fuse
 from nbdserver.requests import Request
@@ -31,7 +31,6 @@ from repl.core.volume import Volume
 from repl.core.wire import Frame
 from repl.disk.replica.backing import Backing, UnchangedBlocks
 from repl.disk.replica.open import ReplicaFiles
-from repl.disk.replica.snapshots.old_blocks import OldBlocks
 from repl.disk.replica.snapshots.place import DiskPlace
 from repl.link.connection import PeerConnection
 from repl.messages.events import Note
@@ -48,6 +47,7 @@ from repl.node.worker.datapath.feeder import RequestFeeder
 from repl.node.worker.datapath.growth import Grower
 from repl.node.worker.datapath.lane.driver import Host, LaneDriver
 from repl.node.worker.datapath.latency import ReplicaLatency
+from repl.node.worker.datapath.open_saves import NativeAdditions
 from repl.node.worker.datapath.own_writes import OwnWrites
 from repl.node.worker.datapath.pacing import Pacer
 from repl.node.worker.datapath.peer_writes import Applier
@@ -130,7 +130,6 @@ class DataPath:
         verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
         self.grower = Grower(loop, volume, files, turns.run_turn)
         self._prober = Prober(files, threads.commit, threads.disk, self._on_probed)
-        has_direct_ring = backing.direct is not None and isinstance(ring, IoUring)
         self.snapshot_jobs = SnapshotJobs(
             volume.snapshots,
             DiskPlace(snapshot_dir, volume.name, volume.node, files.state_dir, backing),
@@ -141,7 +140,7 @@ class DataPath:
             turns.run_turn,
             self.verify_host.expected,
             unchanged=UnchangedBlocks(backing),
-            old_blocks=OldBlocks(backing) if has_direct_ring else None,
+            additions=NativeAdditions(backing, threads.snapshots),
         )
         self.disk_watch = DiskWatch(volume, files, disk, threads.disk, turns.run_turn)
 

@@ -1,8 +1,8 @@
 """Carrying out the core's `SnapshotJob`s.
 
-The jobs that change the area run in one thread, in their order. That thread also reads the old
-blocks of a small save. Any other save first reads them through the disk queue. All saves that are
-ready then share one write and one sync.
+The jobs that change the area run in one thread, in their order. A save first reads its old blocks
+through the disk queue. All saves that are ready then share one write and one sync. The lane's
+small writes go into an open save instead (`open_saves.py`).
 """
 
 from __future__ import annotations
@@ -20,17 +20,21 @@ from nbdserver.disk.threads import IoThreads, PolledThread
 from nbdserver.linux.shortage import is_shortage
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.coverage import Cover
-from repl.core.model.snapshot_jobs import SnapshotJob, SnapshotResult, Span
+from repl.core.model.snapshot_jobs import Addition, SnapshotJob, SnapshotResult, Span
 from repl.disk.delta.delta import Piece
 from repl.disk.delta.format import BLOCK_BYTES
 from repl.disk.replica.digests import Expected
 from repl.disk.replica.snapshots import reading
 from repl.disk.replica.snapshots.area import Area, Declined, Image
 from repl.disk.replica.snapshots.checking import Checker, Contradicted
-from repl.disk.replica.snapshots.old_blocks import GROUP_BYTES
 from repl.disk.replica.snapshots.patience import Patience, describe
 from repl.disk.replica.snapshots.place import AreaDirectory
-from repl.node.worker.datapath.threads import assert_succeeded
+from repl.node.worker.datapath.open_saves import (
+    ADDITION_BYTES_MAX,
+    Additions,
+    AdditionsMaker,
+    save_additions,
+)
 
 #: A longer span is read in several operations.
 READ_BYTES: Final = 1 << 20
@@ -46,15 +50,9 @@ class SnapshotCore(Protocol):
 
     def job_done(self, number: int, result: SnapshotResult) -> None: ...
     def job_moved(self, number: int, result: SnapshotResult) -> None: ...
-    def save_between_turns(self, spans: list[Span]) -> SnapshotJob | None: ...
-    def end_between_turns(self, number: int, result: SnapshotResult) -> bool: ...
-
-
-class BlockReader(Protocol):
-    """The methods of `OldBlocks`."""
-
-    def read(self, spans: list[Span]) -> tuple[list[Piece], list[Span]]: ...
-    def close(self) -> None: ...
+    def open_save(self) -> SnapshotJob | None: ...
+    def add_to_save(self, number: int, spans: list[Span]) -> Addition | None: ...
+    def on_batch_saved(self, number: int, blocks: list[Span]) -> None: ...
 
 
 class _Waiting:
@@ -68,16 +66,16 @@ class _Waiting:
         self.pieces: list[Piece] = []
         self.failed: list[Span] = []
         self.zeroings: deque[Span] = deque()
-        #: What the area's thread is to read for it.
-        self.unread: list[Span] = []
+        #: Only for an open save.
+        self.additions: Additions | None = None
 
 
 class SnapshotJobs:
     """An executor of `Outbox.snapshots`. `run_turn` runs a turn that starts with its argument.
 
     `expected` reads the stored digests. Without it, no block of the backing is checked.
-    `pause` lets a thread sleep during a shortage. `unchanged` is for `Area`. Without
-    `old_blocks`, every save reads through the disk queue.
+    `pause` lets a thread sleep during a shortage. `unchanged` is for `Area`. `serve_lane` needs
+    `additions`.
     """
 
     def __init__(
@@ -92,9 +90,9 @@ class SnapshotJobs:
         expected: Callable[[Cover], Expected] | None = None,
         pause: Callable[[float], None] = time.sleep,
         unchanged: Image | None = None,
-        old_blocks: BlockReader | None = None,
+        additions: AdditionsMaker | None = None,
     ) -> None:
-        self._old_blocks = old_blocks
+        self._additions = additions
         self._unchanged = unchanged
         self._pause = pause
         self._expected = expected
@@ -110,9 +108,9 @@ class SnapshotJobs:
         self._waiting: deque[_Waiting] = deque()
         #: The jobs that the area's thread has.
         self._batch: list[_Waiting] = []
-        #: The job for which that thread is reading the backing, or None.
-        self._reading: _Waiting | None = None
-        self._is_closed = False
+        #: The open save that takes the lane's blocks. It may have to wait for the thread.
+        self._open: _Waiting | None = None
+        self._area_thread.on_signal = self._on_signal
 
     def carry_out(self, new_jobs: list[SnapshotJob]) -> None:
         """Begin jobs. The core hears of their ends in later turns."""
@@ -127,6 +125,7 @@ class SnapshotJobs:
                 done = partial(self._on_read, job.number)
                 self.read_threads.run(partial(self._read, self.area, work), done=done)
                 continue
+            self._close_open_save()
             waiting = _Waiting(job, self.area)
             self._waiting.append(waiting)
             if isinstance(work, jobs.Save):
@@ -134,45 +133,67 @@ class SnapshotJobs:
         self._start()
 
     def serve_lane(self, spans: list[Span]) -> bool:
-        """End the saves that are done and begin one for these ranges, without a turn.
+        """Let the open save take these ranges, and report what it has saved, without a turn.
 
-        The lane calls it in its run. False means that this has nothing to do, or that it takes a
-        turn. Nothing has then happened.
+        The lane calls it in its run. False means that the ranges take a turn, or without ranges,
+        that this has found nothing to do.
         """
-        if self.area is None or not self._suits_thread(spans):
+        has_news = False
+        if self._batch and (additions := self._batch[0].additions) is not None:
+            # Before the blocks are taken, so that the signal for later ones stays.
+            has_news = not spans and self._area_thread.take_signal()
+            if saved := additions.take_saved():
+                self._core.on_batch_saved(self._batch[0].job.number, saved)
+                has_news = True
+        if not spans:
+            return has_news
+        # A repair changes its block unsaved, and only the queue lets a read wait for that.
+        if self._disk.order.changing:
             return False
-        result = self._area_thread.next_result()
-        if isinstance(result, SnapshotResult):
-            if not self._end_between_turns(result):
-                return False
-        elif not spans:
-            return False
-        if (job := self._core.save_between_turns(spans)) is not None:
-            assert isinstance(job.work, jobs.Save)
-            waiting = _Waiting(job, self.area)
-            waiting.unread = job.work.writes
-            waiting.zeroings.extend(job.work.zeroings)
-            self._waiting.append(waiting)
-        if self._waiting:
-            self._start()
-        return True
+        return self._add(spans) or self._add_to_new_save(spans)
 
-    def _end_between_turns(self, result: SnapshotResult) -> bool:
-        """Report the result of the thread's batch, unless that takes a turn."""
-        batch = self._batch
-        if batch[-1].zeroings or not self._core.end_between_turns(batch[0].job.number, result):
+    def _add(self, spans: list[Span]) -> bool:
+        """Return whether the open save has taken these ranges."""
+        waiting = self._open
+        if waiting is None or waiting.additions is None:
             return False
-        for waiting in batch[1:]:
-            has_ended = self._core.end_between_turns(waiting.job.number, result)
-            assert has_ended, "saves that share a sync have the same result"
-        self._area_thread.drop_result()
-        self._batch = []
-        return True
+        addition = self._core.add_to_save(waiting.job.number, spans)
+        return addition is not None and waiting.additions.add(*addition)
+
+    def _add_to_new_save(self, spans: list[Span]) -> bool:
+        if self.area is None or sum(map(_length_of, spans)) > ADDITION_BYTES_MAX:
+            return False
+        self._close_open_save()
+        additions = None if self._additions is None else self._additions.make()
+        if additions is None or (job := self._core.open_save()) is None:
+            return False
+        self._open = _Waiting(job, self.area)
+        self._open.additions = additions
+        self._waiting.append(self._open)
+        is_added = self._add(spans)
+        self._start()
+        return is_added
+
+    def _close_open_save(self) -> None:
+        if self._open is not None and self._open.additions is not None:
+            self._open.additions.close()
+        self._open = None
+
+    def _on_signal(self) -> None:
+        """Report the batches of an open save for which no running lane has looked."""
+        waiting = self._batch[0] if self._batch else None
+        if waiting is None or waiting.additions is None:
+            return
+        if saved := waiting.additions.take_saved():
+            self._run_turn(partial(self._core.on_batch_saved, waiting.job.number, saved))
 
     def running(self) -> dict[Hashable, str]:
         """Like `DiskQueue.running`, so that a hung backing is not taken for a hung area."""
-        waiting = self._reading
-        return {} if waiting is None else {waiting: "a read"}
+        waiting = self._batch[0] if self._batch else None
+        if waiting is None or waiting.additions is None:
+            return {}
+        read = waiting.additions.running_read()
+        return {(waiting, read): "a read"} if read else {}
 
     @property
     def shortage(self) -> str:
@@ -180,18 +201,16 @@ class SnapshotJobs:
         return "" if self.area is None else self.area.patience.shortage
 
     def release_memory(self) -> None:
-        """Free what `old_blocks` keeps for later saves, unless the area's thread may use it."""
-        if self._old_blocks is not None and not self._batch:
-            self._old_blocks.close()
+        """Free what is kept for later open saves."""
+        if self._additions is not None:
+            self._additions.release_memory()
 
     def close(self) -> None:
         """Begin no further job. One that runs may hang, so this does not wait for it."""
         self._give_up()
+        self._close_open_save()
         self._waiting.clear()
         self.release_memory()
-        if self._batch and self._old_blocks is not None and not self._is_closed:
-            self._area_thread.run(self._old_blocks.close, done=assert_succeeded)
-        self._is_closed = True
         self._area_thread.abandon()
         self.read_threads.abandon()
 
@@ -204,22 +223,11 @@ class SnapshotJobs:
 
     def _read_old_data(self, waiting: _Waiting, save: jobs.Save) -> None:
         waiting.zeroings.extend(save.zeroings)
-        if self._suits_thread(save.writes):
-            waiting.unread = save.writes
-            return
         for offset, length in save.writes:
             for start in range(offset, offset + length, READ_BYTES):
                 waiting.reads += 1
                 size = min(READ_BYTES, offset + length - start)
                 self._disk.read(start, size, None, self._on_old_data, waiting)
-
-    def _suits_thread(self, spans: list[Span]) -> bool:
-        """Return whether the area's thread may read these blocks, which saves a turn."""
-        # A repair changes its block unsaved, and only the queue lets a read wait for that.
-        if self._old_blocks is None or self._disk.order.changing:
-            return False
-        # The queue reads a large save while the thread writes the one before.
-        return sum(map(_length_of, spans)) <= GROUP_BYTES
 
     def _on_old_data(self, io: Io) -> None:
         waiting = cast(_Waiting, io.context)
@@ -255,14 +263,17 @@ class SnapshotJobs:
             area.bytes_max, area.pinned_id = job.bytes_max, job.pinned_id
             is_save = isinstance(job.work, jobs.Save)
             try:
-                if is_save:
+                if last.additions is not None:
+                    save_additions(area, last.additions, self._checker)
+                elif is_save:
                     self._save(area, batch)
                 else:
                     _change(area, job.work)
             except Declined as refusal:
                 error = str(refusal.strerror)
             given_up, damaged = area.take_given_up(), area.take_damaged()
-            holdings = area.holdings(looks=bool(given_up) or not is_save)
+            knows_room = is_save and not given_up and last.additions is None
+            holdings = area.holdings(looks=not knows_room)
             return SnapshotResult(holdings, error, given_up=given_up, damaged=damaged)
         except OSError as failure:
             if area is not None:
@@ -272,24 +283,13 @@ class SnapshotJobs:
     def _save(self, area: Area, batch: list[_Waiting]) -> None:
         pieces: list[Piece] = []
         failed: list[Span] = []
-        unread: list[Span] = []
         covers: list[Cover] = []
         for each in batch:
             assert isinstance(each.job.work, jobs.Save)
             covers += each.job.work.covers
             pieces += each.pieces
             failed += each.failed
-            unread += each.unread
         last = batch[-1]
-        if unread:
-            assert self._old_blocks is not None
-            self._reading = last
-            more_pieces, more_failed = self._old_blocks.read(unread)
-            self._reading = None
-            if area.is_void:  # the backing's descriptor may have been closed during the read
-                raise reading.Gone
-            pieces += more_pieces
-            failed += more_failed
         checker = self._checker(covers) if covers else None
         if last.zeroings:
             failed += area.next_step(last.zeroings, checker)
@@ -305,9 +305,11 @@ class SnapshotJobs:
         batch = self._batch
         self._batch = []
         last_number = batch[-1].job.number
+        if batch[0] is self._open:
+            self._open = None
         if batch[-1].zeroings and not result.error:
             # The rest of a long zeroing takes further steps.
-            batch[-1].pieces, batch[-1].failed, batch[-1].unread = [], [], []
+            batch[-1].pieces, batch[-1].failed = [], []
             self._waiting.appendleft(batch.pop())
         self._start()
         self._run_turn(partial(self._report, batch, last_number, result))
@@ -316,6 +318,8 @@ class SnapshotJobs:
         if not batch:
             self._core.job_moved(last_number, result)
         for waiting in batch:
+            if waiting.additions is not None and (saved := waiting.additions.take_saved()):
+                self._core.on_batch_saved(waiting.job.number, saved)
             self._core.job_done(waiting.job.number, result)
             if result.given_up:
                 result = replace(result, given_up=())
@@ -381,6 +385,8 @@ def _cut(writes: list[reading.Write], bytes_max: int) -> Iterator[reading.Write]
 
 def _share_a_sync(earlier: _Waiting, later: _Waiting) -> bool:
     are_saves = isinstance(earlier.job.work, jobs.Save) and isinstance(later.job.work, jobs.Save)
+    if earlier.additions is not None or later.additions is not None:
+        return False
     return are_saves and earlier.area is later.area and not (earlier.zeroings or later.reads)
 
 

@@ -7,9 +7,10 @@ from unittest import mock
 import pytest
 
 from repl.core.model import snapshot_index
+from repl.disk.delta.delta import Delta
 from repl.disk.delta.format import BLOCK_BYTES
 from repl.disk.replica.snapshots import reading
-from repl.disk.replica.snapshots.area import Declined
+from repl.disk.replica.snapshots.area import QUICK_BYTES, ROOMY_BYTES, Declined
 from tests.disk.replica.snapshots.model import NO_LIMIT, Node
 
 #: Each snapshot of `stocked` holds this many blocks.
@@ -143,6 +144,18 @@ def test_space_that_is_allocated_ahead_goes_before_a_full_backing_costs_a_snapsh
         node.tidy(is_backing_full=True)
     assert node.held == [1, 2]
     check_after_a_power_cut(node)
+
+
+@pytest.mark.parametrize("shortfall", ["limit", "filesystem", "fleeting", None])
+def test_saves_are_quick_only_if_they_sync_and_have_ample_room(shortfall):
+    node = Node()
+    node.cut()
+    area = node.area
+    area.bytes_max = ROOMY_BYTES if shortfall == "limit" else NO_LIMIT
+    area._free_bytes = QUICK_BYTES if shortfall == "filesystem" else NO_LIMIT
+    area._is_fleeting = shortfall == "fleeting"
+    with mock.patch.object(Delta, "quick_append") as quick_append:
+        assert area.quick_save() is (None if shortfall else quick_append.return_value)
 
 
 def test_a_merge_leaves_the_reserve_free():

@@ -409,7 +409,8 @@ class LaneDriver:
             lane.set_checks(self._host.backing.quick_checks())
         duration_s, may_send = self._begin_run(lane, permit)
         muted = sum([1 << stream.index for stream in self._streams.values() if stream.is_muted])
-        traffic, spun_s, unsubmitted = lane.run(duration_s, spin.is_allowed, may_send, muted)
+        may_spin = spin.is_allowed_in_lane
+        traffic, spun_s, unsubmitted = lane.run(duration_s, may_spin, may_send, muted)
         spin.spun_s += spun_s
         goes_on = self._end_run(permit, [Traffic._make(fields) for fields in traffic], unsubmitted)
         return goes_on and (unsubmitted > 0 or not self._park())
@@ -560,7 +561,9 @@ class LaneDriver:
         has_saved = self._host.serve_saves(unsaved)
         if unsaved and not has_saved:
             return False
-        return (has_committed or has_saved) and not self._volume.lane.is_commit_due
+        if has_committed:
+            return not self._volume.lane.is_commit_due
+        return has_saved
 
     # The backing's checks. The lane calls the first two in its run, so they leave the core alone.
 

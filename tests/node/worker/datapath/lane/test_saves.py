@@ -20,7 +20,7 @@ ROUNDS_MAX = 20
 
 @pytest.mark.parametrize("event_loop", ["uvloop", "asyncio"])
 @pytest.mark.parametrize("depth", [1, 8])
-def test_both_nodes_keep_the_old_blocks_and_need_no_turn_to_begin_a_save(
+def test_both_nodes_keep_the_old_blocks_in_open_saves(
     event_loop: str, depth: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Pins, "end_round", lambda pins: [])
@@ -38,9 +38,9 @@ def test_both_nodes_keep_the_old_blocks_and_need_no_turn_to_begin_a_save(
                     await pair.until(lambda: client.is_done, "the replies")
 
         nodes = (pair.alpha, pair.beta)
-        spies = [mock.Mock(wraps=node.volume.snapshots.save_between_turns) for node in nodes]
+        spies = [mock.Mock(wraps=node.volume.snapshots.on_batch_saved) for node in nodes]
         for node, spy in zip(nodes, spies, strict=True):
-            node.volume.snapshots.save_between_turns = spy
+            node.volume.snapshots.on_batch_saved = spy
         await write_all(1)
         # Both nodes and the client share one event loop, whose work may end each run of a round.
         for version in range(2, ROUNDS_MAX):

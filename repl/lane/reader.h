@@ -1,0 +1,33 @@
+/* The reads of a save, all at once and without the GIL. The snapshots' thread makes them. */
+
+#ifndef LANE_READER_H
+#define LANE_READER_H
+
+#include "lane.h"
+
+enum {
+    BLOCK_BYTES = 4096,
+    /* The reads that run together have at most this much data. */
+    READER_BYTES = 256 << 10,
+    READS_MAX = READER_BYTES / BLOCK_BYTES,
+};
+
+typedef struct {
+    PyObject_HEAD
+    Ring ring;
+    uint8_t *buffer;
+    /* Its own open file, on which the kernel reports each writeback error to it. */
+    int watch_fd;
+    Checks checks;
+} Reader;
+
+typedef struct {
+    Span span;
+    /* The data, if it was read whole and has passed the backing's checks. Otherwise NULL. */
+    const uint8_t *data;
+} Read;
+
+/* Read spans of whole blocks that fit the buffer together. Their data lasts until the next call. */
+void reader_read(Reader *reader, Read *reads, int count);
+
+#endif
