@@ -325,7 +325,24 @@ class DiskQueue:
         """Queue a write that another ring has begun. Its result must go to `end_adopted`."""
         io = Io(WRITE, offset, length, self._sector_bytes, done, context)
         io.buffers = [buffer]
-        io.step_bytes = length
+        return self._adopt(io)
+
+    def adopt_call(
+        self,
+        offset: int,
+        length: int,
+        work: Callable[[], object],
+        done: Callable[[Io], None],
+        context: object,
+    ) -> Io:
+        """Like `adopt`, for another change. Unless the ring completes it, a thread calls `work`."""
+        io = Io(_CALL, offset, length, self._sector_bytes, done, context)
+        io.changes = True
+        io.blocking = partial(self._run, self._threads, io, work)
+        return self._adopt(io)
+
+    def _adopt(self, io: Io) -> Io:
+        io.step_bytes = io.length
         self.pending += 1
         has_begun = self.order.add(io)
         assert has_begun, "a write has overtaken an operation that it overlaps"
@@ -336,7 +353,10 @@ class DiskQueue:
 
         def deliver() -> None:
             for io, result in results:
-                if self._end_step(io, result):
+                if io.kind == _CALL and result != io.length:
+                    self._begin(io)
+                elif self._end_step(io, result):
+                    io.blocking = None
                     self._end(io)
 
         self.in_turn(deliver)

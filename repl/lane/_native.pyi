@@ -65,7 +65,7 @@ class Stepper(Rules):
     """The rules with events as calls. An effect is one of these tuples:
 
     ("send", link, type, seq, offset, length, generation, flags, payload), ("read", slot),
-    ("write", slot), ("sync",) and ("reply", slot).
+    ("write", slot), ("punch", slot), ("sync",) and ("reply", slot).
     """
 
     def __init__(self, geometry: Geometry, /) -> None: ...

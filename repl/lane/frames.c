@@ -1,4 +1,4 @@
-/* The peer protocol's WRITE, SYNC and ACK frames. repl/core/wire.py is the reference.
+/* The peer protocol's WRITE, ZERO, SYNC and ACK frames. repl/core/wire.py is the reference.
  *
  * The other frames of a volume's steady state get a slot, so that those around them can stay. Any
  * further frame goes to Python with all that follows, and so does a damaged one.
@@ -23,7 +23,6 @@ enum {
     FRAME_STATUS = 11,
     FRAME_PING = 12,
     FRAME_PONG = 13,
-    FRAME_ZERO = 17,
     FRAME_CLEAR_INTENTS = 25,
     FRAME_PINNED = 39,
     FRAME_LEVEL = 50,
@@ -95,6 +94,8 @@ static bool decode(const Stream *stream, const uint8_t *at, Header *header)
         header->kind = KIND_SYNC_FRAME;
         return is_bare;
     case FRAME_ZERO:
+        header->kind = KIND_ZERO_FRAME;
+        return is_bare;
     case FRAME_CLEAR_INTENTS:
     case FRAME_PINNED:
         header->kind = KIND_ORDERED_FRAME;

@@ -190,18 +190,26 @@ static bool take_tables(Tables *tables, PyObject *source)
     return (are_tables && is_shift(tables->region_shift)) || refuse("regions");
 }
 
+static bool take_trims(Trims *trims, PyObject *source)
+{
+    static Field fields[] = {FIELD(Trims, unit_bytes), FIELD(Trims, bytes_max), FIELDS_END};
+    *trims = (Trims){0};
+    return source == Py_None || fields_take(trims, fields, source);
+}
+
 typedef struct {
     PyObject *saved;
     uint64_t last_save;
     uint64_t next_save;
     PyObject *pins;
+    PyObject *trims;
 } Blocks;
 
 static bool take_blocks(RulesObject *self, PyObject *source)
 {
     static Field fields[] = {
         FIELD(Blocks, saved), FIELD(Blocks, last_save), FIELD(Blocks, next_save),
-        FIELD(Blocks, pins),  FIELDS_END,
+        FIELD(Blocks, pins),  FIELD(Blocks, trims),     FIELDS_END,
     };
     Grant *grant = &self->rules.grant;
     Blocks blocks;
@@ -214,7 +222,8 @@ static bool take_blocks(RulesObject *self, PyObject *source)
         return refuse("saves");
     grant->last_save = blocks.last_save;
     grant->next_save = blocks.next_save;
-    return take_saved(&self->saved, blocks.saved) && take_ranges(&grant->pins, blocks.pins);
+    return take_saved(&self->saved, blocks.saved) && take_ranges(&grant->pins, blocks.pins) &&
+           take_trims(&grant->trims, blocks.trims);
 }
 
 static bool take_syncs(Syncs *syncs, PyObject *source)

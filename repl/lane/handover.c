@@ -66,8 +66,7 @@ PyObject *handover_recall(RulesObject *self, PyObject *Py_UNUSED(unused))
 
 static bool has_lock_on(const Slot *slot, const Query *query)
 {
-    bool is_write = slot->header.kind == KIND_WRITE;
-    return is_write && is_begun(slot) && overlaps(slot, query->start, query->end);
+    return is_clients_change(slot) && is_begun(slot) && overlaps(slot, query->start, query->end);
 }
 
 PyObject *handover_recall_range(RulesObject *self, PyObject *args)

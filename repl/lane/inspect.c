@@ -4,7 +4,7 @@
 
 static bool is_begun_write(const Slot *slot)
 {
-    return slot->header.kind == KIND_WRITE && is_begun(slot);
+    return is_clients_change(slot) && is_begun(slot);
 }
 
 /* Return whether a client's write has begun, and is not in the local backing. */
@@ -68,7 +68,7 @@ PyObject *inspect_frames(RulesObject *self, PyObject *Py_UNUSED(unused))
     uint64_t last_seq = 0;
     /* Frames begin in the order of their slots. */
     for (const Slot *slot = self->rules.slots.oldest; slot; slot = slot->newer) {
-        if (slot->header.kind != KIND_WRITE_FRAME || !is_begun(slot))
+        if (!is_frame(&slot->header) || !is_begun(slot))
             continue;
         last_seq = slot->header.id;
         if (!first_seq)

@@ -68,7 +68,7 @@ static int count_writes_in_flight(const Rules *rules)
 {
     int count = 0;
     for (const Slot *slot = rules->slots.oldest; slot; slot = slot->newer)
-        count += slot->header.kind == KIND_WRITE && is_begun(slot);
+        count += is_clients_change(slot) && is_begun(slot);
     return count;
 }
 
@@ -142,8 +142,8 @@ PyObject *journal_outcome(RulesObject *self, PyObject *Py_UNUSED(unused))
     Rules *rules = &self->rules;
     const Journal *journal = &rules->journal;
     const Allowance *allowance = &rules->grant.allowance;
-    return Py_BuildValue("iNiNNNddN", journal->carried, declines(rules), journal->leaving,
-                         PyBool_FromLong(journal->wants_recall),
+    return Py_BuildValue("iKNiNNNddN", journal->carried, journal->trimmed_bytes, declines(rules),
+                         journal->leaving, PyBool_FromLong(journal->wants_recall),
                          PyBool_FromLong(journal->wants_credit),
                          PyBool_FromLong(holds_requests(rules)), allowance->requests_paid_s,
                          allowance->bytes_paid_s, take_durations(&rules->latency));

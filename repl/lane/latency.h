@@ -6,7 +6,15 @@
 #include <stdint.h>
 
 /* The first three are in the order of `Kind`. */
-typedef enum { TIMED_READ, TIMED_WRITE, TIMED_FLUSH, TIMED_PEER, TIMED_SYNC, TIMED_KINDS } Timed;
+typedef enum {
+    TIMED_READ,
+    TIMED_WRITE,
+    TIMED_FLUSH,
+    TIMED_OTHER,
+    TIMED_PEER,
+    TIMED_SYNC,
+    TIMED_KINDS,
+} Timed;
 
 enum { BUCKETS_MAX = 32 };
 

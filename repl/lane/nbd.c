@@ -1,5 +1,5 @@
-/* NBD's transmission phase, for READ, WRITE and FLUSH without an error. TRIM and WRITE_ZEROES are
- * only parsed, so that the requests behind them can stay.
+/* NBD's transmission phase, for READ, WRITE, TRIM and FLUSH without an error. WRITE_ZEROES is only
+ * parsed, so that the requests behind it can stay.
  *
  * nbdserver/transmission.py and nbdserver/wire/replies.py are the reference, and take all else.
  */

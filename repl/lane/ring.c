@@ -4,6 +4,7 @@
 #include "ring.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
@@ -127,9 +128,21 @@ static void extend_run(Ring *ring, Slot *slot)
     ring->run_bytes += slot->header.length;
 }
 
+static void add_punch(Ring *ring, const Slot *slot)
+{
+    struct io_uring_sqe *entry = add_entry(ring, IORING_OP_FALLOCATE, (uintptr_t)slot);
+    entry->off = slot->header.offset;
+    entry->addr = slot->header.length;
+    entry->len = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE;
+}
+
 void ring_add_transfer(Ring *ring, Slot *slot)
 {
     assert(slot->odd == DECLINE_NONE && slot->stage == STAGE_ON_DISK);
+    if (is_punch(slot)) {
+        add_punch(ring, slot);
+        return;
+    }
     if (continues_run(ring, slot)) {
         extend_run(ring, slot);
         return;
@@ -214,5 +227,6 @@ int32_t ring_take_result(Ring *ring, Slot **slot)
     uint64_t tag;
     int32_t result = ring_take_tagged(ring, &tag);
     *slot = (Slot *)(uintptr_t)tag;
-    return result;
+    bool has_punched = *slot && is_punch(*slot) && result == 0;
+    return has_punched ? (int32_t)(*slot)->header.length : result;
 }

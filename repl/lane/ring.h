@@ -45,7 +45,9 @@ void ring_close(Ring *ring);
 void ring_add_transfer(Ring *ring, Slot *slot);
 void ring_add_sync(Ring *ring);
 bool ring_has_result(const Ring *ring);
-/* Take the next result. `slot` becomes the first of the operation's slots, or NULL for a sync. */
+/* Take the next result, which for a punched hole is its length. `slot` becomes the first of the
+ * operation's slots, or NULL for a sync.
+ */
 int32_t ring_take_result(Ring *ring, Slot **slot);
 
 /* For a thread that may block, and whose reads have numbers in place of slots. */

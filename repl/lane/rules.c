@@ -10,6 +10,7 @@ void rules_begin_run(Rules *rules, double now_s)
     journal->reads = 0;
     journal->carried = 0;
     journal->begun.count = 0;
+    journal->trimmed_bytes = 0;
     journal->written.count = 0;
     journal->covered = 0;
     journal->unmarked.count = 0;
@@ -84,7 +85,8 @@ static Decline judge_frame(const Rules *rules, const Header *header)
         return DECLINE_SIZE;
     if (header->kind == KIND_SYNC_FRAME && header->length)
         return DECLINE_SIZE;
-    if (header->kind == KIND_WRITE_FRAME && !is_inside(header, rules->grant.size_bytes))
+    bool has_range = header->kind == KIND_WRITE_FRAME || header->kind == KIND_ZERO_FRAME;
+    if (has_range && !is_inside(header, rules->grant.size_bytes))
         return DECLINE_SIZE;
     return DECLINE_NONE;
 }
@@ -121,8 +123,11 @@ static Decline judge_request(const Rules *rules, const Header *header)
 static Decline oddity_of(const Rules *rules, const Slot *slot)
 {
     const Header *header = &slot->header;
-    if (header->kind == KIND_TRIM || header->kind == KIND_ZEROES)
+    if (header->kind == KIND_ZEROES)
         return DECLINE_COMMAND;
+    bool only_punches = (header->flags & ~(uint32_t)FRAME_FLAG_RECEIPT) == FRAME_FLAG_PUNCH;
+    if (header->kind == KIND_ZERO_FRAME && !only_punches)
+        return DECLINE_CONTROL_FRAME;
     if (header->kind == KIND_ORDERED_FRAME || header->kind == KIND_URGENT_FRAME)
         return DECLINE_CONTROL_FRAME;
     if (header->kind == KIND_FLUSH || header->kind == KIND_SYNC_FRAME)
@@ -275,4 +280,11 @@ void journal_add(Spans *spans, const Slot *slot)
 {
     assert(spans->count < SPANS_MAX);
     spans->each[spans->count++] = (Span){slot->header.offset, slot->header.length};
+}
+
+void journal_add_begun(Rules *rules, const Slot *slot)
+{
+    journal_add(&rules->journal.begun, slot);
+    if (is_punch(slot))
+        rules->journal.trimmed_bytes += slot->header.length;
 }

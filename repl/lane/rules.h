@@ -18,9 +18,11 @@ enum {
     /* As in the NBD protocol and in repl/core/wire.py. */
     REQUEST_FLAG_FUA = 1,
     REQUEST_FLAG_NO_HOLE = 2,
+    FRAME_FLAG_PUNCH = 1,
     FRAME_FLAG_RECEIPT = 8,
     FRAME_ACK = 15,
     FRAME_WRITE = 16,
+    FRAME_ZERO = 17,
     FRAME_SYNC = 22,
 };
 
@@ -110,6 +112,12 @@ typedef struct {
     double bytes_paid_s;
 } Allowance;
 
+/* The trims that the lane may carry. With 0 for both, there are none. */
+typedef struct {
+    uint64_t unit_bytes;
+    uint64_t bytes_max;
+} Trims;
+
 typedef struct {
     uint64_t size_bytes;
     uint64_t generation;
@@ -120,6 +128,7 @@ typedef struct {
     uint64_t number;
     Credit credit;
     Allowance allowance;
+    Trims trims;
     /* After this time in the lane, a request no longer waits there for Python or for credit. */
     double wait_s_max;
     /* The number of the last save that has ended, and of the one that would be asked for now. */
@@ -159,9 +168,11 @@ typedef struct {
 
 typedef struct {
     int reads;
-    /* The replies to clients, and the WRITE frames that were applied. */
+    /* The replies to clients, and the frames that were applied. */
     int carried;
     Spans begun;
+    /* The part of their lengths that is of trims. */
+    uint64_t trimmed_bytes;
     Spans written;
     /* How many of `written` had ended when the last sync began. */
     int covered;
@@ -291,12 +302,14 @@ void syncs_ask_peer(Rules *rules, int link);
 bool blocks_are_taken(const Rules *rules, const Slot *slot);
 bool blocks_are_busy(const Rules *rules, const Slot *slot);
 bool blocks_are_pinned(const Rules *rules, const Slot *slot);
+bool blocks_may_be_punched(Rules *rules, const Slot *slot);
 bool blocks_seek_intents(Rules *rules, Slot *slot);
 bool blocks_seek_save(Rules *rules, Slot *slot);
 bool limits_allow(const Rules *rules);
 void limits_charge(Rules *rules, const Slot *slot);
 bool journal_has_space(const Rules *rules);
 void journal_add(Spans *spans, const Slot *slot);
+void journal_add_begun(Rules *rules, const Slot *slot);
 void rules_finish(Rules *rules, Slot *slot);
 void rules_leave(Rules *rules, Slot *slot, Decline why);
 

@@ -58,10 +58,23 @@ bool blocks_are_pinned(const Rules *rules, const Slot *slot)
     for (const Range *pin = pins->each; pin < pins->each + pins->count; pin++) {
         if (!overlaps(slot, pin->start, pin->end))
             continue;
-        if (pin->is_strict || writes_zeroes_into(slot, pin))
+        if (pin->is_strict || is_punch(slot) || writes_zeroes_into(slot, pin))
             return true;
     }
     return false;
+}
+
+/* Return whether the lane may carry a trim. For any other, Python first looks for holes. */
+bool blocks_may_be_punched(Rules *rules, const Slot *slot)
+{
+    const Trims *trims = &rules->grant.trims;
+    uint64_t offset = slot->header.offset;
+    uint64_t length = slot->header.length;
+    if (!trims->unit_bytes || length > trims->bytes_max || length > rules->frame_bytes_max)
+        return false;
+    if (offset % trims->unit_bytes || length % trims->unit_bytes)
+        return false;
+    return rules->facts->intents_of(rules, offset, length) != INTENTS_MISSING;
 }
 
 /* Return whether a write has durable intents. If a region has none, ask for them. */

@@ -75,6 +75,14 @@ static void begin_flush(Rules *rules, Slot *slot)
     syncs_require(rules, slot);
 }
 
+static void make_punch(Frame *frame)
+{
+    frame->type = FRAME_ZERO;
+    frame->flags |= FRAME_FLAG_PUNCH;
+    frame->payload = NULL;
+    frame->payload_bytes = 0;
+}
+
 /* Send a write over one link, in as many frames as it needs. */
 static void replicate(Rules *rules, Slot *slot, int index)
 {
@@ -94,6 +102,8 @@ static void replicate(Rules *rules, Slot *slot, int index)
             .payload = slot->data + sent,
             .payload_bytes = (uint32_t)length,
         };
+        if (is_punch(slot))
+            make_punch(&frame);
         rules->effects->send(rules, index, &frame);
         sent += length;
     }
@@ -107,7 +117,7 @@ static void replicate(Rules *rules, Slot *slot, int index)
 static bool seek_credit(Rules *rules, Slot *slot)
 {
     const Credit *credit = &rules->grant.credit;
-    int64_t length = (int64_t)slot->header.length;
+    int64_t length = (int64_t)payload_bytes(&slot->header);
     /* Small writes must not keep overtaking a larger one. */
     if (length <= credit->free_bytes && !rules->journal.wants_credit)
         return true;
@@ -133,6 +143,10 @@ static bool clear_write(Rules *rules, Slot *slot)
         rules_decline(rules, slot->header.stream, DECLINE_NEW_WRITER);
         return false;
     }
+    if (is_punch(slot) && !blocks_may_be_punched(rules, slot)) {
+        leave_in_turn(rules, slot, DECLINE_COMMAND);
+        return false;
+    }
     if (blocks_are_pinned(rules, slot)) {
         leave_in_turn(rules, slot, DECLINE_PIN);
         return false;
@@ -152,8 +166,8 @@ static void begin_write(Rules *rules, Slot *slot)
         return;
     Grant *grant = &rules->grant;
     grant->number++;
-    grant->credit.free_bytes -= (int64_t)slot->header.length;
-    journal_add(&rules->journal.begun, slot);
+    grant->credit.free_bytes -= (int64_t)payload_bytes(&slot->header);
+    journal_add_begun(rules, slot);
 
     bool is_fua = slot->header.flags & REQUEST_FLAG_FUA;
     slot->stage = STAGE_HELD;
@@ -224,7 +238,7 @@ static void begin_request(Rules *rules, Slot *slot)
         leave_in_turn(rules, slot, slot->odd);
     else if (slot->header.kind == KIND_READ)
         begin_read(rules, slot);
-    else if (slot->header.kind == KIND_WRITE)
+    else if (is_clients_change(slot))
         begin_write(rules, slot);
     else
         begin_flush(rules, slot);
@@ -254,7 +268,7 @@ void clients_advance(Rules *rules)
             continue;
         if (slot->stage == STAGE_WAITING)
             begin_request(rules, slot);
-        if (slot->header.kind == KIND_WRITE)
+        if (is_clients_change(slot))
             advance_write(rules, slot);
     }
     /* If this run has used the credit up, a new measurement will probably find more. */
@@ -268,7 +282,7 @@ static bool is_finished(Rules *rules, const Slot *slot)
         return syncs_are_done(rules, slot);
     if (slot->header.kind == KIND_READ)
         return slot->stage == STAGE_ENDED && has_lease(rules);
-    if (slot->header.kind != KIND_WRITE || slot->header.flags & REQUEST_FLAG_FUA)
+    if (!is_clients_change(slot) || slot->header.flags & REQUEST_FLAG_FUA)
         return false;
     return is_applied(rules, slot);
 }
@@ -287,7 +301,7 @@ static void refund_credit(Rules *rules, const Slot *slot)
         if (grant->links[index].acked_seq < slot->seqs[index])
             return;
     }
-    int64_t length = (int64_t)slot->header.length;
+    int64_t length = (int64_t)payload_bytes(&slot->header);
     Credit *credit = &grant->credit;
     int64_t replaced_bytes = length < credit->aging_bytes ? length : credit->aging_bytes;
     int64_t growth_bytes = length - replaced_bytes;
@@ -304,7 +318,8 @@ void rules_answer(Rules *rules)
         if (!is_finished(rules, slot))
             continue;
         assert(slot->odd == DECLINE_NONE);
-        latency_add(&rules->latency, (Timed)slot->header.kind, rules->now_s - slot->arrived_s);
+        Timed timed = is_punch(slot) ? TIMED_OTHER : (Timed)slot->header.kind;
+        latency_add(&rules->latency, timed, rules->now_s - slot->arrived_s);
         rules->effects->reply(rules, slot);
         refund_credit(rules, slot);
         rules_finish(rules, slot);
@@ -323,7 +338,8 @@ static void time_peer(Rules *rules, uint64_t before, uint64_t applied)
         if (!is_begun(slot) || slot->seqs[0] <= before || slot->seqs[0] > applied)
             continue;
         /* As in `ReplicaLatency`, a large write counts once for each of its frames. */
-        for (uint64_t sent = 0; sent < slot->header.length; sent += rules->frame_bytes_max)
+        uint64_t size_bytes = payload_bytes(&slot->header);
+        for (uint64_t sent = 0; sent < size_bytes; sent += rules->frame_bytes_max)
             latency_add(&rules->latency, TIMED_PEER, rules->now_s - slot->begun_s);
     }
 }

@@ -36,6 +36,10 @@ static bool begin_write_frame(Rules *rules, Slot *slot)
         rules_decline(rules, inbound->link, DECLINE_CONTROL_FRAME);
         return false;
     }
+    if (is_punch(slot) && !blocks_may_be_punched(rules, slot)) {
+        rules_leave(rules, slot, DECLINE_CONTROL_FRAME);
+        return false;
+    }
     if (blocks_are_pinned(rules, slot)) {
         rules_leave(rules, slot, DECLINE_PIN);
         return false;
@@ -46,7 +50,7 @@ static bool begin_write_frame(Rules *rules, Slot *slot)
         return false;
 
     inbound->last_seq = header->id;
-    journal_add(&rules->journal.begun, slot);
+    journal_add_begun(rules, slot);
     if (header->flags & FRAME_FLAG_RECEIPT) {
         inbound->received_seq = header->id;
         rules->owes_ack = true;

@@ -17,11 +17,11 @@ static double paid_after(const Rules *rules, double paid_s, double amount, doubl
     return amount_per_s ? start_s + amount / amount_per_s : start_s;
 }
 
-/* Pay for a read or a write that begins. */
+/* Pay for a request that begins. A trim transfers no data. */
 void limits_charge(Rules *rules, const Slot *slot)
 {
     Allowance *allowance = &rules->grant.allowance;
-    double size_bytes = (double)slot->header.length;
+    double size_bytes = (double)data_bytes(&slot->header);
     allowance->requests_paid_s =
         paid_after(rules, allowance->requests_paid_s, 1, allowance->requests_per_s);
     allowance->bytes_paid_s =

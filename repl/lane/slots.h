@@ -24,8 +24,10 @@ typedef enum {
     KIND_FLUSH,
     KIND_WRITE_FRAME,
     KIND_SYNC_FRAME,
-    /* The rest only keep their place among the others, until Python takes them. */
+    /* The lane carries these two only if they are small, and the grant allows it. */
     KIND_TRIM,
+    KIND_ZERO_FRAME,
+    /* The rest only keep their place among the others, until Python takes them. */
     KIND_ZEROES,
     /* A frame that Python takes when all earlier ones have begun, and one that it takes at once. */
     KIND_ORDERED_FRAME,
@@ -167,12 +169,23 @@ static inline uint64_t data_bytes(const Header *header)
     return header->kind == KIND_READ ? header->length : payload_bytes(header);
 }
 
+/* Return whether the lane would carry a request by punching a hole. */
+static inline bool is_punch(const Slot *slot)
+{
+    return slot->header.kind == KIND_TRIM || slot->header.kind == KIND_ZERO_FRAME;
+}
+
 /* Return whether a request changes the blocks in its range. */
 static inline bool is_change(const Slot *slot)
 {
     Kind kind = slot->header.kind;
-    bool is_write = kind == KIND_WRITE || kind == KIND_WRITE_FRAME;
-    return is_write || kind == KIND_TRIM || kind == KIND_ZEROES;
+    return kind == KIND_WRITE || kind == KIND_WRITE_FRAME || kind == KIND_ZEROES || is_punch(slot);
+}
+
+/* Return whether a client asks for a change. Once one has begun, it counts as a write. */
+static inline bool is_clients_change(const Slot *slot)
+{
+    return is_change(slot) && !is_frame(&slot->header);
 }
 
 static inline bool overlaps(const Slot *slot, uint64_t start, uint64_t end)

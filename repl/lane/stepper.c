@@ -32,7 +32,8 @@ static void note_send(Rules *rules, int link, const Frame *frame)
 
 static void note_transfer(Rules *rules, Slot *slot)
 {
-    add_effect(rules, Py_BuildValue("si", is_change(slot) ? "write" : "read", slot->index));
+    const char *name = is_change(slot) ? "write" : "read";
+    add_effect(rules, Py_BuildValue("si", is_punch(slot) ? "punch" : name, slot->index));
 }
 
 static void note_sync(Rules *rules)
@@ -77,7 +78,8 @@ static PyObject *admit(Stepper *self, PyObject *args)
         return NULL;
     header.kind = (Kind)kind;
     bool is_frame_kind = kind == KIND_WRITE_FRAME || kind == KIND_SYNC_FRAME ||
-                         kind == KIND_ORDERED_FRAME || kind == KIND_URGENT_FRAME;
+                         kind == KIND_ZERO_FRAME || kind == KIND_ORDERED_FRAME ||
+                         kind == KIND_URGENT_FRAME;
     if (kind < KIND_READ || kind > KIND_URGENT_FRAME || is_frame_kind != is_frame(&header))
         return PyErr_Format(PyExc_ValueError, "the stream cannot carry this");
     if (kind == KIND_WRITE_FRAME && header.frame_payload_bytes != header.length)

@@ -9,7 +9,7 @@ from repl.core.model.lane import Decline
 
 
 class Kind(enum.IntEnum):
-    """What can have a slot. The lane carries the first five, and leaves the rest to Python."""
+    """What can have a slot. The lane carries the first five, and some of the next two."""
 
     READ = 0
     WRITE = 1
@@ -17,10 +17,11 @@ class Kind(enum.IntEnum):
     WRITE_FRAME = 3
     SYNC_FRAME = 4
     TRIM = 5
-    ZEROES = 6
+    ZERO_FRAME = 6
+    ZEROES = 7
     #: A frame that leaves when all earlier ones have begun, and one that leaves at once.
-    ORDERED_FRAME = 7
-    URGENT_FRAME = 8
+    ORDERED_FRAME = 8
+    URGENT_FRAME = 9
 
 
 class Speaks(enum.IntEnum):
@@ -38,8 +39,9 @@ class Timed(enum.IntEnum):
     READ = 0
     WRITE = 1
     FLUSH = 2
-    PEER = 3
-    SYNC = 4
+    OTHER = 3
+    PEER = 4
+    SYNC = 5
 
 
 #: By the number of a `Decline` of slots.h. None means that the grant did not permit the request.
@@ -117,8 +119,10 @@ class Handed(NamedTuple):
 class Outcome(NamedTuple):
     """What the data path must know after a run."""
 
-    #: The requests that were answered, and the WRITE frames that were applied.
+    #: The requests that were answered, and the frames that were applied.
     carried: int
+    #: The lengths of the trims among the journal's `begun`, together.
+    trimmed_bytes: int
     #: (stream, key of `REASONS`) for each stream of which Python must take all that has not begun.
     declines: list[tuple[int, int]]
     #: If single requests leave: the key of `REASONS` for the last one. Otherwise 0.

@@ -30,13 +30,15 @@ from repl.core.model.lane import (
     Range,
     SyncBy,
     SyncGrant,
+    TrimGrant,
     WriteGrant,
 )
-from repl.core.model.outbox import Commit, Op, WriteKind
+from repl.core.model.outbox import Commit, DiskJob
 from repl.core.model.pins import PinTable
 from repl.core.model.write import Stage, Write
 from repl.core.parts import Parts
 from repl.core.replication.receiver import Receiver
+from repl.core.replication.trims import UNSURVEYED_BYTES_MAX
 from repl.core.state.durability import Then
 from repl.core.state.volume_state import Peer
 
@@ -167,7 +169,7 @@ class LaneAccess:
             lease_ends_s=volume.lease.ends_s,
             writes=writes,
             frames=frames,
-            blocks=self._blocks() if writes or frames else None,
+            blocks=self._blocks(conditions) if writes or frames else None,
             syncs=self._sync_grant(conditions.may_sync),
             busy=busy,
             allowance=conditions.allowance,
@@ -197,7 +199,7 @@ class LaneAccess:
             wake_received_seq=peer.unreceived.first_seq,
         )
 
-    def _blocks(self) -> Blocks:
+    def _blocks(self, conditions: Conditions) -> Blocks:
         intents = self._volume.intents
         gate = self._volume.gate
         return Blocks(
@@ -208,7 +210,16 @@ class LaneAccess:
             last_save=gate.passed,
             next_save=gate.next_number_for_lane,
             pins=self._volume.commits.pins.ranges(),
+            trims=self._trim_grant(conditions.hole_unit_bytes),
         )
+
+    def _trim_grant(self, unit_bytes: int) -> TrimGrant | None:
+        volume = self._volume
+        # A secondary surveys nothing. But the snapshots save a zeroing by rules of their own.
+        needs_core = self._writes.trims.surveys_all if volume.is_primary else volume.gate.is_on
+        if needs_core or not unit_bytes:
+            return None
+        return TrimGrant(unit_bytes, UNSURVEYED_BYTES_MAX)
 
     def _sync_grant(self, may_sync: bool) -> SyncGrant:
         syncs = self._volume.syncs
@@ -353,9 +364,9 @@ class LaneAccess:
 
     # At a recall.
 
-    def adopt(self, op: Op, span: Span, is_fua: bool, progress: Progress) -> None:
-        """Take over a client's write that has begun in the lane. This has no effect yet."""
-        write = Write(op, WriteKind.WRITE, span[0], span[1], is_fua)
+    def adopt(self, job: DiskJob, is_fua: bool, progress: Progress) -> None:
+        """Take over a client's write or trim that has begun in the lane. This has no effect yet."""
+        write = Write(job.op, job.kind, job.offset, job.length, is_fua)
         write.number = progress.number
         write.stage = Stage.ISSUED if progress.is_issued else Stage.LAUNCHED
         write.syncs_early = progress.syncs_early

@@ -96,6 +96,8 @@ class Conditions(NamedTuple):
     wake_applied_seq: int = 0
     allowance: Allowance = Allowance()
     wait_s_max: float = math.inf
+    #: The backing can punch holes that are aligned to this. 0 if the lane must punch none.
+    hole_unit_bytes: int = 0
 
 
 class LinkGrant(NamedTuple):
@@ -145,6 +147,13 @@ class FrameGrant(NamedTuple):
     wake_applied_seq: int
 
 
+class TrimGrant(NamedTuple):
+    """The trims that the lane carries like writes, if their regions have write intents."""
+
+    unit_bytes: int
+    bytes_max: int
+
+
 class Blocks(NamedTuple):
     """The core's tables that decide whether a block may change. The lane only reads them."""
 
@@ -156,8 +165,9 @@ class Blocks(NamedTuple):
     #: The number of the last save that has ended, and of the one that would be asked for now.
     last_save: int
     next_save: int
-    #: A strict pin stops every write, and another one only a write of zeroes.
+    #: A strict pin stops every write, and another one only a trim or a write of zeroes.
     pins: list[Range]
+    trims: TrimGrant | None = None
 
 
 class SyncGrant(NamedTuple):
@@ -225,6 +235,7 @@ class Journal(NamedTuple):
     now_s: float
     reads: int
     #: The writes or frames that have begun, in order, and those that the local disk has ended.
+    #: Here and below, a trim counts as a write.
     begun: list[Span]
     written: list[Span]
     #: How many of `written` had ended when the last sync of this run began.

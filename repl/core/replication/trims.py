@@ -57,12 +57,17 @@ class Trims:
 
     def _may_gain_from_survey(self, trim: Write) -> bool:
         """Return whether a trim's holes could spare a commit, a save or dirty bits."""
+        if trim.length > UNSURVEYED_BYTES_MAX or self.surveys_all:
+            return True
+        return not self._volume.intents.durable(trim.offset, trim.length)
+
+    @property
+    def surveys_all(self) -> bool:
+        """Whether even a small trim with durable intents may gain from a survey."""
         volume = self._volume
-        if trim.length > UNSURVEYED_BYTES_MAX or volume.gate.is_on or volume.intents.unlinked:
+        if volume.gate.is_on or volume.intents.unlinked:
             return True
-        if not all(peer.is_established for peer in volume.peers_and_guest()):
-            return True
-        return not volume.intents.durable(trim.offset, trim.length)
+        return not all(peer.is_established for peer in volume.peers_and_guest())
 
     def on_surveyed(self, op: Op, parts: list[Span]) -> None:
         """Continue a trim, of whose range only these ascending parts hold data.

@@ -425,6 +425,14 @@ class Backing:
         """
         self._zero(offset, length, may_punch=not self.keeps_space)
 
+    @property
+    def hole_unit_bytes(self) -> int:
+        """What a range must be aligned to, so that one fallocate does all of `punch`. Or 0."""
+        if self.kind is not BackingKind.FILE or self.keeps_space or not self._zeroer.can_punch:
+            return 0
+        # In direct mode, whole blocks have no dirty pages that would have to be written first.
+        return 0 if self.direct is None else self.lost.block_bytes
+
     def zero(self, offset: int, length: int) -> None:
         """Zero exactly this range, and keep it allocated."""
         self._zero(offset, length, may_punch=False)

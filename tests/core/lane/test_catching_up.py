@@ -11,8 +11,7 @@ import pytest
 
 from repl.core import link_queries
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.io_limits import Allowance
-from repl.core.model.lane import Conditions, Credit, Decline, FrameNews, Journal
+from repl.core.model.lane import Conditions, Decline, FrameNews, Journal
 from repl.core.replication.range_locks import Reservation
 from repl.core.resync.source import Source
 from repl.node.worker.datapath.lane import handover
@@ -254,7 +253,7 @@ def test_trouble_on_the_disk_is_an_obstacle(
 ) -> None:
     alpha = script.world.alpha
     with mock.patch.object(type(getattr(alpha.work, owner)), fact, True):
-        assert alpha.lane._handover.conditions(None, Credit(), Allowance(), True).obstacle is why
+        assert alpha.lane._handover.conditions(Conditions()).obstacle is why
 
 
 def test_a_new_epoch_begins_with_an_empty_lane(script: Script) -> None:

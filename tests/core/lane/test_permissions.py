@@ -17,6 +17,7 @@ from repl.core.lane.access import BUSY_RANGES_MAX, Permit
 from repl.core.lane.permissions import is_sent_writes
 from repl.core.model.lane import Conditions, Decline, SyncBy
 from repl.core.model.states import Phase
+from repl.core.replication.trims import UNSURVEYED_BYTES_MAX
 from repl.core.volume import Volume
 from tests.core.lane.serving import serving
 from tests.sim.world import World
@@ -218,3 +219,23 @@ def test_a_newcomer_is_sent_writes_while_it_keeps_up(
         mirroring=is_mirroring, is_named=False, is_guest=True, source=source
     )
     assert is_sent_writes(guest) == is_sent
+
+
+def _trims(volume: Volume, unit_bytes: int = 4096) -> object:
+    blocks = _permit(volume, hole_unit_bytes=unit_bytes).grant.blocks
+    assert blocks is not None
+    return blocks.trims
+
+
+@pytest.mark.parametrize("node", ["alpha", "beta"])
+def test_small_trims_are_permitted_if_the_backing_can_punch(world: World, node: str) -> None:
+    core = getattr(world, node).core
+    assert _trims(core) == (4096, UNSURVEYED_BYTES_MAX)
+    assert _trims(core, 0) is None
+
+
+@pytest.mark.parametrize("node", ["alpha", "beta"])
+def test_trims_are_refused_beside_snapshots(world: World, force: Force, node: str) -> None:
+    core = getattr(world, node).core
+    force(core, "state.gate.is_on", True)
+    assert _trims(core) is None

@@ -116,7 +116,7 @@ class Script:
             change = Change(offset, comparison.payload(chance, BLOCK_BYTES))
             self._send_change(Type.WRITE, change, 1 << chance.randrange(32))
         elif kind == "zero":
-            flags = chance.choice((0, wire.FLAG_PUNCH, wire.FLAG_RECEIPT))
+            flags = chance.choice((0, wire.FLAG_PUNCH)) | chance.choice((0, wire.FLAG_RECEIPT))
             self._send_change(Type.ZERO, Change(offset, bytes(BLOCK_BYTES)), flags)
         elif kind == "ping":
             self._tap.end.send(forgeries.encoded(self._header(Type.PING, 1)))

@@ -66,6 +66,7 @@ class SimulatedDriver(LaneDriver):
         )
         backing = SimpleNamespace(
             direct=SimpleNamespace(sector_bytes=self._habits.sector_bytes),
+            hole_unit_bytes=self._habits.sector_bytes,
             written_offsets=SimpleNamespace(extend=_ignore),
             begin_sync=lambda: not self._has_obstacle(),
             end_sync=_ignore,
@@ -98,6 +99,7 @@ class SimulatedDriver(LaneDriver):
             deliver_frames=self._deliver_frames,
             queue_sync=work.queue_sync,
             keeps_undo=lambda: self._habits.keeps_undo and node.keeps_version,
+            forget_holes=_ignore,
             serve_intents=self._serve_intents,
             serve_saves=self._serve_saves,
             now_s=lambda: self._clock.now_s * node.clock_rate,

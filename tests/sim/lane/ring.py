@@ -60,6 +60,15 @@ class Ring:
 
         self._begin(slot, "transfers", land)
 
+    def punch(self, slot: int, offset: int, length: int) -> None:
+        def land() -> int:
+            if self._choice.random() < self._odd:
+                return -errno.EOPNOTSUPP
+            self._node.work.backing.punch(offset, length)
+            return length
+
+        self._begin(slot, "transfers", land)
+
     def read(self, slot: int, read: Read) -> None:
         port, op = self._node.client_port, read.op
 

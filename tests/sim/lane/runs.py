@@ -271,6 +271,11 @@ class SteppedLane:
         self._driver.counts["frames"] += is_frame
         self._ring.write(slot, offset, partial(self._rules.data, slot))
 
+    def _punch(self, slot: int) -> None:
+        admitted = self._admitted[slot]
+        change = admitted if isinstance(admitted, wire.Header) else self._request_in(slot)
+        self._ring.punch(slot, change.offset, change.length)
+
     def _read(self, slot: int) -> None:
         op = self._request_in(slot)
         self._reads[slot] = Read(op, self._node.client_port.begin_read(op))

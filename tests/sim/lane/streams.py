@@ -30,7 +30,8 @@ _REQUEST_KINDS = {
 _FRAME_KINDS = {
     Type.WRITE: Kind.WRITE_FRAME,
     Type.SYNC: Kind.SYNC_FRAME,
-    **dict.fromkeys((Type.ZERO, Type.CLEAR_INTENTS, Type.PINNED, Type.LEVEL), Kind.ORDERED_FRAME),
+    Type.ZERO: Kind.ZERO_FRAME,
+    **dict.fromkeys((Type.CLEAR_INTENTS, Type.PINNED, Type.LEVEL), Kind.ORDERED_FRAME),
     **dict.fromkeys((Type.PING, Type.PONG, Type.STATUS), Kind.URGENT_FRAME),
 }
 _RECEIVE_BYTES = 64 << 10

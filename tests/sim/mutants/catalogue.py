@@ -6,6 +6,7 @@ from tests.sim.mutants import (
     catching_up,
     lane_core,
     lane_rules,
+    lane_trims,
     migrations,
     power_cuts,
     provisional,
@@ -1878,5 +1879,6 @@ MUTANTS: tuple[Mutant, ...] = (
     *power_cuts.MUTANTS,
     *lane_rules.MUTANTS,
     *lane_core.MUTANTS,
+    *lane_trims.MUTANTS,
     *saves.MUTANTS,
 )

@@ -96,7 +96,10 @@ class ClientWriter:
             cached.end()
 
     def adopt(self, job: DiskJob) -> Io:
-        """Take over a write that the lane has sent to the disk."""
+        """Take over a write or a trim that the lane has sent to the disk."""
+        if job.kind is WriteKind.TRIM:
+            work = partial(self._backing.punch, job.offset, job.length)
+            return self._disk.adopt_call(job.offset, job.length, work, self._written, [job])
         return self._disk.adopt(job.offset, job.length, _payload(job), self._written, [job])
 
     def retry(self) -> None:

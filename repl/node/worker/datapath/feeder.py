@@ -62,8 +62,12 @@ class RequestFeeder:
             connection.reply(request, NBD_ENOTSUP, text="not known to be quicker than writing")
             connection.send_replies()
             return
-        self._reader.forget_holes()
-        self._resync_reader.forget_holes()
+        self.forget_holes()
         kind = WriteKind.TRIM if may_punch else WriteKind.ZERO
         fua = bool(flags & NBD_CMD_FLAG_FUA)
         self._volume.client_write(request, kind, request.offset, request.length, fua)
+
+    def forget_holes(self) -> None:
+        """Drop what the readers know of the backing's holes, because a zeroing begins."""
+        self._reader.forget_holes()
+        self._resync_reader.forget_holes()

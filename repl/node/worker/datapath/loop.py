@@ -165,6 +165,7 @@ class DataPath:
             deliver_frames=self._on_frames_from_lane,
             queue_sync=syncer.start,
             keeps_undo=undo.is_active,
+            forget_holes=feeder.forget_holes,
             serve_intents=committer.serve_lane,
             serve_saves=self.snapshot_jobs.serve_lane,
         )

@@ -177,8 +177,12 @@ class Applier:
         assert not any(_precedes(each, job) for each in islice(self._waiting, 1)), (
             "a frame has overtaken an earlier one"
         )
-        payload = cast(Buffer, job.payload)
-        io = self._disk.adopt(job.offset, job.length, payload, self._on_ended, [job])
+        if job.kind is _WRITE:
+            payload = cast(Buffer, job.payload)
+            io = self._disk.adopt(job.offset, job.length, payload, self._on_ended, [job])
+        else:
+            work = partial(self._backing.punch, job.offset, job.length)
+            io = self._disk.adopt_call(job.offset, job.length, work, self._on_ended, [job])
         position = len(self._started)
         while position and not _precedes(_jobs_of(self._started[position - 1])[0], job):
             position -= 1

@@ -25,7 +25,7 @@ from nbdserver.requests import Request
 from repl.core import wire
 from repl.core.lane.access import Permit
 from repl.core.model.io_limits import LimitQueue
-from repl.core.model.lane import Credit, Decline, Journal, total_bytes
+from repl.core.model.lane import Conditions, Credit, Decline, Journal, total_bytes
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.volume import Volume
 from repl.core.wire import Frame
@@ -86,6 +86,8 @@ class Host:
     queue_sync: Callable[[int], None]
     #: Whether an undo version is kept or is being begun, which must see each write first.
     keeps_undo: Callable[[], bool]
+    #: Drop what the readers have cached about the backing's holes.
+    forget_holes: Callable[[], None]
     #: `serve_lane` of `Committer` and of `SnapshotJobs`, which the lane calls in its run.
     serve_intents: Callable[[list[tuple[int, int]]], bool]
     serve_saves: Callable[[list[tuple[int, int]]], bool]
@@ -321,11 +323,14 @@ class LaneDriver:
 
     def _permit(self) -> Permit:
         host = self._host
-        obstacle = Decline.UNDO if host.keeps_undo() else None
-        credit = host.pacer.lane_credit() if self._volume.is_primary else Credit()
-        allowance = host.limits.allowance()
-        may_sync = host.backing.begin_sync()
-        conditions = self._handover.conditions(obstacle, credit, allowance, may_sync)
+        given = Conditions(
+            obstacle=Decline.UNDO if host.keeps_undo() else None,
+            credit=host.pacer.lane_credit() if self._volume.is_primary else Credit(),
+            may_sync=host.backing.begin_sync(),
+            allowance=host.limits.allowance(),
+            hole_unit_bytes=host.backing.hole_unit_bytes,
+        )
+        conditions = self._handover.conditions(given)
         if not self.is_enabled:
             return self._volume.lane.permit_nothing(conditions, Decline.OFF)
         permit = self._volume.lane.permit(conditions)
@@ -476,7 +481,9 @@ class LaneDriver:
         host.backing.written_offsets.extend([offset for offset, _length in newest])
         host.limits.on_carried(outcome.requests_paid_s, outcome.bytes_paid_s)
         if journal.begun and self._volume.is_primary:
-            host.pacer.on_carried(total_bytes(journal.begun))
+            host.pacer.on_carried(total_bytes(journal.begun) - outcome.trimmed_bytes)
+        if outcome.trimmed_bytes:
+            host.forget_holes()
         self._has_asked = self._has_asked or bool(journal.unmarked or journal.unsaved)
         has_unparsed_input = any(each.has_unparsed_input for each in traffic)
         self._has_left_work = has_unparsed_input or bool(outcome.leaving)

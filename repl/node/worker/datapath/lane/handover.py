@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.protocol import NBD_CMD_FLAG_FUA
 from repl.core.lane.access import Permit, Progress
-from repl.core.model.io_limits import Allowance
-from repl.core.model.lane import Conditions, Credit, Decline, Journal
+from repl.core.model.lane import Conditions, Decline, Journal
 from repl.core.model.outbox import ApplyJob, DiskJob, Op, WriteKind
 from repl.core.volume import Volume
 from repl.core.wire import Type
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
 AGE_S_MAX = 0.1
 #: The durations that end with an operation of the disk. The journal has the writes.
 _ON_DISK = (Timed.READ, Timed.SYNC)
+_WRITE_KINDS: dict[int, WriteKind] = {Kind.WRITE: WriteKind.WRITE, Kind.TRIM: WriteKind.TRIM}
 
 
 class Handover:
@@ -74,10 +74,9 @@ class Handover:
 
     # Around a run.
 
-    def conditions(
-        self, obstacle: Decline | None, credit: Credit, allowance: Allowance, may_sync: bool
-    ) -> Conditions:
+    def conditions(self, given: Conditions) -> Conditions:
         """Complete the data path's conditions with what the disk's queue is doing."""
+        obstacle = given.obstacle
         if self._writer.starved or self._applier.starved:
             obstacle = Decline.DISK_FULL
         elif self._applier.has_unreadable_blocks:
@@ -85,14 +84,11 @@ class Handover:
         on_disk = tuple(
             [(each.start, each.end, each.changes) for each in self._disk.order.claims()]
         )
-        return Conditions(
+        return given._replace(
             obstacle=obstacle,
-            credit=credit,
-            may_sync=may_sync,
             has_waiting_frames=self._applier.has_waiting,
             on_disk=on_disk,
             wake_applied_seq=self._applier.awaited_lane_seq,
-            allowance=allowance,
             wait_s_max=AGE_S_MAX,
         )
 
@@ -225,7 +221,7 @@ class Handover:
         self.has_results = self.has_results or bool(recalled)
         # Frames have no number, and are in their order already.
         for handed in sorted(recalled, key=attrgetter("number")):
-            if handed.kind == Kind.WRITE:
+            if handed.kind in _WRITE_KINDS:
                 self._adopt_write(handed)
             else:
                 self._adopt_frame(handed)
@@ -236,14 +232,15 @@ class Handover:
             handed.number, handed.is_issued, handed.seqs, handed.needs_receipts, handed.syncs_early
         )
         is_fua = bool(handed.flags & NBD_CMD_FLAG_FUA)
-        self._volume.lane.adopt(op, (handed.offset, handed.length), is_fua, progress)
+        job = DiskJob(op, _WRITE_KINDS[handed.kind], handed.offset, handed.length)
+        self._volume.lane.adopt(job, is_fua, progress)
         if handed.is_issued:
-            job = DiskJob(op, WriteKind.WRITE, handed.offset, handed.length)
             self._recalled[handed.slot] = self._writer.adopt(job)
 
     def _adopt_frame(self, handed: Handed) -> None:
         peer = self._link_names[handed.stream]
+        kind = Type(handed.frame_type)
         job = ApplyJob(
-            peer, Type.WRITE, handed.id, handed.offset, handed.length, handed.flags, handed.payload
+            peer, kind, handed.id, handed.offset, handed.length, handed.flags, handed.payload
         )
         self._recalled[handed.slot] = self._applier.adopt(job)

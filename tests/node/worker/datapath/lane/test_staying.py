@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from nbdserver.limits import Limits
-from nbdserver.protocol import NBD_CMD_TRIM, NBD_CMD_WRITE_ZEROES
+from nbdserver.protocol import NBD_CMD_FLAG_NO_HOLE, NBD_CMD_TRIM, NBD_CMD_WRITE_ZEROES
 from repl.core.model.io_limits import IoLimits
 from repl.core.model.lane import Decline
 from repl.core.model.pins import Pins
@@ -29,8 +29,8 @@ MIB = 1 << 20
 SMALL_SLOTS = 128
 WRITES = [write(2 * number * BLOCK, bytes([number]) * BLOCK) for number in range(1, 17)]
 ODD = {
-    "trim": Request(NBD_CMD_TRIM, 0, BLOCK),
-    "zeroes": Request(NBD_CMD_WRITE_ZEROES, 0, BLOCK),
+    "trim": Request(NBD_CMD_TRIM, 0, BLOCK + 512),
+    "zeroes": Request(NBD_CMD_WRITE_ZEROES, 0, BLOCK, NBD_CMD_FLAG_NO_HOLE),
     "unaligned": write(1, b"u" * 100),
 }
 
