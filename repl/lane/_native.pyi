@@ -97,8 +97,11 @@ class Stepper(Rules):
     def sync_ended(self, has_succeeded: bool, /) -> None: ...
     def advance(self) -> list[tuple[Any, ...]]:
         """Start all that can start, and return the effects."""
-    def answer(self) -> list[tuple[Any, ...]]:
-        """Return the replies that may leave at the time of the last `tick`."""
+    def answer(self, read_bytes_max: int = ..., /) -> list[tuple[Any, ...]]:
+        """Return the replies that may leave at the time of the last `tick`.
+
+        They end once they have so much data.
+        """
     def used_slots(self) -> int: ...
     def needs_core(self) -> bool:
         """Return whether the run must end."""

@@ -73,6 +73,8 @@ bool poller_wait(Lane *lane, double until_s);
 bool poller_is_loop_hidden(const Lane *lane);
 /* Record that a round has received requests or frames, or only results of the disk. */
 void poller_note_round(Lane *lane, bool has_received);
+/* Let other threads have the CPU once, if the lane is busy polling. */
+void poller_give_way(Lane *lane);
 
 /* Carry requests until the core or the event loop is needed, at most for `duration_s`.
  * Return false with an exception set if the ring fails.

@@ -102,6 +102,13 @@ static double give_way(Spin *spin, double before_s)
     return now_s;
 }
 
+void poller_give_way(Lane *lane)
+{
+    double now_s = clock_now_s();
+    if (may_spin(&lane->spin, now_s))
+        give_way(&lane->spin, now_s);
+}
+
 bool poller_is_loop_hidden(const Lane *lane)
 {
     for (int index = 0; index < lane->open_count; index++) {

@@ -276,8 +276,10 @@ void rules_transfer_ended(Rules *rules, Slot *slot, int32_t result);
 void rules_sync_ended(Rules *rules, bool has_succeeded);
 /* Start all that can start now. */
 void rules_advance(Rules *rules);
-/* Reply to all that is finished. Read the clock just before. */
-void rules_answer(Rules *rules);
+/* Reply to what is finished, until the replies have `read_bytes_max` of data. Return whether more
+ * is finished. Read the clock just before.
+ */
+bool rules_answer(Rules *rules, uint64_t read_bytes_max);
 void rules_decline(Rules *rules, int stream, Decline why);
 /* Return whether a request has not begun. If another has just ended, it may be able to now. */
 bool rules_has_waiting(const Rules *rules);

@@ -309,14 +309,19 @@ static void refund_credit(Rules *rules, const Slot *slot)
     credit->free_bytes += length + growth_bytes;
 }
 
-void rules_answer(Rules *rules)
+bool rules_answer(Rules *rules, uint64_t read_bytes_max)
 {
     if (rules->failed_slots)
-        return;
+        return false;
+    uint64_t read_bytes = 0;
     for (Slot *slot = rules->slots.oldest, *next; slot; slot = next) {
         next = slot->newer;
         if (!is_finished(rules, slot))
             continue;
+        if (read_bytes >= read_bytes_max)
+            return true;
+        if (slot->header.kind == KIND_READ)
+            read_bytes += slot->header.length;
         assert(slot->odd == DECLINE_NONE);
         Timed timed = is_punch(slot) ? TIMED_OTHER : (Timed)slot->header.kind;
         latency_add(&rules->latency, timed, rules->now_s - slot->arrived_s);
@@ -324,6 +329,7 @@ void rules_answer(Rules *rules)
         refund_credit(rules, slot);
         rules_finish(rules, slot);
     }
+    return false;
 }
 
 static bool reaches(uint64_t seq, uint64_t wanted_seq)

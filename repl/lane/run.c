@@ -4,6 +4,8 @@
 
 /* A run ends when it could not watch the event loop for this long. */
 static const double HIDDEN_S_MAX = 1e-3;
+/* After replies with this much data, the lane looks for new requests. */
+enum { ANSWER_BYTES_MAX = 256 << 10 };
 
 static Lane *lane_of(Rules *rules)
 {
@@ -155,6 +157,56 @@ static void flush(Lane *lane)
     }
 }
 
+/* Give the kernel the new disk operations. Return false with an exception set if that fails. */
+static bool submit(Lane *lane)
+{
+    if (ring_submit(&lane->ring))
+        return true;
+    PyErr_SetFromErrno(PyExc_OSError);
+    return false;
+}
+
+/* Start what has been received. Return false with an exception set if that fails. */
+static bool begin_requests(Lane *lane)
+{
+    Rules *rules = &lane->base.rules;
+    bool had_sync = rules->owns_sync;
+    parse(lane);
+    rules_advance(rules);
+    /* A commit waits longer for a secondary's sync than for the ACK of the write before it. The
+     * kernel's thread for that sync often needs this CPU.
+     */
+    if (rules->owns_sync && !had_sync && rules->grant.inbound.is_open) {
+        if (!submit(lane))
+            return false;
+        poller_give_way(lane);
+    }
+    flush(lane);
+    return submit(lane);
+}
+
+/* Reply to all that is finished. Return false with an exception set if that fails.
+ *
+ * Large replies take milliseconds to send. The requests that arrive meanwhile begin between them.
+ * Otherwise they would reach the disk together, and the lane would be idle until they have ended.
+ */
+static bool answer(Lane *lane)
+{
+    Rules *rules = &lane->base.rules;
+    while (rules_tick(rules, clock_now_s())) {
+        bool has_more = rules_answer(rules, ANSWER_BYTES_MAX);
+        flush(lane);
+        if (!has_more)
+            break;
+        if (rules->needs_core)
+            continue;
+        poller_wait(lane, 0);
+        if (receive(lane) && rules_tick(rules, clock_now_s()) && !begin_requests(lane))
+            return false;
+    }
+    return true;
+}
+
 /* Run one round. Return false with an exception set if it fails. */
 static bool run_round(Lane *lane)
 {
@@ -168,21 +220,11 @@ static bool run_round(Lane *lane)
         return false;
     if (!is_awake)
         return true;
-    parse(lane);
-    rules_advance(rules);
-    flush(lane);
-    if (!ring_submit(&lane->ring)) {
-        PyErr_SetFromErrno(PyExc_OSError);
+    if (!begin_requests(lane))
         return false;
-    }
     if (has_received || has_work)
         poller_note_round(lane, has_received);
-
-    if (rules_tick(rules, clock_now_s())) {
-        rules_answer(rules);
-        flush(lane);
-    }
-    return true;
+    return answer(lane);
 }
 
 static bool has_loop_news(const Lane *lane)

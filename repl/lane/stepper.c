@@ -11,6 +11,8 @@ typedef struct {
     RulesObject base;
     /* The effects of the running call. NULL once one of them could not be added. */
     PyObject *effects;
+    /* The argument of the running `answer`. */
+    unsigned long long read_bytes_max;
 } Stepper;
 
 static void add_effect(Rules *rules, PyObject *effect)
@@ -187,9 +189,17 @@ static PyObject *advance(Stepper *self, PyObject *Py_UNUSED(unused))
     return effects_of(self, rules_advance);
 }
 
-static PyObject *answer(Stepper *self, PyObject *Py_UNUSED(unused))
+static void answer_some(Rules *rules)
 {
-    return effects_of(self, rules_answer);
+    rules_answer(rules, OBJECT_OF(Stepper, base.rules, rules)->read_bytes_max);
+}
+
+static PyObject *answer(Stepper *self, PyObject *args)
+{
+    self->read_bytes_max = UINT64_MAX;
+    if (!PyArg_ParseTuple(args, "|K", &self->read_bytes_max))
+        return NULL;
+    return effects_of(self, answer_some);
 }
 
 static PyObject *used_slots(Stepper *self, PyObject *Py_UNUSED(unused))
@@ -212,7 +222,7 @@ static PyMethodDef methods[] = {
     {"transfer_ended", METHOD(transfer_ended), METH_VARARGS, NULL},
     {"sync_ended", METHOD(sync_ended), METH_O, NULL},
     {"advance", METHOD(advance), METH_NOARGS, NULL},
-    {"answer", METHOD(answer), METH_NOARGS, NULL},
+    {"answer", METHOD(answer), METH_VARARGS, NULL},
     {"used_slots", METHOD(used_slots), METH_NOARGS, NULL},
     {"needs_core", METHOD(needs_core), METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},

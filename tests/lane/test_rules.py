@@ -607,3 +607,12 @@ def test_a_slot_stays_in_use_until_the_kernel_has_left_it() -> None:
     lane.end(write)
     assert lane.rules.take_results() == [(write, BLOCK)]
     assert lane.rules.used_slots() == 0
+
+
+def test_replies_pause_after_so_much_data() -> None:
+    lane = Lane(READS)
+    slots = [lane.read(number * BLOCK) for number in range(3)]
+    lane.round()
+    for slot in slots:
+        lane.end(slot)
+    assert [len(lane.rules.answer(2 * BLOCK)) for _pause in range(2)] == [2, 1]

@@ -467,7 +467,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "lane-uses-no-credit-up",
         "rules_clients.c:begin_write",
-        "grant->credit.free_bytes -= (int64_t)slot->header.length;",
+        "grant->credit.free_bytes -= (int64_t)payload_bytes(&slot->header);",
         "",
         unit_tests=_RULES,
     ),
@@ -908,13 +908,6 @@ MUTANTS: tuple[Mutant, ...] = (
         unit_tests=_LEAVING,
     ),
     mutant(
-        "lane-carries-a-trim",
-        "rules.c:oddity_of",
-        "header->kind == KIND_TRIM",
-        "false",
-        unit_tests=_LEAVING,
-    ),
-    mutant(
         "lane-carries-a-zeroing",
         "rules.c:oddity_of",
         "header->kind == KIND_ZEROES",
@@ -1107,7 +1100,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "lane-keeps-a-write-under-a-lock-of-python",
         "handover.c:has_lock_on",
-        "is_write &&",
+        "is_clients_change(slot) &&",
         "false &&",
         unit_tests=_LEAVING,
     ),
@@ -1138,5 +1131,12 @@ MUTANTS: tuple[Mutant, ...] = (
         "if (slots->used)",
         "if (false)",
         unit_tests=_LEAVING,
+    ),
+    mutant(
+        "lane-answers-all-reads-in-one-go",
+        "rules_clients.c:rules_answer",
+        "read_bytes >= read_bytes_max",
+        "false",
+        unit_tests=_RULES,
     ),
 )
