@@ -1,13 +1,18 @@
 /* The C baseline: the same I/O on two nodes, and nothing else.
  *
- *   limit secondary --listen PORT --file FILE [--direct [COST...]]
- *   limit primary --socket PATH --file FILE [--peer PORT] [--direct [COST...]]
+ *   limit secondary --listen PORT --file FILE [TLS] [--direct [COST...]]
+ *   limit primary {--socket PATH | --listen PORT} --file FILE [--peer PORT] [TLS]
+ *                 [--direct [COST...]]
  *
- * The primary is an NBD server on a Unix socket. It passes each WRITE and FLUSH on to the secondary
- * over TCP, as the same NBD request, and answers when both nodes have done it. With --direct, a
- * node uses O_DIRECT and io_uring. Without, it calls pread and pwrite on the page cache. While at
- * most one request is in flight, it polls for 300 us before it sleeps. With --direct, a TRIM
- * punches a hole on both nodes.
+ * The primary is an NBD server on a Unix socket or a port of loopback. It passes each WRITE and
+ * FLUSH on to the secondary over TCP, as the same NBD request, and answers when both nodes have
+ * done it. With --direct, a node uses O_DIRECT and io_uring. Without, it calls pread and pwrite on
+ * the page cache. While at most one request is in flight, it polls for 300 us before it sleeps.
+ * With --direct, a TRIM punches a hole on both nodes.
+ *
+ * TLS is `--tls CERTIFICATE KEY`, with two PEM files. Each TCP connection then has TLS 1.3 from its
+ * first byte: the one between the nodes, and those of a primary's clients. The option needs a build
+ * with limit_tls.c and OpenSSL.
  *
  * Each COST adds the work of one of the product's rules, but not its benefit. Give both nodes the
  * same ones.
@@ -67,6 +72,8 @@
 #include <sys/un.h>
 #include <time.h>
 #include <unistd.h>
+
+#include "limit_tls.h"
 
 #if defined(__x86_64__)
 #include <nmmintrin.h>
@@ -140,6 +147,7 @@ struct data_chunk {
 /* What a turn sends to one socket, in one call. */
 struct connection {
     int fd;  /* -1: none */
+    Session *tls;  /* NULL: not encrypted */
     bool is_structured;
     int in_flight, pieces_used;
     struct iovec pieces[2 * SLOTS];
@@ -160,7 +168,7 @@ struct slot {
 
 static int file_fd;
 static uint64_t file_bytes;
-static bool is_direct, is_secondary;
+static bool is_direct, is_secondary, listens_on_tcp, has_tls;
 static struct {
     bool receipts, checksums, kernel_thread, periodic_sync, stream_syncs, checks, structured;
     bool saves, core_turns;
@@ -172,11 +180,15 @@ static int spare[SLOTS], spares, answered[SLOTS], answers;
 
 /* Sockets. */
 
-static void send_all(int fd, struct iovec *vector, int count)
+static void send_all(struct connection *to, struct iovec *vector, int count)
 {
+    if (to->tls && count) {
+        tls_send(to->tls, vector, count);
+        return;
+    }
     while (count) {
         struct msghdr message = {.msg_iov = vector, .msg_iovlen = (size_t)count};
-        ssize_t sent = sendmsg(fd, &message, MSG_NOSIGNAL);
+        ssize_t sent = sendmsg(to->fd, &message, MSG_NOSIGNAL);
         if (sent < 0)
             err(1, "sendmsg");
         for (; count && (size_t)sent >= vector->iov_len; vector++, count--)
@@ -188,16 +200,30 @@ static void send_all(int fd, struct iovec *vector, int count)
     }
 }
 
-static void send_bytes(int fd, const void *bytes, size_t count)
+static void send_bytes(struct connection *to, const void *bytes, size_t count)
 {
-    send_all(fd, &(struct iovec){(void *)(uintptr_t)bytes, count}, 1);
+    send_all(to, &(struct iovec){(void *)(uintptr_t)bytes, count}, 1);
+}
+
+/* Do as recv does, with or without TLS. */
+static ssize_t receive(struct connection *from, void *bytes, size_t count, int flags)
+{
+    if (from->tls)
+        return (ssize_t)tls_receive(from->tls, bytes, count);
+    return recv(from->fd, bytes, count, flags);
+}
+
+/* Return whether a connection has received bytes that poll does not report. */
+static bool has_pending(const struct connection *from)
+{
+    return from->tls && tls_has_pending(from->tls);
 }
 
 /* A completion of the ring interrupts MSG_WAITALL. */
-static void receive_bytes(int fd, void *bytes, size_t count)
+static void receive_bytes(struct connection *from, void *bytes, size_t count)
 {
     for (size_t have = 0; have < count;) {
-        ssize_t got = recv(fd, (char *)bytes + have, count - have, MSG_WAITALL);
+        ssize_t got = receive(from, (char *)bytes + have, count - have, MSG_WAITALL);
         if (got <= 0)
             errx(1, "a message ended early");
         have += (size_t)got;
@@ -224,8 +250,18 @@ static void add_piece(struct connection *to, void *bytes, size_t count)
 static void send_pieces(struct connection *to)
 {
     if (to->fd >= 0)
-        send_all(to->fd, to->pieces, to->pieces_used);
+        send_all(to, to->pieces, to->pieces_used);
     to->pieces_used = 0;
+}
+
+/* Close a client's connection. */
+static void hang_up(struct connection *client)
+{
+    if (client->tls)
+        tls_close(client->tls);
+    client->tls = NULL;
+    close(client->fd);
+    client->fd = -1;
 }
 
 /* The ring, by its system calls: liburing's headers are not part of a usual installation. */
@@ -555,12 +591,12 @@ static void start_here(struct slot *slot, bool *has_synced)
 }
 
 /* Fill `count` bytes from what was received, and then from the socket. */
-static void take(int fd, struct iovec *received, void *bytes, size_t count)
+static void take(struct connection *from, struct iovec *received, void *bytes, size_t count)
 {
     size_t have = received->iov_len < count ? received->iov_len : count;
     memcpy(bytes, received->iov_base, have);
     *received = (struct iovec){(char *)received->iov_base + have, received->iov_len - have};
-    receive_bytes(fd, (char *)bytes + have, count - have);
+    receive_bytes(from, (char *)bytes + have, count - have);
 }
 
 /* Pay for a write that has arrived: its checksum, and on the secondary its receipt. */
@@ -579,14 +615,14 @@ static void on_payload(struct slot *slot)
 static void take_requests(struct connection *client)
 {
     static char bytes[RECEIVE_BYTES];
-    ssize_t got = recv(client->fd, bytes, sizeof bytes, 0);
+    ssize_t got = receive(client, bytes, sizeof bytes, 0);
     struct iovec received = {bytes, got > 0 ? (size_t)got : 0};
     struct slot *taken[SLOTS];
     int count = 0;
     bool has_ended = got <= 0, has_synced = false;
     while (received.iov_len) {
         struct request request;
-        take(client->fd, &received, &request, sizeof request);
+        take(client, &received, &request, sizeof request);
         uint16_t type = be16toh(request.type);
         uint32_t length = be32toh(request.length);
         if (be32toh(request.magic) != NBD_REQUEST_MAGIC ||
@@ -601,7 +637,7 @@ static void take_requests(struct connection *client)
         *slot = (struct slot){client, request, reply, 1, slot->data, {0}, {0}, 0, slot->old_data};
         client->in_flight++;
         if (type == NBD_CMD_WRITE) {
-            take(client->fd, &received, slot->data, length);
+            take(client, &received, slot->data, length);
             on_payload(slot);
         }
         if (type != NBD_CMD_READ && peer.fd >= 0) {
@@ -615,19 +651,17 @@ static void take_requests(struct connection *client)
     for (int i = 0; i < count; i++)
         start_here(taken[i], &has_synced);
     submit();
-    if (has_ended) {
-        close(client->fd);
-        client->fd = -1;
-    }
+    if (has_ended)
+        hang_up(client);
 }
 
 static void take_acknowledgements(void)
 {
     static struct reply replies[SLOTS];
-    ssize_t got = recv(peer.fd, replies, sizeof replies, 0);
+    ssize_t got = receive(&peer, replies, sizeof replies, 0);
     if (got <= 0)
         errx(1, "the secondary is gone");
-    receive_bytes(peer.fd, (char *)replies + got, (size_t)-got % sizeof *replies);
+    receive_bytes(&peer, (char *)replies + got, (size_t)-got % sizeof *replies);
     for (size_t i = 0; i * sizeof *replies < (size_t)got; i++) {
         uint64_t cookie = replies[i].cookie;
         if (cookie & RECEIPT_BIT)
@@ -670,17 +704,18 @@ static void take_completions(void)
 
 /* Connections. */
 
-static void option_reply(int fd, uint32_t option, uint32_t type, const void *data, uint32_t count)
+static void option_reply(struct connection *client, uint32_t option, uint32_t type,
+                         const void *data, uint32_t count)
 {
     struct { uint64_t magic; uint32_t option, type, count; } __attribute__((packed)) head = {
         htobe64(NBD_OPTION_REPLY_MAGIC), htobe32(option), htobe32(type), htobe32(count)};
-    send_bytes(fd, &head, sizeof head);
+    send_bytes(client, &head, sizeof head);
     if (count)
-        send_bytes(fd, data, count);
+        send_bytes(client, data, count);
 }
 
 /* True when the client may send requests. */
-static bool shake_hands(int fd, struct connection *client)
+static bool shake_hands(struct connection *client)
 {
     struct { uint64_t magic, option_magic; uint16_t flags; } __attribute__((packed)) hello = {
         htobe64(NBD_MAGIC), htobe64(NBD_OPTION_MAGIC), htobe16(3)};
@@ -690,22 +725,22 @@ static bool shake_hands(int fd, struct connection *client)
     unsigned char data[4096];
     uint32_t flags;
     client->is_structured = false;
-    send_bytes(fd, &hello, sizeof hello);
-    receive_bytes(fd, &flags, sizeof flags);
+    send_bytes(client, &hello, sizeof hello);
+    receive_bytes(client, &flags, sizeof flags);
     for (;;) {
-        receive_bytes(fd, &asked, sizeof asked);
+        receive_bytes(client, &asked, sizeof asked);
         uint32_t option = be32toh(asked.option), count = be32toh(asked.count);
         if (count > sizeof data)
             errx(1, "an option of %u bytes", count);
-        receive_bytes(fd, data, count);
+        receive_bytes(client, data, count);
         if (option == NBD_OPT_GO || option == NBD_OPT_INFO)
-            option_reply(fd, option, NBD_REP_INFO, &info, sizeof info);
+            option_reply(client, option, NBD_REP_INFO, &info, sizeof info);
         bool known = option == NBD_OPT_GO || option == NBD_OPT_INFO || option == NBD_OPT_ABORT;
         if (option == NBD_OPT_STRUCTURED_REPLY && costs.structured) {
             client->is_structured = true;
             known = true;
         }
-        option_reply(fd, option, known ? NBD_REP_ACK : NBD_REP_ERR_UNSUP, NULL, 0);
+        option_reply(client, option, known ? NBD_REP_ACK : NBD_REP_ERR_UNSUP, NULL, 0);
         if (option == NBD_OPT_GO)
             return true;
         if (option == NBD_OPT_ABORT || option == NBD_OPT_EXPORT_NAME)
@@ -719,14 +754,19 @@ static void accept_client(int listener)
     int fd = accept(listener, NULL, NULL);
     if (fd < 0)
         err(1, "accept");
-    tune(fd, is_secondary);
+    tune(fd, listens_on_tcp);
     struct connection *client = clients;
     while (client < clients + CLIENTS_MAX && (client->fd >= 0 || client->in_flight))
         client++;
-    if (client < clients + CLIENTS_MAX && (is_secondary || shake_hands(fd, client)))
-        client->fd = fd;
-    else
+    if (client == clients + CLIENTS_MAX) {
         close(fd);
+        return;
+    }
+    client->fd = fd;
+    if (has_tls && listens_on_tcp)
+        client->tls = tls_open(fd, true);
+    if (!is_secondary && !shake_hands(client))
+        hang_up(client);
 }
 
 static struct sockaddr_in loopback(uint16_t port)
@@ -751,6 +791,8 @@ static void connect_peer(uint16_t port)
     if (connect(peer.fd, (struct sockaddr *)&address, sizeof address))
         err(1, "the secondary on port %u", port);
     tune(peer.fd, true);
+    if (has_tls)
+        peer.tls = tls_open(peer.fd, false);
 }
 
 static int64_t now_ns(void)
@@ -787,17 +829,20 @@ static void serve(int listener)
     for (int64_t last_turn_ns = 0;;) {
         struct pollfd polled[CLIENTS_MAX + 3] = {
             {listener, POLLIN, 0}, {peer.fd, POLLIN, 0}, {ring.fd, POLLIN, 0}};
-        for (int i = 0; i < CLIENTS_MAX; i++)
+        bool has_input = has_pending(&peer);
+        for (int i = 0; i < CLIENTS_MAX; i++) {
             polled[i + 3] = (struct pollfd){clients[i].fd, POLLIN, 0};
+            has_input |= has_pending(&clients[i]);
+        }
         bool polls = SLOTS - spares < 2 && now_ns() - last_turn_ns < POLL_NS;
-        if (poll(polled, CLIENTS_MAX + 3, polls ? 0 : -1) <= 0) {
+        if (poll(polled, CLIENTS_MAX + 3, polls || has_input ? 0 : -1) <= 0 && !has_input) {
             sched_yield();
             continue;
         }
         for (int i = 0; i < CLIENTS_MAX; i++)
-            if (polled[i + 3].revents)
+            if (polled[i + 3].revents || has_pending(&clients[i]))
                 take_requests(&clients[i]);
-        if (polled[1].revents)
+        if (polled[1].revents || has_pending(&peer))
             take_acknowledgements();
         if (is_direct)
             take_completions();
@@ -839,6 +884,16 @@ static bool add_cost(const char *option)
     return true;
 }
 
+/* Turn on TLS, with the two files that `--tls` names. Return their number. */
+static int add_tls(char *const *files)
+{
+    if (!tls_prepare)
+        errx(2, "--tls needs a build with limit_tls.c and OpenSSL");
+    tls_prepare(files[0], files[1]);
+    has_tls = true;
+    return 2;
+}
+
 int main(int count, char **arguments)
 {
     const char *socket_path = NULL, *file = NULL;
@@ -853,6 +908,8 @@ int main(int count, char **arguments)
             listen_port = (uint16_t)atoi(arguments[++i]);
         else if (!strcmp(arguments[i], "--peer") && !last)
             peer_port = (uint16_t)atoi(arguments[++i]);
+        else if (!strcmp(arguments[i], "--tls") && i + 2 < count)
+            i += add_tls(&arguments[i + 1]);
         else if (!strcmp(arguments[i], "--direct"))
             is_direct = true;
         else if (!add_cost(arguments[i]))
@@ -874,11 +931,13 @@ int main(int count, char **arguments)
         open_log(file);
     if (peer_port)
         connect_peer(peer_port);
-    if (!strcmp(arguments[1], "secondary") && listen_port) {
+    is_secondary = !strcmp(arguments[1], "secondary");
+    bool is_primary = !strcmp(arguments[1], "primary");
+    if ((is_primary || is_secondary) && listen_port) {
         struct sockaddr_in address = loopback(listen_port);
-        is_secondary = true;
+        listens_on_tcp = true;
         serve(listen_on(&address, sizeof address));
-    } else if (!strcmp(arguments[1], "primary") && socket_path) {
+    } else if (is_primary && socket_path) {
         struct sockaddr_un address = {.sun_family = AF_UNIX};
         if (strlen(socket_path) >= sizeof address.sun_path)
             errx(2, "the path of the socket is too long");

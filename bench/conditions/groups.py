@@ -6,14 +6,16 @@ import itertools
 import os
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from bench import lane_share
 from bench.conditions import replay
 from bench.conditions.sampling import Row, Run, ratio, watch_lane
-from bench.contender import Served
+from bench.contender import Contender, Served
 from bench.contenders import CONTENDERS
+from bench.contenders.limit import COSTS
+from bench.contenders.limit_fuse import LimitThroughFuse
 from bench.contenders.ours import VOLUME, Tls, wait_in_sync
 from bench.operations import holders
 from bench.operations.figure import Figure
@@ -32,6 +34,8 @@ SAVES = "limit-saves"
 #: The C baseline with the syncs that bound our recovery, and the one that gets the trims.
 SYNCS = "limit-periodic-sync"
 TRIMS = "limit-trims"
+#: The C baseline with our rules' costs and TLS.
+ENCRYPTED = "limit-tls"
 #: The sparse volume of the scattered writes is this many times as large as the others.
 SCATTER_FACTOR = 64
 REQUESTS_PER_TRIM = 100
@@ -158,24 +162,53 @@ def holder(run: Run, rows: Sequence[Row]) -> list[Figure]:
     """Measure the device of a holder on a node without a replica. It needs root."""
     figures = []
     volumes = (holders.PLAIN, holders.FAR)
-    with holders.attached(volumes, run.size_bytes, run.root) as (nodes, devices):
+    # No read reaches a secondary, so these have none.
+    baselines = _if_available(
+        {
+            key: LimitThroughFuse("", "", replicated=False, costs=COSTS, tls=where)
+            for key, where in ((ENCRYPTED, Tls.EVERYWHERE), (BASELINE, Tls.NOWHERE))
+        }
+    )
+    with (
+        run.filled(baselines) as up,
+        holders.attached(volumes, run.size_bytes, run.root) as (nodes, devices),
+    ):
+        devices.update({key: served.uri for key, served in up.items()})
         for row in rows:
             lane = lane_share.Watch([nodes["alpha"]], holders.FAR)
             taken = run.turns(row.load, devices)
             name = "A holder without a replica ÷ a plain device"
             figures.append(row.figure(name, taken, holders.FAR, holders.PLAIN, lane.in_words()))
+            if baselines:
+                figures.append(ratio("The same for the C baseline", taken, ENCRYPTED, BASELINE))
+                figures.append(ratio("Ours ÷ the C baseline's", taken, holders.FAR, ENCRYPTED))
     return figures
+
+
+def _if_available(baselines: Mapping[str, Contender]) -> Mapping[str, Contender]:
+    """Return all these contenders. If one cannot run here, say why and return none."""
+    for contender in baselines.values():
+        if reason := contender.missing():
+            print(f"The C baseline is left out: {reason}")
+            return {}
+    return baselines
 
 
 def tls(run: Run, rows: Sequence[Row]) -> list[Figure]:
     """Measure a pair with TLS between its nodes, beside QEMU's mirror, which does not encrypt."""
     figures = []
-    with run.filled({OURS: run.pair(tls=Tls.PEERS), PLAIN: CONTENDERS["mirror-unix"]}) as up:
+    ahead = 0
+    pairs = {OURS: run.pair(tls=Tls.PEERS), PLAIN: CONTENDERS["mirror-unix"]}
+    baselines = _if_available({ENCRYPTED: CONTENDERS[ENCRYPTED]})
+    with run.filled({**pairs, **baselines}) as up:
         for row in rows:
             lane = watch_lane(up[OURS])
             taken = run.bursts({key: run.command(row.load, each) for key, each in up.items()})
             figures.append(row.figure("With TLS ÷ QEMU", taken, OURS, PLAIN, lane.in_words()))
-    ahead = sum(statistics.median(figure.samples) > 1 for figure in figures)
+            ahead += statistics.median(figures[-1].samples) > 1
+            if baselines:
+                figures.append(ratio("The same for the C baseline", taken, ENCRYPTED, PLAIN))
+                figures.append(ratio("Ours ÷ the C baseline's", taken, OURS, ENCRYPTED))
     return [*figures, Figure("Rows ahead of QEMU with TLS", [ahead], at_least=len(rows))]
 
 

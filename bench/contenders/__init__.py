@@ -30,6 +30,13 @@ CONTENDERS: dict[str, Contender] = {
         ),
         Limit("limit", "C baseline, two copies", replicated=True),
         Limit("limit-rules", "C baseline with all our rules' costs", replicated=True, costs=COSTS),
+        Limit(
+            "limit-tls",
+            "C baseline with our rules' costs, peers over TLS",
+            replicated=True,
+            costs=COSTS,
+            tls=Tls.PEERS,
+        ),
         LimitThroughFuse(
             "limit-fuse",
             "C baseline with our rules' costs, through the driver fuse",

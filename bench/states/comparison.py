@@ -60,7 +60,7 @@ class Comparison:
 def fill_together(uris: Iterable[str], size_bytes: int, folder: Path) -> None:
     """Fill volumes at once, so that none has older data, and wait until the folder's disk idles."""
     commands = [fio.fill_arguments(uri, size_bytes) for uri in uris]
-    with ThreadPoolExecutor(len(commands)) as threads:
+    with ThreadPoolExecutor(max(1, len(commands))) as threads:
         list(threads.map(lambda command: fio.run(command, DISK_DEADLINE_S), commands))
     machine.await_idle_disk(folder)
 

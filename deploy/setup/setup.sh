@@ -46,6 +46,7 @@ qemu-utils      qemu-io
 qemu-system-x86 qemu-system-x86_64
 qemu-system-common qemu-storage-daemon
 fio             fio
+libssl-dev      /usr/include/openssl/ssl.h
 xfsprogs        mkfs.xfs
 xfsprogs        xfs_repair
 util-linux      blkid
@@ -102,6 +103,7 @@ linux-perf          perf
 restic              restic
 gcc                 gcc
 libc6-dev           /usr/include/stdlib.h
+libssl-dev          /usr/include/openssl/ssl.h
 "
 
 say() { printf 'set-up: %s\n' "$*" >&2; }

@@ -16,6 +16,7 @@ from bench.cells import FULL, QUICK, SIZES, STANDARD, Row, Stage, Suite
 from bench.contender import Contender, Kind, Place, Served
 from bench.contenders import CONTENDERS
 from bench.contenders.limit import COSTS_WITH_CORE, Limit
+from bench.contenders.ours import Tls
 from bench.copies import first_difference
 from bench.fio import Workload
 from bench.processes import ContenderBroke, running
@@ -184,12 +185,25 @@ def test_copy_that_was_not_written_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("is_cached", "costs"),
-    [(True, ()), (False, ()), (False, COSTS_WITH_CORE), (False, (*COSTS_WITH_CORE, "saves"))],
+    ("is_cached", "costs", "tls"),
+    [
+        (True, (), Tls.NOWHERE),
+        (False, (), Tls.NOWHERE),
+        (False, COSTS_WITH_CORE, Tls.NOWHERE),
+        (False, (*COSTS_WITH_CORE, "saves"), Tls.NOWHERE),
+        (False, COSTS_WITH_CORE, Tls.PEERS),
+    ],
 )
 def test_limit_answers_flushes_mixes_and_large_blocks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cached: bool, costs: tuple[str, ...]
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_cached: bool,
+    costs: tuple[str, ...],
+    tls: Tls,
 ) -> None:
+    limit = Limit("limit", "C baseline", replicated=True, costs=costs, tls=tls)
+    if reason := limit.missing():
+        pytest.skip(reason)
     started_in = tmp_path / "here"
     started_in.mkdir()
     monkeypatch.chdir(started_in)
@@ -199,7 +213,7 @@ def test_limit_answers_flushes_mixes_and_large_blocks(
         Workload("read", MIB, 4),
         Workload("write", MIB, 4),
     ]
-    with Limit("limit", "C baseline", replicated=True, costs=costs).serve(place) as served:
+    with limit.serve(place) as served:
         for load in loads:
             fio.parse(fio.run(fio.arguments(load, served.uri, place.size_bytes, 1)))
         fio.run(fio.verify_arguments(served.uri, place.size_bytes))
