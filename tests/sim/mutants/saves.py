@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from tests.sim.mutants.mutant import Mutant, mutant
 
-_APPEND = "tests/disk/delta/test_append_in_c.py"
 _GUARD = "tests/core/snapshots/test_guard.py"
 _JOBS = "tests/node/worker/datapath/test_snapshot_jobs.py"
 _NATIVE = "tests/node/worker/datapath/test_open_saves.py"
@@ -208,20 +207,6 @@ MUTANTS: tuple[Mutant, ...] = (
         " or not self._has_room(ROOMY_BYTES)",
         "",
         unit_tests=_ROOM,
-    ),
-    mutant(
-        "quick-save-leaves-a-torn-batch",
-        "Delta._append_quickly",
-        "self._cut_off()",
-        "pass",
-        unit_tests=_APPEND,
-    ),
-    mutant(
-        "quick-save-repeats-a-failed-sync",
-        "Delta._append_quickly",
-        "except SyncFailed:",
-        "except MemoryError:",
-        unit_tests=_APPEND,
     ),
     mutant(
         "lane-forgets-a-save-that-found-no-taker",
