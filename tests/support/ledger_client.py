@@ -36,7 +36,8 @@ class LedgerClient:
 
     depth: requests in flight. run_blocks: longest run of one write. flush_every: a FLUSH after so
     many writes (0: never). fua_every: every n-th write carries FUA (0: never). zero_every: every
-    n-th write is a WRITE_ZEROES (0: never). region: the range of blocks to write.
+    n-th write is a WRITE_ZEROES (0: never). trims: about half of those are a TRIM instead, which
+    zeroes only on a backing that frees space. region: the range of blocks to write.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class LedgerClient:
         flush_every: int = 0,
         fua_every: int = 0,
         zero_every: int = 0,
+        trims: bool = False,
         region: range | None = None,
         overlapping: bool = False,
         reconnect: bool = False,
@@ -68,6 +70,7 @@ class LedgerClient:
         self._flush_every = flush_every
         self._fua_every = fua_every
         self._zero_every = zero_every
+        self._trims = trims
         self._region = region if region is not None else range(ledger.block_count)
         self._overlapping = overlapping
         self._reconnect = reconnect
@@ -202,7 +205,9 @@ class LedgerClient:
         flags = self._nbd.CMD_FLAG_FUA if fua else 0
         if zeroes:
             length = len(run) * block_bytes
-            handle.aio_zero(length, run.start * block_bytes, completion=answered, flags=flags)
+            is_trim = self._trims and self._random.random() < 0.5
+            zero = handle.aio_trim if is_trim else handle.aio_zero
+            zero(length, run.start * block_bytes, completion=answered, flags=flags)
         else:
             # libnbd keeps what it is given until the answer; its own Buffer it would keep for ever.
             data = self.ledger.payload(version)

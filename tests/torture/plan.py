@@ -303,7 +303,6 @@ def _plan_load(chance: random.Random) -> Load:
         run_blocks=chance.choice((1, 4, 16, 64)),
         flush_every=chance.choice((0, 5, 60)),
         fua_every=chance.choice((0, 0, 7)),
-        # A zeroing takes the requests around it to the Python path too, so it is mostly rare.
         zero_every=chance.choice((0, 200, 20)),
         overlapping=chance.random() < 0.3,
     )

@@ -227,6 +227,7 @@ class Scene:
             flush_every=load.flush_every,
             fua_every=load.fua_every,
             zero_every=load.zero_every,
+            trims=not self.hardware,  # a disk that can get sick punches no holes
             overlapping=load.overlapping,
             region=region,
             reconnect=True,

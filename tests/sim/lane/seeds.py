@@ -29,8 +29,9 @@ def with_lane(plan: Plan) -> Plan:
     )
     if choice.random() >= SUITED:
         return plan
-    load = replace(plan.load, aligned=0.95, trim=0.01, zero=0.005, read=0.2)
     geometry = replace(plan.geometry, hot_extents_max=choice.choice((12, 40, 40)))
+    trim = choice.choice((0.01, 0.01, 0.15))
+    load = replace(plan.load, aligned=0.95, trim=trim, zero=0.005, read=0.2)
     return replace(plan, load=load, geometry=geometry)
 
 
