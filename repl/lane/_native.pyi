@@ -160,10 +160,6 @@ class BlockReader:
     """What `Additions` needs to read from `file_fd`. One thread at a time may use it."""
 
     def __init__(self, file_fd: int, /) -> None: ...
-    def watch_fileno(self) -> int:
-        """Return its own descriptor of the file, for `QuickChecks.writeback_fd`."""
-    def set_checks(self, checks: tuple[int, bool, int, int, int, bytes], /) -> None:
-        """Take the backing's `QuickChecks`. No read succeeds without them."""
 
 class Additions:
     """The protocol of that name in repl/node/worker/datapath/open_saves.py, with real reads.
@@ -173,7 +169,13 @@ class Additions:
     """
 
     def __init__(
-        self, reader: BlockReader, linger_s: float, wake_fd: int, flag: memoryview, /
+        self,
+        reader: BlockReader,
+        checks: tuple[int, bool, int, int, int, bytes],
+        linger_s: float,
+        wake_fd: int,
+        flag: memoryview,
+        /,
     ) -> None: ...
     def add(self, blocks: list[tuple[int, int]], covers: tuple[Any, ...], /) -> bool: ...
     def close(self) -> None: ...

@@ -24,6 +24,7 @@ typedef struct {
 typedef struct {
     PyObject_HEAD
     Reader *reader;
+    Checks checks;
     double linger_s;
     int wake_fd;
     Py_buffer flag;
@@ -60,9 +61,10 @@ static PyObject *additions_new(PyTypeObject *type, PyObject *args, PyObject *Py_
     pthread_cond_init(&self->has_news, &attributes);
     pthread_condattr_destroy(&attributes);
 
-    PyObject *reader;
-    if (PyArg_ParseTuple(args, "O!diw*", &reader_type, &reader, &self->linger_s, &self->wake_fd,
-                         &self->flag)) {
+    PyObject *reader, *checks;
+    if (PyArg_ParseTuple(args, "O!Odiw*", &reader_type, &reader, &checks, &self->linger_s,
+                         &self->wake_fd, &self->flag) &&
+        checks_take(&self->checks, checks)) {
         self->reader = (Reader *)Py_NewRef(reader);
         self->covers = PyList_New(0);
         self->saved = self->covers ? PyList_New(0) : NULL;
@@ -199,7 +201,7 @@ static void read_next_batch(Additions *self, Batch *batch)
     if (!batch->count)
         return;
     self->running_read = ++self->reads;
-    reader_read(self->reader, batch->reads, batch->count);
+    reader_read(self->reader, &self->checks, batch->reads, batch->count);
     self->running_read = 0;
 }
 

@@ -1,18 +1,12 @@
-/* The Python type `BlockReader`: a ring, a buffer and the backing's checks, for open saves. */
+/* The Python type `BlockReader`: the ring and the buffer that open saves share. */
 
 #include "reader.h"
 
-#include <fcntl.h>
-#include <stdio.h>
 #include <sys/mman.h>
-#include <unistd.h>
 
 static bool open_reader(Reader *self, int file_fd)
 {
-    char path[32];
-    snprintf(path, sizeof path, "/proc/self/fd/%d", file_fd);
-    self->watch_fd = open(path, O_RDONLY | O_CLOEXEC);
-    if (self->watch_fd < 0 || !ring_open(&self->ring, file_fd, false))
+    if (!ring_open(&self->ring, file_fd, false))
         return false;
     int flags = MAP_PRIVATE | MAP_ANONYMOUS;
     void *buffer = mmap(NULL, READER_BYTES, PROT_READ | PROT_WRITE, flags, -1, 0);
@@ -31,7 +25,6 @@ static PyObject *reader_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNU
     if (!self)
         return NULL;
     self->ring.fd = -1;
-    self->checks.writeback_fd = -1;
     if (open_reader(self, file_fd))
         return (PyObject *)self;
     PyErr_SetFromErrno(PyExc_OSError);
@@ -45,25 +38,11 @@ static void reader_dealloc(Reader *self)
     if (self->buffer && !self->ring.in_flight)
         munmap(self->buffer, READER_BYTES);
     ring_close(&self->ring);
-    if (self->watch_fd >= 0)
-        close(self->watch_fd);
     Py_TYPE(self)->tp_free(self);
 }
 
-static PyObject *watch_fileno(Reader *self, PyObject *Py_UNUSED(unused))
-{
-    return PyLong_FromLong(self->watch_fd);
-}
-
-static PyObject *set_checks(Reader *self, PyObject *fields)
-{
-    if (!checks_take(&self->checks, fields))
-        return NULL;
-    Py_RETURN_NONE;
-}
-
 /* Carry out the reads, and take the data from those that fail. Return false if none counts. */
-static bool read_all(Reader *reader, Read *reads, int count)
+static bool read_all(Reader *reader, Checks *checks, Read *reads, int count)
 {
     Ring *ring = &reader->ring;
     /* The results of reads that a failed ring has kept must not pass for these. */
@@ -87,22 +66,17 @@ static bool read_all(Reader *reader, Read *reads, int count)
                 reads[index].data = NULL;
         }
     }
-    return checks_pass(&reader->checks, false);
+    reader->has_doubt |= !checks_pass(checks, false);
+    return !reader->has_doubt;
 }
 
-void reader_read(Reader *reader, Read *reads, int count)
+void reader_read(Reader *reader, Checks *checks, Read *reads, int count)
 {
-    if (read_all(reader, reads, count))
+    if (read_all(reader, checks, reads, count))
         return;
     for (int index = 0; index < count; index++)
         reads[index].data = NULL;
 }
-
-static PyMethodDef methods[] = {
-    {"watch_fileno", METHOD(watch_fileno), METH_NOARGS, NULL},
-    {"set_checks", METHOD(set_checks), METH_O, NULL},
-    {NULL, NULL, 0, NULL},
-};
 
 PyTypeObject reader_type = {
     PyVarObject_HEAD_INIT(NULL, 0)
@@ -111,5 +85,4 @@ PyTypeObject reader_type = {
     .tp_flags = Py_TPFLAGS_DEFAULT,
     .tp_new = reader_new,
     .tp_dealloc = (destructor)reader_dealloc,
-    .tp_methods = methods,
 };

@@ -16,9 +16,8 @@ typedef struct {
     PyObject_HEAD
     Ring ring;
     uint8_t *buffer;
-    /* Its own open file, on which the kernel reports each writeback error to it. */
-    int watch_fd;
-    Checks checks;
+    /* The kernel reports a writeback error only once, so a doubt holds for all later saves. */
+    bool has_doubt;
 } Reader;
 
 typedef struct {
@@ -28,6 +27,6 @@ typedef struct {
 } Read;
 
 /* Read spans of whole blocks that fit the buffer together. Their data lasts until the next call. */
-void reader_read(Reader *reader, Read *reads, int count);
+void reader_read(Reader *reader, Checks *checks, Read *reads, int count);
 
 #endif

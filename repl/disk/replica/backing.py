@@ -35,7 +35,7 @@ from nbdserver.linux.writeback import LostWrites
 from nbdserver.linux.zeroing import Zeroer, punching_zeroes
 from repl.disk.replica import other_users
 from repl.disk.replica.block_identity import block_identity, takes_space_back
-from repl.disk.replica.checks import Checks, QuickChecks, Saver
+from repl.disk.replica.checks import Checks, QuickChecker, QuickChecks, Saver
 from repl.disk.replica.errors import DataGone, in_use, not_a_backing, open_failure
 from repl.disk.replica.spare_room import SpareRoom
 from repl.disk.replica.stamp import BackingKind, Stamp
@@ -99,8 +99,8 @@ class Backing:
         self.direct: DirectIo | None = None
         #: Detects writeback errors. Check it before reading through `fileno` directly.
         self.lost = LostWrites.of(path)
-        #: The lane's descriptor for the same purpose: the kernel tells each open file only once.
-        self._lane_fd = -1
+        #: Descriptors for the same purpose, because the kernel tells each open file only once.
+        self._checker_fds: dict[QuickChecker, int] = {}
         #: Whether trimmed ranges stay allocated. Set for a preallocated backing.
         self.keeps_space = False
         #: What the node's wastebasket would yield to this volume.
@@ -193,8 +193,9 @@ class Backing:
         """
         self.direct = DirectIo(self._fd, self.size_bytes)
         self._checks.is_direct = True
-        if self._lane_fd < 0:
-            self._lane_fd = os.open(f"/proc/self/fd/{self._fd}", os.O_RDONLY | os.O_CLOEXEC)
+        for checker in set(QuickChecker) - self._checker_fds.keys():
+            fd = os.open(f"/proc/self/fd/{self._fd}", os.O_RDONLY | os.O_CLOEXEC)
+            self._checker_fds[checker] = fd
         # A file system zeroes a part of a block through the page cache.
         self._zeroer.unit_bytes = max(self._zeroer.unit_bytes, mmap.PAGESIZE)
 
@@ -207,8 +208,8 @@ class Backing:
         self.saver = None
         self._checks.close()
         self.lost.close()
-        if self._lane_fd >= 0:
-            os.close(self._lane_fd)
+        for fd in self._checker_fds.values():
+            os.close(fd)
         os.close(self._fd)
 
     def preadv(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
@@ -366,16 +367,9 @@ class Backing:
             self._checks.sync_failed = True
             raise
 
-    def quick_checks(self, writeback_fd: int | None = None) -> QuickChecks:
-        """Describe the checks after reads and syncs for native code.
-
-        `writeback_fd` is an open file that only the caller uses. By default it is the lane's,
-        which exists only in direct mode.
-        """
-        if writeback_fd is None:
-            assert self._lane_fd >= 0
-            writeback_fd = self._lane_fd
-        return self._checks.quick_form(writeback_fd)
+    def quick_checks(self, checker: QuickChecker) -> QuickChecks:
+        """Describe the checks after reads and syncs for native code. Only for direct mode."""
+        return self._checks.quick_form(self._checker_fds[checker])
 
     def on_sync_failed(self) -> None:
         """Make every later sync fail, because one on this descriptor has failed."""

@@ -6,6 +6,7 @@ Every request passes them on the event loop, so they are apart from the blocking
 from __future__ import annotations
 
 import contextlib
+import enum
 import errno
 import os
 from collections import deque
@@ -29,6 +30,13 @@ class Saver(Protocol):
 
     def save(self, offset: int, length: int, zeroing: bool) -> None:
         """Return when the range may change."""
+
+
+class QuickChecker(enum.Enum):
+    """The native code that makes the checks itself."""
+
+    LANE = enum.auto()
+    SAVES = enum.auto()
 
 
 class QuickChecks(NamedTuple):

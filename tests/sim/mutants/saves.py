@@ -56,15 +56,15 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "save-reads-a-truncated-backing",
         "reader.c:read_all",
-        "checks_pass(&reader->checks, false)",
+        "checks_pass(checks, false)",
         "true",
         unit_tests=_NATIVE,
     ),
     mutant(
-        "save-checks-the-size-before-a-grow",
-        "NativeAdditions.make",
-        " or self._checked_bytes != self._backing.size_bytes",
-        "",
+        "save-forgets-the-doubt-of-an-earlier-one",
+        "reader.c:read_all",
+        "has_doubt |=",
+        "has_doubt =",
         unit_tests=_NATIVE,
     ),
     mutant(

@@ -15,6 +15,7 @@ from repl.core.model.coverage import Cover
 from repl.core.model.differences import Span
 from repl.disk.delta.delta import Piece
 from repl.disk.replica.backing import Backing
+from repl.disk.replica.checks import QuickChecker
 from repl.disk.replica.snapshots.area import Area
 from repl.disk.replica.snapshots.checking import Checker
 from repl.disk.replica.snapshots.reading import Gone
@@ -70,29 +71,21 @@ class NativeAdditions:
         self._backing = backing
         self._thread = thread
         self._reader: _native.BlockReader | None = None
-        #: The size of the backing that the reader's checks are for.
-        self._checked_bytes = 0
 
     def make(self) -> Additions | None:
-        """Return new ones, or None in a shortage."""
+        """Return new ones, or None in a shortage. This never waits for the backing's disk."""
+        checks = self._backing.quick_checks(QuickChecker.SAVES)
+        thread = self._thread
         try:
-            if self._reader is None or self._checked_bytes != self._backing.size_bytes:
-                self._reader = self._open_reader()
-            return _native.Additions(
-                self._reader, LINGER_S, self._thread.wake_fd, self._thread.flag
-            )
+            if self._reader is None:
+                self._reader = _native.BlockReader(self._backing.fileno())
+            return _native.Additions(self._reader, checks, LINGER_S, thread.wake_fd, thread.flag)
         except (OSError, MemoryError):
             return None
 
     def release_memory(self) -> None:
-        """Give the ring and the buffer back, as soon as no save uses them."""
+        """Give the ring and the buffer back. No save that will still read may be left."""
         self._reader = None
-
-    def _open_reader(self) -> _native.BlockReader:
-        reader = _native.BlockReader(self._backing.fileno())
-        reader.set_checks(self._backing.quick_checks(reader.watch_fileno()))
-        self._checked_bytes = self._backing.size_bytes
-        return reader
 
 
 def save_additions(

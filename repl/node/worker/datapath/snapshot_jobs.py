@@ -201,8 +201,8 @@ class SnapshotJobs:
         return "" if self.area is None else self.area.patience.shortage
 
     def release_memory(self) -> None:
-        """Free what is kept for later open saves."""
-        if self._additions is not None:
+        """Free what is kept for later open saves, unless a job may use it."""
+        if self._additions is not None and not (self._batch or self._waiting):
             self._additions.release_memory()
 
     def close(self) -> None:
@@ -210,7 +210,7 @@ class SnapshotJobs:
         self._give_up()
         self._close_open_save()
         self._waiting.clear()
-        self.release_memory()
+        self._additions = None
         self._area_thread.abandon()
         self.read_threads.abandon()
 

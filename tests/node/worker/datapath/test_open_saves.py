@@ -27,6 +27,7 @@ def backing(tmp_path):
     path.write_bytes(CONTENT)
     opened = Backing.open(str(path), "r0")
     opened.limit_to(len(CONTENT))
+    opened.use_direct_io()
     yield opened
     opened.close()
 
@@ -154,13 +155,33 @@ def test_the_checks_follow_a_backing_that_has_grown(maker, backing):
     assert additions.take([])[1:3] == ([], FIRST)
 
 
+def test_a_doubt_of_one_save_holds_for_the_one_that_waits_behind_it(maker, backing):
+    backing.lost.found = True
+    first = maker.make()
+    backing.lost.found = False
+    second = maker.make()
+    for additions in (first, second):
+        additions.add(FIRST, ())
+        assert additions.take([])[1:3] == ([], FIRST)
+
+
+def test_the_backing_is_not_opened_again_because_that_may_hang(maker, backing):
+    def descriptors():
+        paths = [os.path.realpath(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd")]
+        return paths.count(os.path.realpath(backing.path))
+
+    before = descriptors()
+    assert maker.make() is not None
+    assert descriptors() == before
+
+
 def test_no_save_opens_in_a_shortage(maker):
     refusal = OSError(errno.EMFILE, "Too many open files")
     with mock.patch.object(open_saves._native, "BlockReader", side_effect=refusal):
         assert maker.make() is None
 
 
-def test_the_descriptors_go_with_the_last_save_that_uses_them(maker):
+def test_the_ring_goes_with_the_last_save_that_uses_it(maker):
     before = set(os.listdir("/proc/self/fd"))
     additions = maker.make()
     maker.release_memory()

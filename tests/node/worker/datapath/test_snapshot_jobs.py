@@ -294,3 +294,14 @@ def test_nothing_is_stored_of_a_read_during_which_the_area_was_closed(saving):
     saving.jobs.serve_lane([FIRST])
     saving.thread.work()
     assert not saving.has_block(FIRST)
+
+
+def test_the_reader_and_its_doubts_stay_while_a_job_may_use_them(saving):
+    with mock.patch.object(AdditionsMaker, "release_memory") as release:
+        saving.jobs.serve_lane([FIRST])
+        saving.jobs.release_memory()
+        assert not release.called
+        saving.thread.work()
+        saving.thread.report()
+        saving.jobs.release_memory()
+        assert release.called

@@ -30,7 +30,7 @@ from repl.core.model.timeouts import PAUSE_S
 from repl.core.volume import Volume
 from repl.core.wire import Frame
 from repl.disk.replica.backing import Backing
-from repl.disk.replica.checks import WRITTEN_OFFSETS_MAX
+from repl.disk.replica.checks import WRITTEN_OFFSETS_MAX, QuickChecker
 from repl.lane.types import REASONS, Geometry, Handed, Outcome, Timed, Traffic
 from repl.link.connection import PeerConnection
 from repl.node.clock import volume_now_s
@@ -411,7 +411,7 @@ class LaneDriver:
         spin = self._host.spin
         if self._checked_bytes != self._host.backing.size_bytes:
             self._checked_bytes = self._host.backing.size_bytes
-            lane.set_checks(self._host.backing.quick_checks())
+            lane.set_checks(self._host.backing.quick_checks(QuickChecker.LANE))
         duration_s, may_send = self._begin_run(lane, permit)
         muted = sum([1 << stream.index for stream in self._streams.values() if stream.is_muted])
         may_spin = spin.is_allowed_in_lane
