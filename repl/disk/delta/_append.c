@@ -197,7 +197,7 @@ typedef struct {
     unsigned long long allocated_batch_bytes_max;
     unsigned long long length_max;
     PyObject *changed;
-    PyObject *page_to_change;
+    PyObject *page_that_lacks;
 } Terms;
 
 typedef struct {
@@ -224,14 +224,18 @@ typedef struct {
     int buffer_count;
 } Append;
 
-/* Return the list with the entries of a page, which the next checkpoint writes. */
-static PyObject *page_to_change(const Terms *terms, uint64_t page_no)
+/* Return the changed page that has a block's entry. If there is none, the result may be None for
+ * a block that the delta has.
+ */
+static PyObject *page_for(const Terms *terms, uint64_t number)
 {
-    PyObject *key = PyLong_FromUnsignedLongLong(page_no);
+    PyObject *key = PyLong_FromUnsignedLongLong(number / PAGE_BLOCKS);
     PyObject *page = key ? Py_XNewRef(PyDict_GetItemWithError(terms->changed, key)) : NULL;
-    if (!page && !PyErr_Occurred())
-        page = PyObject_CallOneArg(terms->page_to_change, key);
     Py_XDECREF(key);
+    if (!page && !PyErr_Occurred())
+        page = PyObject_CallFunction(terms->page_that_lacks, "K", number);
+    if (page == Py_None)
+        return page;
     if (page && !(PyList_CheckExact(page) && PyList_GET_SIZE(page) == PAGE_BLOCKS)) {
         PyErr_SetString(PyExc_TypeError, "a page must be a list of all its entries");
         Py_CLEAR(page);
@@ -253,9 +257,13 @@ static bool offer_block(Append *append, const Terms *terms, uint64_t number, con
 {
     if (number >= terms->block_count || has_block(append, number))
         return true;
-    Block block = {.number = number, .page = page_to_change(terms, number / PAGE_BLOCKS)};
+    Block block = {.number = number, .page = page_for(terms, number)};
     if (!block.page)
         return false;
+    if (block.page == Py_None) {
+        Py_DECREF(block.page);
+        return true;
+    }
     PyObject *known = Py_NewRef(PyList_GET_ITEM(block.page, number % PAGE_BLOCKS));
     bool is_sound = take_number(known, &block.entry);
     bool is_lacking = is_sound && !block.entry;
@@ -411,7 +419,7 @@ static PyObject *append(PyObject *Py_UNUSED(module), PyObject *args)
     if (!PyArg_ParseTuple(args, "(iKKKKKKO!O)KO", &terms.fd, &terms.salt, &terms.log_offset,
                           &terms.block_count, &terms.allocated_length,
                           &terms.allocated_batch_bytes_max, &terms.length_max, &PyDict_Type,
-                          &terms.changed, &terms.page_to_change, &length, &given))
+                          &terms.changed, &terms.page_that_lacks, &length, &given))
         return NULL;
     PyObject *pieces = PySequence_Tuple(given);
     if (!pieces)

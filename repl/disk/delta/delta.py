@@ -84,7 +84,7 @@ class QuickTerms(NamedTuple):
     allocated_batch_bytes_max: int
     length_max: int
     changed: dict[int, list[int]]
-    page_to_change: Callable[[int], list[int]]
+    page_that_lacks: Callable[[int], list[int] | None]
 
 
 class Delta:
@@ -315,9 +315,16 @@ class Delta:
             allocated_batch_bytes_max=AHEAD_BATCH_BYTES_MAX,
             length_max=min(self.length + size_bytes, FILE_BYTES_MAX - layout.log_offset),
             changed=self._changed,
-            page_to_change=self._page_to_change,
+            page_that_lacks=self._page_that_lacks,
         )
         return partial(self._append_quickly, terms)
+
+    def _page_that_lacks(self, block: int) -> list[int] | None:
+        """Like `_page_to_change`, or return None if the delta has this block."""
+        page_no, index = divmod(block, PAGE_BLOCKS)
+        if self.has_page(page_no) and self.page(page_no)[index] != ABSENT:
+            return None
+        return self._page_to_change(page_no)
 
     def _append_quickly(self, terms: QuickTerms, pieces: list[Piece]) -> bool:
         if len(self._changed) >= CHANGED_PAGES_MAX:

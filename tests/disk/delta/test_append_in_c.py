@@ -27,7 +27,7 @@ SALT = 0xFEDCBA9876543210
 BLOCKS = 9 * PAGE_BLOCKS + 1
 SIZE_BYTES = BLOCKS * BLOCK_BYTES - 512
 PLENTY_BYTES = 1 << 30
-TERMS = QuickTerms(-1, SALT, 0, BLOCKS, 0, 0, PLENTY_BYTES, {}, lambda _page_no: [0] * PAGE_BLOCKS)
+TERMS = QuickTerms(-1, SALT, 0, BLOCKS, 0, 0, PLENTY_BYTES, {}, lambda _block: [0] * PAGE_BLOCKS)
 DATA = b"d" * BLOCK_BYTES
 
 
@@ -152,6 +152,13 @@ def test_a_quick_append_refuses_without_writing(tmp_path, size_bytes, pieces):
 def test_a_quick_append_leaves_a_due_checkpoint_to_an_ordinary_one(tmp_path, monkeypatch):
     monkeypatch.setattr(deltas, "CHANGED_PAGES_MAX", 1)
     assert not new_delta(tmp_path).quick_append(PLENTY_BYTES)([(0, DATA)])
+
+
+def test_a_quick_append_keeps_no_page_for_a_block_that_is_saved(tmp_path):
+    delta = new_delta(tmp_path)
+    delta.checkpoint()
+    assert delta.quick_append(PLENTY_BYTES)([(BLOCKS - 1, DATA)])
+    assert not delta.unwritten_bytes
 
 
 def test_a_delta_without_notices_has_no_quick_append(tmp_path):
