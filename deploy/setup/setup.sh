@@ -49,6 +49,7 @@ fio             fio
 libssl-dev      /usr/include/openssl/ssl.h
 xfsprogs        mkfs.xfs
 xfsprogs        xfs_repair
+btrfs-progs     mkfs.btrfs
 util-linux      blkid
 util-linux      unshare
 util-linux      nsenter

@@ -1,4 +1,4 @@
-"""An ext4 that belongs to one test, which may therefore freeze it or fill it up. Needs root."""
+"""A filesystem of one test's own, which it may therefore freeze or fill up. Needs root."""
 
 from __future__ import annotations
 
@@ -13,6 +13,12 @@ from typing import Self
 from tests.support.daemon import MIB, STOP_DEADLINE_S
 
 BLOCK_BYTES = 4096
+#: By kind: the command that makes it. XFS needs 300 MiB, and btrfs 110 MiB.
+MAKERS = {
+    "ext4": ("mkfs.ext4", "-q", "-m0", f"-b{BLOCK_BYTES}"),
+    "xfs": ("mkfs.xfs", "-q", "-m", "reflink=1"),
+    "btrfs": ("mkfs.btrfs", "-q"),
+}
 #: Keeps the filesystem of descriptor `$1` frozen until its standard input ends. So the filesystem
 #: also thaws if the test is killed. No signal ends a process that waits for a frozen filesystem.
 FREEZER = """
@@ -25,7 +31,7 @@ fsfreeze --unfreeze "/proc/self/fd/$1"
 
 
 class OwnFilesystem:
-    """A mounted ext4. Made by `make`."""
+    """A mounted ext4, XFS or btrfs. Made by `make`."""
 
     def __init__(self, mount: Path) -> None:
         self.mount = mount
@@ -34,20 +40,23 @@ class OwnFilesystem:
 
     @classmethod
     @contextlib.contextmanager
-    def make(cls, mount: Path, size_bytes: int, image: Path | None = None) -> Iterator[Self]:
+    def make(
+        cls, mount: Path, size_bytes: int, image: Path | None = None, kind: str = "ext4"
+    ) -> Iterator[Self]:
         """Mount an empty filesystem on `mount`, and unmount it at the end.
 
         Its loop device uses the new file `image`, or one beside `mount`.
         """
         mount.mkdir(parents=True, exist_ok=True)
-        image = image or mount.with_suffix(".ext4")
+        image = image or mount.with_suffix(f".{kind}")
         image.touch()
         os.truncate(image, size_bytes)
-        subprocess.run(["mkfs.ext4", "-q", "-m0", f"-b{BLOCK_BYTES}", image], check=True)
+        subprocess.run([*MAKERS[kind], image], check=True, stdout=subprocess.DEVNULL)
         subprocess.run(["mount", "-o", "loop", image, mount], check=True)
         filesystem = cls(mount)
         try:
-            (mount / "lost+found").rmdir()
+            if kind == "ext4":
+                (mount / "lost+found").rmdir()
             yield filesystem
         finally:
             filesystem.thaw()
