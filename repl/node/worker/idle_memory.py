@@ -22,6 +22,10 @@ class ReleaseSchedule:
     def __init__(self) -> None:
         self._released_s = -math.inf
 
+    def on_background_work(self) -> None:
+        """Make the next turn due at once, unless clients are active."""
+        self._released_s = -math.inf
+
     def take_turn(self, now_s: float, used_s: float) -> bool:
         """Return whether to release now, and note that. Clients were last active at `used_s`."""
         if now_s - used_s < IDLE_AFTER_S:

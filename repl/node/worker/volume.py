@@ -277,6 +277,7 @@ class ServedVolume:
         self._lane_report = LaneReport(self._engine.lane.share)
         self._exports = SnapshotExports(self._engine)
         self._limit_snapshots(core)
+        self._engine.verify_host.on_reads_ended = partial(self._on_reads_ended, self._engine)
         self._engine.grower.run_dir = self.settings.run_dir
         self.jobs = {}
         self._writeback_guard.open(core, files.backing.path)
@@ -632,6 +633,11 @@ class ServedVolume:
             self._poll_memory(self._engine)
         self._links.poll()
         self._tally.report(self.client_names(), time.monotonic())
+
+    def _on_reads_ended(self, engine: DataPath) -> None:
+        # The pass that takes digests follows each burst of writes, and an idle worker polls seldom.
+        self._releases.on_background_work()
+        self._poll_memory(engine)
 
     def _poll_memory(self, engine: DataPath) -> None:
         """Return the unused memory to the kernel while the volume is idle."""

@@ -21,6 +21,13 @@ def test_a_burst_just_after_a_release_gets_its_own() -> None:
     assert schedule.take_turn(101 + IDLE_AFTER_S, used_s=101)
 
 
+def test_background_work_just_after_a_release_gets_its_own() -> None:
+    schedule = ReleaseSchedule()
+    assert schedule.take_turn(100, used_s=0)
+    schedule.on_background_work()
+    assert schedule.take_turn(101, used_s=0)
+
+
 def test_a_staging_buffer_keeps_its_data_until_it_is_free() -> None:
     staging = Staging()
     slot = staging.take(4)

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from nbdserver.disk.threads import Done, IoThreads
 from nbdserver.linux.shortage import retrying
@@ -20,6 +21,9 @@ from repl.disk.replica.findings_file import FindingsFile
 from repl.disk.replica.open import ReplicaFiles
 from repl.disk.replica.snapshots.patience import Patience
 from repl.disk.replica.uncached import UncachedReader
+
+#: The reads of a verify or a background pass count as ended after a pause of this length.
+ENDED_AFTER_S: Final = 3.0
 
 
 class VerifyHost:
@@ -45,6 +49,9 @@ class VerifyHost:
         self._has_warned = False
         #: A verify waits for the end of a shortage as for a slow disk. It fails no replica.
         self._patience = Patience()
+        #: Called between turns when the reads have ended, so that their buffers can be freed.
+        self.on_reads_ended: Callable[[], None] = lambda: None
+        self._end_timer: asyncio.TimerHandle | None = None
 
     def open(self, state_dir: str, *, keeps_digests: bool = True) -> None:
         """Give the core the findings of the last process. Without this call it does not verify."""
@@ -80,6 +87,7 @@ class VerifyHost:
         for threads in (self._read_threads, self._file_thread):
             if threads is not None:
                 threads.close()
+        self._cancel_end_timer()
         if self._reader is not None:
             self._reader.close()
             self._reader = None
@@ -91,10 +99,16 @@ class VerifyHost:
 
     def in_thread(self, work: Callable[[], VerifyResult], done: Done[VerifyResult]) -> None:
         def on_done(result: VerifyResult | None, error: Exception | None) -> None:
+            self._cancel_end_timer()
+            self._end_timer = self._loop.call_later(ENDED_AFTER_S, self.on_reads_ended)
             self._in_turn(partial(done, result, error))
 
         self._read_threads = self._read_threads or IoThreads(self._loop, "verify", READS_MAX + 1)
         self._read_threads.run(work, done=on_done)
+
+    def _cancel_end_timer(self) -> None:
+        if self._end_timer is not None:
+            self._end_timer.cancel()
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None:
         self._loop.call_later(delay_s, self._in_turn, action)
