@@ -61,6 +61,16 @@ _STAND_INS = {
         b"if self._disk.pending else self._turns.run_turn(lambda: self._volume.sync_done(n))))"
     ),
 }
+_SEED_MADE = (
+    "disk/replica/test_seed.py::test_a_power_cut_while_a_seed_is_made_leaves_a_whole_one_or_none"
+)
+_SEED_USED = (
+    "disk/replica/test_seed.py::test_a_power_cut_while_the_replica_is_created_never_costs_the_seed"
+)
+_SEED_SPENT = (
+    "disk/replica/test_seed.py::"
+    "test_an_open_replica_never_passes_for_a_seed_again_whenever_its_creation_was_killed"
+)
 #: Place → the test that fails without it, relative to `tests/`.
 PROOFS = {
     "repl/disk/replica/open.py::ReplicaFiles.probe_metadata": (
@@ -153,6 +163,14 @@ PROOFS = {
         ),
         "disk/replica/test_digests.py::test_stored_digests_outlive_a_power_loss",
     ),
+    "repl/disk/replica/digests.py::DigestFile.copy_tables": _SEED_MADE,
+    "repl/disk/replica/digests.py::DigestFile.copy_tables 2": _SEED_MADE,
+    "repl/disk/replica/seed.py::Seed.finish": _SEED_MADE,
+    "repl/disk/replica/seed.py::_publish": _SEED_MADE,
+    "repl/disk/replica/seed.py::_publish 2": _SEED_MADE,
+    "repl/disk/replica/seed.py::install": _SEED_USED,
+    "repl/disk/replica/seed.py::_install_digests": _SEED_USED,
+    "repl/disk/replica/seed.py::withdraw": _SEED_SPENT,
     "repl/disk/delta/delta.py::Delta.create": _CUTS,
     "repl/disk/replica/snapshots/patience.py::PatientFolder.sync": _CUTS,
     "repl/disk/replica/snapshots/patience.py::PatientFile.sync": _CUTS,

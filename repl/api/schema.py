@@ -767,6 +767,7 @@ class VerifyRunStatus(ProgressStatus):
         Annotated[list[str], "Of three replicas: the nodes that were away, and are not compared."]
     ]
     by: Annotated[str, "Who started it."]
+    is_automatic: NotRequired[Annotated[bool, "True for the verify that a new clone starts."]]
     started_s: Annotated[int, "When it was first started, in seconds since 1970."]
     ended_s: Annotated[int | None, "When it was stopped or finished."]
     start_bytes: Annotated[int, "The start of its range."]
@@ -852,6 +853,9 @@ class VolumeStatus(TypedDict):
         Annotated[bool, "False if no promotion was forced since a peer was last in sync."]
     ]
     is_solitary: NotRequired[Annotated[bool, "True if no other node has ever had its data."]]
+    seed_id: NotRequired[
+        Annotated[str, "The snapshot from whose local copy on this node the volume began."]
+    ]
     move: NotRequired[Annotated[MoveStatus | None, "Set on the node whose replica stays."]]
     replicas: NotRequired[Annotated[ReplicasStatus | None, "Null without a third replica."]]
     frozen: NotRequired[Annotated[bool, "True while client requests wait."]]

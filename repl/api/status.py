@@ -174,6 +174,12 @@ def unfinished_verify(volume: VolumeStatus) -> VerifyRunStatus | None:
     return run if run and run["state"] in ("running", "stopped") else None
 
 
+def is_verify_awaited(volume: VolumeStatus) -> bool:
+    """Return whether a verify or a repair runs that an operator has started."""
+    run = unfinished_verify(volume)
+    return run is not None and run["state"] == "running" and not run.get("is_automatic")
+
+
 def advice_of_blocker(volume: VolumeStatus, blocker: ProblemStatus) -> Advice:
     """Return a blocker's advice for a reader on this node. That of a peer is for the peer."""
     advice = Advice.from_json(blocker)

@@ -132,11 +132,15 @@ class SendNotice:
 # The replica's content.
 
 
+@dataclass
 class Adopt:
     """Make this fresh replica authoritative: create a first generation with only this node."""
 
+    #: No other program has written to the backing, so a seed's digests still describe it.
+    is_untouched: bool = False
+
     def apply(self, parts: Parts, number: int) -> None:
-        adopt.adopt(parts.state, parts.generations, number)
+        adopt.adopt(parts.state, parts.generations, number, is_untouched=self.is_untouched)
 
 
 @dataclass

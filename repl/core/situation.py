@@ -299,7 +299,7 @@ def _away(peer: Peer, cut_by: str, link: LinkAdvice) -> list[Reason]:
         found = [peer.reason("unanswered"), check or peer.reason("check-hang")]
     else:
         found = [peer.reason("away"), _reach(peer, link)]
-    if volume.record.fresh and volume.record.known_zeroes:
+    if volume.record.fresh and volume.record.has_known_content:
         # Every new pair passes through this state; an adoption would be the wrong advice.
         return [peer.reason("never-met"), *found]
     if is_split := is_in_split_brain(peer):

@@ -88,6 +88,8 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         ],
         "peers": [_peer_status(parts.sessions[name]) for name in volume.peers],
     }
+    if stored.seed_id and not stored.fresh:
+        status["seed_id"] = f"{stored.seed_id:016x}"
     for feature in parts.features:
         status |= feature.status_fields()
     status["move"] = move_status(parts)

@@ -230,6 +230,7 @@ def a_hello(draw: st.DrawFn) -> Hello:
         for place, identifier in enumerate(ids)
     )
     flag = st.booleans()
+    known_zeroes = draw(flag)
     return Hello(
         protocol=draw(st.integers(0, 9)),
         node=draw(st.text("abc-9", max_size=64)),
@@ -245,7 +246,8 @@ def a_hello(draw: st.DrawFn) -> Hello:
         inconsistent=draw(flag),
         everything_suspect=draw(flag),
         outdated=draw(flag),
-        known_zeroes=draw(flag),
+        known_zeroes=known_zeroes,
+        seed_id=0 if lineage or known_zeroes else draw(st.integers(0, NUMBER_MAX)),
         has_dirt=draw(flag),
         known_peer_id=draw(st.integers(0, NUMBER_MAX)),
         tokens=tuple(draw(st.lists(IDS, max_size=2))),
@@ -284,6 +286,7 @@ def test_a_hello_with_any_field_replaced_is_read_or_refused(
         {"node_id": 0},
         {"volume_id": 0},
         {"lineage": []},
+        {"seed_id": 7},
     ],
 )
 def test_an_impossible_hello_is_the_peers_error(change: dict[str, Any]) -> None:

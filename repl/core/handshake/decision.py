@@ -167,16 +167,7 @@ def _identity(mine: Hello, theirs: Hello) -> Decision | None:
 
 def _freshness(mine: Hello, theirs: Hello) -> Decision | None:
     if mine.fresh and theirs.fresh:
-        if not (mine.may_create and theirs.may_create):
-            return Decision(Action.WAIT, reason("may-not-create", volume=mine.volume))
-        if not (mine.known_zeroes and theirs.known_zeroes):
-            return Decision(Action.WAIT, reason("both-fresh", volume=mine.volume))
-        action = (
-            Action.FIRST_CONTACT_SOURCE
-            if mine.node_id < theirs.node_id
-            else Action.FIRST_CONTACT_TARGET
-        )
-        return Decision(action, reason("both-zero"))
+        return _first_contact(mine, theirs)
     if not (mine.fresh or theirs.fresh):
         return None
     holder = theirs if mine.fresh else mine
@@ -185,6 +176,19 @@ def _freshness(mine: Hello, theirs: Hello) -> Decision | None:
     if mine.is_copy_resumable and theirs.is_copy_resumable and _share_token(mine, theirs):
         return _copy(mine.fresh, False, reason("copy-resumes", node=holder.node))
     return _copy(mine.fresh, True, reason("one-fresh", node=holder.node))
+
+
+def _first_contact(mine: Hello, theirs: Hello) -> Decision:
+    """Decide between two fresh replicas. `_identity` has made sure of their common size."""
+    if not (mine.may_create and theirs.may_create):
+        return Decision(Action.WAIT, reason("may-not-create", volume=mine.volume))
+    is_lower = mine.node_id < theirs.node_id
+    action = Action.FIRST_CONTACT_SOURCE if is_lower else Action.FIRST_CONTACT_TARGET
+    if mine.known_zeroes and theirs.known_zeroes:
+        return Decision(action, reason("both-zero"))
+    if mine.seed_id and mine.seed_id == theirs.seed_id:
+        return Decision(action, reason("both-seeded"))
+    return Decision(Action.WAIT, reason("both-fresh", volume=mine.volume))
 
 
 def _has_met(one: Hello, other: Hello) -> bool:

@@ -115,6 +115,8 @@ class Hello:
     #: What the sender asks of the follower, and what the follower has promised the receiver.
     wanted_vouch: Vouch = Vouch.NONE
     vouch: Vouch = Vouch.NONE
+    #: The id of the snapshot that the sender's fresh replica equals, or 0.
+    seed_id: int = 0
 
     @property
     def fresh(self) -> bool:
@@ -167,6 +169,7 @@ def build(
         everything_suspect=record.everything_suspect,
         outdated=record.outdated,
         known_zeroes=record.known_zeroes,
+        seed_id=record.unused_seed_id,
         has_dirt=has_dirt,
         known_peer_id=known.node_id,
         tokens=known.tokens,
@@ -384,6 +387,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["checks_blank"] = True
     if hello.is_copy_resumable is not None:
         body["resumable"] = hello.is_copy_resumable
+    if hello.seed_id:
+        body["seed_id"] = hello.seed_id
     return body
 
 
@@ -439,6 +444,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         voided_holder=_holder_number(fields, "voided_holder"),
         may_create=not fields.has("may_create") or fields.flag("may_create"),
         wanted_volume_id=fields.number("wanted_volume_id") if fields.has("wanted_volume_id") else 0,
+        seed_id=fields.number("seed_id") if fields.has("seed_id") else 0,
     )
     if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:
         raise PeerError(f"HELLO: a lease of {hello.lease_ms} ms is out of range")
@@ -446,4 +452,6 @@ def from_json(body: dict[str, Any]) -> Hello:
         raise PeerError("HELLO: a node id is never 0")
     if bool(hello.volume_id) != bool(hello.lineage):
         raise PeerError("HELLO: a volume id comes with the first generation, not before or after")
+    if hello.seed_id and (hello.known_zeroes or not hello.fresh):
+        raise PeerError("HELLO: only a fresh replica that is not blank has a seed")
     return hello

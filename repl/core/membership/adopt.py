@@ -21,15 +21,21 @@ from repl.core.state.volume_state import Peer, VolumeState
 from repl.messages.wording.reasons import reason, several
 
 
-def adopt(volume: VolumeState, generations: Generations, number: int) -> None:
-    """Create the first generation with this node as its only member, or refuse the command."""
+def adopt(
+    volume: VolumeState, generations: Generations, number: int, *, is_untouched: bool
+) -> None:
+    """Create the first generation with this node as its only member, or refuse the command.
+
+    is_untouched: no other program has written to the backing since `repld` created it.
+    """
     if (refusal := _refusal(volume)) is not None:
         volume.answer(number, refusal)
         return
     for peer in volume.peers.values():
         peer.drop("this replica was adopted as the data source")
-    if volume.coverage.is_on:
-        # A new backing is covered as zeroes, but an operator may have copied an image into it.
+    keeps_digests = is_untouched and bool(volume.record.seed_id)
+    if volume.coverage.is_on and not keeps_digests:
+        # A new backing has digests, but an operator may have copied an image into it.
         volume.coverage.on_change(0, volume.size_bytes)
     generations.adopt(lambda: volume.answer(number, granted(reason("adopted"))))
 

@@ -52,9 +52,9 @@ def _keeps_peer(volume: VolumeState, placement: Placement, peer: str) -> bool:
 
 
 def create_if_alone(volume: VolumeState, generations: Generations) -> None:
-    """Give a blank replica without peers its first generation, if it may have one."""
+    """Give a blank or seeded replica without peers its first generation, if it may have one."""
     record = volume.record
-    is_blank = record.fresh and record.known_zeroes and not volume.peers
+    is_new = record.fresh and record.has_known_content and not volume.peers
     is_free = not (volume.is_changing_generation or volume.failed)
-    if is_blank and is_free and volume.placement.may_create:
+    if is_new and is_free and volume.placement.may_create:
         generations.adopt(lambda: None)

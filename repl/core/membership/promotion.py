@@ -165,7 +165,7 @@ def awaits_handshake(volume: VolumeState, code: str) -> bool:
     if any(s.absence.refusal or s.absence.shows_replacement or s.phase in _STUCK for s in peers):
         return False
     if code == "PROMOTE_FRESH":
-        return volume.record.known_zeroes
+        return volume.record.has_known_content
     return code in _LIFTED_BY_PEER and bool(peers) and revalidation.expects_contact(volume)
 
 

@@ -25,11 +25,14 @@ GAP_S: Final = 0.5
 GAP_INTERVAL_S: Final = 5.0
 #: The factor does not fall for this long after any volume has suffered, or after it has fallen.
 HOLD_S: Final = 0.35
+#: A clone keeps its turn to be verified for this long after it has last asked for it.
+VERIFY_TURN_S: Final = 1.5
 
-#: The cells, which are all 0 at first. The last three hold the `Leader`.
+#: The cells, which are all 0 at first. The second row holds the `Leader`.
 _PRESENT_UNTIL, _FACTOR_ADDED, _HELD_UNTIL, _WORKED_AT, _FREE_AT, _GAP_AT = range(6)
 _LEADER_RANK, _LEADER_SPEED, _LEADER_UNTIL = range(6, 9)
-CELLS: Final = 9
+_VERIFIER, _VERIFIER_UNTIL = range(9, 11)
+CELLS: Final = 11
 
 
 class Leader(NamedTuple):
@@ -117,6 +120,16 @@ class Budget:
         if now_s >= cells[_GAP_AT]:
             cells[_GAP_AT] = now_s + GAP_INTERVAL_S
         return cells[_GAP_AT] - GAP_INTERVAL_S + GAP_S
+
+    def take_verify_turn(self, now_s: float, volume_id: int) -> bool:
+        """Take or keep the turn of the node's new clones. Return False if another one has it."""
+        cells = self._cells
+        verifier = float(volume_id)  # if two ids round to the same number, both have the turn
+        if cells[_VERIFIER] != verifier and now_s < cells[_VERIFIER_UNTIL]:
+            return False
+        cells[_VERIFIER] = verifier
+        cells[_VERIFIER_UNTIL] = now_s + VERIFY_TURN_S
+        return True
 
     def leader(self, now_s: float) -> Leader | None:
         """Return the resync that goes first on this node, if there is one."""

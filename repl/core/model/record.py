@@ -133,11 +133,24 @@ class VolumeRecord:
     #: With three replicas: a position of the arbiter's log at which this node was armed, or empty.
     #: Its cluster id takes two numbers, because it has 64 bits.
     armed_position: tuple[int, ...] = ()
+    #: The id of the snapshot as whose copy the backing began, or 0. It stays if the volume's first
+    #: generation is made from that copy, and ends when no block of it is relied on any more.
+    seed_id: int = 0
 
     @property
     def fresh(self) -> bool:
         """Whether this replica has no generation yet."""
         return not self.lineage
+
+    @property
+    def unused_seed_id(self) -> int:
+        """The id of the snapshot that this fresh replica equals, or 0."""
+        return self.seed_id if self.fresh else 0
+
+    @property
+    def has_known_content(self) -> bool:
+        """Whether `repld` created the backing, blank or from a seed, and has not used it yet."""
+        return self.known_zeroes or bool(self.unused_seed_id)
 
     @property
     def generation(self) -> Generation:
@@ -433,6 +446,7 @@ class VolumeRecord:
             everything_suspect=True,
             is_primary=False,
             source_generation=0,
+            seed_id=0,
         )
 
     def invalidate(self) -> VolumeRecord:
@@ -443,7 +457,12 @@ class VolumeRecord:
             everything_suspect=True,
             source_generation=0,
             holds_release=False,
+            seed_id=0,
         )
+
+    def forget_seed(self) -> VolumeRecord:
+        """Record that a full resync overwrites the replica, whatever it began as."""
+        return replace(self, seed_id=0) if self.seed_id else self
 
     def mark_outdated(self) -> VolumeRecord:
         """Record that the peer may have newer data, and give up the primary role."""

@@ -60,6 +60,7 @@ class Target:
         is_resumed = volume.record.fresh and bool(source_generation) and not self._whole
         if self._whole:
             remaining.mark_all()
+            volume.change_record(volume.record.forget_seed())
             resuming.begin(peer)
         elif is_resumed and not resuming.is_tracked(peer):
             raise PeerError("START: this replica is blank, and has no copy to resume")

@@ -106,6 +106,10 @@ class Exchange:
         """The ids of the snapshots whose copy on this node counts as damaged."""
         return self._copies.ids_where(lambda copy: copy.is_damaged)
 
+    def is_doubted(self, snapshot_id: int) -> bool:
+        """Return whether this node's copy needs a comparison, even if that is not stored yet."""
+        return self._doubts_all or snapshot_id in self._keeper.index.doubted
+
     @property
     def is_expected(self) -> bool:
         """Whether a peer is connected that sends listings."""

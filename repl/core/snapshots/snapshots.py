@@ -15,6 +15,7 @@ from repl.core.model.snapshot_jobs import SnapshotResult, Span
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.receiver import Receiver
 from repl.core.replication.writes import ClientWrites
+from repl.core.snapshots import seeding
 from repl.core.snapshots.check import SnapshotCheck
 from repl.core.snapshots.cuts import Cuts
 from repl.core.snapshots.exchange import Exchange
@@ -30,6 +31,7 @@ from repl.core.state.feature import Feature, Opening, PollTime
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.verification import Verification
 from repl.core.wire import Fields, Frame, PeerError, Type, decode_body
+from repl.messages.wording.reasons import Reason
 
 #: How long a deletion waits for the two disks. It takes effect later in any case.
 DELETE_S: Final = 10.0
@@ -157,6 +159,10 @@ class Snapshots(Feature):
     def is_suspect(self, snapshot_id: int) -> bool:
         """Return whether this node's copy may be read only by a client that has asked for that."""
         return snapshot_id in self.keeper.suspect_ids
+
+    def seed_refusal(self, snapshot_id: int) -> Reason | None:
+        """Return why this node's copy of a snapshot may not seed a clone now, or None."""
+        return seeding.refusal(self._volume, self.keeper, self.exchange, snapshot_id)
 
     @property
     def standby(self) -> str:

@@ -10,6 +10,7 @@ from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.state.volume_state import VolumeState
+from repl.core.verify.first_verify import is_first_verify
 from repl.core.verify.pair import Pair
 from repl.core.verify.report import healable
 from repl.messages.wording.reasons import reason
@@ -87,8 +88,12 @@ def plan(volume: VolumeState, findings: Findings, order: VerifyOrder) -> VerifyR
     is_recent = findings.verified_s and age_s < order.older_than_s
     if findings.running is None and is_recent and _first_to_heal(volume, findings, run) is None:
         return granted(reason("verified-lately", age_s=age_s))
-    if last is not None and last.state is RunState.RUNNING:
+    running = findings.running
+    if running is not None and not is_first_verify(volume.record, running):
         return _beside(volume, findings, run, order)
+    if running is not None and run.is_whole and not (run.source_id or run.alone_id):
+        # It takes the place of a clone's first verify, without that one's rate limit.
+        return _continued(volume, findings, replace(run, heals=True))
     if run.source_id and not any(each.start < end and start < each.end for each in findings.ranges):
         return refused("NOTHING_TO_REPAIR", volume.reason("no-difference"))
     is_resumable = last is not None and last.state is RunState.STOPPED and not last.source_id

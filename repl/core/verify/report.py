@@ -20,6 +20,7 @@ from repl.core.model.differences import (
 from repl.core.model.findings import Findings, RunState, VerifyRun
 from repl.core.model.progress import STALLED_AFTER_S, Progress
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.verify.first_verify import is_first_verify
 from repl.messages.wording.reasons import Reason, reason
 
 #: The most ranges in the status and in an event.
@@ -190,6 +191,7 @@ def _run_status(
             "heals": run.heals,
             "alone_on": node_names(volume).get(run.alone_id),
             "by": run.by,
+            "is_automatic": is_first_verify(volume.record, run),
             "started_s": run.started_s,
             "ended_s": run.ended_s or None,
             "start_bytes": run.start,
@@ -237,6 +239,8 @@ def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
         volume.emit("REPAIR_STARTED", source=_source(volume, run), by=run.by, **summary)
     elif run.state is RunState.RUNNING:
         told = reason("heal-started" if run.heals else "VERIFY_STARTED", bytes=left, by=run.by)
+        if is_first_verify(volume.record, run):
+            told = volume.reason("first-verify-started", bytes=left)
         if run.alone_id:
             told = reason("self-check-started", bytes=left, by=run.by, on=manner["alone_on"])
         if run.cursor:

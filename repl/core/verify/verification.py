@@ -17,6 +17,7 @@ from typing import Any
 from repl.core.handshake.decision import Action
 from repl.core.handshake.hello import Hello
 from repl.core.model import findings as stored_form
+from repl.core.model.coverage import ChangeWatch
 from repl.core.model.damage import Seen
 from repl.core.model.differences import overlapping, union
 from repl.core.model.findings import PAIR, Findings, VerifyRun, merge, merge_returned
@@ -28,7 +29,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.state.feature import Feature, Opening, PollTime
 from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.verify import orders, overtaking, report
+from repl.core.verify import first_verify, orders, overtaking, report
 from repl.core.verify.background import Background
 from repl.core.verify.failed_reads import FailedReads
 from repl.core.verify.links import Link, Links
@@ -68,6 +69,8 @@ class Verification(Feature):
         #: Returns the status of each damaged copy of a snapshot.
         self.damaged_snapshots: Callable[[], list[dict[str, Any]]] = list
         self._sweep: Sweep | None = None
+        #: Whether a clone's first verify waits for that of another clone.
+        self._is_queued = False
         self._progress = Progress(volume.now)
         #: The repaired bytes of the pieces beyond the cursor, by offset.
         self._repaired: dict[int, int] = {}
@@ -132,6 +135,10 @@ class Verification(Feature):
         """Report that the digest file is missing, damaged, or older than the record."""
         self.digests.on_file_lost()
 
+    def watch_changes(self) -> ChangeWatch:
+        """Begin a `Coverage.watch`. The caller must pass the result to `Coverage.release`."""
+        return self.digests.watch()
+
     def job_done(self, number: int, result: VerifyResult) -> None:
         """Report the end of a job of `Outbox.verify`."""
         if not self._volume.failed:
@@ -175,11 +182,7 @@ class Verification(Feature):
         volume = self._volume
         if (refusal := orders.refusal(volume, self._pair, order)) is not None:
             return refusal
-        links = [] if order.is_alone else self._links.all
-        unheard = [link for link in links if link.pair.peer.is_established and not link.is_heard]
-        for link in unheard:
-            self._send(link)
-        if unheard:
+        if not order.is_alone and (unheard := self._ask_for_findings()):
             return refused("VOLUME_BUSY", unheard[0].pair.peer.reason("findings-awaited"))
         planned = orders.plan(volume, self.findings, order)
         if isinstance(planned, Verdict):
@@ -191,6 +194,14 @@ class Verification(Feature):
         if planned.cursor > planned.start:
             return granted(volume.reason("run-continued", kind=planned.kind))
         return granted(volume.reason("run-started", kind=planned.kind))
+
+    def _ask_for_findings(self) -> list[Link]:
+        """Return the links in sync over which no findings have come yet, and ask for them."""
+        links = self._links.all
+        unheard = [link for link in links if link.pair.peer.is_established and not link.is_heard]
+        for link in unheard:
+            self._send(link)
+        return unheard
 
     def stop(self, number: int, by: str) -> None:
         """Stop the run. That needs no peer, which learns of it when it is connected."""
@@ -270,7 +281,7 @@ class Verification(Feature):
             if decision.action is Action.FULL_TARGET and self.findings.differences:
                 keep_listed(self._volume)
             volume, is_source = self._volume, decision.action is Action.FULL_SOURCE
-            if not is_source and not volume.record.known_zeroes:
+            if not is_source and not volume.record.has_known_content:
                 self.digests.restart()  # the backing may be another one
             if volume.third is None:
                 source_id = volume.record.node_id if is_source else peer.node_id
@@ -315,7 +326,21 @@ class Verification(Feature):
             self._progress.begin(volume.now)
         self._progress.measure(volume.now)
         self._publish()
+        self._begin_first_verify()
         self._work()
+
+    def _begin_first_verify(self) -> None:
+        """On the leader, begin the verify of a clone that was created from two seeds."""
+        volume = self._volume
+        third = volume.third
+        lacks_a_replica = third is not None and not third.is_established
+        if not first_verify.is_due(volume.record, self.findings, lacks_a_replica=lacks_a_replica):
+            return
+        if orders.refusal(volume, self._pair, VerifyOrder()) or self._checks_for(None) is None:
+            return
+        if not self._ask_for_findings():
+            run = first_verify.new_run(volume.record, volume.wall_clock_s)
+            self._change(self.findings.begin(run))
 
     def _forget_former_replicas(self) -> None:
         """Take the damage of a third replica off the list when the volume no longer has it."""
@@ -335,13 +360,14 @@ class Verification(Feature):
         checks = self._checks_for(run)
         self._background.work(checks if run is None and self.state.knows_digests else None)
         self.is_active |= self._background.checks is not None
+        self._is_queued = False
         if run is None:
             return
         if checks is not None and not run.alone_id:
             run = self._note_replicas(checks)
         if run.alone_id and self._is_peer_older:
             self.on_sweep_failed("a peer of an older release has connected")
-        elif checks is None:
+        elif checks is None or self._must_queue(run):
             self._end_sweep()
         elif run.is_whole and not run.source_id and run.end < self._volume.size_bytes:
             self._end_sweep()
@@ -359,6 +385,13 @@ class Verification(Feature):
             self._sweep = Sweep(checks, run, self.count_client_requests, self, only)
             self.is_active = True
             self._sweep.start(has_known_ranges=bool(known))
+
+    def _must_queue(self, run: VerifyRun) -> bool:
+        """Return whether the run is a clone's first verify, and another clone has the turn."""
+        volume = self._volume
+        if first_verify.is_first_verify(volume.record, run):
+            self._is_queued = not volume.budget.take_verify_turn(volume.now, run.id)
+        return self._is_queued
 
     def _note_replicas(self, checks: Pieces) -> VerifyRun:
         """Record in the run which replicas it goes on with, and return it."""
@@ -559,6 +592,8 @@ class Verification(Feature):
         elif run is not None and self._volume.third is not None:
             order = VerifyOrder(source=report.node_names(self._volume).get(run.source_id, ""))
         refusal = orders.refusal(self._volume, self._pair, order)
+        if refusal is None and self._is_queued:
+            return self._volume.reason("other-clone-first").why
         if refusal is None and self._is_checking_snapshots:
             return self._volume.reason("checking-snapshots").why
         return "" if refusal is None else refusal.reason

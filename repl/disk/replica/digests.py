@@ -11,7 +11,7 @@ import errno
 import os
 import struct
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -35,6 +35,10 @@ FORMAT_VERSION = 1
 DIRECTORY = "digests"
 #: No digests are stored while the file system has less room, because other files matter more.
 FREE_BYTES_MIN = 16 << 20
+#: The serial of a file that `copy_tables` has made.
+FIRST_SERIAL = 1
+#: The tables that one step of such a copy reads. Readers of the source wait for it.
+_COPY_TABLES = 64
 
 _MAGIC = b"REPLDGST"
 _HEADER = struct.Struct("<8sIxxxxQQ")  # magic, version, id, serial; a checksum follows
@@ -170,9 +174,31 @@ class DigestFile:
         present = int.from_bytes(body[_DIGESTS_BYTES:-_WHOLE_BYTES], "little")
         return _Table(bytearray(body[:_DIGESTS_BYTES]), present, body[-_WHOLE_BYTES:])
 
-    def _read_raw(self, extent: int) -> bytes:
+    def _read_raw(self, extent: int, count: int = 1) -> bytes:
         with self._lock:
-            return self._file.read(_offset_of(extent), TABLE_BYTES) if self._file else b""
+            return self._file.read(_offset_of(extent), count * TABLE_BYTES) if self._file else b""
+
+    def copy_tables(
+        self, source: DigestFile, source_id: int, runs: Iterable[tuple[int, int]], digests_id: int
+    ) -> None:
+        """Make this a durable file with a new id and some tables of another. Raises OSError.
+
+        `runs` has the first and the end of each run of extents. A damaged table stays unusable.
+        """
+        if not self._has_room():
+            raise OSError(errno.ENOSPC, "state_dir is nearly full")
+        file = self._folder.create(self._name)
+        for start, end in runs:
+            for first in range(start, end, _COPY_TABLES):
+                raw = source._read_raw(first, min(_COPY_TABLES, end - first))
+                tables = [
+                    _resealed(raw[at : at + TABLE_BYTES], source_id, digests_id, extent)
+                    for extent, at in enumerate(range(0, len(raw), TABLE_BYTES), first)
+                ]
+                file.write([b"".join(tables)], _offset_of(first))
+        file.write([_header(digests_id, FIRST_SERIAL)], 0)
+        file.sync()
+        self._folder.sync()
 
     def store(self, job: StoreDigests) -> None:
         """Write the digests of a job durably. One call at a time. Raises OSError."""
@@ -253,6 +279,14 @@ def _offset_of(extent: int) -> int:
 def _sealed(body: bytes, digests_id: int, extent: int) -> bytes:
     """Append a checksum that holds only in this place of this file."""
     return body + xxh3_64_digest(struct.pack("<QQ", digests_id, extent) + body)
+
+
+def _resealed(raw: bytes, old_id: int, new_id: int, extent: int) -> bytes:
+    """Return a table for the file with another id, or zeroes if it is damaged."""
+    body = raw[:-_CHECKSUM_BYTES]
+    if len(raw) < TABLE_BYTES or raw != _sealed(body, old_id, extent):
+        return bytes(TABLE_BYTES)
+    return _sealed(body, new_id, extent)
 
 
 def _header(digests_id: int, serial: int) -> bytes:

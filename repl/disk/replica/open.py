@@ -12,6 +12,8 @@ without an operator:
 1. Write metadata whose stamp has `creating` set and names the tag that the file will carry.
 2. Create the file, tag it while it is empty, then set its size.
 3. Write the metadata with the final stamp.
+
+A clone's replica is created from a finished seed instead. `seed.py` has those steps.
 """
 
 from __future__ import annotations
@@ -31,10 +33,11 @@ from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.pins import PinTable, Trust
 from repl.core.model.placement import Placement
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord, block_shift_for
-from repl.disk.replica import content_decision, errors
+from repl.disk.replica import content_decision, errors, seed
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.block_identity import attachment_of
 from repl.disk.replica.content_decision import REFUSALS, Decision, Facts, Verdict
+from repl.disk.replica.digests import FIRST_SERIAL
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT, Loaded, Metadata
 from repl.disk.replica.metadata.format import CHANGED_ID, PEER_SLOTS, Layout
@@ -195,6 +198,7 @@ def open_replica(
 ) -> ReplicaFiles:
     """Open the volume, or create it if neither its metadata nor its backing exists.
 
+    A new replica is blank, unless a finished seed lies beside the backing's path.
     `size_bytes` is the configured size, or 0. It applies only to a volume without metadata.
     With three replicas, `placement` and the record decide which nodes get a dirty bitmap.
     `random_id` must return random numbers from 1 to 2**63-1. Raises Refused, PermissionRefused and
@@ -207,6 +211,8 @@ def open_replica(
         metafile.make_volumes_dir(state_dir)
         file = metafile.open_locked(request.metadata_path, name)
         former = ""
+        if file is None:
+            file = _create_from_seed(request)
         if file is None and is_taken(backing_path):
             # Report an unusable path first, so that the error never suggests an adoption that
             # would fail.
@@ -367,18 +373,48 @@ def _create_metadata(
     )
     if former is not None:
         record = record.inherit_snapshots(former)
+    return _write_metadata(request, record, stamp, [])
+
+
+def _create_from_seed(request: _Request) -> metafile.DiskMetadataFile | None:
+    """Make a finished seed the backing, and return its new metadata. None without such a seed."""
+    found = seed.install(request.state_dir, request.name, request.backing_path, request.size_bytes)
+    if found is None:
+        return None
+    record = VolumeRecord(
+        node_id=request.random_id(),
+        size_bytes=found.stamp.size_bytes,
+        peers=tuple(PeerRecord(peer) for peer in request.peer_names),
+        seed_id=found.snapshot_id,
+    )
+    if found.digests_id:
+        record = record.with_digests(found.digests_id, FIRST_SERIAL)
+    return _write_metadata(request, record, found.stamp, found.map_pages())
+
+
+def _write_metadata(
+    request: _Request, record: VolumeRecord, stamp: Stamp, pages: list[MapPage]
+) -> metafile.DiskMetadataFile:
     layout = Layout.for_volume(stamp.size_bytes)
     return metafile.create_locked(
         request.metadata_path,
         request.name,
         layout.file_bytes,
         layout.used_bytes(len(request.peer_names)),
-        lambda file: _fill(file, request.name, record, stamp),
+        lambda file: _fill(file, request.name, record, stamp, pages),
     )
 
 
-def _fill(file: metafile.DiskMetadataFile, name: str, record: VolumeRecord, stamp: Stamp) -> None:
-    Metadata.create(file, name, record, stamp)
+def _fill(
+    file: metafile.DiskMetadataFile,
+    name: str,
+    record: VolumeRecord,
+    stamp: Stamp,
+    pages: list[MapPage],
+) -> None:
+    metadata = Metadata.create(file, name, record, stamp)
+    if pages:
+        metadata.carry_out(metadata.prepare(Commit(OPENING_COMMIT, None, pages)))
 
 
 def _open_with(
@@ -418,6 +454,8 @@ def _open_with(
         # The identity matched. Refresh the stamp, because a reboot may have changed the device
         # number, or a restore the inode number.
         loaded.metadata.set_stamp(replace(found, tag=found.tag or recorded.tag))
+    if loaded.record.unused_seed_id or (loaded.record.fresh and seed.is_ready(path)):
+        seed.withdraw(path)
     warnings = _risks(request) + size_warnings
     sampler, trust, damaged = _check_content(request, loaded, backing, found, warnings)
     names = request.placement.marked_in(loaded.record) or request.peer_names

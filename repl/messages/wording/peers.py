@@ -72,6 +72,7 @@ TEMPLATES: dict[str, Template | str] = {
         Step(command="replctl volume adopt {volume}", where="the node with the good replica"),
     ),
     "both-zero": "Both replicas are new and all zeroes.",
+    "both-seeded": "Both replicas are new copies of the same snapshot.",
     "fresh-meets-inconsistent": Template(
         "The only replica that holds data, on {node}, is inconsistent.",
         _BRING_CONSISTENT,

@@ -127,6 +127,12 @@ TEMPLATES: dict[str, Template | str] = {
     "restore-activated": "an operator activates the standby",
     "restore-unknown": "the daemon has aborted it",
     "checking-snapshots": "the snapshots are being checked",
+    # Why a node makes no seed for a clone.
+    "seed-not-held": "{node} does not hold the snapshot",
+    "seed-suspect": "the replica of {volume} on {node} has failed, and its snapshots are suspect",
+    "seed-unverified": "the copy of the snapshot on {node} is unverified",
+    "seed-damaged": "the copy of the snapshot on {node} is damaged",
+    "seed-differs": "{volume} has damaged blocks, or its replicas differ",
     # Results.
     "restore-begun": "The data from before the restore is kept as snapshot {undo}.",
     "snapshot-on-one-node": "{lacking} does not hold {name}, and fetches it when it can: {why}",

@@ -16,6 +16,7 @@ TEMPLATES: dict[str, Template | str] = {
     "not-in-sync": "{peer} is connected, but the replicas are not in sync → " + WAIT_IN_SYNC,
     "source-left-out": "the replica on {peer} is not in sync with a primary, so it cannot be read "
     "→ see what it lacks:  replctl status {volume}",
+    "other-clone-first": "{node} verifies another new clone first",
     "findings-awaited": "{peer} has not answered yet → " + AGAIN,
     "out-of-range": "the range does not lie within the {size_bytes} bytes of {volume} → " + _VERIFY,
     "no-difference": f"no difference is known → {_VERIFY}",
@@ -44,6 +45,8 @@ TEMPLATES: dict[str, Template | str] = {
     "REPAIR_STARTED": "{by:operator} started a repair from the replica on {source}",
     "VERIFY_STARTED": "{by:operator} started a verify of {bytes:size}",
     "heal-started": "{by:operator} started a verify of {bytes:size} that heals damage",
+    "first-verify-started": "the new clone {volume} begins a verify of {bytes:size} that heals "
+    "damage",
     "self-check-started": "{by:operator} started a self-check of {bytes:size} on {on}",
     "verify-resumed": "{started}, from byte {offset}",
     "VERIFY_STOPPED": "the {kind} was stopped at byte {offset}: {reason}",

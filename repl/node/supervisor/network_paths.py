@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from repl.api import copies
 from repl.api.schema import PathStatus, VolumeStatus
-from repl.api.status import is_peer_in_sync, rollback_of, unfinished_verify
+from repl.api.status import is_peer_in_sync, is_verify_awaited, rollback_of
 from repl.config.addresses import Address
 from repl.config.settings import Config, PeerSettings
 from repl.link.paths import Path, PathState, PeerPaths
@@ -263,6 +263,4 @@ class NetworkPaths:
 
 def _is_busy(volume: VolumeStatus) -> bool:
     """Return whether a reconnection would interrupt an operation. A resync just continues."""
-    verify = unfinished_verify(volume)
-    is_verifying = verify is not None and verify["state"] == "running"
-    return is_verifying or bool(volume.get("growth") or rollback_of(volume))
+    return is_verify_awaited(volume) or bool(volume.get("growth") or rollback_of(volume))

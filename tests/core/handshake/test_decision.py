@@ -128,7 +128,8 @@ def sides(lineage: Lineage, node_id: int, other_id: int) -> list[Hello]:
     """One side in every combination of its own facts (a fresh copy has few of them)."""
     plain = hello(node_id, other_id, lineage)
     if not lineage:
-        return [replace(plain, known_zeroes=zeroes) for zeroes in FLAGS]
+        seeded = [replace(plain, seed_id=seed_id) for seed_id in (7, 8)]
+        return [*(replace(plain, known_zeroes=zeroes) for zeroes in FLAGS), *seeded]
     bases = [plain, replace(plain, base_from=ROOT_ID, base_to=lineage[0].id)]
     if len(lineage) > 2:
         # A map of what changed lately, which says nothing of the time before.
@@ -178,6 +179,7 @@ EVERY_RULE = {
     "other-volume",
     "both-fresh",
     "both-zero",
+    "both-seeded",
     "fresh-meets-inconsistent",
     "one-fresh",
     "no-common-contact",
@@ -385,6 +387,25 @@ def test_two_new_copies_of_unknown_content_wait_for_adopt(zeroes: tuple[bool, bo
     decision = decide(low, high)
     assert decision.action is Action.WAIT
     assert "volume adopt r0" in str(decision.cause.advice)
+
+
+def test_two_seeds_of_one_snapshot_are_in_sync_without_a_copy() -> None:
+    decision = decide(replace(hello(LOW, 0), seed_id=7), replace(hello(HIGH, 0), seed_id=7))
+    assert (decision.action, decision.rule) == (Action.FIRST_CONTACT_SOURCE, "both-seeded")
+
+
+@pytest.mark.parametrize(
+    ("other", "rule"),
+    [
+        ({"seed_id": 8}, "both-fresh"),
+        ({"known_zeroes": True}, "both-fresh"),
+        ({}, "both-fresh"),
+        ({"seed_id": 7, "may_create": False}, "may-not-create"),
+        ({"seed_id": 7, "size_bytes": 1 << 31}, "size"),
+    ],
+)
+def test_a_seed_is_equal_to_no_other_fresh_replica(other: dict[str, Any], rule: str) -> None:
+    assert decide(replace(hello(LOW, 0), seed_id=7), replace(hello(HIGH, 0), **other)).rule == rule
 
 
 @pytest.mark.covers("drbd/day0-uuid-diskful-primary")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -128,6 +129,19 @@ class PowerLossFolder:
         monkeypatch.setattr(os, "mkdir", mkdir)
         monkeypatch.setattr(os, "open", opened)
         monkeypatch.setattr(os, "rename", renamed)
+
+    def record_removals(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Also record `os.unlink`. Otherwise every cut still has the removed names."""
+        unlink = os.unlink
+
+        def removed(path: str) -> None:
+            if isinstance(sys.exception(), Killed):
+                return  # a killed process cleans nothing up
+            unlink(path)
+            folder, name = os.path.split(path)
+            self._note(Named(self._owners[os.stat(folder).st_ino], {name: None}))
+
+        monkeypatch.setattr(os, "unlink", removed)
 
     def _note(self, step: Step) -> None:
         self._log.append(step)

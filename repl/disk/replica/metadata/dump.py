@@ -58,7 +58,9 @@ def dump_text(state_dir: str, name: str) -> str:
     lines = [f"volume {name}", f"file {found['path']}, serial {found['serial']}", ""]
     lines.append("facts")
     for key, value in record.items():
-        if key not in ("lineage", "peers"):
+        if key == "seed_id" and value:
+            lines.append(f"  {key:<18} {value:016x}")  # as `snapshot list` shows a snapshot's id
+        elif key not in ("lineage", "peers"):
             lines.append(f"  {key:<18} {_shown(value)}")
     lines += ["", f"lineage ({len(record['lineage'])} generations, newest first)"]
     lines += [_generation_line(entry) for entry in record["lineage"]] or ["  none: fresh"]

@@ -69,6 +69,8 @@ def _check_record(fields: dict[str, Any], where: str) -> None:
     position = fields["armed_position"]
     if position and len(position) != 1 + len(LogPosition._fields):
         raise FormatError(f"{where}.armed_position is not a position of a log")
+    if fields["seed_id"] and fields["known_zeroes"]:
+        raise FormatError(f"{where} has a seed and is known to be zeroes")
     names = [peer.name for peer in fields["peers"]]
     if "" in names or len(set(names)) != len(names):
         raise FormatError(f"{where}.peers has an empty or a repeated name")

@@ -28,7 +28,7 @@ from repl.api.jobs import (
 )
 from repl.api.schema import VolumeStatus
 from repl.api.standby import COPY_SNAPSHOT
-from repl.api.status import failover_blockers, is_in_sync, unfinished_verify
+from repl.api.status import failover_blockers, is_in_sync, is_verify_awaited
 from repl.attach.registry import Folder
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue.entries import Trouble, VolumeEntry
@@ -246,8 +246,7 @@ class Duties:
             )
         if not homing.observe(now_s, sight) or name in self.running:
             return
-        verify = unfinished_verify(status)
-        is_busy = self._volumes.snapshots.is_taking or (verify and verify["state"] == "running")
+        is_busy = self._volumes.snapshots.is_taking or is_verify_awaited(status)
         if sight and self._reconciler.copy.is_fresh and self._may_switch() and not is_busy:
             homing.on_attempt(now_s)
             self._begin(name, Duty.RETURN, partial(self._return, name, sight.holder))

@@ -88,7 +88,8 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
             await hand_over_to_peer(call, by)
         served.reopen(discard=True, in_contact=in_contact)
     if not discard:
-        require_granted(f"Cannot adopt {call.here}", await call.ask(actions.Adopt()))
+        verdict = await call.ask(actions.Adopt(is_untouched=is_new_file))
+        require_granted(f"Cannot adopt {call.here}", verdict)
     code, did = ("COPY_DISCARDED", "discarded") if discard else ("COPY_ADOPTED", "adopted")
     if not is_new_file:  # that overrules nothing, so it needs no warning
         served.emit(code, f"{operator(by)} {did} the replica on {served.node}", by=by)
