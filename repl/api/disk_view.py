@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from repl.api import usage_view
 from repl.api.schema import ClusterStatus, ListedDisk
 from repl.messages import units
 
-HEADS: Final = ("NODE", "DISK", "STATE", "ROOM", "REPLICAS")
+HEADS: Final = ("NODE", "DISK", "STATE", "PROMISED", "FREE", "ROOM", "REPLICAS")
 
 
 def _known(cluster: ClusterStatus) -> list[tuple[str, ListedDisk]]:
@@ -15,10 +16,26 @@ def _known(cluster: ClusterStatus) -> list[tuple[str, ListedDisk]]:
     return [(node["name"], disk) for node in nodes for disk in node.get("disks", ())]
 
 
+def _is_plain(disk: ListedDisk) -> bool:
+    return disk["state"] == "ok" and not disk["drained"] and not is_thin(disk)
+
+
+def is_thin(disk: ListedDisk) -> bool:
+    """Return whether a disk may promise more than it holds, or has done so."""
+    return disk.get("overcommit", 1) > 1 or bool(disk.get("reserve_bytes"))
+
+
+def _promised(disk: ListedDisk) -> str:
+    promised = usage_view.size_cell(disk.get("promised_bytes"))
+    if not (is_thin(disk) and disk["capacity_bytes"]):
+        return promised
+    return f"{promised} ({disk['promised_bytes'] / disk['capacity_bytes']:.0%})"
+
+
 def rows(cluster: ClusterStatus) -> list[tuple[str, ...]]:
     """Return the cells under `HEADS`; none while the nodes' rows say it all."""
     disks = _known(cluster)
-    is_plain = all(disk["state"] == "ok" and not disk["drained"] for _node, disk in disks)
+    is_plain = all(_is_plain(disk) for _node, disk in disks)
     if is_plain and len(disks) == len({node for node, _disk in disks}):
         return []
     return [
@@ -26,6 +43,8 @@ def rows(cluster: ClusterStatus) -> list[tuple[str, ...]]:
             node,
             disk["path"],
             disk["state"] + ", drained" * disk["drained"],
+            _promised(disk),
+            usage_view.size_cell(disk.get("free_bytes")),
             units.format_size(disk["room_bytes"]),
             str(disk["replicas"]),
         )

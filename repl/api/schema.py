@@ -379,7 +379,7 @@ class SpaceStatus(TypedDict):
     """The free space under a backing file."""
 
     free_bytes: Annotated[int, "The free space of its filesystem."]
-    needed_bytes: Annotated[int, "The part of the backing that is not allocated yet."]
+    needed_bytes: Annotated[int, "The part of the backing that is shared or not allocated yet."]
     low: Annotated[bool, "True if the backing may soon run out of space."]
 
 
@@ -388,6 +388,9 @@ class UsageStatus(TypedDict):
 
     total_bytes: Annotated[int, "The sum of the four parts."]
     backing_bytes: Annotated[int, "The allocated part of a file, or the size of a block device."]
+    shared_bytes: NotRequired[
+        Annotated[int, "Further blocks of the file, which count for an older one that has them."]
+    ]
     snapshots_bytes: Annotated[int, "Its files in `snapshot_dir`."]
     undo_bytes: Annotated[int, "Its discarded versions."]
     metadata_bytes: Annotated[int, "Its metadata and its digests."]
@@ -1098,6 +1101,16 @@ class ListedDisk(TypedDict):
     state: Annotated[Word, "`ok`, `unmarked`, `foreign`, `read-only`, `failed` or `unlisted`."]
     drained: Annotated[bool, "True after `replctl disk drain`."]
     room_bytes: Annotated[int, "The largest new replica that it takes."]
+    promised_bytes: NotRequired[
+        Annotated[int, "The sum of the sizes of its filesystem's replicas."]
+    ]
+    capacity_bytes: NotRequired[Annotated[int, "What those replicas can really take together."]]
+    free_bytes: NotRequired[
+        Annotated[int | None, "Its filesystem's free space; null up to release 0.5."]
+    ]
+    total_bytes: NotRequired[Annotated[int | None, "Its filesystem's size; null likewise."]]
+    overcommit: NotRequired[Annotated[float, "The `[cluster] overcommit` that is in effect."]]
+    reserve_bytes: NotRequired[Annotated[int, "What `replctl disk release` would free."]]
     replicas: Annotated[int, "The number of its replicas."]
     why: Annotated[str, "Why it needs attention; empty if it does not."]
     next: Annotated[str, "What to run or do next."]
@@ -1124,6 +1137,11 @@ class ListedNode(TypedDict):
     feature_level: NotRequired[Annotated[int, "0 up to release 0.4, and higher for later ones."]]
     room_bytes: Annotated[int, "The largest new replica that fits, if all files fill up."]
     used_bytes: NotRequired[Annotated[int | None, "What its replicas take; null if unknown."]]
+    promised_bytes: NotRequired[Annotated[int, "The sum of the sizes of its replicas in files."]]
+    free_bytes: NotRequired[
+        Annotated[int | None, "The free space of its usable disks; null up to release 0.5."]
+    ]
+    overcommit: NotRequired[Annotated[float, "The highest ratio that is in effect on its disks."]]
     disks: NotRequired[Annotated[list[ListedDisk], "Its disks, as it has last reported them."]]
     keep_deleted_s: NotRequired[Annotated[int | None, "Its `keep_deleted`; null for release 0.3."]]
     replicas: Annotated[int, "The number of its replicas."]
@@ -1329,6 +1347,7 @@ class MemberStatus(TypedDict):
     state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
     problems: Annotated[list[ProblemStatus], "Why it lags behind the catalogue, or cannot rebuild."]
     holds: NotRequired[Annotated[list[HoldStatus], "The volumes that it has attached as holder."]]
+    disks: NotRequired[Annotated[list[ListedDisk], "Its disks."]]
 
 
 class NodeStatus(TypedDict):

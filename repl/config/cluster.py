@@ -5,11 +5,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from repl.config import kinds
 from repl.config.addresses import Address
 from repl.config.schema import Kind, setting, shown
+
+OVERCOMMIT_MAX: Final = 100
 
 
 def replica_count(value: Any) -> int:
@@ -17,6 +19,12 @@ def replica_count(value: Any) -> int:
     if type(value) is not int or value not in (2, 3):
         raise ValueError(f"must be 2 or 3, not {shown(value)}")
     return value
+
+
+def _ratio(value: Any) -> float:
+    if type(value) not in (int, float) or not 1 <= value <= OVERCOMMIT_MAX:
+        raise ValueError(f"must be a number from 1 to {OVERCOMMIT_MAX}, not {shown(value)}")
+    return float(value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +37,14 @@ class ClusterSettings:
         name="backings",
         default=("/srv/repl",),
         default_text='`"/srv/repl"`',
+    )
+    overcommit: float = setting(
+        Kind(f"a number from 1 to {OVERCOMMIT_MAX}", lambda value, _place: _ratio(value)),
+        "The sizes of the replicas on each disk may add up to this multiple of its capacity. "
+        "Above 1, [the disk can fill up](../operations/thin-provisioning.md), so `state_dir`, "
+        "the snapshots and etcd's data must be on another filesystem.",
+        default=1.0,
+        default_text="1",
     )
     address: Address | None = setting(
         kinds.address(kinds.PEER_PORT),

@@ -65,7 +65,7 @@ EFFECTS: Final[Mapping[str, Effect]] = {
     "timeouts.disk_timeout_s": Effect.LIVE,
     "cluster": Effect.DAEMON,
     **_each(Effect.LIVE, "cluster", "backings address zone commands replace_after keep_deleted"),
-    "cluster.replicas": Effect.LIVE,
+    **_each(Effect.LIVE, "cluster", "replicas overcommit"),
     "tls": Effect.DAEMON,
     **_each(Effect.LIVE, "tls", "certificate key authority"),
     # The peer relies on the lease that this node has announced, and on its choice of arbiter.

@@ -16,8 +16,15 @@ CANNOT_SHARE: Final = frozenset(
     {errno.EXDEV, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY, errno.EPERM}
 )
 
+#: FIEMAP_EXTENT_SHARED: another file has these blocks too.
+SHARED: Final = 0x2000
+
 _FS_IOC_FIEMAP: Final = 0xC020660B
 _FICLONERANGE: Final = 0x4020940D
+#: XFS_IOC_FSGEOMETRY_V4, its struct with only the flags, and XFS_FSOP_GEOM_FLAGS_REFLINK.
+_XFS_IOC_GEOMETRY: Final = 0x8070587C
+_XFS_GEOMETRY: Final = struct.Struct("=92xI16x")
+_XFS_HAS_REFLINK: Final = 1 << 20
 #: struct fiemap: start, length, flags, extents that were found, extents that fit.
 _REQUEST: Final = struct.Struct("=QQIII4x")
 #: struct fiemap_extent: offset in the file, offset on the disk, length, flags.
@@ -52,6 +59,15 @@ def is_trusted_to_share(descriptor: int) -> bool:
     ZFS has reflinks too, but they have truncated files and hung (OpenZFS 15728 and 15994).
     """
     return file_system_magic(descriptor) in (XFS_MAGIC, BTRFS_MAGIC)
+
+
+def can_share(descriptor: int) -> bool:
+    """Like `is_trusted_to_share`, but false for an XFS that was made without reflinks."""
+    if file_system_magic(descriptor) != XFS_MAGIC:
+        return is_trusted_to_share(descriptor)
+    geometry = bytearray(_XFS_GEOMETRY.size)
+    fcntl.ioctl(descriptor, _XFS_IOC_GEOMETRY, geometry)
+    return bool(_XFS_GEOMETRY.unpack(geometry)[0] & _XFS_HAS_REFLINK)
 
 
 def share_range(source: int, target: int, offset: int, length: int) -> None:

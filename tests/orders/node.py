@@ -18,6 +18,7 @@ from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands.call import Call
 from repl.node.supervisor.follower_links import FollowerLinks
 from repl.node.supervisor.reload.reloader import Reloader
+from repl.node.supervisor.usage_meter import UsageMeter
 from tests.orders.runtime import ORDER, Process, require_alive, step_done
 
 CONFIGURATION = """
@@ -77,6 +78,7 @@ class Node:
 
     async def _start(self):
         ORDER.set(None)
+        self.usage = UsageMeter(self.name, self.state_dir, list)
         self.reloader = Reloader(self._config, self, types.SimpleNamespace(prepare=None), print)
         inquiry = Inquiry(self.name, self, self)
         member = Member(self.reloader, self, self._completed, self._run_duty, inquiry)

@@ -10,7 +10,7 @@ from pathlib import Path
 from unittest import mock
 
 from repl.cluster.catalogue import forgetting
-from repl.disk.replica import other_users, spare_room
+from repl.disk.replica import other_users, sharing, spare_room
 from repl.node.supervisor import file_work
 from repl.node.supervisor.backups import child
 from repl.node.supervisor.catalogue import disks
@@ -193,7 +193,11 @@ class World:
         yield spare_room, "free_bytes", lambda _path: 0
         yield keeper, "FREEING_S", 0
         yield forgetting, "TOMBSTONES_KEPT", 0 if self.forgets else forgetting.TOMBSTONES_KEPT
-        yield disks, "usable_space", lambda path, _state_dir: (1 + path.endswith("other"), 1 << 30)
+        yield disks, "measure_filesystem", self.measure_filesystem
+        yield sharing, "device_of", lambda _path: 0
+
+    def measure_filesystem(self, path, _state_dir):
+        return disks.Filesystem(1 + path.endswith("other"), 1 << 30)
 
 
 def simulate(seed, mutant=lambda _world: (), kind=World):

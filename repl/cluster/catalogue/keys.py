@@ -273,9 +273,15 @@ def refused_by(node: NodeReport, name: str, keys: Keys) -> dict[str, str]:
 
     Whoever can write to etcd could otherwise run any program as root on every node.
     """
+    refused = {}
+    if (folder := keys.get("snapshot_dir")) and node.is_overcommitted_at(str(folder)):
+        refused["snapshot_dir"] = (
+            f"{folder} is on an over-committed filesystem, where snapshots would be deleted "
+            "when that fills up"
+        )
     if not keys.keys() & {*_LISTS, "backup"}:
-        return {}
-    settings, refused = _parsed(name, keys, FileContents("")), {}
+        return refused
+    settings = _parsed(name, keys, FileContents(""))
     programs = [("start", each.words[0]) for each in settings.start if each.kind == "command"]
     programs += [("snapshot_before", each) for each in settings.snapshot_before[:1]]
     programs += [("snapshot_after", each) for each in settings.snapshot_after[:1]]

@@ -34,7 +34,7 @@ from repl.cluster.catalogue.entries import (
     VolumeEntry,
 )
 from repl.cluster.catalogue.placement import RandomId
-from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
+from repl.cluster.catalogue.reports import ClusterView, ReplicaReport, is_preallocated
 from repl.cluster.catalogue.wastebasket import order_for
 from repl.messages import pvc, units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
@@ -154,7 +154,7 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
         creation = replace(creation, maker_id=view.reports[ranked[0]].state_id)
         volume = replace(volume, lacks_second=True)
     replicas = [
-        _replica(view, name, node, order.devices.get(node, ""), random_id) for node in ranked
+        _replica(view, volume, node, order.devices.get(node, ""), random_id) for node in ranked
     ]
     creation = replace(creation, is_guarded=view.are_upgraded(ranked))
     # With its own volume id, a blank replica refuses the data of an earlier volume of its name.
@@ -279,24 +279,29 @@ def _has_same_source(old: VolumeEntry, creation: Creation) -> bool:
 
 
 def _replica(
-    view: ClusterView, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
+    view: ClusterView,
+    volume: VolumeEntry,
+    node: str,
+    device: str,
+    random_id: RandomId,
+    disk: str = "",
 ) -> PlacedReplica:
     if device and not (os.path.isabs(device) and device.isprintable()):
         raise UsageError(f"{device!r} cannot be a backing.", "it is not an absolute path")
     users = [n for n, each in view.reports[node].files.items() if each.backing == device]
-    for volume in view.catalogue.live if device else ():
-        held = volume.named_replicas
-        users += [volume.name for each in held if (each.node, each.backing) == (node, device)]
+    for other in view.catalogue.live if device else ():
+        held = other.named_replicas
+        users += [other.name for each in held if (each.node, each.backing) == (node, device)]
     users += [
         f"a former replica of {kept.name}"
         for place, kept in (view.kept() if device else ())
         if (place, kept.backing) == (node, device) and order_for(kept, view.catalogue) is None
     ]
     if users:
-        what = f"{device} on {node} cannot be the backing of {name}."
+        what = f"{device} on {node} cannot be the backing of {volume.name}."
         why = f"it is the backing of {users[0]}"
         raise Refused(what, why, "choose another device", code="BACKING_IN_USE")
-    return placement.new_replica(view, name, node, device, random_id, disk)
+    return placement.new_replica(view, volume, node, device, random_id, disk)
 
 
 def checked(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
@@ -317,6 +322,8 @@ def change(view: ClusterView, volume: VolumeEntry, changes: Sequence[str]) -> Vo
     name = volume.name
     changed = checked(view, replace(volume, settings=keys.edited(name, volume.settings, changes)))
     group_requests.require_no_second_user(view, volume, changed)
+    if is_preallocated(changed) and not is_preallocated(volume):
+        placement.require_preallocatable(view, volume)
     reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
     holder = next((each.holder for each in reports if each.is_serving), "")
     if holder and keys.needs_device(changed):
@@ -492,7 +499,10 @@ def move(
         placement.require_able(view, volume, to, beside, is_device=bool(device))
     elif not (to := next(iter(placement.candidates_beside(view, volume, staying)), "")):
         raise placement.no_place_beside(view, volume, staying)
-    old, newcomer = view.report_of(name, replica), _replica(view, name, to, device, random_id, disk)
+    old, newcomer = (
+        view.report_of(name, replica),
+        _replica(view, volume, to, device, random_id, disk),
+    )
     is_in_sync = leaving in report.in_sync if volume.has_three else report.is_in_sync
     is_lost = not is_in_sync and (old is None or old.is_unusable)
     if volume.is_shrinking and not is_lost:

@@ -104,7 +104,8 @@ def of_node(view: ClusterView, node: str, volumes: list[dict[str, Any]]) -> dict
         "feature_level": report.feature_level if report else 0,
         "room_bytes": view.room_bytes(node),
         "used_bytes": usage.of_node(view, node),
-        "disks": _of_disks(view, node),
+        **_space_of(view, node),
+        "disks": of_disks(view, node),
         "keep_deleted_s": report.keep_s if report else None,
         "replicas": sum(node in each["nodes"] for each in volumes),
         "primaries": sum(node == each["primary"] for each in volumes),
@@ -113,7 +114,18 @@ def of_node(view: ClusterView, node: str, volumes: list[dict[str, Any]]) -> dict
     }
 
 
-def _of_disks(view: ClusterView, node: str) -> list[dict[str, Any]]:
+def _space_of(view: ClusterView, node: str) -> dict[str, Any]:
+    disks = {each.filesystem: each for each in view.disks_of(node)}.values()
+    known = [each.free_bytes for each in disks if each.total_bytes]
+    return {
+        "promised_bytes": sum(view.commitment_of(node, each).promised_bytes for each in disks),
+        "free_bytes": sum(known) if known else None,
+        "overcommit": max((each.overcommit for each in view.disks_of(node)), default=1.0),
+    }
+
+
+def of_disks(view: ClusterView, node: str) -> list[dict[str, Any]]:
+    """Return `disks` of a node."""
     live = (each for each in view.catalogue.volumes.values() if not each.is_deleted)
     folders = [replica.folder for each in live if (replica := each.replica_on(node))]
     found = []
@@ -126,6 +138,12 @@ def _of_disks(view: ClusterView, node: str) -> list[dict[str, Any]]:
                 "state": disk.state,
                 "drained": is_drained,
                 "room_bytes": view.room_on(node, disk),
+                "promised_bytes": view.commitment_of(node, disk).promised_bytes,
+                "capacity_bytes": disk.capacity_bytes,
+                "free_bytes": disk.free_bytes if disk.total_bytes else None,
+                "total_bytes": disk.total_bytes or None,
+                "overcommit": disk.overcommit,
+                "reserve_bytes": disk.reserve_bytes,
                 "replicas": folders.count(disk.path),
                 "why": trouble.why if trouble else "",
                 **Advice(trouble.advice if trouble else "").to_json(),

@@ -2,6 +2,9 @@
 
 The node with the most free space wins. A volume's replicas never all share a zone, and three go
 into three zones if possible. `beside` is the node whose zone a new replica must avoid, or "".
+
+A replica's size must fit into what a disk may promise. On an over-committed disk, enough must also
+stay really free after the data that the replica brings.
 """
 
 from __future__ import annotations
@@ -11,7 +14,13 @@ from collections.abc import Callable, Sequence
 
 from repl.cluster.catalogue import keys
 from repl.cluster.catalogue.entries import NodeState, PlacedReplica, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView, DiskReport
+from repl.cluster.catalogue.reports import (
+    FREE_SHARE_MIN,
+    REBUILD_FREE_SHARE_MIN,
+    ClusterView,
+    DiskReport,
+    is_preallocated,
+)
 from repl.cluster.catalogue.wastebasket import file_suffix
 from repl.config import disk_marks
 from repl.messages import units
@@ -60,8 +69,8 @@ def misfit(
         return "its files have a volume of that name"
     if (folder := volume.settings.get("snapshot_dir")) in report.missing_dirs:
         return f"it has no folder {folder}, which is the snapshot_dir"
-    if not is_device and view.room_bytes(node) < volume.size_bytes:
-        return _lack_of_room(view, node, view.best_disk(node))
+    if not is_device and (why := disk_obstacle(view, volume, node, disk_for(view, volume, node))):
+        return why
     if volume.has_three and view.lacking_three_replicas([node]):
         return "its release knows no volumes with three replicas"
     if volume.former_names and view.lacking_renames([node]):
@@ -80,12 +89,58 @@ def _has_expiring_backups(view: ClusterView, volume: VolumeEntry) -> bool:
     return any(each is not None and each.has_expiring_backups for each in reports)
 
 
-def _lack_of_room(view: ClusterView, node: str, disk: DiskReport) -> str:
+def disk_for(view: ClusterView, volume: VolumeEntry, node: str) -> DiskReport:
+    """Return the best disk for a new replica on a node that has reported. It may not fit."""
+    fitting = [d for d in view.disks_of(node) if not disk_obstacle(view, volume, node, d)]
+    return max(fitting, key=lambda d: view.unpromised_bytes(node, d), default=view.best_disk(node))
+
+
+def disk_obstacle(
+    view: ClusterView,
+    volume: VolumeEntry,
+    node: str,
+    disk: DiskReport,
+    brought_bytes: int | None = None,
+) -> str:
+    """Return why a disk cannot take a new replica of a volume; "" if it can.
+
+    brought_bytes: the space that the replica takes at once. By default, that of a full copy.
+    """
     if disk.trouble is not None:
         return f"{disk.trouble.why} ({disk.trouble.advice})"
     if not view.takes_replicas(node, disk):
         return f"its disk {disk.path} is {'drained' if disk.state == disk_marks.OK else disk.state}"
-    return f"it has free space for {units.format_size(view.room_on(node, disk))} in {disk.path}"
+    if (largest_bytes := _largest_bytes(view, volume, node, disk)) < volume.size_bytes:
+        return f"it has free space for {units.format_size(max(0, largest_bytes))} in {disk.path}"
+    return _lack_of_free_space(view, volume, node, disk, brought_bytes)
+
+
+def _largest_bytes(view: ClusterView, volume: VolumeEntry, node: str, disk: DiskReport) -> int:
+    """Return how much more a disk may promise to a volume of this kind."""
+    unpromised_bytes = view.unpromised_bytes(node, disk)
+    return int(unpromised_bytes / disk.overcommit) if is_preallocated(volume) else unpromised_bytes
+
+
+def _lack_of_free_space(
+    view: ClusterView, volume: VolumeEntry, node: str, disk: DiskReport, brought_bytes: int | None
+) -> str:
+    if disk.overcommit <= 1:
+        return ""
+    if brought_bytes is None:
+        brought_bytes = view.data_bytes(volume)
+    share = REBUILD_FREE_SHARE_MIN if _has_lost_replica(view, volume) else FREE_SHARE_MIN
+    if view.has_free_space(node, disk, brought_bytes, share):
+        return ""
+    needed_bytes = brought_bytes + view.commitment_of(node, disk).incoming_bytes
+    free = units.format_size(disk.free_bytes)
+    floor = units.format_size(int(share * disk.total_bytes))
+    after = f" after {units.format_size(needed_bytes)} of new data" if needed_bytes else ""
+    return f"its over-committed disk {disk.path} has {free} free, and must keep {floor}{after}"
+
+
+def _has_lost_replica(view: ClusterView, volume: VolumeEntry) -> bool:
+    reports = (view.report_of(volume.name, each) for each in volume.replicas)
+    return volume.creation is None and any(each is None or each.is_unusable for each in reports)
 
 
 def require_disk(view: ClusterView, node: str, path: str) -> DiskReport:
@@ -106,11 +161,8 @@ def require_disk(view: ClusterView, node: str, path: str) -> DiskReport:
 def require_room_on(view: ClusterView, volume: VolumeEntry, node: str, path: str) -> None:
     """Raise ReplError unless this disk can take a new replica."""
     disk = require_disk(view, node, path)
-    if view.room_on(node, disk) < volume.size_bytes:
-        what, why = (
-            f"{node} cannot take a replica of {volume.name}.",
-            _lack_of_room(view, node, disk),
-        )
+    if why := disk_obstacle(view, volume, node, disk):
+        what = f"{node} cannot take a replica of {volume.name}."
         raise Refused(what, why, "choose another disk:  replctl list", code="NO_PLACE")
 
 
@@ -128,9 +180,11 @@ def disk_in_place(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica
     # Its own disk will do if that is a new one, which lacks the file.
     is_gone = report.trouble is not None and report.trouble.code == "BACKING_MISSING"
     rooms = {
-        disk.path: view.free_bytes(node, disk) + volume.size_bytes * (disk.path == replica.folder)
+        disk.path: _largest_bytes(view, volume, node, disk)
+        + volume.size_bytes * (disk.path == replica.folder)
         for disk in view.disks_of(node)
         if view.takes_replicas(node, disk) and (disk.path != replica.folder or is_gone)
+        if not _lack_of_free_space(view, volume, node, disk, None)
     }
     fitting = (path for path in rooms if rooms[path] >= volume.size_bytes)
     return max(fitting, key=rooms.__getitem__, default="")
@@ -228,18 +282,42 @@ def require_room(view: ClusterView, volume: VolumeEntry, size_bytes: int) -> Non
         )
         if disk is None or disk.trouble is not None:  # its room is not known
             continue
-        most_bytes = volume.size_bytes + max(0, view.free_bytes(replica.node, disk))
+        node = replica.node
+        what = f"Cannot grow {volume.name} to {units.format_size(size_bytes)}."
+        most_bytes = volume.size_bytes + max(0, _largest_bytes(view, volume, node, disk))
         if size_bytes > most_bytes:
-            raise Refused(
-                f"Cannot grow {volume.name} to {units.format_size(size_bytes)}.",
-                f"{replica.node} has only enough free space for it to grow to "
-                f"{units.format_size(most_bytes)}",
-                Advice(
-                    Step(f"free some space on {replica.node}", node=replica.node),
-                    Step("or", f"replctl move {volume.name} --from {replica.node}"),
-                ),
-                code="NO_PLACE",
-            )
+            most = units.format_size(most_bytes)
+            why = f"{node} has only enough free space for it to grow to {most}"
+            raise _no_space_on(node, volume, what, why)
+        brought_bytes = size_bytes - volume.size_bytes if is_preallocated(volume) else 0
+        if why := _lack_of_free_space(view, volume, node, disk, brought_bytes):
+            raise _no_space_on(node, volume, what, f"{node}: {why}")
+
+
+def require_preallocatable(view: ClusterView, volume: VolumeEntry) -> None:
+    """Raise Refused unless each over-committed disk of a sparse volume could hold it in full."""
+    what = f"Cannot preallocate {volume.name}."
+    for replica in volume.placed:
+        node = replica.node
+        disk = view.disk_at(node, replica.folder)
+        if disk is None or disk.overcommit <= 1:
+            continue
+        if view.unpromised_bytes(node, disk) < volume.size_bytes * (disk.overcommit - 1):
+            why = f"{node} has promised too much of {disk.path} to other volumes"
+            raise _no_space_on(node, volume, what, why)
+        report = view.last_report_of(volume.name, replica)
+        own_bytes = report.usage.backing_bytes if report and report.usage else 0
+        brought_bytes = max(0, volume.size_bytes - own_bytes)
+        if why := _lack_of_free_space(view, volume, node, disk, brought_bytes):
+            raise _no_space_on(node, volume, what, f"{node}: {why}")
+
+
+def _no_space_on(node: str, volume: VolumeEntry, what: str, why: str) -> Refused:
+    advice = Advice(
+        Step(f"free some space on {node}", node=node),
+        Step("or", f"replctl move {volume.name} --from {node}"),
+    )
+    return Refused(what, why, advice, code="NO_PLACE")
 
 
 def stranded_by(view: ClusterView, volume: VolumeEntry, leaving: str) -> Refused | None:
@@ -278,12 +356,18 @@ def no_place_beside(view: ClusterView, volume: VolumeEntry, staying: Sequence[st
 
 
 def new_replica(
-    view: ClusterView, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
+    view: ClusterView,
+    volume: VolumeEntry,
+    node: str,
+    device: str,
+    random_id: RandomId,
+    disk: str = "",
 ) -> PlacedReplica:
     """Return a replica on a device, or else in a file whose name no earlier replica has had.
 
-    Without `disk`, the file lies on the disk with the most room.
+    Without `disk`, the file lies on the disk that `disk_for` chooses.
     """
     replica_id = random_id()
-    file = os.path.join(disk or view.best_disk(node).path, name + file_suffix(replica_id))
+    folder = disk or disk_for(view, volume, node).path
+    file = os.path.join(folder, volume.name + file_suffix(replica_id))
     return PlacedReplica(node, replica_id, device or file, is_device=bool(device))

@@ -491,7 +491,7 @@ def begin_move(
     if disk and ((is_broken and not able) or (drain is not None and drain.is_in_place)):
         if _count_filling(view, leaving) >= MOVES_PER_NODE_MAX:
             return None
-        newcomer = placement.new_replica(view, volume.name, leaving, "", random_id, disk)
+        newcomer = placement.new_replica(view, volume, leaving, "", random_id, disk)
         return replace(volume, relocation=Move(leaving, newcomer, is_replacement))
     if not able:
         trouble = _trouble_of(placement.no_place_beside(view, volume, staying))
@@ -519,7 +519,7 @@ def begin_move(
     receiving = [each.move.newcomer.node for each in moving if each.move]
     for node in able:
         if receiving.count(node) < MOVES_PER_NODE_MAX:
-            newcomer = placement.new_replica(view, volume.name, node, "", random_id)
+            newcomer = placement.new_replica(view, volume, node, "", random_id)
             return replace(volume, move=Move(leaving, newcomer, is_replacement))
     return None
 

@@ -85,6 +85,6 @@ def _with_third(view: ClusterView, volume: VolumeEntry, random_id: RandomId) -> 
     require_compatible(volume)
     require_upgraded(view, volume.name)
     for node in placement.candidates_beside(view, volume, volume.nodes):
-        third = placement.new_replica(view, volume.name, node, "", random_id)
+        third = placement.new_replica(view, volume, node, "", random_id)
         return replace(volume, replicas=(*volume.replicas, third), is_growing=True, setbacks=())
     raise placement.no_place_beside(view, volume, volume.nodes)

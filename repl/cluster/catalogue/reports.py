@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from pathlib import PurePosixPath
 from typing import Any, Final
 
 from repl.cluster.catalogue.entries import (
@@ -41,6 +43,10 @@ PENDING_RELEASES_LEVEL: Final = 4
 GROUPS_LEVEL: Final = 4
 #: What a node of this release reports as its `feature_level`.
 FEATURE_LEVEL: Final = PERIODS_LEVEL
+#: A new replica must leave this share of an over-committed filesystem free.
+FREE_SHARE_MIN: Final = 0.2
+#: A rebuild need only leave this much, because redundancy matters more.
+REBUILD_FREE_SHARE_MIN: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +59,13 @@ class Usage:
     undo_bytes: int
     metadata_bytes: int
     is_device: bool
+    #: The blocks of the backing that count for an older file. 0 up to release 0.5.
+    shared_bytes: int = 0
+
+    @property
+    def allocated_bytes(self) -> int:
+        """What a copy of the backing takes."""
+        return self.backing_bytes + self.shared_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +165,8 @@ class ReplicaReport:
     changing_services: tuple[str, ...] = ()
     #: It has a resync that is neither paused nor stalled. Release 0.5 does not report that.
     is_resyncing: bool = False
+    #: It has no snapshots, or they could keep all its data if a client trimmed that.
+    can_keep_trimmed: bool = False
 
     @property
     def advice(self) -> Advice:
@@ -217,6 +232,21 @@ class DiskReport:
     #: the volumes of the node's files may still take.
     capacity_bytes: int = 0
     trouble: Trouble | None = None
+    #: Release 0.5 lacks the remaining fields. It ignores them too, so it never over-commits.
+    #: The filesystem's size, or 0 if that is unknown.
+    total_bytes: int = 0
+    #: Its bytes that are really free, or that the wastebasket would yield.
+    free_bytes: int = 0
+    #: It can give two files the same blocks: it is btrfs, or XFS with reflinks.
+    can_share: bool = False
+    #: The `[cluster] overcommit` that is in effect for it.
+    overcommit: float = 1.0
+    #: Why the configured ratio is not in effect.
+    refusal: Trouble | None = None
+    #: Its ratio is above 1, or it has more promised than its capacity since the ratio was.
+    is_thin: bool = False
+    #: What `replctl disk release` would free.
+    reserve_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,6 +296,30 @@ class NodeReport:
     feature_level: int = 0
     #: The paths with which its volumes run. Empty up to release 0.4.
     paths: tuple[UsedPath, ...] = ()
+    #: By directory: whether it lies on a thin disk. For any other path, its nearest parent counts.
+    overcommitted_paths: Mapping[str, bool] = field(default_factory=dict)
+
+    def is_overcommitted_at(self, path: str) -> bool:
+        """Return whether a path lies on a thin disk, as far as its text tells."""
+        known = self.overcommitted_paths
+        place = PurePosixPath(path if path in known else posixpath.normpath(path))
+        nearest = (each for each in (path, *map(str, (place, *place.parents))) if each in known)
+        return known.get(next(nearest, ""), False)
+
+
+@dataclass(frozen=True, slots=True)
+class Commitment:
+    """What the catalogue's replicas ask of one filesystem."""
+
+    #: The sum of their sizes, and the part of it that is preallocated.
+    promised_bytes: int
+    preallocated_bytes: int
+    #: What the copies in progress still lack. 0 unless the disk is thin.
+    incoming_bytes: int
+
+
+def is_preallocated(volume: VolumeEntry) -> bool:
+    return str(volume.settings.get("preallocate")).strip().lower() in ("true", "yes", "on")
 
 
 def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:
@@ -439,15 +493,21 @@ class ClusterView:
         return {node: found for node in primaries_among(reports) if (found := reports[node])}
 
     @cached_property
-    def _promised(self) -> Mapping[str, Mapping[str, int]]:
-        """By node and directory: the size of the catalogue's files there, when they are full."""
-        promised: dict[str, dict[str, int]] = {}
+    def _files(self) -> Mapping[str, list[tuple[VolumeEntry, PlacedReplica]]]:
+        """By node: the catalogue's replicas that take space in its directories."""
+        files: dict[str, list[tuple[VolumeEntry, PlacedReplica]]] = {}
         for volume in (*self.catalogue.volumes.values(), *self.catalogue.strays.values()):
             for replica in self._replicas_taking_space(volume):
-                if folder := replica.folder:
-                    sizes = promised.setdefault(replica.node, {})
-                    sizes[folder] = sizes.get(folder, 0) + volume.size_bytes
-        return promised
+                if replica.folder:
+                    files.setdefault(replica.node, []).append((volume, replica))
+        return files
+
+    def files_on(self, node: str, disk: DiskReport) -> list[tuple[VolumeEntry, PlacedReplica]]:
+        """Return the replicas that take space on a disk's filesystem."""
+        disks = self.reports[node].disks
+        folders = {each.path for each in disks if each.filesystem == disk.filesystem}
+        files = self._files.get(node, [])
+        return [each for each in files if each[1].folder in folders] if folders else files
 
     def _replicas_taking_space(self, volume: VolumeEntry) -> list[PlacedReplica]:
         """Return the replicas that a volume needs, and the others that their nodes still hold.
@@ -475,18 +535,85 @@ class ClusterView:
     def disk_at(self, node: str, path: str) -> DiskReport | None:
         return next((each for each in self.disks_of(node) if each.path == path), None)
 
-    def free_bytes(self, node: str, disk: DiskReport) -> int:
-        """Return what is left of a disk's filesystem when all files there are full, or the lack."""
-        disks, sizes = self.reports[node].disks, self._promised.get(node, {})
-        shared = [each.path for each in disks if each.filesystem == disk.filesystem]
-        return disk.capacity_bytes - sum(sizes.get(path, 0) for path in shared or sizes)
+    @cached_property
+    def _commitments(self) -> dict[tuple[str, int], Commitment]:
+        """The results of `commitment_of` so far, by node and filesystem."""
+        return {}
+
+    def commitment_of(self, node: str, disk: DiskReport) -> Commitment:
+        """Return what the catalogue's replicas ask of a disk's filesystem."""
+        key = (node, disk.filesystem)
+        if key not in self._commitments:
+            files = self.files_on(node, disk)
+            self._commitments[key] = Commitment(
+                sum(volume.size_bytes for volume, _replica in files),
+                sum(volume.size_bytes for volume, _replica in files if is_preallocated(volume)),
+                sum(self._incoming_bytes(*each) for each in files) if disk.is_thin else 0,
+            )
+        return self._commitments[key]
+
+    def _incoming_bytes(self, volume: VolumeEntry, replica: PlacedReplica) -> int:
+        """Return what a replica has yet to get by a copy, or by its preallocation."""
+        if volume.is_deleted or any(each.replica == replica for each in volume.retired):
+            return 0
+        report = self.last_report_of(volume.name, replica)
+        usage = None if report is None else report.usage
+        if report is not None and report.is_whole and volume.creation is None:
+            is_allocating = usage is not None and is_preallocated(volume)
+            if not is_allocating:
+                return 0
+        return max(0, self.data_bytes(volume) - (usage.allocated_bytes if usage else 0))
+
+    def data_bytes(self, volume: VolumeEntry) -> int:
+        """Return what a new replica takes once it is filled. If that is unknown, it is the size."""
+        if is_preallocated(volume):
+            return volume.size_bytes
+        origin: VolumeEntry | None = volume
+        if volume.creation is not None:
+            if not volume.creation.source:
+                return 0
+            origin = self.catalogue.named(volume.creation.source.partition("@")[0])
+        if origin is None:
+            return volume.size_bytes
+        reports = (self.last_report_of(origin.name, each) for each in origin.replicas)
+        usages = [each.usage for each in reports if each and each.is_whole and each.usage]
+        # A snapshot may have data that its volume has trimmed since.
+        counts_snapshots = origin is not volume
+        known = (each.allocated_bytes + each.snapshots_bytes * counts_snapshots for each in usages)
+        return min(volume.size_bytes, max(known, default=volume.size_bytes))
+
+    def unpromised_bytes(self, node: str, disk: DiskReport) -> int:
+        """Return how much more a disk's filesystem may promise, or the excess as a negative."""
+        commitment = self.commitment_of(node, disk)
+        # The ratio does not multiply the space that is preallocated.
+        thin_bytes = disk.capacity_bytes - commitment.preallocated_bytes
+        limit_bytes = commitment.preallocated_bytes + int(thin_bytes * disk.overcommit)
+        return limit_bytes - commitment.promised_bytes
+
+    def is_overcommitted(self, node: str, disk: DiskReport) -> bool:
+        """Return whether a thin disk would overflow if all its replicas were full."""
+        return disk.is_thin and self.commitment_of(node, disk).promised_bytes > disk.capacity_bytes
+
+    def has_free_space(
+        self, node: str, disk: DiskReport, brought_bytes: int, share: float = FREE_SHARE_MIN
+    ) -> bool:
+        """Return whether `share` of a disk stays free after its running copies and this data.
+
+        Without over-commit, the promises alone guarantee the space.
+        """
+        if disk.overcommit <= 1:
+            return True
+        left_bytes = disk.free_bytes - self.commitment_of(node, disk).incoming_bytes - brought_bytes
+        return left_bytes >= share * disk.total_bytes
 
     def takes_replicas(self, node: str, disk: DiskReport) -> bool:
         return disk.state == disk_marks.OK and self.drain_of(node, disk.path) is None
 
     def room_on(self, node: str, disk: DiskReport) -> int:
-        """Return the size of the largest new replica that a disk takes."""
-        return max(0, self.free_bytes(node, disk)) if self.takes_replicas(node, disk) else 0
+        """Return the size of the largest blank replica that a disk takes."""
+        if not (self.takes_replicas(node, disk) and self.has_free_space(node, disk, 0)):
+            return 0
+        return max(0, self.unpromised_bytes(node, disk))
 
     def best_disk(self, node: str) -> DiskReport:
         """Return the disk with the most room, of a node that has reported."""

@@ -177,8 +177,8 @@ def _replica_on(
 ) -> PlacedReplica:
     if (device := _blank_device(view, volume, node)) is not None:
         return device
-    freed, _bare = _without_replicas(view, volume)
+    freed, bare = _without_replicas(view, volume)
     old = volume.replica_on(node)
     # A node that has never reported to this etcd has no known disk.
     disk = (old.folder or "/") if old is not None and node not in view.reports else ""
-    return placement.new_replica(freed, volume.name, node, "", random_id, disk)
+    return placement.new_replica(freed, bare, node, "", random_id, disk)

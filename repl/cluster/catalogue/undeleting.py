@@ -467,7 +467,7 @@ def _with_further_replica(
     old = view.catalogue.volumes.get(kept.entry_id)
 
     def with_replica(node: str, device: str) -> VolumeEntry:
-        replica = placement.new_replica(view, name, node, device, random_id)
+        replica = placement.new_replica(view, volume, node, device, random_id)
         return replace(volume, replicas=(*volume.replicas, replica))
 
     others = [

@@ -40,6 +40,7 @@ from repl.disk.replica.errors import DataGone, in_use, not_a_backing, open_failu
 from repl.disk.replica.spare_room import SpareRoom
 from repl.disk.replica.stamp import BackingKind, Stamp
 from repl.messages.errors import ReplError
+from repl.system import extents
 from repl.system.backing_layers import layers_of
 
 #: The extended attribute that holds the random id of a backing file.
@@ -84,6 +85,8 @@ class Backing:
         size_bytes = os.lseek(fd, 0, os.SEEK_END) if is_device else status.st_size
         #: The device number of a file's filesystem.
         self.filesystem = None if is_device else status.st_dev
+        #: Whether an allocated block may be another file's too, so that a write needs new space.
+        self.can_share = not is_device and extents.can_share(fd)
         # fallocate(2) takes any range of a file. A device needs whole sectors, and we round up to
         # whole pages: older kernels do not lock out a concurrent write to the rest of a page, and
         # that write would restore the data that was just zeroed.

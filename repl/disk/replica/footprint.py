@@ -1,4 +1,4 @@
-"""The space that a replica's files take. It opens no file, so the replica may be in use."""
+"""The space that a replica's files take. It reads no data, so the replica may be in use."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import contextlib
 import os
 import stat
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
+from repl.disk.replica import sharing
 from repl.disk.replica.digests import digests_path
 from repl.disk.replica.metadata.file import metadata_path
 from repl.disk.replica.snapshots import directories
@@ -30,6 +31,10 @@ class Footprint:
     undo_bytes: int
     metadata_bytes: int
     is_device: bool
+    #: `sharing.device_of` the backing. `backing_bytes` includes the blocks that it shares.
+    sharing_device: int = 0
+    #: When the backing was last written.
+    written_ns: int = field(default=0, compare=False)
 
 
 def measure(
@@ -75,6 +80,8 @@ def _measure_replica(state_dir: str, name: str, backing: str, areas: list[str]) 
         undo_bytes=_allocated_bytes(_paths_in(undo_folder_of(state_dir, name))),
         metadata_bytes=_allocated_bytes(metadata_paths),
         is_device=is_device,
+        sharing_device=0 if is_device else sharing.device_of(os.path.dirname(backing)),
+        written_ns=0 if is_device else found.st_mtime_ns,
     )
 
 

@@ -18,7 +18,7 @@ HEADROOM_BYTES = 4 << 30
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """Space figures in bytes. `needed_bytes` is the part of the backing not yet allocated."""
+    """Space figures in bytes. `needed_bytes` is the backing's holes and its shared blocks."""
 
     free_bytes: int
     needed_bytes: int
@@ -50,6 +50,8 @@ def space_of(backing: Backing) -> Space | None:
         occupied = os.fstat(backing.fileno()).st_blocks * 512
     except OSError:
         return None
+    if backing.can_share:
+        occupied = max(0, occupied - backing.spare.shared_bytes_of(backing.path))
     free = filesystem.f_bavail * filesystem.f_frsize
     return Space(free, max(0, backing.size_bytes - occupied), backing.size_bytes)
 

@@ -1,6 +1,7 @@
 """The room that the node's wastebasket would yield, and a worker's claim on it. All of it blocks.
 
 The supervisor publishes that room in `RUN/spare.json`. So a worker asks only if that can help.
+The file also tells how much each backing shares, and so may take although it is allocated.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ def free_bytes(path: str) -> int:
     return found.f_bavail * found.f_frsize
 
 
-def publish(control: str, spare_bytes: Mapping[int, int]) -> None:
-    """Publish the spare bytes by the device number of each filesystem. Raises OSError."""
+def publish(control: str, spare_bytes: Mapping[int, int], shared_bytes: Mapping[str, int]) -> None:
+    """Publish the spare bytes by device number, and the shared ones by path. Raises OSError."""
     path, control = Path(control).with_name(FILE_NAME), os.path.abspath(control)
     fields = {"format": FORMAT_VERSION, "control": control, "bytes": spare_bytes}
+    fields["shared"] = shared_bytes
     path.with_suffix(".new").write_text(json.dumps(fields))
     path.with_suffix(".new").rename(path)
 
@@ -48,10 +50,10 @@ class SpareRoom:
         self._run_dir, self._volume = run_dir, volume
         self._control = ""
         self._bytes: dict[str, int] = {}
+        self._shared_bytes: dict[str, int] = {}
         self._read_s = -math.inf
 
-    def bytes_at(self, path: str) -> int:
-        """Return how much would yield on the filesystem of `path`."""
+    def _read(self) -> None:
         if self._run_dir and time.monotonic() - self._read_s > TRUSTED_S:
             self._read_s, found = time.monotonic(), {}
             with contextlib.suppress(OSError, ValueError):
@@ -60,6 +62,16 @@ class SpareRoom:
             self._control, self._bytes = (
                 (found["control"], found["bytes"]) if is_known else ("", {})
             )
+            self._shared_bytes = found.get("shared", {}) if is_known else {}
+
+    def shared_bytes_of(self, path: str) -> int:
+        """Return how much of a backing other files have too."""
+        self._read()
+        return self._shared_bytes.get(path, 0)
+
+    def bytes_at(self, path: str) -> int:
+        """Return how much would yield on the filesystem of `path`."""
+        self._read()
         with contextlib.suppress(OSError):
             return self._bytes.get(str(os.stat(path).st_dev), 0) if self._bytes else 0
         return 0

@@ -64,6 +64,11 @@ CODES = {
         "cannot be written.",
         remedy="Mount or repair the disk. To register a new one, run `replctl disk mark NODE DIR`.",
     ),
+    "OVERCOMMIT_REFUSED": Code(
+        error="`state_dir`, snapshots or etcd's data would lie on an over-committed filesystem, "
+        "which may fill up.",
+        remedy="Give the backings a filesystem of their own, or set `[cluster] overcommit = 1`.",
+    ),
     "DISK_MARKED": Code(event=("info", "An operator has registered a disk for new replicas.")),
     "MOVE_BLOCKED": Code(
         error="A move makes no progress. It continues when the cause is removed.",

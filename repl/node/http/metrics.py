@@ -47,6 +47,7 @@ from repl.api.schema import (
     IoLimitsStatus,
     LaneStatus,
     LatencyStatus,
+    ListedDisk,
     NegotiationStatus,
     NodeStatus,
     PeerStatus,
@@ -230,6 +231,12 @@ _SNAPSHOTS: Scope[SnapshotsStatus] = _of_volumes(lambda volume: volume.get("snap
 _BACKUP: Scope[BackupStatus] = _of_volumes(lambda volume: volume.get("backup"))
 _STANDBY: Scope[StandbyStatus] = _of_volumes(lambda volume: volume.get("standby"))
 _UNDO: Scope[UndoStatus] = _of_volumes(lambda volume: volume.get("undo"))
+_DISK: Scope[ListedDisk] = Scope(
+    ("disk",),
+    lambda s: [
+        ((d["path"],), d) for d in (s["cluster"].get("disks", ()) if "cluster" in s else ())
+    ],
+)
 _USAGE: Scope[UsageStatus] = _of_volumes(lambda volume: volume.get("usage"))
 _VERIFY: Scope[VerifyStatus] = _of_volumes(lambda volume: volume.get("verify"))
 _DAMAGE: Scope[DamageStatus] = Scope(("volume", "replica"), _damage_of_replicas)
@@ -388,6 +395,29 @@ METRICS: Final = (
         "repl_volume_sync_duration_seconds",
         "Syncs of this node's backing.",
         lambda latency: Buckets(latency["bounds_s"], latency["sync"]),
+    ),
+    _DISK.metric(
+        "repl_disk_promised_bytes",
+        "The sum of the sizes of the catalogue's replicas on the disk's filesystem.",
+        lambda disk: disk.get("promised_bytes"),
+    ),
+    _DISK.metric(
+        "repl_disk_capacity_bytes",
+        "What those replicas can really take together. The disk is over-committed beyond it.",
+        lambda disk: disk.get("capacity_bytes"),
+    ),
+    _DISK.metric(
+        "repl_disk_free_bytes",
+        "The filesystem's free space, with what the wastebasket would free.",
+        lambda disk: disk.get("free_bytes"),
+    ),
+    _DISK.metric(
+        "repl_disk_size_bytes", "The size of the filesystem.", lambda disk: disk.get("total_bytes")
+    ),
+    _DISK.metric(
+        "repl_disk_reserve_bytes",
+        "What `replctl disk release` would free.",
+        lambda disk: disk.get("reserve_bytes"),
     ),
     _SPACE.metric(
         "repl_volume_free_bytes",

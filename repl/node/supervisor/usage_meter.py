@@ -17,7 +17,9 @@ from typing import NamedTuple
 from repl.api.schema import UsageStatus, VolumeStatus
 from repl.config.settings import VolumeSettings
 from repl.disk.replica import footprint
+from repl.disk.replica.sharing import Share
 from repl.node.supervisor import file_work
+from repl.node.supervisor.sharing_meter import SharingMeter
 from repl.node.tasks import Tasks, set_within
 
 #: A volume whose status shows a change is measured at most this often.
@@ -51,7 +53,9 @@ class UsageMeter:
         self._node = node
         self._state_dir = state_dir
         self._volumes = volumes
-        self._usage: dict[str, UsageStatus] = {}
+        self.sharing = SharingMeter()
+        #: By volume: the path of its backing, and what was measured.
+        self._usage: dict[str, tuple[str, footprint.Footprint]] = {}
         #: By volume: `_signs_of_change` in its last status.
         self._signs: dict[str, tuple[object, ...]] = {}
         #: The volumes that wait for a measurement.
@@ -65,10 +69,20 @@ class UsageMeter:
 
     async def close(self) -> None:
         await self._tasks.close()
+        await self.sharing.close()
 
     def usage_of(self, name: str) -> UsageStatus | None:
         """Return a volume's last measurement, or None if its usage is unknown."""
-        return self._usage.get(name)
+        found = self.measurement_of(name)
+        return None if found is None else _to_status(*found)
+
+    def measurement_of(self, name: str) -> tuple[footprint.Footprint, Share] | None:
+        """Return what `usage_of` is made of."""
+        if name not in self._usage:
+            return None
+        path, found = self._usage[name]
+        share = self.sharing.share_of(path, found.sharing_device)
+        return None if share is None else (found, share)
 
     def on_status(self, status: VolumeStatus) -> None:
         """Have a volume measured soon if its status shows that its files may have changed."""
@@ -84,6 +98,11 @@ class UsageMeter:
         self._usage.pop(name, None)
         self._signs.pop(name, None)
         self._due.discard(name)
+        self._find_shared_blocks()
+
+    def _find_shared_blocks(self) -> None:
+        devices = {path: found.sharing_device for path, found in self._usage.values()}
+        self.sharing.follow_live({path: device for path, device in devices.items() if device})
 
     async def _follow(self) -> None:
         refresh_at_s = -math.inf
@@ -123,9 +142,10 @@ class UsageMeter:
             if backings.get(volume.name) != volume.backing:
                 continue
             if volume.name in found:
-                self._usage[volume.name] = _to_status(found[volume.name])
+                self._usage[volume.name] = (volume.backing, found[volume.name])
             else:
                 self._usage.pop(volume.name, None)
+        self._find_shared_blocks()
 
     def _on_hang(self, disks: Disks) -> None:
         for volume in self._volumes():
@@ -151,11 +171,14 @@ def _signs_of_change(status: VolumeStatus) -> tuple[object, ...]:
     )
 
 
-def _to_status(found: footprint.Footprint) -> UsageStatus:
-    parts = (found.backing_bytes, found.snapshots_bytes, found.undo_bytes, found.metadata_bytes)
+def _to_status(found: footprint.Footprint, share: Share) -> UsageStatus:
+    duplicate_bytes = min(share.duplicate_bytes, found.backing_bytes)
+    backing_bytes = found.backing_bytes - duplicate_bytes
+    parts = (backing_bytes, found.snapshots_bytes, found.undo_bytes, found.metadata_bytes)
     return {
         "total_bytes": sum(parts),
-        "backing_bytes": found.backing_bytes,
+        "backing_bytes": backing_bytes,
+        "shared_bytes": duplicate_bytes,
         "snapshots_bytes": found.snapshots_bytes,
         "undo_bytes": found.undo_bytes,
         "metadata_bytes": found.metadata_bytes,

@@ -96,7 +96,8 @@ def test_a_volume_in_files_counts_with_its_full_size(tmp_path, monkeypatch, writ
         backing.write(os.urandom(written_bytes))
         backing.truncate(64 * MIB)
     free_bytes = 1024 * MIB - node.backing().stat().st_blocks * 512
-    monkeypatch.setattr(disks, "usable_space", lambda path, _: (os.stat(path).st_dev, free_bytes))
+    filesystem = disks.Filesystem(tmp_path.stat().st_dev, free_bytes)
+    monkeypatch.setattr(disks, "measure_filesystem", lambda *_paths: filesystem)
     node.state_dir.mkdir(exist_ok=True)
-    (disk,) = asyncio.run(disks.Disks().measure(load_config(node.config_path), [], [], {}))
+    (disk,) = asyncio.run(disks.Disks().measure(load_config(node.config_path), disks.Contents()))
     assert disk.capacity_bytes == (1024 - 64) * MIB

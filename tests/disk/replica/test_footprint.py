@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from repl.disk.replica import footprint
+from repl.disk.replica import footprint, sharing
 from repl.disk.replica.digests import digests_path
 from repl.disk.replica.metadata.file import metadata_path
 
@@ -35,7 +35,8 @@ def measure(tmp_path):
 
 def test_holes_of_a_backing_take_no_space(tmp_path, measure):
     allocated_bytes = write(tmp_path / "db.img", MIB)
-    assert measure() == footprint.Footprint(allocated_bytes, 0, 0, 0, is_device=False)
+    device = sharing.device_of(str(tmp_path))
+    assert measure() == footprint.Footprint(allocated_bytes, 0, 0, 0, False, device)
     assert allocated_bytes < 2 * MIB
 
 

@@ -118,7 +118,10 @@ def status(minute=1):
 
 
 def with_standby():
-    """Return the status with the metrics that only a standby has."""
+    """Return the status with the metrics that only a standby and a cluster's node have."""
     found = status()
+    figures = ("promised_bytes", "capacity_bytes", "free_bytes", "total_bytes", "reserve_bytes")
+    disk = {"path": "/srv/repl", **dict.fromkeys(figures, 1)}
+    found["cluster"] = {"state": "active", "problems": [], "disks": [disk]}
     found["volumes"][0]["standby"] = {"made_at_s": 1}
     return found

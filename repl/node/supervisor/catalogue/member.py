@@ -21,6 +21,7 @@ from repl.api.problems import problem_status
 from repl.api.progress_file import ProgressFile
 from repl.api.schema import (
     GroupStatus,
+    ListedDisk,
     MemberStatus,
     ReplicaChange,
     VolumeStatus,
@@ -35,6 +36,7 @@ from repl.cluster.catalogue import (
     groups,
     handovers,
     orders,
+    overview,
     rebuilding,
     recovery,
     redundancy,
@@ -64,7 +66,7 @@ from repl.node.supervisor.attachment_status import holds_on
 from repl.node.supervisor.backups.deletion_marks import DeletionMarker
 from repl.node.supervisor.catalogue import addresses, reporting, waits
 from repl.node.supervisor.catalogue.copy import Copy, random_id
-from repl.node.supervisor.catalogue.disks import Disks
+from repl.node.supervisor.catalogue.disks import Contents, Disks
 from repl.node.supervisor.catalogue.duties import SWITCHES, Duties, Run
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import Reconciler
@@ -127,6 +129,7 @@ class Member:
                 prove=self._prove,
                 emit=volumes.emit,
                 on_change=self._on_wastebasket_change,
+                sharing=volumes.usage.sharing,
             )
         )
         self._reconciler: Reconciler = Reconciler(reloader, volumes, wastebasket, self._wake)
@@ -160,6 +163,7 @@ class Member:
         self._usage_published_s = -math.inf
         self._forget_s = 0.0
         reloader.follow(lambda _config: self._measure_now.set())
+        volumes.usage.sharing.watchers.append(self._measure_now.set)
         reloader.check = lambda old, new: addresses.check_reload(old, new, self.copy.catalogue)
 
     async def load(self) -> None:
@@ -333,10 +337,12 @@ class Member:
             for each in holds
             if each["frozen"]
         ]
+        view = self.copy.view()
         return {
-            "state": self.copy.view().state_of(self.node).value,
+            "state": view.state_of(self.node).value,
             "problems": [problem_status(each.code, each.why, each.advice) for each in troubles],
             "holds": holds,
+            "disks": [conform(ListedDisk, each) for each in overview.of_disks(view, self.node)],
         }
 
     def _troubles(self, report: NodeReport) -> list[Trouble]:
@@ -391,10 +397,14 @@ class Member:
                 self._paths = await file_work.run(reporting.used_paths, config)
                 if (folders := self._snapshot_dirs()) or self._dir_problems:
                     self._dir_problems = await file_work.run(reporting.dir_problems, folders)
-            spare_bytes = self.wastebasket.spare_bytes()
-            self._disk_reports = await self._disks.measure(
-                config, files, self._verified(), spare_bytes
+            contents = Contents(
+                files,
+                self._verified(),
+                self.wastebasket.spare_bytes(),
+                self._volumes.usage.sharing.shares,
+                self._sufficient_disks(),
             )
+            self._disk_reports = await self._disks.measure(config, contents)
             self._wake()
             for each in awaited:
                 each.set()
@@ -403,6 +413,14 @@ class Member:
             )
             pause_s = IDLE_PAUSE_S if is_lacking or missing else MEASURE_PAUSE_S
             await set_within(self._measure_now, pause_s)
+
+    def _sufficient_disks(self) -> list[str]:
+        """Return the disks whose replicas are known to fit even when they are full."""
+        view = self.copy.view()
+        if not self._reconciler.is_informed or self.node not in view.reports:
+            return []
+        usable = (each for each in view.reports[self.node].disks if each.trouble is None)
+        return [each.path for each in usable if not view.is_overcommitted(self.node, each)]
 
     def _missing_backings(self) -> list[str]:
         return [

@@ -36,7 +36,7 @@ from repl.core.model.record import VolumeRecord
 from repl.core.model.retirement import Ancestry, as_new_volume, is_dispensable, whole_generations
 from repl.core.model.snapshot_index import ANCHOR, BACKUP, IMAGE, Snapshot
 from repl.disk.delta.files import DiskFolder
-from repl.disk.replica import errors
+from repl.disk.replica import errors, sharing
 from repl.disk.replica.digests import digests_path
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT, read_body
@@ -71,6 +71,8 @@ class Item:
     ancestry: Ancestry | None = None
     #: Whether a shortage has kept its snapshots from being read.
     is_partly_read: bool = False
+    #: `sharing.device_of` its backing file. `used_bytes` includes the blocks that it shares.
+    sharing_device: int = 0
 
 
 def root_of(state_dir: str) -> str:
@@ -272,7 +274,14 @@ def read_item(state_dir: str, kept: Kept) -> Item:
     if not os.path.exists(kept.backing):  # `read_all` corrects a wrong result
         kept = replace(kept, worth=Worth.MISSING)
     ancestry = _read_ancestry(state_dir, kept)
-    return Item(kept, record, snapshots if area_id else (), used_bytes, ancestry, is_partly_read)
+    item = Item(kept, record, snapshots if area_id else (), used_bytes, ancestry, is_partly_read)
+    return _with_sharing(item)
+
+
+def _with_sharing(item: Item) -> Item:
+    if item.kept.is_device or item.kept.worth is Worth.MISSING:
+        return item
+    return replace(item, sharing_device=sharing.device_of(os.path.dirname(item.kept.backing)))
 
 
 def history_of(record: VolumeRecord, snapshots: Iterable[int]) -> History | None:
@@ -355,7 +364,8 @@ def find_strays(
                 kept = Kept(
                     *ids, DiscardCause.FOUND, worth, path, size_bytes, False, int(found.st_mtime)
                 )
-                items.append(Item(kept, used_bytes={found.st_dev: found.st_blocks * 512}))
+                item = Item(kept, used_bytes={found.st_dev: found.st_blocks * 512})
+                items.append(_with_sharing(item))
     return items
 
 

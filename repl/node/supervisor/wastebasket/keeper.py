@@ -29,6 +29,7 @@ from repl.disk.replica import spare_room
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.messages.units import format_size
 from repl.node.supervisor import file_work, grace
+from repl.node.supervisor.sharing_meter import SharingMeter
 from repl.node.supervisor.wastebasket import door, files
 from repl.node.supervisor.wastebasket.files import Item
 from repl.node.tasks import set_within
@@ -40,6 +41,8 @@ PROOF_SHOWN_S: Final = 120.0
 RESERVED_S: Final = 60.0
 #: Some filesystems show freed space only after a while.
 FREEING_S: Final = 2.0
+#: A replica that shares all but this part of its blocks is not erased to free space.
+WORTH_ERASING_SHARE: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +61,7 @@ class Surroundings:
     #: Takes a volume's name, and an event's code, text and fields.
     emit: Callable[..., None]
     on_change: Callable[[], None]
+    sharing: SharingMeter
 
 
 class Wastebasket:
@@ -78,9 +82,10 @@ class Wastebasket:
         self._proven_s: dict[int, float] = {}
         self._reserved_until_s: dict[int, float] = {}
         self._troubles: dict[int, Trouble] = {}
-        self._published: dict[int, int] | None = None
+        self._published: tuple[dict[int, int], dict[str, int]] | None = None
         self._turn, self._woken = asyncio.Lock(), asyncio.Event()
         self._started_time_s = time.time()
+        node.sharing.watchers.append(self._woken.set)
 
     @property
     def _catalogue(self) -> Catalogue:
@@ -104,12 +109,29 @@ class Wastebasket:
         return tuple(
             KeptReport(
                 replace(self._shown(item), settings={}),
-                sum(item.used_bytes.values()),
+                sum(self._used_bytes(item).values()),
                 len(item.snapshots or ()),
                 self._trouble_of(item),
             )
             for item in list(self._items.values())[: 2 * rules.KEPT_MAX]
         )
+
+    def _used_bytes(self, item: Item) -> dict[int, int]:
+        """Return what erasing an item in its turn frees, by each filesystem's device number."""
+        used_bytes = dict(item.used_bytes)
+        if (device := item.sharing_device) in used_bytes:
+            share = self._node.sharing.share_of(item.kept.backing, device)
+            duplicate_bytes = used_bytes[device] if share is None else share.duplicate_bytes
+            used_bytes[device] = max(0, used_bytes[device] - duplicate_bytes)
+        return used_bytes
+
+    def _yield_of(self, item: Item) -> dict[int, int]:
+        """Like `_used_bytes`, without the filesystems on which that is next to nothing."""
+        return {
+            device: used_bytes
+            for device, used_bytes in self._used_bytes(item).items()
+            if used_bytes > WORTH_ERASING_SHARE * item.used_bytes[device]
+        }
 
     def _shown(self, item: Item) -> Kept:
         return rules.with_present_name(item.kept, self._catalogue)
@@ -179,7 +201,7 @@ class Wastebasket:
         """Return how much would yield, by the device number of each filesystem."""
         found: dict[int, int] = {}
         for item in self._spare():
-            for device, used_bytes in item.used_bytes.items():
+            for device, used_bytes in self._yield_of(item).items():
                 found[device] = found.get(device, 0) + used_bytes
         return found
 
@@ -205,10 +227,17 @@ class Wastebasket:
 
     async def _publish(self) -> None:
         """Tell the workers and the report how much room would yield."""
-        if (spare := self.spare_bytes()) != self._published:
+        sharing = self._node.sharing
+        # A block that several items share is freed with the last of them.
+        spare = {each.kept.id: each for each in reversed(self._spare())}
+        staying = [each for each in self._items.values() if each.kept.id not in spare]
+        in_order = [each for each in (*staying, *spare.values()) if each.sharing_device]
+        sharing.follow_kept({each.kept.backing: each.sharing_device for each in in_order})
+        shared = {p: each.shared_bytes for p, each in sharing.shares.items() if each.shared_bytes}
+        if (figures := (self.spare_bytes(), shared)) != self._published:
             with contextlib.suppress(OSError):  # the next look tries again
-                await file_work.run(spare_room.publish, self._node.config().node.control, spare)
-                self._published = spare
+                await file_work.run(spare_room.publish, self._node.config().node.control, *figures)
+                self._published = figures
         self._node.on_change()
 
     # Into it and out of it. These raise OSError and ReplError.
@@ -289,10 +318,10 @@ class Wastebasket:
 
     async def _erase(self, item: Item, warrant: Warrant, code: str, why: str) -> None:
         kept = item.kept
+        used_bytes = sum(self._used_bytes(item).values())
         await file_work.run(door.erase, self._state_dir, kept, warrant)
         self._stored.pop(kept.id, None)
         del self._items[kept.id]
-        used_bytes = sum(item.used_bytes.values())
         text = (
             f"{self._name} has erased its kept replica of {kept.name} ({format_size(used_bytes)})"
         )
@@ -352,11 +381,12 @@ class Wastebasket:
         await self._node.refresh()
         async with self._turn:
             device = (await file_work.run(os.stat, path)).st_dev
-            for item in (each for each in self._spare() if each.used_bytes.get(device)):
+            yields = [(each, self._yield_of(each).get(device, 0)) for each in self._spare()]
+            for item, freed_bytes in (each for each in yields if each[1]):
                 if (before := await file_work.run(spare_room.free_bytes, path)) >= free_bytes:
                     break
                 if await self._let_go(item, "KEPT_YIELDED", f"{volume} needs the space"):
-                    await _await_free(path, before + item.used_bytes[device] // 2)
+                    await _await_free(path, before + freed_bytes // 2)
             await self._publish()
 
     def _is_expired(self, item: Item, keep_s: float) -> bool:
