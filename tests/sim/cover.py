@@ -181,6 +181,8 @@ class Cover:
             blocks = maps.remaining.copy()
             blocks.merge(maps.dirty[source.node.name])
             blocks.merge(source.volume.maps.dirty[target.node.name])
+            # An eager primary that has crashed keeps its intents there, and may be the source.
+            blocks.merge(source.volume.maps.remaining)
             for side in (source, target):
                 if not (source.hello.is_exact or target.hello.is_exact):
                     side.volume.state.intents.mark_suspects_in(blocks)
