@@ -23,6 +23,7 @@ from tests.sim import (
     unfit,
     unmounted,
 )
+from tests.sim.clones.plans import with_clones
 from tests.sim.forwarding.seeds import with_forwarding
 from tests.sim.healing.seeds import with_digests
 from tests.sim.lane.seeds import with_lane
@@ -67,6 +68,7 @@ FEATURES: dict[str, Callable[[Plan], Plan]] = {
     "lane": with_lane,
     "limits": lambda plan: replace(plan, is_limited=True),
     "older": _with_older_nodes,
+    "clones": with_clones,
 }
 #: Each row is one draw: the chances of its alternatives. With the rest, a seed has none of them.
 _DRAWS: tuple[dict[str, float], ...] = (
@@ -90,6 +92,8 @@ _LANE_CHANCE = 0.5
 _MIGRATIONS_CHANCE = 0.6
 _LIMITS_CHANCE = 0.2
 _OLDER_CHANCE = 0.2
+#: Only new seeds draw it, so that the tests' seeds keep their plans.
+_CLONES_CHANCE = 0.3
 #: New seeds begin here. Every second one has a small set of features. The tests' seeds are lower.
 FIRST_NEW_SEED = 1 << 20
 #: The most features of a small set, beside `three` and the wanted ones.
@@ -127,6 +131,8 @@ def features_of(seed: int, wanted: Iterable[str] = ()) -> frozenset[str]:
         features.add("limits")
     if random.Random(f"has older {seed}").random() < _OLDER_CHANCE:
         features.add("older")
+    if seed >= FIRST_NEW_SEED and random.Random(f"has clones {seed}").random() < _CLONES_CHANCE:
+        features.add("clones")
     if seed >= FIRST_NEW_SEED and seed % 2:
         return _thinned(seed, frozenset(features), frozenset(wanted))
     return frozenset(features)
@@ -160,7 +166,7 @@ def plan_of(seed: int, features: Iterable[str] | None = None) -> Plan:
     lies = actions.drawn(lie=True) if "lies" in names else []
     plan = make_plan(seed, actions.drawn(lie=False), lies, actions.drawn(lie=False, aimed=True))
     plan = replace(plan, features=tuple(sorted(drawn)))
-    has_many = len(names - {"lane", "migrations", "limits", "older"}) > _FEW
+    has_many = len(names - {"lane", "migrations", "limits", "older", "clones"}) > _FEW
     if has_many and plan.geometry.size_bytes > 8 << 20:
         plan = replace(plan, geometry=replace(plan.geometry, size_bytes=(4 << 20) + 512))
     for name, add in FEATURES.items():

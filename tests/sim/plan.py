@@ -105,6 +105,8 @@ class Plan:
     lanes: tuple[str, ...] = ()
     #: The nodes that keep the rules of failover of release 0.5.
     older: tuple[str, ...] = ()
+    #: For a clone: what alpha, beta and gamma begin as. See `tests/sim/clones/creation.py`.
+    seeded: tuple[str, ...] = ()
     #: The features whose drills end the run; None for all.
     drills: tuple[str, ...] | None = None
     #: The names from `features.py` that it was drawn with.

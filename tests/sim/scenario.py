@@ -27,6 +27,7 @@ from tests.sim import (
 from tests.sim.bad_sectors import BadSectors
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
+from tests.sim.clones.creation import Creation
 from tests.sim.cover import Cover
 from tests.sim.features import plan_of
 from tests.sim.forwarding import seeds as forwarding
@@ -226,19 +227,12 @@ class Scenario:
     # Phases.
 
     def _begin(self) -> None:
-        world, images = self.world, self.plan.image_on
-        for node in world.replicas.values():
-            node.make_metadata(known_zeroes=node.name not in images)
-        for step in self.plan.opening:
-            actions.ACTIONS[step.action].do(self, world.alpha, step.values)
-        for name in images:
-            self._make_image(world.nodes[name])
-        for node in world.replicas.values():
-            node.start()
-        if images:
-            # Let them meet first, where neither knows which copy is the one.
-            self.run(2.0 if len(images) > 1 else 0.0)
-            self._adopt(world.nodes[images[0]])
+        world = self.world
+        if self.plan.seeded:
+            Creation(self).play()
+            self._open()
+        else:
+            self._create()
         self._wait_until_well()
         world.excuses.clear()
         self._until_primary()
@@ -250,6 +244,24 @@ class Scenario:
             Resuming(world, self._cover).start()
         if world.trio is not None:
             world.trio.keep_asking(self._cover)
+
+    def _create(self) -> None:
+        world, images = self.world, self.plan.image_on
+        for node in world.replicas.values():
+            node.make_metadata(known_zeroes=node.name not in images)
+        self._open()
+        for name in images:
+            self._make_image(world.nodes[name])
+        for node in world.replicas.values():
+            node.start()
+        if images:
+            # Let them meet first, where neither knows which copy is the one.
+            self.run(2.0 if len(images) > 1 else 0.0)
+            self._adopt(world.nodes[images[0]])
+
+    def _open(self) -> None:
+        for step in self.plan.opening:
+            actions.ACTIONS[step.action].do(self, self.world.alpha, step.values)
 
     def _make_image(self, node: Node) -> None:
         choice, size_bytes = self.world.dice.world, self.plan.geometry.size_bytes

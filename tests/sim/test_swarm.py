@@ -86,7 +86,7 @@ def test_seeds_with_digests_reach_their_situations(seeds: range, wanted: set[str
 
 
 def test_seeds_draw_every_pair_of_features() -> None:
-    drawn = [features_of(seed) for seed in range(1000)]
+    drawn = [features_of(FIRST_NEW_SEED + number) for number in range(0, 2000, 2)]
     for pair in map(set, itertools.combinations(FEATURES, 2)):
         assert any(pair <= each for each in drawn) != (pair in ALTERNATIVES), pair
 

@@ -105,6 +105,9 @@ class Rule(enum.Enum):
     MOVE = "move"
     #: A follower lacks what was acknowledged, or has a vote. One failure costs redundancy.
     FOLLOWER = "follower"
+    #: A seed differs from its snapshot by more than unknown damage, unequal seeds count as in sync,
+    #: a replica reports a seed that the volume did not begin as, or no verify follows.
+    SEED = "seed"
 
 
 class Violation(AssertionError):

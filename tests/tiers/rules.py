@@ -32,6 +32,7 @@ NEVER_QUICK = (
     "images/test_truncation.py",
     "images/test_unpacking.py",
     "orders/",
+    "sim/clones/",
     "sim/snapshots/test_shortage.py",
     "sim/sweep/",
     "sim/three/test_unrelated.py",

@@ -166,6 +166,10 @@ class Checker:
     def has_had_damage(self, node: Node) -> bool:
         return bool(self._spoiled[node.name] or self._tolerated or self._ambiguous)
 
+    def is_tolerated(self, block: int, digest: bytes) -> bool:
+        """Whether a block may have this digest, although it is not that of the right content."""
+        return digest in self._tolerated.get(block, ()) or block in self._ambiguous
+
     def spoiled_on(self, node: Node) -> set[int]:
         return self._spoiled[node.name]
 

@@ -103,6 +103,11 @@ def small_pauses(plan: Plan) -> Iterator[None]:
         yield
 
 
+def without_background_passes() -> contextlib.AbstractContextManager[object]:
+    """Let no further block get a digest unless a verify gives it one."""
+    return mock.patch.object(background, "PAUSE_S", 1e9)
+
+
 def _draw_seed(choice: random.Random):
     return (choice.getrandbits(30),)
 

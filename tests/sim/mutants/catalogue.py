@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.sim.mutants import (
     catching_up,
+    clones,
     lane_core,
     lane_rules,
     lane_trims,
@@ -1881,4 +1882,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *lane_core.MUTANTS,
     *lane_trims.MUTANTS,
     *saves.MUTANTS,
+    *clones.MUTANTS,
 )

@@ -147,6 +147,10 @@ class Checker:
     def on_abandoning(self, node: Node) -> None:
         self._target[node.name] = 1
 
+    def is_unknown(self, snapshot_id: int) -> bool:
+        """Whether a node has cut it whose backing was wrong without a sign."""
+        return snapshot_id in self._unknown
+
     # What must hold at any time.
 
     def check(self) -> None:

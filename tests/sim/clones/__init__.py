@@ -1,0 +1,1 @@
+"""Clones in the simulator: building seeds, and creating a volume from them."""
