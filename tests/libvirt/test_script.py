@@ -7,6 +7,14 @@ import pytest
 
 from tests.support.daemon import ROOT
 
+REFUSING = '#!/bin/sh\n[ "$1" = --version ] && exit 0\necho "$@"\nexit 5\n'
+#: AppArmor's refusal, or a Python that an upgrade has removed; and a library that is missing.
+BROKEN = ("#!/nonexistent/python\n", "#!/bin/sh\nexit 1\n")
+
+
+def guest_with(disk):
+    return f"<domain><devices><disk><source dev='{disk}'/></disk></devices></domain>\n"
+
 
 @pytest.fixture
 def call(tmp_path):
@@ -14,15 +22,17 @@ def call(tmp_path):
     script = tmp_path / "libvirt/hooks/qemu.d/repl"
     script.parent.mkdir(parents=True)
     shutil.copy(ROOT / "deploy/libvirt/repl", script)
-    (tmp_path / "replctl").write_text('#!/bin/sh\necho "$@"\nexit 5\n')
+    (tmp_path / "replctl").write_text(REFUSING)
     (tmp_path / "replctl").chmod(0o755)
 
-    def call(operation, name="repl"):
+    def call(operation, name="repl", xml=""):
         program = script.rename(script.with_name(name))
         command = [program, "--json $(guest)", operation, "begin", "-"]
-        done = subprocess.run(command, env={"PATH": tmp_path}, capture_output=True, text=True)
+        environment = {"PATH": tmp_path}
+        done = subprocess.run(command, env=environment, input=xml, capture_output=True, text=True)
         return done.returncode, done.stdout.strip()
 
+    (tmp_path / "cat").symlink_to(shutil.which("cat"))
     return call
 
 
@@ -45,3 +55,23 @@ def test_copy_that_dpkg_has_left_does_nothing(call):
 def test_guests_start_after_the_package_is_removed(call, tmp_path):
     (tmp_path / "replctl").unlink()
     assert call("prepare") == (0, "")
+
+
+def test_replctl_gets_the_xml_unchanged(call, tmp_path):
+    (tmp_path / "replctl").write_text("#!/bin/sh\nexec cat\n")
+    xml = guest_with("/srv/a\\n %s $HOME *\n\n  b")
+    assert call("migrate", xml=xml) == (0, xml.strip())
+
+
+@pytest.mark.parametrize("program", BROKEN)
+@pytest.mark.parametrize("operation", ["migrate", "prepare"])
+def test_other_guests_start_although_replctl_cannot_run(call, tmp_path, program, operation):
+    (tmp_path / "replctl").write_text(program)
+    assert call(operation, xml=guest_with("/dev/vg/web")) == (0, "")
+
+
+@pytest.mark.parametrize("program", BROKEN)
+def test_a_guest_with_a_volume_does_not_start_if_replctl_cannot_run(call, tmp_path, program):
+    (tmp_path / "replctl").write_text(program)
+    status, _output = call("prepare", xml=guest_with("/run/repl/devices/web"))
+    assert status
