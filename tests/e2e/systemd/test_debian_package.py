@@ -85,6 +85,12 @@ def test_package_names_its_builder_and_has_no_lintian_error(packages):
     subprocess.run(["lintian", "--allow-root", "--fail-on", "error", package], check=True)
 
 
+def test_package_outlasts_an_upgrade_of_debians_default_python(packages):
+    (package,) = packages.glob("repl_*.deb")
+    depends = subprocess.check_output(["dpkg-deb", "--field", package, "Depends"], text=True)
+    assert re.search(r"\bpython3\.\d+,", depends) and "<<" not in depends
+
+
 def make_upgrade(packages, folder):
     """Repack the package as the next version, which saves a second compilation."""
     (package,) = packages.glob("repl_*.deb")
