@@ -148,9 +148,9 @@ class Rollback:
         volume.outbox.abandon_clients = True  # any that has connected since the caller's check
         self._procedure.start(self._prepare(snapshot, undo_name))
 
-    def _judge_start(self, name: str, undo_name: str) -> Verdict:
+    def _judge_start(self, name: str, undo_name: str, *, despite_writes: bool = False) -> Verdict:
         volume = self._volume
-        if not (verdict := self.judge()).ok:
+        if not (verdict := self.judge(despite_writes=despite_writes)).ok:
             return verdict
         if self._state.is_standby:
             return refused("IS_STANDBY", volume.reason("is-standby"))
@@ -163,10 +163,10 @@ class Rollback:
         return verdict
 
     def rehearse(self, number: int, name: str, undo_name: str) -> None:
-        """Give the verdict of `start` without changing anything, and without reading the data."""
+        """Give the verdict that `start` would give once the clients have left. Change nothing."""
         volume = self._volume
         snapshot = self._exchange.find(name)
-        verdict = self._judge_start(name, undo_name)
+        verdict = self._judge_start(name, undo_name, despite_writes=True)
         if not verdict.ok or snapshot is None:
             volume.answer(number, verdict)
             return
@@ -200,7 +200,7 @@ class Rollback:
             return refused("NO_SUCH_SNAPSHOT", self._volume.reason("not-rolling-back"))
         return verdict
 
-    def judge(self) -> Verdict:
+    def judge(self, *, despite_writes: bool = False) -> Verdict:
         """Return whether a rollback or a restore can begin now."""
         volume = self._volume
         if not volume.is_primary:
@@ -208,7 +208,8 @@ class Rollback:
         if self.is_running or self._is_held:
             return refused("VOLUME_BUSY", volume.reason("other-rollback"))
         is_changing = volume.is_changing_role or volume.is_changing_generation
-        if is_changing or volume.is_provisional or self._holder.has_command or self._writes.pending:
+        awaits_writes = self._writes.pending and not despite_writes
+        if is_changing or volume.is_provisional or self._holder.has_command or awaits_writes:
             return refused("VOLUME_BUSY", reason("changing"))
         return granted()
 

@@ -46,6 +46,15 @@ def test_a_dry_run_refuses_a_rollback_whose_undo_would_not_fit(served):
     assert code_of(served.alpha, *ROLLBACK, "--confirm=r0") == "SNAPSHOT_FAILED"
 
 
+@pytest.mark.parametrize("served", [('snapshot_size = "10MiB"',)], indirect=True)
+def test_a_dry_run_names_the_clients_only_if_nothing_else_is_in_the_way(served):
+    write(served.alpha, (0, 6 * MIB))
+    change_after_a_snapshot(served.alpha)
+    with connected(served.alpha):
+        for node in served.nodes:
+            assert code_of(node, *ROLLBACK, "--dry-run") == "SNAPSHOT_FAILED"
+
+
 def test_an_older_primary_refuses_a_dry_run_and_still_runs_the_real_rollback():
     with Pair.make((VolumeSpec("r0", SIZE_BYTES),)) as pair:
         alpha, beta = pair.nodes

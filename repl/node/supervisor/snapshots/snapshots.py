@@ -248,7 +248,13 @@ class NodeSnapshots:
         return shortened(await self._roll_back_here(self._subject_of(volume), command))
 
     async def _roll_back_here(self, subject: Subject, command: SnapshotRollback) -> Message:
-        await _require_unused(subject, f"Cannot roll {subject.settings.name} back.")
+        try:
+            await _require_unused(subject, f"Cannot roll {subject.settings.name} back.")
+        except Refused:
+            if command.dry_run:  # any other obstacle comes first, as in the worker
+                with _unless("ROLLBACK_CLIENTS"):
+                    await subject.worker.run(command)
+            raise
         return await subject.worker.run(command)
 
     async def begin_restore(self, volume: str, command: RestoreBegin) -> Message:

@@ -190,9 +190,11 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     undo_name = time.strftime("before-rollback-%Y%m%d-%H%M%S", time.gmtime())
     action = actions.RollBack(command.name, command.abandon, undo_name)
     if command.dry_run:
-        require_no_clients(call, what)
         rehearsal = actions.RehearseRollBack(action)
-        return require_granted(what, await retry(lambda: call.ask(rehearsal)))
+        result = require_granted(what, await retry(lambda: call.ask(rehearsal)))
+        # Last, because a caller that is about to stop the clients takes this refusal for a yes.
+        require_no_clients(call, what)
+        return result
     if action not in served.jobs:
         require_no_clients(call, what)
     verdict = await call.follow(action, action)
