@@ -428,6 +428,21 @@ class SnapshotDelete(Command, verb="snapshot-delete", timeout_s=20, runs_in=BOTH
     name: SnapshotName = ""
 
 
+class DetachSnapshots(
+    Command,
+    verb="detach-snapshots",
+    route="POST /v1/detach-snapshots",
+    result="detached",
+    runs_in=SUPERVISOR,
+    timeout_s=60,
+):
+    """Remove a node's devices of a volume's snapshots, except those that are mounted or open."""
+
+    volume: Annotated[str, "the volume's name"] = ""
+    name: Annotated[str, "the snapshot's name, or empty for all"] = ""
+    node: Annotated[str, "the node with the devices, or empty for this one"] = ""
+
+
 class SnapshotRollback(
     Command,
     verb="snapshot-rollback",
@@ -435,7 +450,10 @@ class SnapshotRollback(
     runs_in=BOTH,
     timeout_s=20,
 ):
-    """Roll back to a snapshot. While `done` is false, the caller repeats the request."""
+    """Roll back to a snapshot. While `done` is false, the caller repeats the request.
+
+    A dry run fails with `ROLLBACK_CLIENTS` only if it has found no other obstacle.
+    """
 
     name: SnapshotName = ""
     abandon: Annotated[bool, "true to end a rollback that cannot finish"] = False
