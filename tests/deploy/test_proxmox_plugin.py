@@ -5,7 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.fake_daemon import FakeDaemon
 from tests.support.proxmox import PluginError, Storage
+
+NO_NAMES = ("r0", "vm-100-", "vm-100-disk-0\n", "vm-100-state-a/b", "vm-100-disk-0.qcow2")
 
 
 @pytest.fixture
@@ -31,9 +34,40 @@ def test_the_disks_that_proxmox_names_itself_belong_to_their_guest(storage, kind
     assert storage.call("parse_volname", name)[:3] == ["images", name, "999999999"]
 
 
-@pytest.mark.parametrize("name", ["r0", "vm-100-disk-0\n", "vm-100-state-a/b", "vm-101-disk-0"])
+@pytest.mark.parametrize("name", [*NO_NAMES, "vm-101-disk-0", "base-100-disk-0"])
 def test_a_name_that_is_no_disk_of_the_guest_is_refused(storage, name):
     assert code_of(storage.alloc, 100, 4096, name) == "USAGE"
+
+
+def test_proxmox_learns_that_a_templates_disk_is_a_base_without_a_parent(storage):
+    parsed = storage.call("parse_volname", "base-100-disk-0")
+    assert parsed == ["images", "base-100-disk-0", "100", None, None, 1, "raw"]
+
+
+@pytest.mark.parametrize(
+    ("disk", "snapshot", "features"),
+    [
+        ("vm-100-disk-0", None, "copy rename snapshot sparseinit template"),
+        ("vm-100-disk-0", "monday", "clone copy snapshot"),
+        ("base-100-disk-0", None, "clone copy sparseinit"),
+    ],
+)
+def test_only_data_that_cannot_change_has_linked_clones(storage, disk, snapshot, features):
+    def has(feature):
+        return storage.call("volume_has_feature", storage.config, feature, "repl", disk, snapshot)[
+            0
+        ]
+
+    known = ("clone", "copy", "rename", "replicate", "snapshot", "sparseinit", "template")
+    assert list(filter(has, known)) == features.split()
+
+
+def test_a_templates_disk_is_not_resized(storage):
+    assert code_of(storage.on_disk, "volume_resize", "base-100-disk-0", 1 << 30) == "USAGE"
+
+
+def test_a_disk_that_can_change_is_not_cloned(storage):
+    assert code_of(storage.on_disk, "clone_image", "vm-100-disk-0", 101, None) == "USAGE"
 
 
 def test_a_size_that_is_no_number_is_refused(storage):
@@ -60,3 +94,21 @@ def test_a_query_gives_up_on_a_daemon_that_hangs(storage):
         listener.listen()
         code = code_of(storage.on_disk, "volume_size_info", "vm-100-disk-0", 0.05)
     assert code == "DAEMON_UNREACHABLE"
+
+
+def space_with(storage, **node):
+    """Return the total, available and used bytes of a pair of such nodes, with a disk of 300."""
+    disk = {"name": "a", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}
+    cluster = {"nodes": [node | {"state": "active"}] * 2, "volumes": [disk], "default_replicas": 2}
+    with FakeDaemon(storage.control.parent) as daemon:
+        daemon.on("GET", "/v1/cluster", (200, cluster))
+        return storage.on_storage("status", {})[:3]
+
+
+def test_an_overcommitted_storage_shows_what_is_promised_and_what_is_free(storage):
+    assert space_with(storage, room_bytes=700, free_bytes=400, overcommit=2.0) == [1000, 400, 300]
+
+
+@pytest.mark.parametrize("more", [{"free_bytes": 900, "overcommit": 1.0}, {"free_bytes": None}, {}])
+def test_otherwise_only_the_space_that_is_not_promised_is_available(storage, more):
+    assert space_with(storage, room_bytes=700, **more) == [1000, 700, 300]

@@ -6,7 +6,9 @@ import contextlib
 import itertools
 import mmap
 import os
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -14,7 +16,7 @@ import pytest
 
 from tests.e2e.holder.scene import attaching_nodes
 from tests.support.cluster import install_programs
-from tests.support.listing import wait_all_up, wait_listed
+from tests.support.listing import ctl, wait_all_up, wait_listed
 from tests.support.nodes import Nodes
 from tests.support.proxmox import PluginError, ProxmoxCluster, Storage
 
@@ -30,16 +32,24 @@ class Site:
     _guest_ids: Iterator[int] = field(default_factory=lambda: itertools.count(100))
 
     def storage(self, node: str) -> Storage:
-        return Storage(node, self.nodes[node].control, self.nodes.folder / "bin", self.proxmox)
+        folder = self.nodes.folder
+        control = self.nodes[node].control
+        return Storage(node, control, folder / "bin", self.proxmox, lock_folder=folder)
 
     def new_guest(self, node: str = "alpha") -> int:
         guest = next(self._guest_ids)
         self.place(guest, node)
         return guest
 
-    def place(self, guest: int, node: str, lock: str = "", config: str | None = "") -> None:
+    def place(
+        self, guest: int, node: str, lock: str = "", config: str | None = "", kind: str = "qemu"
+    ) -> None:
         """Put a guest's configuration on a node. `config` is its text, or None if unreadable."""
-        self.proxmox.guests[guest] = {"node": node, "lock": lock, "type": "qemu", "config": config}
+        self.proxmox.guests[guest] = {"node": node, "lock": lock, "type": kind, "config": config}
+
+    def snapshots(self, volume: str) -> list[str]:
+        found = ctl(self.nodes["alpha"], "snapshot", "list", volume)["snapshots"]
+        return [each["name"] for each in found]
 
     def holders(self, volume: str) -> list[str]:
         """Return the nodes that hold a volume, by its primary's own status."""
@@ -64,6 +74,22 @@ def refusal(action: Callable[..., object], *arguments: object, **options: object
     return raised.value
 
 
+def at_once(action: Callable[[int], object], guests: list[int]) -> list[object]:
+    """Run an action for all these guests in parallel, as Terraform does. Return the results."""
+    with ThreadPoolExecutor(len(guests)) as pool:
+        return list(pool.map(action, guests))
+
+
+def stream(path: Path, mode: str) -> dict[str, str]:
+    """Return the argument for which `call.pl` passes an open file."""
+    return {"stream": str(path), "mode": mode}
+
+
+def import_disk(storage: Storage, path: Path, disk: str, may_rename: int = 0) -> str:
+    arguments = (stream(path, "<"), disk, "raw+size", None, None, 0, may_rename)
+    return str(storage.on_disk("volume_import", *arguments)[0])
+
+
 @contextlib.contextmanager
 def opened(device: Path) -> Iterator[int]:
     """Keep a device open, as QEMU does."""
@@ -79,6 +105,25 @@ def write_to(descriptor: int, text: bytes) -> None:
     with mmap.mmap(-1, BLOCK_BYTES) as aligned:
         aligned.write(text)
         os.pwrite(descriptor, aligned, 0)
+
+
+@contextlib.contextmanager
+def kept_busy(device: Path, writers: int = 8) -> Iterator[None]:
+    """Keep writes in flight, as a busy guest does."""
+    is_over = threading.Event()
+
+    def keep_writing(descriptor: int) -> None:
+        while not is_over.is_set():
+            write_to(descriptor, b"busy")
+
+    with opened(device) as descriptor, ThreadPoolExecutor(writers) as pool:
+        running = [pool.submit(keep_writing, descriptor) for _ in range(writers)]
+        try:
+            yield
+        finally:
+            is_over.set()
+    for each in running:
+        each.result()
 
 
 def write(device: Path, text: bytes) -> None:

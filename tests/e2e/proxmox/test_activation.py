@@ -2,6 +2,7 @@
 
 import hashlib
 import random
+import re
 import subprocess
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from repl.api.client import Client
 from repl.api.commands import Release
 from repl.attach.registry import Folder
-from tests.e2e.proxmox.scene import opened, read, refusal, write, write_to
+from tests.e2e.proxmox.scene import at_once, opened, read, refusal, write, write_to
 from tests.support.daemon import MIB, wait_for
 
 pytestmark = [pytest.mark.timeout(600)]
@@ -237,3 +238,65 @@ def test_the_guests_node_frees_a_disk_that_a_former_node_still_holds(site, guest
     site.place(guest, "beta")
     site.storage("beta").free(disk)
     assert site.storage("beta").sizes(guest) == {}
+
+
+@pytest.mark.slow
+def test_parallel_clones_of_a_stopped_guest_all_activate_its_disk(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    assert len(set(at_once(lambda _clone: alpha.activate(disk), [1, 2, 3, 4]))) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "config"),
+    [
+        ("qemu", "scsi1: repl:{disk},size=4M\n"),
+        ("qemu", "cores: 1\n\n[PENDING]\nscsi1: repl:{disk}\n\n[monday]\ncores: 2\n"),
+        ("lxc", "mp0: repl:{disk},mp=/srv\n"),
+    ],
+)
+def test_a_recovered_guest_takes_a_disk_that_is_named_after_another(site, disk, kind, config):
+    user = site.new_guest()
+    site.place(user, "beta", config=config.format(disk=disk), kind=kind)
+    assert read(site.storage("beta").activate(disk)) == b"by alpha"
+
+
+@pytest.mark.slow
+def test_the_guest_in_a_disks_name_cannot_take_it_from_the_guest_that_uses_it(site, guest, disk):
+    site.place(site.new_guest(), "alpha", config=f"scsi1: repl:{disk}\n")
+    site.place(guest, "beta", config=f"unused0: repl:{disk}\n")
+    assert refusal(site.storage("beta").free, disk).code == "VOLUME_HELD"
+    assert site.holders(disk) == ["alpha"]
+
+
+@pytest.mark.slow
+def test_a_migration_keeps_both_holds_of_a_disk_that_is_named_after_another(site, alpha, disk):
+    site.place(site.new_guest(), "alpha", lock="migrate", config=f"scsi1: repl:{disk}\n")
+    with opened(alpha.path(disk)):
+        site.storage("beta").activate(disk, migrated_from="alpha")
+        alpha.activate(disk)
+    assert site.holders(disk) == ["alpha", "beta"]
+
+
+@pytest.mark.slow
+def test_a_disk_that_the_kubernetes_driver_has_unplugged_can_go_to_another_node(site, alpha, guest):
+    # Proxmox does not deactivate an unplugged disk, and activates it before a configuration has it.
+    disk = alpha.alloc(guest, 4096, f"vm-{guest}-pvc-data")
+    write(alpha.activate(disk), b"by alpha")
+    assert read(site.storage("beta").activate(disk)) == b"by alpha"
+
+
+@pytest.mark.slow
+def test_the_advice_for_a_dead_holder_works_on_the_node_that_was_refused(site, disk):
+    beta = site.storage("beta")
+    advice = str(refusal(beta.activate, disk)).partition("is dead")[2]
+    for command in re.findall(r"replctl ([^&\[]+)", advice):
+        site.nodes["beta"].ctl_ok(*command.split())
+    assert read(beta.activate(disk)) == b"by alpha"
+
+
+@pytest.mark.slow
+def test_a_rollback_that_could_not_take_the_disk_is_refused_beforehand(site, alpha, disk):
+    alpha.on_disk("volume_snapshot", disk, "before")
+    error = refusal(site.storage("beta").on_disk, "volume_rollback_is_possible", disk, "before")
+    assert error.code == "VOLUME_HELD"

@@ -8,25 +8,11 @@ from dataclasses import replace
 import pytest
 
 from repl.attach.host import stack
-from tests.e2e.proxmox.scene import opened, read, refusal, write
+from tests.e2e.proxmox.scene import import_disk, kept_busy, opened, read, refusal, stream, write
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import ctl, kept_by, listed
 
 pytestmark = [pytest.mark.timeout(600)]
-
-
-def snapshots_of(site, volume):
-    found = ctl(site.nodes["alpha"], "snapshot", "list", volume)["snapshots"]
-    return [each["name"] for each in found]
-
-
-def stream(path, mode):
-    return {"stream": str(path), "mode": mode}
-
-
-def import_disk(storage, path, disk, may_rename=0):
-    arguments = (stream(path, "<"), disk, "raw+size", None, None, 0, may_rename)
-    return storage.on_disk("volume_import", *arguments)[0]
 
 
 def test_a_disk_keeps_its_data_from_its_creation_through_a_rollback_to_its_deletion(site, alpha):
@@ -81,7 +67,7 @@ def test_a_disk_that_fits_nowhere_is_refused(site, alpha):
 def test_a_creation_that_proxmox_aborts_leaves_no_disk(site, alpha):
     guest = site.new_guest()
     error = refusal(alpha.on_storage, "alloc_image", guest, "raw", None, 4096, aborts_wait=True)
-    assert "the lock has timed out" in str(error)
+    assert "interrupted by signal" in str(error)
     assert alpha.sizes(guest) == {}
 
 
@@ -140,14 +126,14 @@ def test_a_rename_onto_another_disk_is_refused(site, alpha):
 @pytest.mark.slow
 def test_only_a_guests_own_data_goes_into_the_wastebasket(site, alpha):
     guest = site.new_guest()
-    names = [f"vm-{guest}-{kind}" for kind in ("state-first", "fleece-0", "disk-0")]
+    names = [f"vm-{guest}-{kind}" for kind in ("state-first", "fleece-0", "fleece-db", "disk-0")]
     for name in names:
         alpha.free(alpha.alloc(guest, 4096, name))
 
     def kept():
         return {each["name"] for each in kept_by(site.nodes["alpha"])} & set(names)
 
-    wait_for(lambda: kept() == {names[-1]}, what="only the disk is kept")
+    wait_for(lambda: kept() == set(names[-2:]), what="only the disks are kept")
 
 
 @pytest.mark.slow
@@ -195,7 +181,7 @@ def test_a_containers_backup_mounts_its_snapshot_and_then_deletes_it(site, alpha
     finally:
         subprocess.run(["umount", folder], check=True)
     alpha.on_disk("volume_snapshot_delete", disk, "vzdump", 0)
-    assert snapshots_of(site, disk) == []
+    assert site.snapshots(disk) == []
 
 
 @pytest.mark.slow
@@ -205,7 +191,88 @@ def test_a_snapshot_that_a_clone_left_active_does_not_outlast_its_disks_device(s
     alpha.activate(disk, "cloned")
     alpha.deactivate(disk)
     site.storage("beta").on_disk("volume_snapshot_delete", disk, "cloned", 0)
-    assert snapshots_of(site, disk) == []
+    assert site.snapshots(disk) == []
+
+
+@pytest.mark.slow
+def test_a_snapshot_that_a_clone_left_active_can_be_deleted_after_an_offline_migration(site, alpha):
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    alpha.on_disk("volume_snapshot", disk, "cloned")
+    alpha.activate(disk, "cloned")
+    site.place(guest, "beta")
+    site.storage("beta").on_disk("volume_snapshot_delete", disk, "cloned", 0)
+    assert site.snapshots(disk) == []
+
+
+@pytest.mark.slow
+def test_so_can_its_disk(site, alpha):
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    alpha.on_disk("volume_snapshot", disk, "cloned")
+    site.storage("gamma").activate(disk, "cloned")
+    alpha.free(disk)
+    assert alpha.sizes(guest) == {}
+
+
+@pytest.mark.slow
+def test_a_snapshot_that_another_node_reads_is_not_deleted(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    write(alpha.activate(disk), b"being copied")
+    alpha.on_disk("volume_snapshot", disk, "cloned")
+    with site.storage("beta").activate(disk, "cloned").open("rb") as reader:
+        error = refusal(alpha.on_disk, "volume_snapshot_delete", disk, "cloned", 0)
+        assert reader.read(12) == b"being copied"
+    assert error.code == "SNAPSHOT_IN_USE"
+
+
+@pytest.mark.slow
+def test_the_deletion_of_a_snapshot_leaves_the_devices_of_other_snapshots(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    devices = {}
+    for name in ("first", "second"):
+        alpha.on_disk("volume_snapshot", disk, name)
+        devices[name] = site.storage("beta").activate(disk, name)
+    alpha.on_disk("volume_snapshot_delete", disk, "first", 0)
+    assert [name for name, device in devices.items() if device.exists()] == ["second"]
+
+
+@pytest.mark.slow
+def test_a_rollback_whose_undo_would_not_fit_is_refused_while_the_guest_runs(site, alpha):
+    disk = alpha.alloc(site.new_guest(), 8192)
+    ctl(site.nodes["alpha"], "set", disk, "snapshot_size=10MiB")
+    device = alpha.activate(disk)
+    device.write_bytes(os.urandom(6 * MIB))
+    alpha.on_disk("volume_snapshot", disk, "first")
+    device.write_bytes(os.urandom(6 * MIB))
+    with opened(device):
+        error = refusal(alpha.on_disk, "volume_rollback_is_possible", disk, "first")
+    assert error.code == "SNAPSHOT_FAILED"
+
+
+@pytest.mark.slow
+def test_a_rollback_is_possible_although_the_guest_keeps_writing(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    alpha.on_disk("volume_snapshot", disk, "first")
+    with kept_busy(alpha.activate(disk)):
+        assert alpha.on_disk("volume_rollback_is_possible", disk, "first") == [1]
+
+
+@pytest.mark.slow
+def test_a_disk_of_the_kubernetes_driver_has_a_name_of_its_own(site, alpha):
+    name = "vm-9999-pvc-3f2c1a9e-7b64-4d0a-9c55-0e8d2b7f41aa"
+    assert alpha.alloc(9999, 4096, name) == name
+    assert alpha.sizes(9999) == {name: 4 * MIB}
+    alpha.free(name)
+
+
+@pytest.mark.slow
+def test_disks_whose_names_are_too_long_for_a_volume_stay_apart(site, alpha):
+    guest = site.new_guest()
+    names = [f"vm-{guest}-{'x' * 80}-{end}" for end in "ab"]
+    for name in names:
+        write(alpha.activate(alpha.alloc(guest, 4096, name)), name.encode())
+    assert [read(alpha.path(name)).decode() for name in names] == names
 
 
 @pytest.mark.slow
@@ -223,7 +290,7 @@ def test_rollbacks_keep_only_the_newest_snapshot_of_the_former_data(site, alpha)
     for text in (b"first", b"second"):
         write(alpha.activate(disk), text)
         alpha.on_disk("volume_snapshot_rollback", disk, "before-rollback-by-a-user")
-    users, undo = snapshots_of(site, disk)
+    users, undo = site.snapshots(disk)
     assert users == "before-rollback-by-a-user"
     assert read(alpha.activate(disk, undo)) == b"second"
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.e2e.proxmox.scene import read, refusal, running_site, write
+from tests.e2e.proxmox.scene import opened, read, refusal, running_site, write
 from tests.support.daemon import wait_for
-from tests.support.listing import cluster_of, wait_healthy
+from tests.support.listing import cluster_of, wait_healthy, wait_listed
 from tests.support.nodes import Nodes
 from tests.support.proxmox import Storage
 from tests.support.released import RELEASE_0_4, released_tree
@@ -39,12 +39,79 @@ def test_a_pair_creates_and_deletes_disks_while_one_node_is_down(site, alpha):
 def test_without_etcd_disks_are_listed_and_deactivated_but_not_deleted(site, alpha):
     disk = alpha.alloc(site.new_guest())
     device = alpha.activate(disk)
-    site.nodes.voters.kill()
-    wait_for(lambda: cluster_of(site.nodes["alpha"])["stale"])
+    lose_etcd(site)
     assert refusal(alpha.free, disk).code == "CATALOGUE_UNAVAILABLE"
     assert list(alpha.sizes()) == [disk]
     alpha.deactivate(disk)
     assert not device.exists()
+
+
+def lose_etcd(site):
+    site.nodes.voters.kill()
+    wait_for(lambda: cluster_of(site.nodes["alpha"])["stale"])
+
+
+def test_without_etcd_a_running_guest_can_be_backed_up(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    device = alpha.activate(disk)
+    write(device, b"running")
+    wait_healthy(site.nodes["alpha"], disk)
+    with opened(device):
+        lose_etcd(site)
+        assert alpha.activate(disk) == device
+        # These are the further calls for a container.
+        alpha.on_disk("volume_snapshot", disk, "vzdump")
+        assert read(alpha.activate(disk, "vzdump")) == b"running"
+        alpha.on_disk("volume_snapshot_delete", disk, "vzdump", 0)
+
+
+def test_without_etcd_a_device_that_no_guest_has_open_is_no_evidence_of_its_label(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    alpha.activate(disk)
+    lose_etcd(site)
+    assert refusal(alpha.on_disk, "volume_snapshot", disk, "x").code == "CATALOGUE_UNAVAILABLE"
+
+
+def test_the_status_tells_that_etcd_is_away(site, alpha):
+    lose_etcd(site)
+    assert "etcd" in "".join(alpha.answer("status", "repl", alpha.config, {})["notes"])
+
+
+@pytest.fixture
+def degraded_disk(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    wait_healthy(site.nodes["alpha"], disk)
+    site.nodes["beta"].kill()
+    wait_listed(site.nodes["alpha"], disk, lambda each: each["level"] != "ok")
+    wait_for(lambda: not all(each["up"] for each in cluster_of(site.nodes["alpha"])["nodes"]))
+    return disk
+
+
+def test_the_status_names_a_dead_peer_once_however_often_it_is_asked(alpha, degraded_disk):
+    notes = alpha.answer("status", "repl", alpha.config, {}, repetitions=3)["notes"]
+    assert len([each for each in notes if "beta" in each]) == 1
+
+
+def test_the_start_of_a_guest_on_one_replica_ends_with_a_warning(alpha, degraded_disk):
+    answer = alpha.answer("activate_volume", "repl", alpha.config, degraded_disk, None, {})
+    (warning,) = answer["task_warnings"]
+    assert degraded_disk in warning
+
+
+def test_a_healthy_cluster_causes_no_warning(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    wait_healthy(site.nodes["alpha"], disk)
+    assert not alpha.answer("activate_volume", "repl", alpha.config, disk, None, {})[
+        "task_warnings"
+    ]
+
+
+def test_a_pair_makes_and_clones_a_template_while_one_node_is_down(site, alpha):
+    site.nodes["beta"].kill()
+    disk = alpha.alloc(site.new_guest())
+    write(alpha.activate(disk), b"on one replica")
+    clone = alpha.clone(alpha.make_base(disk), site.new_guest())
+    assert read(alpha.activate(clone)) == b"on one replica"
 
 
 def test_a_daemon_of_release_0_4_is_named_as_too_old():

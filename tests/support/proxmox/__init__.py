@@ -51,6 +51,8 @@ class Storage:
     name: str = "repl"
     options: dict[str, Any] = field(default_factory=lambda: {"shared": 1})
     api_version: int = 0
+    #: The folder for the storage's lock, which all nodes share.
+    lock_folder: Path | None = None
 
     @property
     def config(self) -> dict[str, Any]:
@@ -66,13 +68,18 @@ class Storage:
     ) -> dict[str, Any]:
         """Call a method, and return the answer of `call.pl`. Raises PluginError.
 
-        aborts_wait: Proxmox's alarm goes off as the method begins to wait for the cluster.
+        Its `notes` are the lines that the method has printed.
+
+        aborts_wait: a user stops the task as the method begins to wait for the cluster.
         """
         request = {
             "method": method,
             "arguments": arguments,
             "storage": self.name,
             "node": self.node,
+            "lock_path": str(self.lock_folder / f"{self.name}.lock")
+            if self.lock_folder
+            else os.devnull,
             "guests": self.proxmox.guests,
             "has_quorum": int(self.proxmox.has_quorum),
             "path": f"{self.programs}:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -98,7 +105,7 @@ class Storage:
         answer: dict[str, Any] = json.loads(done.stdout)
         if "error" in answer:
             raise PluginError(answer["error"])
-        return answer
+        return answer | {"notes": done.stderr.splitlines()}
 
     def call(self, method: str, *arguments: Any, **options: Any) -> list[Any]:
         """Call a method, and return its results."""
@@ -114,6 +121,14 @@ class Storage:
 
     def alloc(self, guest: int, size_kib: int = 4096, name: str | None = None) -> str:
         return str(self.on_storage("alloc_image", guest, "raw", name, size_kib)[0])
+
+    def make_base(self, disk: str) -> str:
+        return str(self.on_storage("create_base", disk)[0])
+
+    def clone(self, disk: str, guest: int, snapshot: str | None = None) -> str:
+        """Make a linked clone. Proxmox activates the source first, although it does not read it."""
+        self.activate(disk, snapshot)
+        return str(self.on_disk("clone_image", disk, guest, snapshot)[0])
 
     def free(self, disk: str) -> None:
         self.on_storage("free_image", disk, 0, "raw")

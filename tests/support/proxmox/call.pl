@@ -1,11 +1,13 @@
 # Calls one method of the plugin. The request comes as JSON on stdin, so all of it is tainted.
 # The answer has the method's `results` or its `error`, and the seconds that each call has taken.
+# `locked` has the requests that were posted under the storage's lock.
 use 5.036;
 
 use JSON;
 use Scalar::Util qw(tainted);
 use Time::HiRes qw(time);
 
+use PVE::RESTEnvironment;
 use PVE::Storage::Custom::ReplPlugin;
 
 sub trusted ($text) {
@@ -37,6 +39,7 @@ sub as_argument ($value) {
 
 my $request = decode_json(trusted($text));
 $PVE::INotify::NODE = $request->{node};
+$PVE::Storage::Plugin::LOCK_PATH = $request->{lock_path};
 $PVE::Cluster::HAS_QUORUM = $request->{has_quorum};
 %PVE::Cluster::GUESTS = $request->{guests}->%*;
 $PVE::Storage::Custom::Repl::Daemon::PROGRAM_PATH = $request->{path};
@@ -49,15 +52,27 @@ if (my $version = $request->{api_version}) {
 my @arguments = map { ($_ // '') eq $request->{storage} ? $_ : as_argument($_) }
     $request->{arguments}->@*;
 
-# This is how Proxmox aborts a method that has had the storage's lock for too long.
-local $SIG{ALRM} = sub { die "the lock has timed out\n" };
-my $post = \&PVE::Storage::Custom::Repl::Daemon::post;
-if ($request->{aborts_wait}) {
+# This is what a task does when a user stops it.
+local $SIG{INT} = sub { die "interrupted by signal\n" };
+my @locked;
+{
     no warnings 'redefine';
+    my $post = \&PVE::Storage::Custom::Repl::Daemon::post;
     *PVE::Storage::Custom::Repl::Daemon::post = sub ($daemon, $route, %arguments) {
-        kill 'ALRM', $$ if $arguments{only_wait};
+        kill 'INT', $$ if $arguments{only_wait} && $request->{aborts_wait};
+        push @locked, { route => $route, %arguments } if $PVE::Storage::Plugin::IS_LOCKED;
         return $post->($daemon, $route, %arguments);
     };
+}
+
+# PVE::Storage calls these methods under the storage's lock, which it takes through the plugin.
+my %needs_lock = map { $_ => 1 } qw(alloc_image clone_image create_base free_image rename_volume);
+
+sub call ($method) {
+    my $plugin = 'PVE::Storage::Custom::ReplPlugin';
+    my $action = sub { $plugin->$method(@arguments) };
+    return $action->() if !$needs_lock{$method};
+    return $plugin->cluster_lock_storage($request->{storage}, 1, undef, $action);
 }
 
 my $method = $request->{method};
@@ -65,11 +80,16 @@ my (@results, @seconds);
 my $has_succeeded = eval {
     for (1 .. $request->{repetitions}) {
         my $began_s = time;
-        @results = PVE::Storage::Custom::ReplPlugin->$method(@arguments);
+        @results = call($method);
         push @seconds, time - $began_s;
     }
     1;
 };
 die "$method has returned tainted data\n" if has_taint(\@results);
 my %answer = $has_succeeded ? (results => \@results) : (error => $@);
-print encode_json({ %answer, seconds => \@seconds, arguments => [grep { ref eq 'HASH' } @arguments] });
+$answer{seconds} = \@seconds;
+$answer{arguments} = [grep { ref eq 'HASH' } @arguments];
+$answer{locked} = \@locked;
+$answer{lock_wait_s} = $PVE::Storage::Plugin::LOCK_WAIT_S;
+$answer{task_warnings} = \@PVE::RESTEnvironment::WARNINGS;
+print encode_json(\%answer);

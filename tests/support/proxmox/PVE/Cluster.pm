@@ -24,8 +24,10 @@ sub get_vmlist () {
 }
 
 sub get_config ($path) {
-    my ($node, $guest) = $path =~ m{\Anodes/([^/]+)/qemu-server/([0-9]+)\.conf\z} or return;
-    return $GUESTS{$guest}{node} eq $node ? $GUESTS{$guest}{config} : undef;
+    my ($node, $folder, $id) = $path =~ m{\Anodes/([^/]+)/([^/]+)/([0-9]+)\.conf\z} or return;
+    my $guest = $GUESTS{$id};
+    my $own_folder = $guest->{type} eq 'lxc' ? 'lxc' : 'qemu-server';
+    return $guest->{node} eq $node && $folder eq $own_folder ? $guest->{config} : undef;
 }
 
 sub get_guest_config_property ($property, $guest) {

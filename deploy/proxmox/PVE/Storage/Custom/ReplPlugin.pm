@@ -4,6 +4,9 @@
 # by that label, so it never touches another. The daemon keeps the rules that guard data. The plugin
 # adds the one fact that the daemon lacks: which node Proxmox counts as a guest's owner.
 #
+# A template's disk is a volume with the label base-ID-NAME and a snapshot. Every reader and every
+# clone gets that snapshot, so the disk is read-only and has no holder. No clone depends on it.
+#
 # Later versions of Proxmox append arguments to methods, so each signature ends with `@`.
 package PVE::Storage::Custom::ReplPlugin;
 
@@ -12,11 +15,12 @@ use 5.036;
 use parent qw(PVE::Storage::Plugin);
 
 use JSON ();
-use List::Util qw(any first max min sum0);
+use List::Util qw(any first max min);
 
-use PVE::Cluster;
 use PVE::INotify;
-use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code patiently unless_code);
+use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
+use PVE::Storage::Custom::Repl::Guests qw(has_user_on is_migrating may_be_used_on why_not_taken);
+use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
 
 # The versions of Proxmox's storage API with which the plugin has run.
@@ -27,26 +31,35 @@ my $DEFAULT_SOCKET = '/run/repl/repld.sock';
 my $STREAM_FORMAT = 'raw+size';
 
 my $VMID = qr/[1-9][0-9]{0,8}/;
-my $RAM_STATE = qr/state-[A-Za-z0-9_-]{1,40}/;
-my $DISK_KIND = qr/(?:disk|fleece)-[0-9]{1,9}|cloudinit|$RAM_STATE/;
-my $DISK_NAME = qr/\Avm-($VMID)-($DISK_KIND)\z/;
+# Without a dot, which would look like a format, or like the suffix of a volume's name.
+my $DISK_KIND = qr/[A-Za-z0-9][A-Za-z0-9_-]{0,127}/;
+my $DISK_NAME = qr/(vm|base)-($VMID)-($DISK_KIND)/;
+# The kinds that Proxmox names itself. The saved RAM and fleecing images are of no use afterwards.
+my $SCRATCH_KIND = qr/state-[A-Za-z0-9_-]{1,40}|fleece-[0-9]{1,9}/;
+my $OWN_KIND = qr/disk-[0-9]{1,9}|cloudinit|$SCRATCH_KIND/;
+my $BASE_SNAPSHOT = 'template';
+# A volume's name has up to 63 characters, may need a suffix, and becomes part of a socket's path.
+my $VOLUME_STEM_MAX = 50;
 my $VOLUME_NAME = qr/[A-Za-z0-9][A-Za-z0-9._-]{0,62}/;
 my $NODE_NAME = $VOLUME_NAME;
 my $SNAPSHOT_NAME = qr/[A-Za-z0-9][A-Za-z0-9._-]{0,63}/;
 my $SOCKET_PATH = qr{/[A-Za-z0-9._/-]+};
-my $NUMBER = qr/[0-9]{1,18}/;
 
 my $BLOCK_BYTES = 4096;
 my $VOLUME_BYTES_MIN = 1 << 20;
 
-# Proxmox aborts a creation or a deletion after 60 s. These leave time to remove a failed creation.
+# Proxmox waits only 10 s for a storage's lock, which is too short for many tasks at once. Its
+# holder is aborted after 60 s, and the lock of a dead one expires after 120 s.
+my $LOCK_WAIT_S = 150;
 my $LISTING_WAIT_S = 8;
-my $CREATE_WAIT_S = 35;
+# The limit for a blank volume. A copy has none, because its time depends on its data.
+my $CREATE_WAIT_S = 60;
+my $PROGRESS_PERIOD_S = 5;
 my $DELETE_WAIT_S = 5;
+# How long a step that can be repeated waits for a failover, or for a daemon that restarts.
+my $SETTLE_WAIT_S = 30;
 # How long a guest's start waits for a primary, as after a boot of the whole cluster.
 my $ACTIVATE_WAIT_S = 90;
-# How long a deactivation waits for a daemon that restarts, or for another command.
-my $DEACTIVATE_WAIT_S = 30;
 my $GROW_WAIT_S = 60;
 my $SNAPSHOT_LIST_TIMEOUT_S = 40;
 
@@ -119,33 +132,65 @@ sub activate_storage ($class, $storeid, $scfg, @) {
     return 1;
 }
 
-# Return the total, the free and the used bytes, as sizes of disks and not of their replicas.
 sub status ($class, $storeid, $scfg, @) {
     my $cluster = daemon($scfg)->get('cluster');
-    my $used = sum0 map { $_->{size_bytes} } values disks_in($cluster, $storeid)->%*;
-    my @usable = grep { $_->{state} eq 'active' || $_->{state} eq 'drained' } $cluster->{nodes}->@*;
-    my @free = sort { $b <=> $a } map { number($_->{room_bytes}) } @usable;
+    warn_of_cluster($cluster, $storeid);
     my $replicas = number($scfg->{'repl-replicas'} // $cluster->{default_replicas});
-
-    # However much space the largest nodes have, the others must hold the remaining replicas.
-    my $free = min map { int(sum0(@free[$_ .. $#free]) / ($replicas - $_)) } 0 .. $replicas - 1;
-    return ($used + $free, $free, $used, 1);
+    return (space($cluster, $replicas, values disks_in($cluster, $storeid)->%*), 1);
 }
 
 sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, $snapname = undef, @) {
-    my @features = $snapname ? qw(snapshot copy) : qw(snapshot copy sparseinit rename);
+    my @features =
+          $snapname ? qw(clone copy snapshot)
+        : is_base($volname) ? qw(clone copy sparseinit)
+        : qw(copy rename snapshot sparseinit template);
     return (any { $_ eq $feature } @features) ? 1 : 0;
+}
+
+# The storage's lock.
+
+# While this process has the lock, `steps` has what is to be done once it is released.
+my %after_lock;
+
+# Only the choice of a name needs the lock. A copy may take minutes, and Proxmox would abort it
+# after one. So the methods put off their slow steps, and Proxmox's call returns after those.
+sub cluster_lock_storage ($class, $storeid, $is_shared, $timeout_s, @action) {
+    my @steps;
+    my $result;
+    {
+        local $after_lock{steps} = \@steps;
+        $timeout_s ||= $LOCK_WAIT_S;
+        $result = $class->SUPER::cluster_lock_storage($storeid, $is_shared, $timeout_s, @action);
+    }
+    $_->() for @steps;
+    return $result;
+}
+
+# Run a step as soon as this process does not have the storage's lock.
+sub unlocked ($step) {
+    return $step->() if !$after_lock{steps};
+    push $after_lock{steps}->@*, $step;
+    return;
 }
 
 # Names.
 
 sub parse_volname ($class, $volname, @) {
-    my ($vmid, $kind) = $volname =~ $DISK_NAME;
+    my ($prefix, $vmid, $kind) = $volname =~ /\A$DISK_NAME\z/;
     if (!$vmid) {
-        my $why = 'a name is vm-ID- and then disk-N, cloudinit, state-NAME or fleece-N';
+        my $why = "a name is vm-ID- or base-ID-, and then up to 128 letters, digits, '-' or '_'";
         fail('USAGE', "'$volname' is not the name of a disk.", $why);
     }
-    return ('images', "vm-$vmid-$kind", $vmid, undef, undef, undef, 'raw');
+    return ('images', "$prefix-$vmid-$kind", $vmid, undef, undef, is_base($volname), 'raw');
+}
+
+sub is_base ($volname) {
+    return $volname =~ /\Abase-/ ? 1 : undef;
+}
+
+# Return the snapshot that stands for a disk, or nothing for its current data.
+sub snapshot_for ($volname, $snapname) {
+    return $snapname || (is_base($volname) && $BASE_SNAPSHOT);
 }
 
 # Proxmox also asks for the path of a cloud-init disk that it is about to create.
@@ -154,7 +199,7 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     my $daemon = daemon($scfg);
     my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$name};
     my $volume = $disk ? volume_of($disk) : free_volume_name($daemon->get('cluster'), $name);
-    my $path = $daemon->device_path(with_snapshot($volume, $snapname));
+    my $path = $daemon->device_path(with_snapshot($volume, snapshot_for($name, $snapname)));
     return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 
@@ -184,11 +229,12 @@ sub volume_size_info ($class, $scfg, $storeid, $volname, $timeout = undef, @) {
 sub find_free_diskname ($class, $storeid, $scfg, $vmid, @) {
     my $disks = disks_in(current(daemon($scfg), 'cluster/owned'), $storeid);
     my $index = 0;
-    $index++ while $disks->{"vm-$vmid-disk-$index"};
+    $index++ while $disks->{"vm-$vmid-disk-$index"} || $disks->{"base-$vmid-disk-$index"};
     return "vm-$vmid-disk-$index";
 }
 
 sub rename_volume ($class, $scfg, $storeid, $volname, $new_vmid, $new_volname = undef, @) {
+    refuse_base($volname, 'renamed');
     my $daemon = daemon($scfg);
     my $disk = current_disk($daemon, $storeid, $volname);
     $new_volname ||= $class->find_free_diskname($storeid, $scfg, $new_vmid);
@@ -197,11 +243,21 @@ sub rename_volume ($class, $scfg, $storeid, $volname, $new_vmid, $new_volname = 
     return "$storeid:$name";
 }
 
-# Return a disk's name without its taint. Die unless it belongs to the guest, if one is given.
+# Return a new name without its taint. Die unless it belongs to the guest, if one is given.
 sub name_for_guest ($class, $volname, $vmid) {
     my (undef, $name, $owner) = $class->parse_volname($volname);
     fail('USAGE', "$name cannot be a disk of guest $vmid.") if $vmid && $owner ne $vmid;
+    if (is_base($name)) {
+        my $why = 'only the conversion to a template gives a disk such a name';
+        fail('USAGE', "A disk cannot be called $name.", $why, "choose a name like vm-$owner-disk-0");
+    }
     return $name;
+}
+
+sub refuse_base ($volname, $participle) {
+    return if !is_base($volname);
+    my $why = "a template's disk is read-only";
+    return fail('USAGE', "$volname cannot be $participle.", $why, 'do that with a clone of it');
 }
 
 # Creation and deletion.
@@ -211,93 +267,198 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $volname, $size_kib, @
     my $size_bytes = volume_bytes(1024 * checked($size_kib, qr/[0-9]{1,15}(?:\.[0-9]+)?/, 'size'));
     $volname ||= $class->find_free_diskname($storeid, $scfg, $vmid);
     my $name = $class->name_for_guest($volname, $vmid);
+    create_disk($storeid, $scfg, $name, size_bytes => $size_bytes);
+    return $name;
+}
 
+# Create a disk with this `size_bytes`, or as a copy of this `source`.
+sub create_disk ($storeid, $scfg, $name, %content) {
     my $daemon = daemon($scfg);
     my $cluster = current($daemon, 'cluster');
-    if (disks_in($cluster, $storeid)->{$name}) {
-        fail('VOLUME_EXISTS', "$storeid:$name exists already.", '', "pvesm list $storeid");
-    }
+    refuse_taken($cluster, $storeid, $name);
     my %request = (
+        %content,
         name => free_volume_name($cluster, $name),
         owner => label($storeid, $name),
-        size_bytes => $size_bytes,
         settings => $scfg->{'repl-replicas'} ? 'replicas=' . number($scfg->{'repl-replicas'}) : '',
         allow_degraded => JSON::true,
         wait_s => 0,
     );
-    return $name if eval { create_volume($daemon, %request); 1 };
+    my $entry = eval { begin_creation($daemon, %request) };
 
     # Proxmox takes a failure to mean that there is no disk.
-    my $error = $@;
-    die $error if has_code($error, ['VOLUME_EXISTS']);
-    eval { $class->free_image($storeid, $scfg, $name); 1 } or warn $@;
+    if (!$entry) {
+        my $error = $@;
+        die $error if has_code($error, ['VOLUME_EXISTS']);
+        undo_and_die($error, sub { delete_disk($daemon, $storeid, $name) });
+    }
+    my $undo = sub { unless_code(['NO_SUCH_VOLUME'], sub { delete_volume($daemon, $entry) }) };
+    unlocked(sub { eval { await_creation($daemon, $entry); 1 } or undo_and_die($@, $undo) });
+    return;
+}
+
+sub refuse_taken ($listing, $storeid, $name) {
+    return if !disks_in($listing, $storeid)->{$name};
+    return fail('VOLUME_EXISTS', "$storeid:$name exists already.", '', "pvesm list $storeid");
+}
+
+sub undo_and_die ($error, $undo) {
+    eval { $undo->(); 1 } or warn $@;
     die $error;
 }
 
-# Create a volume, with a replica on this node if that has enough free space.
-sub create_volume ($daemon, %request) {
+# Return the new volume's entry. A blank volume gets a replica on this node if that has enough free
+# space. A copy is left to the cluster, which makes it where its source is.
+sub begin_creation ($daemon, %request) {
     my $create_here = sub { $daemon->post('cluster/create', %request, nodes => this_node()) };
-    my $begun = unless_code(['NO_PLACE'], $create_here);
+    my $begun = $request{source} ? undef : unless_code(['NO_PLACE'], $create_here);
     $begun //= $daemon->post('cluster/create', %request);
-    my $result = $daemon->post(
-        'cluster/create',
-        identity($begun->{entry}),
+    return $begun->{entry};
+}
+
+# Return when the volume admits clients. The daemon fails a creation that is stuck.
+sub await_creation ($daemon, $entry) {
+    my %request = (
+        identity($entry),
         allow_degraded => JSON::true,
         only_wait => JSON::true,
-        wait_s => $CREATE_WAIT_S,
+        wait_s => $entry->{source} ? $PROGRESS_PERIOD_S : $CREATE_WAIT_S,
     );
-    if ($result->{entry}{is_creating}) {
-        my $why = join '; ', map { "$_->{node}: $_->{why}" } $result->{waiting}->@*;
-        fail('TIMED_OUT', "$request{name} was not created in time.", $why, 'replctl list');
+    my $wait = sub { $daemon->post('cluster/create', %request) };
+    my $result = patiently($SETTLE_WAIT_S, \@UNSETTLED, $wait);
+    while ($result->{entry}{is_creating}) {
+        my $why = join '; ', map { describe_lag($_) } $result->{waiting}->@*;
+        if (!$entry->{source}) {
+            fail('TIMED_OUT', "$entry->{name} was not created in time.", $why, 'replctl list');
+        }
+        warn "repl: waiting for $entry->{name}: $why\n";
+        $result = patiently($SETTLE_WAIT_S, \@UNSETTLED, $wait);
     }
     warn "repl: $_\n" for $result->{notes}->@*;
     return;
 }
 
+sub describe_lag ($lag) {
+    my $progress = defined $lag->{percent} ? " ($lag->{percent} %)" : '';
+    return "$lag->{node}: $lag->{why}$progress";
+}
+
 sub free_image ($class, $storeid, $scfg, $volname, @) {
-    my $daemon = daemon($scfg);
+    unlocked(sub { delete_disk(daemon($scfg), $storeid, $volname) });
+    return;
+}
+
+sub delete_disk ($daemon, $storeid, $volname) {
     my $disk = unless_code(['NO_SUCH_VOLUME'], sub { current_disk($daemon, $storeid, $volname) });
     return if !$disk;
 
     # A volume that no node serves can still be deleted. The daemon refuses one that is in use.
     unless_code(\@UNSETTLED, sub { vacate($daemon, $disk) });
 
-    # These are large and of no use afterwards, so they skip the wastebasket.
-    my $is_scratch = $disk->{volname} =~ /\Avm-[0-9]+-(?:state|fleece)-/;
+    # Scratch disks are large, so they skip the wastebasket.
+    my $is_scratch = $disk->{kind} =~ /\A(?:$SCRATCH_KIND)\z/;
     my %purge = $is_scratch ? (purge => JSON::true, is_live => JSON::true) : ();
+    my $delete = sub { delete_volume($daemon, $disk, %purge) };
+    return if unless_code(['VOLUME_IN_USE'], $delete);
+    await_copies($daemon, volume_of($disk));
+    detach_snapshots($daemon, volume_of($disk));
 
-    # A node that is down deletes its replica when it returns.
-    $daemon->post('cluster/delete', identity($disk), %purge, wait_s => $DELETE_WAIT_S);
+    # A replica may take a moment to notice that its reader has gone.
+    patiently($DELETE_WAIT_S, ['VOLUME_IN_USE'], $delete);
     return;
 }
 
-sub create_base (@) {
-    return fail('USAGE', 'A disk cannot become a base image.', 'repl has no linked clones');
+# A node that is down deletes its replica when it returns.
+sub delete_volume ($daemon, $volume, %purge) {
+    return $daemon->post('cluster/delete', identity($volume), %purge, wait_s => $DELETE_WAIT_S);
 }
 
-sub clone_image (@) {
-    return fail('USAGE', 'repl has no linked clones.', '', 'make a full clone, with --full');
+# Wait for the copies of a volume that an operator or a killed task has begun.
+sub await_copies ($daemon, $volume) {
+    my @creations = grep { $_->{is_creating} } current($daemon, 'cluster')->{volumes}->@*;
+    for my $copy (grep { $_->{source} =~ /\A\Q$volume\E@/ } @creations) {
+        unless_code(['NO_SUCH_VOLUME'], sub { await_creation($daemon, $copy) });
+    }
+    return;
+}
+
+# Templates and linked clones.
+
+sub create_base ($class, $storeid, $scfg, $volname, @) {
+    refuse_base($volname, 'converted again');
+    my (undef, $name) = $class->parse_volname($volname);
+    my $base = $name =~ s/\Avm-/base-/r;
+    my $daemon = daemon($scfg);
+    my $convert = sub {
+        my $listing = current($daemon, 'cluster/owned');
+        refuse_taken($listing, $storeid, $base);
+        my $disk = disk_in($listing, $storeid, $name);
+
+        # This also flushes what an import has left in the page cache.
+        vacate($daemon, $disk);
+
+        # A disk that was a template before may have changed since.
+        remove_snapshot($daemon, volume_of($disk), $BASE_SNAPSHOT);
+        provide_base_snapshot($daemon, volume_of($disk));
+        $daemon->post('cluster/set', identity($disk), owner => label($storeid, $base));
+    };
+    unlocked($convert);
+    return $base;
+}
+
+# A base lacks its snapshot after a restore from a backup, or if a node has had to delete it.
+sub provide_base_snapshot ($daemon, $volume) {
+    my $provide = sub {
+        return if any { $_->{name} eq $BASE_SNAPSHOT } snapshots($daemon, $volume);
+        $daemon->post("volumes/$volume/snapshot-create", name => $BASE_SNAPSHOT);
+    };
+
+    # Parallel clones may all try to take it.
+    patiently($SETTLE_WAIT_S, [@UNSETTLED, 'SNAPSHOT_EXISTS'], $provide);
+    return;
+}
+
+sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @) {
+    my $snapshot = snapshot_for($volname, $snapname);
+    if (!$snapshot) {
+        my $why = 'it is neither the disk of a template nor a snapshot';
+        fail('USAGE', "$volname has no linked clones.", $why, 'make a full clone, with --full');
+    }
+    my $daemon = daemon($scfg);
+    my $volume = volume_of(current_disk($daemon, $storeid, $volname));
+    provide_base_snapshot($daemon, $volume) if !$snapname;
+    my $name = $class->name_for_guest($class->find_free_diskname($storeid, $scfg, $vmid), $vmid);
+    create_disk($storeid, $scfg, $name, source => with_snapshot($volume, $snapshot));
+    return $name;
 }
 
 # Activation, which decides who may write.
 
-sub activate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
+sub activate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, $cache = {}, @) {
     $class->map_volume($storeid, $scfg, $volname, $snapname);
+    return 1 if snapshot_for($volname, $snapname);
+
+    # Proxmox passes one cache for all disks of a guest. No start may fail for lack of a warning.
+    my $list = sub { disks_in(daemon($scfg)->get('cluster'), $storeid) };
+    my $disks = $cache->{"repl-disks-$storeid"} //= unless_code(\@UNSETTLED, $list) // {};
+    warn_of_disk($disks->{$volname}) if $disks->{$volname};
     return 1;
 }
 
 sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my $daemon = daemon($scfg);
+    my $snapshot = snapshot_for($volname, $snapname);
     my $attach = sub {
-        my $disk = current_disk($daemon, $storeid, $volname);
-        my $name = with_snapshot(volume_of($disk), $snapname);
-        my @options = $snapname ? () : ('--keep-hold', acquire($daemon, $disk));
+        my $disk = current_or_open_disk($daemon, $storeid, $volname);
+        provide_base_snapshot($daemon, volume_of($disk)) if $snapshot && !$snapname;
+        my $name = with_snapshot(volume_of($disk), $snapshot);
+        my @options = $snapshot ? () : ('--keep-hold', acquire($daemon, $disk));
         $daemon->replctl('attach', $name, '--no-partitions', @options);
         return $daemon->device_path($name);
     };
 
     # The daemon may complete a pending release after `acquire` has found that hold.
-    return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'NOT_ATTACHED'], $attach);
+    return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $attach);
 }
 
 # Make this node a holder of the disk. Return the further options that its device needs.
@@ -316,7 +477,8 @@ sub acquire ($daemon, $disk) {
     if ($source) {
         $source = checked($source, $NODE_NAME, 'node name');
         my @strangers = grep { $_->{node} ne $source } @others;
-        refuse_held($disk, @strangers) if @strangers;
+        my $why = "its guest migrates from $source";
+        refuse_held($disk, $why, @strangers) if @strangers;
         my %request = (node => this_node(), beside => $source);
         my $join = sub { $daemon->post("volumes/$volume/acquire", %request) };
         return ('--beside', $source) if unless_code(['NOT_ATTACHED'], $join);
@@ -329,7 +491,7 @@ sub acquire ($daemon, $disk) {
     # A running migration needs both holds, whatever else activates the disk meanwhile.
     my $may_be_migrating =
         $own && @others && -e $daemon->device_path($volume) && is_migrating($disk);
-    return if $may_be_migrating && !has_guest($disk);
+    return if $may_be_migrating && !has_user_on(this_node(), $disk);
 
     if (@others) {
 
@@ -353,23 +515,6 @@ sub require_no_failed_device ($daemon, $disk) {
     return fail('DEVICE_IN_USE', "$disk->{volname} cannot be activated.", $why, $next);
 }
 
-# Return false only if no virtual machine on that node has the disk as one of its present drives.
-sub may_be_used_on ($node, $disk) {
-    PVE::Cluster::cfs_update(1);
-    my $guests = PVE::Cluster::get_vmlist()->{ids};
-    my @there = grep { $guests->{$_}{node} eq $node } keys $guests->%*;
-    return 1 if !@there;
-    for my $vmid (grep { ($guests->{$_}{type} // '') ne 'lxc' } @there) {
-        my $config = eval { PVE::Cluster::get_config("nodes/$node/qemu-server/$vmid.conf") };
-        return 1 if !defined $config;
-
-        # The sections are snapshots and pending changes.
-        $config =~ s/^\[.*//ms;
-        return 1 if $config =~ /^(?!unused)\w+:.*(?<![\w.-])\Q$disk->{volid}\E(?:,|\s*$)/m;
-    }
-    return 0;
-}
-
 sub refuse_lost ($disk, $source) {
     my $what = "The guest that uses $disk->{volname} cannot migrate to this node.";
     my $why = "$source no longer holds the disk, which may lack writes that the guest has made";
@@ -384,13 +529,13 @@ sub holds ($daemon, $volume) {
     return ($own, grep { $_->{node} ne this_node() } @all);
 }
 
-# End the holds of other nodes, so that none of their writes lands any more. Die unless Proxmox
-# counts this node as the guest's owner. Each release names its hold, and so ends no later one.
+# End the holds of other nodes, so that none of their writes lands any more. Die unless Proxmox's
+# configuration allows that. Each release names its hold, and so ends no later one.
 sub take_from ($daemon, $disk, @holds) {
-    refuse_held($disk, @holds) if !is_owner($disk);
+    require_takeable($disk, @holds);
     my $volume = volume_of($disk);
     for my $hold (@holds) {
-        warn "repl: taking $disk->{volname} from $hold->{node}, as its guest is on this node\n";
+        warn "repl: taking $disk->{volname} from $hold->{node}, where no guest uses it\n";
 
         # The holder first writes its cache back. The daemon refuses only while that makes progress.
         my $release = sub { $daemon->post("volumes/$volume/release", $hold->%{qw(node number)}) };
@@ -399,32 +544,25 @@ sub take_from ($daemon, $disk, @holds) {
     return;
 }
 
-# Without quorum, this node's view of the guests may be outdated.
-sub is_owner ($disk) {
-    return PVE::Cluster::check_cfs_quorum(1) && has_guest($disk);
+sub require_takeable ($disk, @holds) {
+    my $why = why_not_taken($disk, this_node(), map { $_->{node} } @holds) or return;
+    return refuse_held($disk, $why, @holds);
 }
 
-sub has_guest ($disk) {
-    PVE::Cluster::cfs_update(1);
-    my $guest = PVE::Cluster::get_vmlist()->{ids}{ $disk->{vmid} };
-    return $guest && $guest->{node} eq this_node();
-}
-
-sub is_migrating ($disk) {
-    my $locks = PVE::Cluster::get_guest_config_property('lock', $disk->{vmid});
-    return ($locks->{ $disk->{vmid} }{lock} // '') eq 'migrate';
-}
-
-sub refuse_held ($disk, @holds) {
+sub refuse_held ($disk, $why, @holds) {
     my $nodes = join ' and ', map { $_->{node} } @holds;
-    my $why = PVE::Cluster::check_cfs_quorum(1)
-        ? "only the node that has guest $disk->{vmid} may take it from there"
-        : 'Proxmox has no quorum, so this node may not take it from there';
-    my $next = "stop what uses it on $nodes, and run there:  replctl detach $disk->{name}";
+    my $volume = $disk->{name};
+    my $next =
+          "stop what uses it on $nodes, and run there:  replctl detach $volume  Or if that node "
+        . "is dead, run here:  replctl attach $volume --no-partitions --take-over --confirm "
+        . "$volume && replctl detach $volume";
     return fail('VOLUME_HELD', "$disk->{volname} is held by $nodes.", $why, $next);
 }
 
 sub deactivate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
+
+    # A parallel clone may be about to open the device, which keeps no other node out.
+    return 1 if is_base($volname);
     my $daemon = daemon($scfg);
     my $deactivate = sub {
         my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$volname} or return;
@@ -434,7 +572,7 @@ sub deactivate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) 
         # Proxmox never repeats this call, so the daemon completes what cannot finish now.
         return leave($daemon, $volume, '--deferred');
     };
-    patiently($DEACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY'], $deactivate);
+    patiently($SETTLE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY'], $deactivate);
     return 1;
 }
 
@@ -445,7 +583,7 @@ sub unmap_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 # Remove this node's devices of the volume, and end its hold. Another node's hold stays.
 sub leave ($daemon, $volume, @options) {
 
-    # After a clone, Proxmox leaves a snapshot active. No other node could then delete it.
+    # After a clone, Proxmox leaves a snapshot active.
     for my $snapshot (attached_snapshots($daemon, $volume)) {
         unless_code(['DEVICE_IN_USE'], sub { detach($daemon, with_snapshot($volume, $snapshot)) });
     }
@@ -468,7 +606,7 @@ sub report_pending ($result) {
 
 # Leave the volume without any holder.
 sub vacate ($daemon, $disk) {
-    leave($daemon, volume_of($disk));
+    patiently($SETTLE_WAIT_S, ['ATTACH_BUSY'], sub { leave($daemon, volume_of($disk)) });
     my (undef, @others) = holds($daemon, volume_of($disk));
     take_from($daemon, $disk, @others) if @others;
     return;
@@ -477,6 +615,18 @@ sub vacate ($daemon, $disk) {
 sub attached_snapshots ($daemon, $volume) {
     opendir(my $links, $daemon->device_path('')) or return;
     return map { /\A\Q$volume\E\@($SNAPSHOT_NAME)\z/ } readdir $links;
+}
+
+# Have each node remove its unused devices of this snapshot, or of any. Proxmox leaves them behind
+# after a clone. If a node is down, or too old for the request, the caller's next step tells.
+sub detach_snapshots ($daemon, $volume, $name = '') {
+    my @nodes = grep { $_->{up} } $daemon->get('cluster')->{nodes}->@*;
+    for my $node (map { $_->{name} } @nodes) {
+        my %request = (node => $node, volume => $volume, name => $name);
+        my $request = sub { $daemon->post('detach-snapshots', %request) };
+        unless_code([@UNSETTLED, 'PEER_TOO_OLD'], $request);
+    }
+    return;
 }
 
 sub detach ($daemon, $name, @options) {
@@ -498,6 +648,7 @@ sub detach_if_unused ($daemon, $volume) {
 
 sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snapname = undef, @) {
     fail('USAGE', 'A snapshot cannot be resized.') if $snapname;
+    refuse_base($volname, 'resized');
     my $size_bytes = volume_bytes(number($size));
     my $daemon = daemon($scfg);
     my $volume = volume_of(current_disk($daemon, $storeid, $volname));
@@ -533,18 +684,28 @@ sub volume_snapshot_needs_fsfreeze (@) {
 
 sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $daemon = daemon($scfg);
-    my $volume = volume_of(current_disk($daemon, $storeid, $volname));
+    my $volume = volume_of(current_or_open_disk($daemon, $storeid, $volname));
     $daemon->post("volumes/$volume/snapshot-create", name => snapshot_name($snapname));
     return;
 }
 
 sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $daemon = daemon($scfg);
-    my $volume = volume_of(current_disk($daemon, $storeid, $volname));
+    my $volume = volume_of(current_or_open_disk($daemon, $storeid, $volname));
+    remove_snapshot($daemon, $volume, snapshot_name($snapname));
+    return;
+}
+
+# Delete a snapshot, if it exists, and the devices that Proxmox has left of it on any node.
+sub remove_snapshot ($daemon, $volume, $name) {
 
     # A container's backup deletes its snapshot without deactivating it.
-    detach($daemon, with_snapshot($volume, $snapname));
-    delete_snapshot($daemon, $volume, $snapname);
+    detach($daemon, with_snapshot($volume, $name));
+    my $delete = sub { delete_snapshot($daemon, $volume, $name); 1 };
+    return if unless_code(['SNAPSHOT_IN_USE'], $delete);
+    await_copies($daemon, $volume);
+    detach_snapshots($daemon, $volume, $name);
+    $delete->();
     return;
 }
 
@@ -556,13 +717,18 @@ sub delete_snapshot ($daemon, $volume, $name) {
 # Proxmox asks for every disk before it stops the guest, and before it changes any of them.
 sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $daemon = daemon($scfg);
-    my $volume = volume_of(current_disk($daemon, $storeid, $volname));
+    my $disk = current_disk($daemon, $storeid, $volname);
+    my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
     if (!any { $_->{name} eq $name } snapshots($daemon, $volume)) {
         my $why = 'a node deletes its oldest snapshots when it runs out of space for them';
         my $next = "replctl snapshot list $volume";
         fail('NO_SUCH_SNAPSHOT', "$volname has no snapshot $name.", $why, $next);
     }
+    my (undef, @others) = holds($daemon, $volume);
+    require_takeable($disk, @others) if @others;
+
+    # Proxmox stops the guest next. The daemon names its clients only if nothing else is in the way.
     my $rehearse = sub {
         $daemon->post("volumes/$volume/snapshot-rollback", name => $name, dry_run => JSON::true);
     };
@@ -620,10 +786,15 @@ sub volume_import ($class, $scfg, $storeid, $stream, $volname, $format, $snapsho
     my (undef, $name, $vmid) = $class->parse_volname($volname);
     my $size_bytes = number(read_size($stream));
 
+    # A template's disk is filled as an ordinary one, and then converted.
+    my $writable = $name =~ s/\Abase-/vm-/r;
+
     # Proxmox takes the storage's lock for its own allocations, but not for an import.
     my $allocate = sub {
-        my $is_taken = $class->list_images($storeid, $scfg, undef, ["$storeid:$name"])->@*;
-        my $wanted = $is_taken && $may_rename ? undef : $name;
+        my $listing = current(daemon($scfg), 'cluster/owned');
+        refuse_taken($listing, $storeid, $name) if !$may_rename;
+        my $disks = disks_in($listing, $storeid);
+        my $wanted = $may_rename && ($disks->{$name} || $disks->{$writable}) ? undef : $writable;
         my $size_kib = volume_bytes($size_bytes) / 1024;
         return $class->alloc_image($storeid, $scfg, $vmid, 'raw', $wanted, $size_kib);
     };
@@ -635,11 +806,11 @@ sub volume_import ($class, $scfg, $storeid, $stream, $volname, $format, $snapsho
         # Only a detach that has finished has flushed the data.
         my $daemon = daemon($scfg);
         leave($daemon, volume_of(disk_in($daemon->get('cluster/owned'), $storeid, $made)));
+        return is_base($name) ? $class->create_base($storeid, $scfg, $made) : $made;
     };
-    return "$storeid:$made" if eval { $fill->(); 1 };
-    my $error = $@;
-    eval { $class->free_image($storeid, $scfg, $made); 1 } or warn $@;
-    die $error;
+    my $filled = eval { $fill->() };
+    undo_and_die($@, sub { $class->free_image($storeid, $scfg, $made) }) if !$filled;
+    return "$storeid:$filled";
 }
 
 sub require_plain_stream ($format, $base, $with_snapshots, @) {
@@ -662,16 +833,19 @@ sub label ($storeid, $volname) {
     return "proxmox/$storeid/$volname";
 }
 
-# Return the storage's volumes in a listing, by disk name. Each gains `volname`, `volid`, `vmid`.
+# Return the storage's volumes in a listing, by disk name. Each gains its `volname` and `volid`, the
+# `vmid` and the `kind` in that name, and `has_own_name` if Proxmox itself gives such names.
 sub disks_in ($listing, $storeid) {
     my $prefix = label($storeid, '');
-    my $pattern = qr/\A\Q$prefix\E(vm-($VMID)-(?:$DISK_KIND))\z/;
+    my $pattern = qr/\A\Q$prefix\E($DISK_NAME)\z/;
     my %disks;
     for my $volume ($listing->{volumes}->@*) {
-        my ($volname, $vmid) = ($volume->{owner} // '') =~ $pattern or next;
+        my ($volname, undef, $vmid, $kind) = ($volume->{owner} // '') =~ $pattern or next;
         $volume->{volname} = $volname;
         $volume->{volid} = "$storeid:$volname";
         $volume->{vmid} = $vmid;
+        $volume->{kind} = $kind;
+        $volume->{has_own_name} = $kind =~ /\A(?:$OWN_KIND)\z/;
         ($volume->{size_bytes}) = $volume->{size_bytes} =~ /\A([0-9]+)\z/;
         $volume->{size_bytes} += 0;
         $volume->{twin} = $disks{$volname}{name} if $disks{$volname};
@@ -688,6 +862,16 @@ sub disk_in ($listing, $storeid, $volname) {
 # Return a disk for a request that changes something. An outdated label may be another guest's now.
 sub current_disk ($daemon, $storeid, $volname) {
     return disk_in(current($daemon, 'cluster/owned'), $storeid, $volname);
+}
+
+# Like `current_disk`, but without etcd also return a disk that a guest on this node has open. This
+# node had current labels when it activated that disk, and Proxmox relabels no disk that is in use.
+sub current_or_open_disk ($daemon, $storeid, $volname) {
+    my $listing = patiently($LISTING_WAIT_S, \@UNSETTLED, sub { $daemon->get('cluster/owned') });
+    return disk_in($listing, $storeid, $volname) if !$listing->{stale};
+    my $disk = disks_in($listing, $storeid)->{$volname};
+    return $disk if $disk && !detach_if_unused($daemon, volume_of($disk));
+    return current_disk($daemon, $storeid, $volname);
 }
 
 # Return a listing that the daemon has just read from etcd. Outwait a slow etcd or a restart.
@@ -718,9 +902,10 @@ sub identity ($disk) {
 # A volume keeps its name when its disk is renamed, so the name of a new disk may be taken.
 sub free_volume_name ($cluster, $volname) {
     my %is_taken = map { $_->{name} => 1 } $cluster->{volumes}->@*;
-    my $name = $volname;
+    my $stem = substr $volname, 0, $VOLUME_STEM_MAX;
+    my $name = $stem;
     my $suffix = 0;
-    $name = "$volname." . ++$suffix while $is_taken{$name};
+    $name = "$stem." . ++$suffix while $is_taken{$name};
     return $name;
 }
 
@@ -732,10 +917,6 @@ sub with_snapshot ($volume, $snapname) {
     return $volume if !$snapname;
     my $name = snapshot_name($snapname);
     return "$volume\@$name";
-}
-
-sub number ($value) {
-    return 0 + checked($value, $NUMBER, 'number');
 }
 
 # Round up no further than a volume needs, because a live move of a disk requires equal sizes.

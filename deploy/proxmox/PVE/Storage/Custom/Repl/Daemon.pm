@@ -16,7 +16,7 @@ use List::Util qw(any);
 use Socket qw(MSG_NOSIGNAL SOCK_STREAM);
 use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
 
-our @EXPORT_OK = qw(checked fail has_code patiently unless_code);
+our @EXPORT_OK = qw(checked fail has_code number patiently printable unless_code);
 
 # Where the Debian package and pip install replctl.
 our $PROGRAM_PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin';
@@ -34,8 +34,12 @@ sub fail ($code, $what, $why = '', $next = '') {
     my $text = "repl: $what";
     $text .= " Why: $why." if $why;
     $text .= " Next: $next" if $next;
-    $text =~ s/[^[:print:]]+/ /ga;
-    die "$text [$code]\n";
+    die printable($text) . " [$code]\n";
+}
+
+# Return the text as one line of ASCII.
+sub printable ($text) {
+    return $text =~ s/[^[:print:]]+/ /gar;
 }
 
 sub unreachable ($what, $why = '') {
@@ -70,6 +74,10 @@ sub patiently ($limit_s, $codes, $action) {
 sub checked ($value, $pattern, $meaning) {
     my ($clean) = ($value // '') =~ /\A($pattern)\z/;
     return $clean // fail('USAGE', "'" . ($value // '') . "' is not a valid $meaning.");
+}
+
+sub number ($value) {
+    return 0 + checked($value, qr/[0-9]{1,18}/, 'number');
 }
 
 sub now_s () {

@@ -1,0 +1,95 @@
+# What Proxmox's cluster filesystem says about the guests that use a disk.
+#
+# A disk's name has a guest's id, but any guest can use the disk. So the configurations decide.
+package PVE::Storage::Custom::Repl::Guests;
+
+use 5.036;
+
+use Exporter qw(import);
+use List::Util qw(any);
+
+use PVE::Cluster;
+
+our @EXPORT_OK = qw(has_user_on is_migrating may_be_used_on why_not_taken);
+
+# Return why `$node` may not take the disk from these holders, or ''.
+sub why_not_taken ($disk, $node, @holders) {
+
+    # Without quorum, this node's view of the guests may be outdated.
+    if (!PVE::Cluster::check_cfs_quorum(1)) {
+        return 'Proxmox has no quorum, so this node may not take it from there';
+    }
+    my @users = users_of($disk);
+    my %is_holder = map { $_ => 1 } @holders;
+    for my $user (grep { $is_holder{ $_->{node} } } @users) {
+        return "it is a disk of guest $user->{vmid}, which is on $user->{node}";
+    }
+    return '' if !@users || any { $_->{node} eq $node } @users;
+    return "only the node that has guest $users[0]{vmid} may take it from there";
+}
+
+sub has_user_on ($node, $disk) {
+    return any { $_->{node} eq $node } users_of($disk);
+}
+
+sub is_migrating ($disk) {
+    return any { lock_of($_->{vmid}) eq 'migrate' } users_of($disk);
+}
+
+# Return false only if no virtual machine on that node has the disk as one of its present drives.
+sub may_be_used_on ($node, $disk) {
+    my @there = grep { $_->{node} eq $node } guests();
+    return 1 if !@there;
+    for my $guest (grep { $_->{type} ne 'lxc' } @there) {
+        my $config = eval { config_of($guest) };
+        return 1 if !defined $config;
+        my ($present) = sections($config);
+        return 1 if has_drive($present, $disk);
+    }
+    return 0;
+}
+
+# Return the guests that have the disk as a drive or a mount point, or else the one in its name.
+sub users_of ($disk) {
+    my @guests = guests();
+    my @users = grep { uses($_, $disk) } @guests;
+    return @users if @users;
+
+    # Proxmox fills a disk that it has named itself before a configuration has that disk.
+    return grep { $disk->{has_own_name} && $_->{vmid} eq $disk->{vmid} } @guests;
+}
+
+# A drive that is being plugged in is still a pending change.
+sub uses ($guest, $disk) {
+    my ($present, @others) = sections(config_of($guest) // '');
+    my @pending = grep { /\A\[(?:PENDING|pve:pending)\]/i } @others;
+    return any { has_drive($_, $disk) } $present, @pending;
+}
+
+# Return the present configuration, and then each snapshot and the pending changes.
+sub sections ($config) {
+    return split /^(?=\[)/m, "\n$config";
+}
+
+sub has_drive ($section, $disk) {
+    return $section =~ /^(?!unused)\w+:.*(?<![\w.-])\Q$disk->{volid}\E(?:,|\s*$)/m;
+}
+
+# Return each guest's `vmid`, `node` and `type`.
+sub guests () {
+    PVE::Cluster::cfs_update(1);
+    my $by_id = PVE::Cluster::get_vmlist()->{ids} // {};
+    return map { +{ $by_id->{$_}->%{qw(node type)}, vmid => $_ } } sort keys $by_id->%*;
+}
+
+# Return the text, or undef if the guest has just left that node.
+sub config_of ($guest) {
+    my $folder = $guest->{type} eq 'lxc' ? 'lxc' : 'qemu-server';
+    return scalar PVE::Cluster::get_config("nodes/$guest->{node}/$folder/$guest->{vmid}.conf");
+}
+
+sub lock_of ($vmid) {
+    return PVE::Cluster::get_guest_config_property('lock', $vmid)->{$vmid}{lock} // '';
+}
+
+1;

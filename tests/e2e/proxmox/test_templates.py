@@ -1,0 +1,190 @@
+"""Templates and linked clones, with the calls that `qm` and `pct` make."""
+
+import struct
+import subprocess
+from dataclasses import replace
+
+import pytest
+
+from tests.e2e.proxmox.scene import at_once, import_disk, opened, read, refusal, stream, write
+from tests.support.daemon import MIB
+from tests.support.listing import ctl, listed
+
+pytestmark = [pytest.mark.timeout(600)]
+
+
+@pytest.fixture
+def template(site):
+    return site.new_guest()
+
+
+@pytest.fixture
+def volume(alpha, template):
+    """The disk that becomes a base. As after `qm create`, it is active and was not flushed."""
+    disk = alpha.alloc(template)
+    alpha.activate(disk).write_bytes(b"template")
+    return disk
+
+
+@pytest.fixture
+def base(alpha, volume):
+    return alpha.make_base(volume)
+
+
+def test_a_linked_clone_outlives_its_template(site, alpha, template, base):
+    guest = site.new_guest()
+    assert alpha.sizes(template) == {f"base-{template}-disk-0": 4 * MIB}
+    clone = alpha.clone(base, guest)
+    alpha.free(base)
+    assert alpha.sizes(template) == {}
+    assert clone == f"vm-{guest}-disk-0"
+    assert read(alpha.activate(clone)) == b"template"
+
+
+@pytest.mark.slow
+def test_a_clones_writes_do_not_reach_its_template(site, alpha, base):
+    write(alpha.activate(alpha.clone(base, site.new_guest())), b"by the clone")
+    assert read(alpha.activate(base)) == b"template"
+
+
+@pytest.mark.slow
+def test_ten_clones_at_once_all_succeed(site, alpha, base):
+    guests = [site.new_guest() for _ in range(10)]
+    clones = at_once(lambda guest: alpha.clone(base, guest), guests)
+    for clone in clones:
+        assert read(alpha.activate(clone)) == b"template"
+        alpha.free(clone)
+
+
+@pytest.mark.slow
+def test_a_clone_waits_for_its_data_only_after_it_has_released_the_storages_lock(site, alpha, base):
+    answer = alpha.answer("clone_image", alpha.config, "repl", base, site.new_guest(), None)
+    assert [each["wait_s"] for each in answer["locked"]] == [0]
+    assert not listed(site.nodes["alpha"], answer["results"][0])["is_creating"]
+
+
+@pytest.mark.slow
+def test_no_other_slow_step_has_the_storages_lock(alpha, template, volume):
+    created = alpha.answer("alloc_image", "repl", alpha.config, template, "raw", None, 4096)
+    freed = alpha.answer("free_image", "repl", alpha.config, created["results"][0])
+    converted = alpha.answer("create_base", "repl", alpha.config, volume)
+    assert [each["wait_s"] for each in created["locked"]] == [0]
+    assert freed["locked"] == converted["locked"] == []
+
+
+@pytest.mark.slow
+def test_a_task_waits_longer_for_the_lock_than_another_may_keep_it(alpha, template):
+    answer = alpha.answer("alloc_image", "repl", alpha.config, template, "raw", None, 4096)
+    assert answer["lock_wait_s"] > 60
+
+
+@pytest.mark.slow
+def test_a_clone_that_is_stopped_leaves_no_disk(site, alpha, base):
+    guest = site.new_guest()
+    refusal(alpha.call, "clone_image", alpha.config, "repl", base, guest, None, aborts_wait=True)
+    assert alpha.sizes(guest) == {}
+
+
+@pytest.mark.slow
+def test_the_deletion_of_a_template_waits_for_a_copy_that_no_task_waits_for(
+    site, alpha, volume, base
+):
+    guest = site.new_guest()
+    clone = f"vm-{guest}-disk-0"
+    ctl(site.nodes["alpha"], "create", clone, "--from", f"{volume}@template", "--background")
+    alpha.free(base)
+    ctl(site.nodes["alpha"], "set", clone, "--owner", f"proxmox/repl/{clone}")
+    assert read(alpha.activate(clone)) == b"template"
+
+
+@pytest.mark.slow
+def test_a_template_is_read_only(alpha, base):
+    with pytest.raises(OSError, match=r"Errno"):
+        write(alpha.activate(base), b"changed")
+
+
+@pytest.mark.slow
+def test_all_nodes_can_read_a_template_and_one_can_still_delete_it(site, alpha, template, base):
+    for node in site.nodes:
+        assert read(site.storage(node.name).activate(base)) == b"template"
+    alpha.free(base)
+    assert alpha.sizes(template) == {}
+
+
+@pytest.mark.slow
+def test_a_clone_to_another_node_leaves_the_template_to_a_parallel_clone(alpha, base):
+    device = alpha.activate(base)
+    alpha.deactivate(base)
+    assert read(device) == b"template"
+
+
+@pytest.mark.slow
+def test_a_new_disk_of_a_template_does_not_get_the_number_of_a_base(alpha, template, base):
+    assert alpha.make_base(alpha.alloc(template)) == f"base-{template}-disk-1"
+
+
+@pytest.mark.slow
+def test_a_disk_that_is_open_does_not_become_a_base(alpha, template, volume):
+    with opened(alpha.path(volume)):
+        assert refusal(alpha.make_base, volume).code == "DEVICE_IN_USE"
+    assert list(alpha.sizes(template)) == [volume]
+
+
+@pytest.mark.slow
+def test_a_template_whose_snapshot_is_gone_can_still_be_cloned(site, alpha, volume, base):
+    ctl(site.nodes["alpha"], "snapshot", "delete", volume, "template")
+    clones = at_once(lambda guest: alpha.clone(base, guest), [site.new_guest(), site.new_guest()])
+    assert [read(alpha.activate(each)) for each in clones] == [b"template"] * 2
+
+
+@pytest.mark.slow
+def test_a_template_that_was_changed_and_converted_again_has_its_new_data(
+    site, alpha, volume, base
+):
+    site.storage("beta").activate(base)
+    ctl(site.nodes["alpha"], "set", volume, "--owner", f"proxmox/repl/{volume}")
+    write(alpha.activate(volume), b"updated")
+    clone = alpha.clone(alpha.make_base(volume), site.new_guest())
+    assert read(alpha.activate(clone)) == b"updated"
+
+
+@pytest.mark.slow
+def test_a_clone_has_as_many_replicas_as_its_storage_asks_for(site, alpha, base):
+    triple = replace(alpha, options={"shared": 1, "repl-replicas": 3})
+    clone = triple.clone(base, site.new_guest())
+    assert len(listed(site.nodes["alpha"], clone)["nodes"]) == 3
+
+
+@pytest.mark.slow
+def test_a_snapshot_of_a_running_guest_has_linked_clones_too(site, alpha, volume):
+    alpha.on_disk("volume_snapshot", volume, "monday")
+    write(alpha.path(volume), b"tuesday")
+    with opened(alpha.path(volume)):
+        clone = alpha.clone(volume, site.new_guest(), "monday")
+    assert read(alpha.activate(clone)) == b"template"
+
+
+@pytest.mark.slow
+def test_an_exported_base_is_imported_as_a_base(site, alpha, template, base, tmp_path):
+    file = tmp_path / "stream"
+    alpha.on_disk("volume_export", stream(file, ">"), base, "raw+size", None, None, 0)
+    assert file.read_bytes().startswith(struct.pack("<Q", 4 * MIB) + b"template")
+    assert refusal(import_disk, alpha, file, base).code == "VOLUME_EXISTS"
+    assert import_disk(alpha, file, base, may_rename=1) == f"repl:base-{template}-disk-1"
+    assert read(alpha.activate(f"base-{template}-disk-1")) == b"template"
+
+
+@pytest.mark.slow
+def test_the_clone_of_a_containers_template_can_be_mounted(site, alpha, template, tmp_path):
+    disk = alpha.alloc(template, 32 << 10)
+    (tmp_path / "file").write_text("in the template")
+    subprocess.run(["mkfs.ext4", "-q", "-d", tmp_path, alpha.activate(disk)], check=True)
+    clone = alpha.clone(alpha.make_base(disk), site.new_guest())
+    (device,) = alpha.on_storage("map_volume", clone)
+    folder = tmp_path / "mounted"
+    folder.mkdir()
+    subprocess.run(["mount", device, folder], check=True)
+    try:
+        assert (folder / "file").read_text() == "in the template"
+    finally:
+        subprocess.run(["umount", folder], check=True)
