@@ -249,7 +249,7 @@ sub name_for_guest ($class, $volname, $vmid) {
     fail('USAGE', "$name cannot be a disk of guest $vmid.") if $vmid && $owner ne $vmid;
     if (is_base($name)) {
         my $why = 'only the conversion to a template gives a disk such a name';
-        fail('USAGE', "A disk cannot be called $name.", $why, "choose a name like vm-$owner-disk-0");
+        fail('USAGE', "A disk cannot be called $name.", $why, "begin the name with vm-$owner-");
     }
     return $name;
 }
