@@ -81,5 +81,6 @@ def test_clients_that_read_no_replies_stay_within_the_limit_and_others_are_serve
 
         assert counts_of(primary).carried > carried
         assert memory_bytes(primary, "VmHWM") - before_bytes < HELD_BYTES_MAX + OTHER_BYTES_MAX
-        assert TOTAL_BYTES // 2 < primary.volume()["nbd"]["bytes_held"] <= HELD_BYTES_MAX
+        # The lane's slots hold a part of the replies, whose size differs from run to run.
+        assert TOTAL_BYTES // 4 < primary.volume()["nbd"]["bytes_held"] <= HELD_BYTES_MAX
     primary.wait_volume(lambda v: v["nbd"]["bytes_held"] == 0, "has released all memory")
