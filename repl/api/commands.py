@@ -516,6 +516,16 @@ class SnapshotExport(
     name: str
 
 
+class SnapshotSeed(Command, verb="snapshot-seed", route="", result="done percent"):
+    """Build the seed of a clone's replica. While `done` is false, the caller repeats it."""
+
+    snapshot_id: str = ""
+    backing: str
+    size_bytes: int = 0
+    may_share: bool = False
+    cancels: bool = False
+
+
 # Backups.
 
 

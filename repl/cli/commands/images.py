@@ -42,7 +42,7 @@ def clone(
     nodes: str | None,
     **waiting: Any,
 ) -> None:
-    """Make NEW a full, independent copy of VOL as it is now. VOL stays in use.
+    """Make NEW an independent copy of VOL as it is now. VOL stays in use.
 
     NEW gets the size, the number of replicas and the settings of VOL, and then each KEY=VALUE. It
     does not get the services, schedules, snapshot programs or snapshots of VOL, nor its Kubernetes

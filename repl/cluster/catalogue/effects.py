@@ -160,7 +160,10 @@ def of_creation(
         yield from lags
         return
     if volume.creation is not None:
-        yield _troubled(volume.nodes[0], first, _work_on_creation(volume.creation, first))
+        node, report = volume.nodes[0], first
+        if volume.creation.is_local:
+            node, report = _slowest(dict(zip(volume.nodes, reports, strict=True)), node, report)
+        yield _troubled(node, report, _work_on_creation(volume.creation, report))
     elif not any(each and each.is_serving for each in reports):
         yield Lag(volume.nodes[0], first.sentence)
     else:
@@ -169,6 +172,16 @@ def of_creation(
             yield from _of_filling(view, volume, replica)
         if volume.has_three:
             yield from _of_sync(view, volume, volume.nodes)
+
+
+def _slowest(
+    reports: Mapping[str, ReplicaReport | None], node: str, report: ReplicaReport
+) -> tuple[str, ReplicaReport]:
+    """Return the node whose copy has got least far, with its report, or else the given ones."""
+    copying = {n: each for n, each in reports.items() if each and each.percent is not None}
+    if report.trouble is not None or not copying:
+        return node, report
+    return min(copying.items(), key=lambda pair: pair[1].percent or 0)
 
 
 def _primary_of(view: ClusterView, volume: VolumeEntry) -> tuple[str, ReplicaReport] | None:

@@ -28,6 +28,8 @@ GROUP_FORMAT: Final = 4
 #: An order on a stray raises its counter to a multiple of this, which outranks even a tombstone.
 #: A field would not do, because release 0.3 would drop it.
 COUNTER_LEAP: Final = 1 << 32
+#: Blank replicas make no first generation for a `create` that was requested longer ago than this.
+CREATION_VALID_S: Final = 600
 #: It precedes a backup's id in `Creation.source`. An older release would drop a field of its own,
 #: and then end the creation with a blank volume.
 BACKUP_SOURCE: Final = "backup "
@@ -117,6 +119,8 @@ class Creation:
     store: str = ""
     #: With three replicas: the creation may end before the third has joined.
     may_lack_third: bool = False
+    #: Each node builds its replica from its own copy of `source`, if it has a sound one.
+    is_local: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -388,6 +392,11 @@ class VolumeEntry:
         return source.removeprefix(BACKUP_SOURCE) if source.startswith(BACKUP_SOURCE) else ""
 
     @property
+    def source_name(self) -> str:
+        """The name that the volume had whose snapshot this one is a copy of."""
+        return self.source.partition("@")[0]
+
+    @property
     def is_unfilled(self) -> bool:
         """Whether it waits for the data of an image, a snapshot or a backup, and has no other."""
         return self.creation is not None and self.creation.is_guarded and bool(self.creation.source)
@@ -491,6 +500,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         bool(entry.expendable_snapshots),
         entry.lacks_second,
         bool(entry.creation and entry.creation.store),
+        bool(entry.creation and entry.creation.is_local),
         bool(entry.deletion and entry.deletion.was_unfilled),
         bool(entry.settings_from),
     ]

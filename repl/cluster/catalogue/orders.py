@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from repl.cluster.catalogue import (
+    clones,
     degraded,
     group_requests,
     keys,
@@ -133,7 +134,7 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
         why = f"the files of {' and '.join(holders)} have a volume of that name"
         raise Refused(f"Cannot create {name}.", why, "choose another name", code="VOLUME_EXISTS")
     require_released(view, name, f"Cannot create {name}.")
-    creation = order.creation
+    creation = replace(order.creation, is_local=order.copies_snapshot and clones.may_be_local(view))
     _require_filesystem(name, settings, creation)
     volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=creation)
     volume = replace(volume, filesystem=creation.filesystem, source=creation.source)
@@ -145,7 +146,9 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
         replica_count.require_upgraded(view, name)
         creation = replace(creation, may_lack_third=order.allows_degraded)
     if order.copies_snapshot:
-        wanted = _with_source(view, order, volume)
+        wanted = _with_source(view, order, volume, asked)
+    if creation.is_local:
+        wanted = clones.with_source_nodes(view, volume, wanted, order.source_nodes, order.replicas)
     try:
         ranked = _place(view, order, volume, wanted, asked)
     except Refused as refusal:
@@ -227,9 +230,9 @@ def _place_degraded(
     raise refusal
 
 
-def _with_source(view: ClusterView, order: NewVolume, volume: VolumeEntry) -> list[str]:
+def _with_source(view: ClusterView, order: NewVolume, volume: VolumeEntry, asked: str) -> list[str]:
     """Return the nodes that a copy needs. The first has the snapshot, and makes the data."""
-    able = placement.candidates(view, volume, "")
+    able = sorted(placement.candidates(view, volume, ""), key=lambda node: node != asked)
     firsts = [node for node in (*order.nodes, *able) if node in order.source_nodes]
     if firsts and len({firsts[0], *order.nodes}) <= order.replicas:
         return list(dict.fromkeys([firsts[0], *order.nodes]))

@@ -92,27 +92,22 @@ def _has_expiring_backups(view: ClusterView, volume: VolumeEntry) -> bool:
 def disk_for(view: ClusterView, volume: VolumeEntry, node: str) -> DiskReport:
     """Return the best disk for a new replica on a node that has reported. It may not fit."""
     fitting = [d for d in view.disks_of(node) if not disk_obstacle(view, volume, node, d)]
-    return max(fitting, key=lambda d: view.unpromised_bytes(node, d), default=view.best_disk(node))
+
+    def rank(disk: DiskReport) -> tuple[bool, int]:
+        return view.shares_blocks(volume, node, disk), view.unpromised_bytes(node, disk)
+
+    return max(fitting, key=rank, default=view.best_disk(node))
 
 
-def disk_obstacle(
-    view: ClusterView,
-    volume: VolumeEntry,
-    node: str,
-    disk: DiskReport,
-    brought_bytes: int | None = None,
-) -> str:
-    """Return why a disk cannot take a new replica of a volume; "" if it can.
-
-    brought_bytes: the space that the replica takes at once. By default, that of a full copy.
-    """
+def disk_obstacle(view: ClusterView, volume: VolumeEntry, node: str, disk: DiskReport) -> str:
+    """Return why a disk cannot take a new replica of a volume; "" if it can."""
     if disk.trouble is not None:
         return f"{disk.trouble.why} ({disk.trouble.advice})"
     if not view.takes_replicas(node, disk):
         return f"its disk {disk.path} is {'drained' if disk.state == disk_marks.OK else disk.state}"
     if (largest_bytes := _largest_bytes(view, volume, node, disk)) < volume.size_bytes:
         return f"it has free space for {units.format_size(max(0, largest_bytes))} in {disk.path}"
-    return _lack_of_free_space(view, volume, node, disk, brought_bytes)
+    return _lack_of_free_space(view, volume, node, disk, None)
 
 
 def _largest_bytes(view: ClusterView, volume: VolumeEntry, node: str, disk: DiskReport) -> int:
@@ -127,7 +122,7 @@ def _lack_of_free_space(
     if disk.overcommit <= 1:
         return ""
     if brought_bytes is None:
-        brought_bytes = view.data_bytes(volume)
+        brought_bytes = view.brought_bytes(volume, node, disk)
     share = REBUILD_FREE_SHARE_MIN if _has_lost_replica(view, volume) else FREE_SHARE_MIN
     if view.has_free_space(node, disk, brought_bytes, share):
         return ""

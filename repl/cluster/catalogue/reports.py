@@ -41,8 +41,10 @@ SNAPSHOT_DIR_LEVEL: Final = 4
 PENDING_RELEASES_LEVEL: Final = 4
 #: The one from which the services of a volume can mount others.
 GROUPS_LEVEL: Final = 4
+#: The one from which it builds a clone from its own snapshot.
+SEEDS_LEVEL: Final = 5
 #: What a node of this release reports as its `feature_level`.
-FEATURE_LEVEL: Final = PERIODS_LEVEL
+FEATURE_LEVEL: Final = SEEDS_LEVEL
 #: A new replica must leave this share of an over-committed filesystem free.
 FREE_SHARE_MIN: Final = 0.2
 #: A rebuild need only leave this much, because redundancy matters more.
@@ -562,7 +564,31 @@ class ClusterView:
             is_allocating = usage is not None and is_preallocated(volume)
             if not is_allocating:
                 return 0
+        disk = self.disk_at(replica.node, replica.folder)
+        if disk is not None and self.shares_blocks(volume, replica.node, disk):
+            return (
+                0 if report and report.is_whole else self.brought_bytes(volume, replica.node, disk)
+            )
         return max(0, self.data_bytes(volume) - (usage.allocated_bytes if usage else 0))
+
+    def shares_blocks(self, volume: VolumeEntry, node: str, disk: DiskReport) -> bool:
+        """Return whether a clone that is being created would share its source's blocks there."""
+        is_clone = volume.creation is not None and volume.creation.is_local
+        origin = self.catalogue.named(volume.source_name) if is_clone else None
+        if origin is None or is_preallocated(volume) or is_preallocated(origin):
+            return False
+        replica = next((each for each in origin.replicas if each.node == node), None)
+        theirs = None if replica is None else self.disk_at(node, replica.folder)
+        return theirs is not None and disk.can_share and theirs.filesystem == disk.filesystem
+
+    def brought_bytes(self, volume: VolumeEntry, node: str, disk: DiskReport) -> int:
+        """Return the space that a new replica takes on this disk once it is filled."""
+        if not self.shares_blocks(volume, node, disk):
+            return self.data_bytes(volume)
+        # It needs blocks of its own for those that the source has changed since the snapshot.
+        report = self.reports[node].replicas.get(volume.source_name)
+        usage = None if report is None else report.usage
+        return volume.size_bytes if usage is None else min(volume.size_bytes, usage.snapshots_bytes)
 
     def data_bytes(self, volume: VolumeEntry) -> int:
         """Return what a new replica takes once it is filled. If that is unknown, it is the size."""
@@ -572,7 +598,7 @@ class ClusterView:
         if volume.creation is not None:
             if not volume.creation.source:
                 return 0
-            origin = self.catalogue.named(volume.creation.source.partition("@")[0])
+            origin = self.catalogue.named(volume.source_name)
         if origin is None:
             return volume.size_bytes
         reports = (self.last_report_of(origin.name, each) for each in origin.replicas)

@@ -183,6 +183,9 @@ CODES = {
         remedy="Repair the old node, or run `replctl node remove NODE`.",
     ),
     "KEPT_ERASED": Code(event=("info", "A replica in the wastebasket has expired, or was purged.")),
+    "CLONE_NOT_LOCAL": Code(
+        event=("info", "A node has no sound copy of a clone's source, and gets the data as a peer.")
+    ),
     "VOLUME_UNDELETED": Code(
         event=("info", "A replica from the wastebasket has become a new volume.")
     ),

@@ -7,8 +7,9 @@ they read from the backing is compared with its stored digests.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby, islice
 from typing import Any, Final
@@ -52,6 +53,9 @@ class SnapshotExports:
     def __init__(self, engine: DataPath) -> None:
         self.engine = engine
         self.clients: dict[Connection, SnapshotExport] = {}
+        #: The snapshots that the worker itself reads, once for each reader.
+        self._read_ids: list[int] = []
+        self._is_closed = False
 
     def open(self, name: str) -> SnapshotExport | None:
         """Return the backend for one client, or None if this node does not hold the snapshot."""
@@ -66,12 +70,26 @@ class SnapshotExports:
         self.report()
         connection.start()
 
+    @contextlib.contextmanager
+    def reading(self, snapshot_id: int) -> Iterator[None]:
+        """Keep a snapshot from being deleted meanwhile, as a client does."""
+        self._read_ids.append(snapshot_id)
+        try:
+            if not self._is_closed:
+                self.report()
+            yield
+        finally:
+            self._read_ids.remove(snapshot_id)
+            if not self._is_closed:
+                self.report()
+
     def report(self) -> None:
         """Tell the core which snapshots are in use, in a turn, so that the peer hears of it too."""
-        ids = [each.snapshot.id for each in self.clients.values()]
+        ids = [each.snapshot.id for each in self.clients.values()] + self._read_ids
         self.engine.run_turn(partial(self.engine.volume.snapshots.set_in_use, ids))
 
     def close(self) -> None:
+        self._is_closed = True
         for connection in list(self.clients):
             connection.abandon("the volume is being closed")
 

@@ -65,6 +65,7 @@ from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.idle_memory import ReleaseSchedule
 from repl.node.worker.live_timeouts import LiveTimeouts
 from repl.node.worker.peer_links import PeerLinks
+from repl.node.worker.seeds import Seeds
 from repl.node.worker.snapshot_dir import SnapshotDir
 from repl.node.worker.snapshot_exports import SnapshotExports
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
@@ -112,6 +113,7 @@ class ServedVolume:
         self._links = PeerLinks(loop, settings, on_change=on_change, on_event=on_event)
         self._engine: DataPath | None = None
         self._exports: SnapshotExports | None = None
+        self._seeds: Seeds
         self._lane_report: LaneReport
         self._snapshot_dir: SnapshotDir
         #: The snapshots' move to another directory, while the volume waits for it.
@@ -276,6 +278,7 @@ class ServedVolume:
         self._engine.set_io_limits(self.settings.io_limits)
         self._lane_report = LaneReport(self._engine.lane.share)
         self._exports = SnapshotExports(self._engine)
+        self._seeds = Seeds(self._exports, self.settings.state_dir)
         self._limit_snapshots(core)
         self._engine.verify_host.on_reads_ended = partial(self._on_reads_ended, self._engine)
         self._engine.grower.run_dir = self.settings.run_dir
@@ -399,12 +402,18 @@ class ServedVolume:
         await closed
         self._close_engine()
 
+    def require_seeds(self) -> Seeds:
+        """Return the builder of clones. Raises the volume's error if it is not open."""
+        self.require_open()
+        return self._seeds
+
     def _close_engine(self) -> None:
         self._links.use(None)
         if self._engine is not None:
             if self.forwarding is not None:
                 self.forwarding.use(None)
             assert self._exports is not None
+            self._seeds.close()
             self._exports.close()
             self._engine.close()
             self._engine.files.close()

@@ -124,13 +124,6 @@ def test_a_running_copy_counts_with_what_it_lacks(copied_gib, expected):
     assert fits(view, blank(1)) == expected
 
 
-def test_a_reflink_brings_nothing():
-    view = cluster([disk(25)], [volume("db", 50)], {"db": usage(40)})
-    clone = replace(blank(50), creation=Creation(source="db@base"))
-    assert placement.disk_obstacle(view, clone, "a", disk(25))
-    assert not placement.disk_obstacle(view, clone, "a", disk(25), 0)
-
-
 def test_the_ratio_does_not_multiply_preallocated_space():
     view = cluster([disk(60)], [volume("db", 40, preallocate=True)], {"db": usage(40)})
     assert view.room_bytes("a") == 120 * GIB

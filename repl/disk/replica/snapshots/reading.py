@@ -157,9 +157,9 @@ def _differences(area: Area, one_id: int, other_id: int, block: int) -> Iterator
     return chain.saved_runs(deltas, block, -(-snapshot.size_bytes // BLOCK_BYTES))
 
 
-def saved_runs(area: Area, snapshot_id: int) -> Iterator[tuple[int, int]]:
-    """Return the runs (first, count) of the blocks that a snapshot takes from its deltas."""
-    return _differences(area, snapshot_id, 0, 0)
+def saved_runs(area: Area, snapshot_id: int, block: int = 0) -> Iterator[tuple[int, int]]:
+    """Return the runs (first, count), from `block` on, that a snapshot takes from its deltas."""
+    return _differences(area, snapshot_id, 0, block)
 
 
 def send(

@@ -190,8 +190,8 @@ class Duties:
                 self._begin(name, Duty.ADOPT, partial(self._adopt, entry, facts.is_creator))
             case State.METADATA_LOST:
                 self._begin(name, Duty.REJOIN, partial(self._rejoin, entry))
-            case State.BLANK_AND_ALONE:
-                self._begin(name, Duty.BEGIN, partial(self._begin_alone, name))
+            case State.BLANK_AND_ALONE | State.SEEDS_DIFFER:
+                self._begin(name, Duty.BEGIN, partial(self._make_first_generation, name))
             case State.AWAITING_DATA:
                 pass  # the operator's command has the next step
             case State.CREATION_UNFINISHED:
@@ -308,8 +308,8 @@ class Duties:
         await self._wastebasket.release_device(device, entry.name)
         await self._run(commands.Adopt(discard=not is_first, is_blank=True, by=BY), entry.name)
 
-    async def _begin_alone(self, name: str) -> None:
-        """Give a blank replica its first generation. The worker refuses any other replica."""
+    async def _make_first_generation(self, name: str) -> None:
+        """Give a new replica its first generation. The worker refuses any other replica."""
         await self._run(commands.Adopt(is_blank=True, by=BY), name)
 
     async def _abandon(self, entry: VolumeEntry) -> None:
@@ -356,9 +356,12 @@ class Duties:
                     raise
             finally:
                 worker.has_earlier_device = False
-        if source := entry.creation.source:
-            await host_jobs.run(site, CopySnapshot(name, source, entry.creation.source_id))
+        source = entry.creation.source
         status = await self._volumes.workers[name].ask_volume()
+        needs_copy = bool(source) and not duty_decision.has_copy(entry, status)
+        if needs_copy:
+            await host_jobs.run(site, CopySnapshot(name, source, entry.creation.source_id))
+            status = await self._volumes.workers[name].ask_volume()
         volume_id = int(status.get("volume_id") or "0", 16)
 
         def created(view: ClusterView) -> VolumeEntry | None:
@@ -367,7 +370,7 @@ class Duties:
             return replace(current, creation=None, volume_id=volume_id) if is_due else None
 
         await self._reconciler.copy.change(created)
-        if source:
+        if needs_copy:
             with contextlib.suppress(ReplError):  # it only costs space
                 await self._run(commands.SnapshotDelete(name=COPY_SNAPSHOT), name)
 

@@ -31,6 +31,8 @@ class State(enum.Enum):
     METADATA_LOST = enum.auto()
     #: The volume is created on this replica alone, and has no generation yet.
     BLANK_AND_ALONE = enum.auto()
+    #: The new volume is a copy, and its replicas have not begun with the same seed.
+    SEEDS_DIFFER = enum.auto()
     #: An operator's command writes an image or a backup to the new volume, and ends the creation.
     AWAITING_DATA = enum.auto()
     #: The new volume is served. This node makes its filesystem or copy, and ends the creation.
@@ -148,9 +150,26 @@ def _missing_metadata(facts: Facts, status: VolumeStatus) -> State | None:
 
 
 def _first_generation(facts: Facts, status: VolumeStatus) -> State | None:
-    if facts.creates_alone and status["problem"] is None and status.get("volume_id") == "":
+    if status["problem"] is not None or status.get("volume_id") != "":
+        return None
+    if facts.creates_alone:
         return State.BLANK_AND_ALONE
+    if facts.is_creator and facts.entry.source_id and _awaits_choice(status):
+        return State.SEEDS_DIFFER
     return None
+
+
+def _awaits_choice(status: VolumeStatus) -> bool:
+    """Return whether the handshake has found two new replicas that may differ."""
+    waiting = (each for each in status["peers"] if each.get("phase") == "idle")
+    handshakes = (each.get("last_handshake") for each in waiting)
+    return any(each is not None and each["rule"] == "both-fresh" for each in handshakes)
+
+
+def has_copy(entry: VolumeEntry, status: VolumeStatus) -> bool:
+    """Return whether a new volume is known to have begun with the snapshot that it is to copy."""
+    assert entry.creation is not None
+    return bool(entry.creation.source_id) and status.get("seed_id") == entry.creation.source_id
 
 
 def _creation(facts: Facts, status: VolumeStatus) -> State | None:

@@ -514,6 +514,9 @@ class Member:
                 trouble=trouble,
                 is_blocked=self._watches[name].has_lasted(f"closed {held.counter}"),
             )
+            seeding = reconciler.seeds.of(reconciler.replica_of(held))
+            if seeding is not None and not (trouble or is_doomed):
+                replicas[name] = reporting.of_seeding(held, replica_id, seeding.percent)
         for name in self._watches.keys() - replicas.keys():
             del self._watches[name]
         self._rebuild_troubles = {

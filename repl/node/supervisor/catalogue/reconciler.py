@@ -19,7 +19,13 @@ from typing import Any, Final
 from nbdserver.linux.shortage import is_shortage, retrying
 from repl.cluster.catalogue import degraded, forgetting, keys, renaming
 from repl.cluster.catalogue.encoding import Unreadable
-from repl.cluster.catalogue.entries import Catalogue, PlacedReplica, Trouble, VolumeEntry
+from repl.cluster.catalogue.entries import (
+    CREATION_VALID_S,
+    Catalogue,
+    PlacedReplica,
+    Trouble,
+    VolumeEntry,
+)
 from repl.config.settings import PeerSettings, VolumeSettings
 from repl.messages.errors import ReplError
 from repl.node.supervisor import file_work
@@ -27,6 +33,7 @@ from repl.node.supervisor.catalogue import addresses, disks, removal, stored
 from repl.node.supervisor.catalogue.copy import Copy
 from repl.node.supervisor.catalogue.renamed_files import rename_files
 from repl.node.supervisor.catalogue.reporting import accepting
+from repl.node.supervisor.catalogue.seeds import Seeds
 from repl.node.supervisor.catalogue.stored import Stored
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.volumes import SupervisedVolumes
@@ -34,8 +41,6 @@ from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
 
 BY: Final = "the catalogue"
-#: Blank replicas make no first generation for a `create` that was ordered longer ago than this.
-CREATION_VALID_S: Final = 600
 FILES_TIMEOUT_S: Final = 10.0
 RETRY_PAUSE_S: Final = 2.0
 #: In place of a volume's name, for what concerns the whole node.
@@ -57,6 +62,7 @@ class Reconciler:
         self._state_dir = reloader.config.node.state_dir
         self._on_change = on_change
         self.copy = Copy(self._node, Catalogue(), on_change)
+        self.seeds = Seeds(lambda: reloader.config, volumes, self.copy, on_change)
         #: By name: the last entry that named this node's replica.
         self.held: dict[str, VolumeEntry] = {}
         #: By name: the counter of the entry that is in effect.
@@ -110,6 +116,7 @@ class Reconciler:
 
     async def close(self) -> None:
         await self._tasks.close()
+        await self.seeds.close()
 
     @property
     def is_settled(self) -> bool:
@@ -280,12 +287,20 @@ class Reconciler:
                         continue
                     await self._bring_back(entry)
                     await disks.require_place(self._reloader.config, name, self.replica_of(entry))
+                    if self._awaits_seed(entry, troubles):
+                        continue
             except (ReplError, OSError) as error:
                 troubles[name] = replace(removal.trouble_of(name, error), is_final=True)
             else:
                 if self.is_running(name) or not self.is_doomed(entry):
                     wanted[name] = entry
         return wanted
+
+    def _awaits_seed(self, entry: VolumeEntry, troubles: dict[str, Trouble]) -> bool:
+        seeding = self.seeds.prepare(entry, self.replica_of(entry))
+        if seeding is not None and seeding.trouble is not None:
+            troubles[entry.name] = seeding.trouble
+        return seeding is not None
 
     async def _bring_back(self, entry: VolumeEntry) -> None:
         if entry.revival is not None and entry.revival.node == self._node:
@@ -308,6 +323,7 @@ class Reconciler:
                 is_new = is_newcomer or is_successor or bool(entry.creation or entry.revival)
                 is_new = is_new or (entry.lacks_second and entry.nodes[1] == self._node)
                 await volumes.add(reloader.config, name, BY, is_new)
+                self.seeds.on_started(self.replica_of(entry))
             self.counters[name] = entry.counter
             if name in reloader.file_volumes:
                 # An imported volume's table is about to be removed.
@@ -427,6 +443,7 @@ class Reconciler:
             async with asyncio.timeout(FILES_TIMEOUT_S * 6):
                 await self._rename_files(held)
                 await self._bring_back(held)
+                await self.seeds.discard(held, replica)
                 await self._wastebasket.put_away(held, entry, replica.id)
         except (ReplError, OSError) as error:
             self.troubles[name] = removal.trouble_of(name, error)

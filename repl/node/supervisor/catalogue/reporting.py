@@ -415,3 +415,9 @@ def _trouble_of(status: VolumeStatus, node: str) -> Trouble | None:
     why = f"{error['what'].rstrip('.')}: {error['why']}"
     # The cluster's listing is read on any node.
     return Trouble(error["code"], why, Advice.from_json(error).on(node), True)
+
+
+def of_seeding(entry: VolumeEntry, replica_id: int, percent: int | None) -> ReplicaReport:
+    """Return the report of a clone's replica that starts once its node has built it."""
+    sentence = f"it copies {entry.source}"
+    return ReplicaReport(entry.name, replica_id, entry.counter, sentence=sentence, percent=percent)

@@ -16,6 +16,7 @@ from repl.api.commands import (
     SnapshotList,
     SnapshotRelease,
     SnapshotRollback,
+    SnapshotSeed,
 )
 from repl.core import actions
 from repl.core.model.bitmap import Bitmap
@@ -25,7 +26,7 @@ from repl.disk.replica.snapshots import reading
 from repl.messages.errors import Refused
 from repl.messages.wording.reasons import reason
 from repl.node.worker import restore_export
-from repl.node.worker.commands.call import Call, handles, require_granted, retry
+from repl.node.worker.commands.call import FOLLOW_S, Call, handles, require_granted, retry
 from repl.node.worker.snapshot_exports import older_bookmarks
 from repl.node.worker.volume import resolve
 
@@ -133,6 +134,16 @@ async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
         "doubted": snapshot.id in snapshots.index.doubted,
         "suspect": is_suspect,
     }
+
+
+@handles(SnapshotSeed)
+async def make_seed(call: Call, command: SnapshotSeed) -> JsonObject:
+    if command.cancels:
+        await call.served.require_seeds().cancel(command.backing)
+        return {"done": False, "percent": 0}
+    await _settled(call)
+    build = await call.served.require_seeds().follow(command, FOLLOW_S)
+    return {"done": build.task.done(), "percent": build.percent}
 
 
 @handles(SnapshotHold)

@@ -1,0 +1,52 @@
+"""Where a copy of a snapshot is placed, so that each node can build it from its own snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from repl.cluster.catalogue import placement
+from repl.cluster.catalogue.entries import CREATION_VALID_S, NodeState, VolumeEntry
+from repl.cluster.catalogue.reports import SEEDS_LEVEL, ClusterView
+
+#: A node that builds a seed renews the request when it has reached this age.
+RENEW_AFTER_S: Final = 60
+
+
+def may_be_local(view: ClusterView) -> bool:
+    """Return whether every node knows seeds. An older one would wait for ever beside a seed."""
+    nodes = (node for node in view.catalogue.nodes if view.state_of(node) is not NodeState.REMOVED)
+    reports = map(view.reports.get, nodes)
+    return all(each is not None and each.feature_level >= SEEDS_LEVEL for each in reports)
+
+
+def with_source_nodes(
+    view: ClusterView,
+    volume: VolumeEntry,
+    wanted: Sequence[str],
+    holders: Sequence[str],
+    count: int,
+) -> list[str]:
+    """Add nodes that have the snapshot and can take a replica, up to `count` nodes in all."""
+    nodes = list(wanted)
+    for _ in range(count - len(wanted)):
+        able = placement.candidates_beside(view, volume, nodes)
+        holder = next((node for node in able if node in holders), None)
+        if holder is None:
+            break
+        nodes.append(holder)
+    return nodes
+
+
+def renewed(view: ClusterView, volume: VolumeEntry, now_s: int) -> VolumeEntry | None:
+    """Return the entry with a new time for its creation, if that is due.
+
+    A request that has expired stays so. Only an operator knows that it is still meant.
+    """
+    current = view.catalogue.current(volume)
+    if current.is_deleted or current.creation is None:
+        return None
+    if not RENEW_AFTER_S <= now_s - current.creation.began_s < CREATION_VALID_S:
+        return None
+    return replace(current, creation=replace(current.creation, began_s=now_s))

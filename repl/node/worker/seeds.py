@@ -1,0 +1,221 @@
+"""Building the seeds of clones from this replica's snapshots, while the volume stays in use.
+
+docs/internals/clones.md has the rules, and `repl/disk/replica/snapshots/seeding.py` the steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeVar
+
+from nbdserver.linux.shortage import is_shortage
+from repl.api.commands import SnapshotSeed
+from repl.core.model.coverage import EXTENT_SHIFT
+from repl.disk.replica import seed
+from repl.disk.replica.backing import is_no_space
+from repl.disk.replica.snapshots import seeding
+from repl.disk.replica.snapshots.checking import Checker, Contradicted
+from repl.disk.replica.snapshots.seeding import Source, WriteFailed
+from repl.disk.replica.stamp import BackingKind
+from repl.messages.errors import Refused, ReplError
+from repl.node.clock import volume_now_s
+from repl.node.worker.seed_digests import inherit_digests
+from repl.node.worker.snapshot_exports import SnapshotExports
+from repl.system import extents
+from repl.system.background import in_thread
+
+#: Before each step, the wastebasket deletes what it may until this much space is free.
+FREE_BYTES_WANTED: Final = 8 * seeding.STEP_BYTES
+
+T = TypeVar("T")
+
+
+class Seeds:
+    """The seeds that one data path is building, by the backings that they are to become."""
+
+    def __init__(self, exports: SnapshotExports, state_dir: str) -> None:
+        self._exports = exports
+        self._state_dir = state_dir
+        self._builds: dict[str, Build] = {}
+        #: The seeds take turns, so ten of them hold up the volume's writes no longer than one.
+        self._turn = asyncio.Lock()
+
+    async def follow(self, command: SnapshotSeed, wait_s: float) -> Build:
+        """Begin a seed unless it is under way, and wait a while for its end. Raises ReplError."""
+        build = self._builds.get(command.backing)
+        if build is None:
+            build = Build(self._exports, self._state_dir, self._turn, command)
+            self._builds[command.backing] = build
+        await asyncio.wait([build.task], timeout=wait_s)
+        if build.task.done():
+            self._builds.pop(command.backing, None)
+            build.task.result()
+        return build
+
+    async def cancel(self, backing: str) -> None:
+        """End the work on a seed, and return once it has stopped."""
+        if (build := self._builds.pop(backing, None)) is not None:
+            build.is_cancelled = True
+            with contextlib.suppress(ReplError):
+                await asyncio.shield(build.task)
+
+    def close(self) -> None:
+        """End all work. The volume's files may be closed at once, because no seed is finished."""
+        for build in self._builds.values():
+            build.is_cancelled = True
+            build.task.add_done_callback(asyncio.Task.exception)
+
+
+class Build:
+    """The work on one seed. Its task raises ReplError, and then leaves no file."""
+
+    def __init__(
+        self, exports: SnapshotExports, state_dir: str, turn: asyncio.Lock, command: SnapshotSeed
+    ) -> None:
+        self._exports = exports
+        self._engine = exports.engine
+        self._state_dir = state_dir
+        self._turn = turn
+        self._command = command
+        self._snapshot_id = int(command.snapshot_id, 16)
+        self._own_delta = self._engine.volume.snapshots.index.chain(self._snapshot_id)[:1]
+        self.percent = 0
+        self.is_cancelled = False
+        self.task = asyncio.get_running_loop().create_task(self._run())
+
+    async def _run(self) -> None:
+        try:
+            with self._exports.reading(self._snapshot_id):
+                await self._build(self._source())
+        except WriteFailed as error:
+            raise self._unwritable(error) from error
+        except Contradicted as error:
+            # This lists the damage, so that the status shows it and a heal can follow.
+            supply = self._engine.volume.snapshots.supply
+            if not self.is_cancelled:
+                self._engine.run_turn(partial(supply, self._snapshot_id, error.spans, _ignore))
+            raise self._refusal(str(error.strerror)) from error
+        except OSError as error:
+            code = "VOLUME_BUSY" if is_shortage(error) else "SNAPSHOT_FAILED"
+            raise self._refusal(str(error.strerror or error), code) from error
+
+    def _source(self) -> Source:
+        self._require_sound()
+        area = self._engine.snapshot_jobs.area
+        snapshot = self._engine.volume.snapshots.index.find(self._snapshot_id)
+        assert area is not None and snapshot is not None
+        if snapshot.size_bytes > self._command.size_bytes:
+            raise self._refusal("the snapshot is larger than the new volume")
+        return Source(area, snapshot.id, snapshot.size_bytes, self._engine.files.backing.fileno())
+
+    def _require_sound(self) -> None:
+        """Raise Refused unless this node's copy of the snapshot may become a replica."""
+        if self.is_cancelled:
+            raise self._refusal("the work was interrupted", "VOLUME_BUSY")
+        snapshots = self._engine.volume.snapshots
+        if (cause := snapshots.seed_refusal(self._snapshot_id)) is not None:
+            raise self._refusal(cause.why)
+        if snapshots.index.chain(self._snapshot_id)[:1] != self._own_delta:
+            raise self._refusal("its copy of the snapshot was replaced meanwhile")
+
+    async def _build(self, source: Source) -> None:
+        command = self._command
+        begin = partial(seed.begin, self._state_dir, command.backing, command.size_bytes)
+        new = await self._write(begin)
+        try:
+            self._require_sound()
+            # Without them, a reflink would pass damage on as good data.
+            digests = await inherit_digests(self._engine, source.snapshot_id, new)
+            shared_bytes = await self._share(source, new.fileno())
+            await self._restore(source, new.fileno(), shared_bytes)
+            await self._copy(source, new.fileno(), shared_bytes)
+            self._require_sound()
+            await self._write(partial(new.finish, source.snapshot_id, digests))
+        except Exception:
+            await in_thread(new.abandon, "seed")
+            raise
+        self.percent = 100
+
+    async def _share(self, source: Source, seed_fd: int) -> int:
+        """Share the backing's blocks if that is possible. Return the length that has them."""
+        backing = self._engine.files.backing
+        # An overwrite of a shared block needs new space, which `preallocate` rules out.
+        is_wanted = self._command.may_share and not backing.keeps_space
+        if not is_wanted or backing.kind is not BackingKind.FILE:
+            return 0
+        if not await self._step(partial(extents.is_trusted_to_share, source.backing_fd)):
+            return 0
+        share = partial(seeding.share, source, seed_fd, is_cached=backing.direct is None)
+        offset = 0
+        while offset < source.shareable_bytes:
+            try:
+                offset = await self._step(partial(share, offset), rests=True)
+            except seeding.CannotShare:
+                break
+            self._advance(source, offset)
+        return offset
+
+    async def _restore(self, source: Source, seed_fd: int, end: int) -> None:
+        offset = 0
+        while offset < end:
+            offset = await self._step(partial(seeding.restore, source, seed_fd, offset, end))
+
+    async def _copy(self, source: Source, seed_fd: int, offset: int) -> None:
+        coverage = self._engine.volume.coverage
+        while offset < source.size_bytes:
+            # A hole may be damage. So an extent that has digests is read even if it has no data.
+            tabled = coverage.tabled.next_run(offset >> EXTENT_SHIFT, 1)
+            limit = source.size_bytes if tabled is None else tabled[0] << EXTENT_SHIFT
+            if limit > offset:
+                offset = await self._step(partial(seeding.skip_holes, source, offset, limit))
+            covers = coverage.covers_of_unsaved(offset, seeding.STEP_BYTES)
+            checker = Checker(self._engine.verify_host.expected, covers)
+            offset = await self._step(partial(seeding.copy, source, seed_fd, offset, checker))
+            self._advance(source, offset)
+
+    def _advance(self, source: Source, offset: int) -> None:
+        self.percent = min(99, 100 * offset // source.size_bytes)
+
+    async def _step(self, call: Callable[[], T], *, rests: bool = False) -> T:
+        """Run a step in a thread. With `rests`, then leave the backing to its clients as long."""
+        spare = self._engine.files.backing.spare
+
+        def work() -> T:
+            spare.claim(os.path.dirname(self._command.backing), FREE_BYTES_WANTED)
+            return call()
+
+        async with self._turn:
+            self._require_sound()
+            began_s = time.monotonic()
+            result = await in_thread(work, "seed")
+            if rests and self._engine.volume.budget.has_clients(volume_now_s()):
+                await asyncio.sleep(time.monotonic() - began_s)
+        return result
+
+    async def _write(self, call: Callable[[], T]) -> T:
+        """Run a call on the seed's own files in a thread."""
+
+        def work() -> T:
+            with seeding.writing():
+                return call()
+
+        return await in_thread(work, "seed")
+
+    def _refusal(self, why: str, code: str = "SNAPSHOT_FAILED") -> Refused:
+        name = self._engine.volume.name
+        return Refused(f"{name} gives no seed.", why, f"replctl status {name}", code=code)
+
+    def _unwritable(self, error: OSError) -> Refused:
+        backing = self._command.backing
+        advice = "free some space on that disk" if is_no_space(error) else "check that disk"
+        why = f"{backing} cannot be written: {error.strerror}"
+        return Refused(f"{backing} is not made.", why, advice, code="DISK_UNUSABLE")
+
+
+def _ignore(_patches: object) -> None:
+    """Take the good blocks of a damaged snapshot. The copy over the network asks for them anew."""
