@@ -1,28 +1,36 @@
 """A storm in which the operator also imports images and clones volumes, and is often interrupted.
 
 An interrupted restore is not rolled back here. So only the catalogue's rules keep a half-written
-volume from its clients.
+volume from its clients. A clone's seeds are real files, and may be slow, refused or not fit.
 """
 
 import asyncio
 import secrets
+import time
 
 from repl.api import cluster_commands as orders
 from repl.api import commands
 from repl.api.images import with_check_value
 from repl.api.jobs import CopySnapshot
+from repl.cluster.catalogue import clones
+from repl.core.handshake import decision
+from repl.disk.replica import seed
 from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.node.supervisor.catalogue import reconciler
 from repl.node.supervisor.services import host_jobs
 from repl.node.supervisor.snapshots import temporaries
 from tests.orders.actors import SIZE_BYTES, Operator
 from tests.orders.checks import Checks, Write
 from tests.orders.node import Node
 from tests.orders.replica import Replica, random_id
-from tests.orders.runtime import ORDER
+from tests.orders.runtime import ORDER, require_alive, step_done
 from tests.orders.world import NODES, World
 
 NAMES = ("b", "i", "j")
 PIECES = 4
+#: A slow seed outlasts the time for which a request to create a volume holds here.
+SLOW_SEED_S = 70
+CREATION_VALID_S = 50
 _OF_REPLICA = commands.RestoreBegin | commands.SnapshotCreate
 
 
@@ -31,6 +39,17 @@ class ImageReplica(Replica):
 
     #: The restore that is under way, or 0.
     ticket = 0
+
+    def __init__(self, node, settings):
+        #: By backing: a seed that is being built, and when it will be done.
+        self._seeds = {}
+        super().__init__(node, settings)
+
+    def close(self):
+        for unfinished, _end_s in self._seeds.values():
+            unfinished._close()  # as in a crash, its file stays
+        self._seeds = {}
+        super().close()
 
     def tick(self):
         super().tick()
@@ -41,10 +60,68 @@ class ImageReplica(Replica):
         status = super().last_volume()
         if self.record is None:
             return status
+        if self.record.seed_id and not self.record.fresh:
+            status["seed_id"] = f"{self.record.seed_id:016x}"
+        if self._awaits_choice():
+            status["peers"][0] |= {"phase": "idle", "last_handshake": {"rule": "both-fresh"}}
         summary = {"count": len(self._snapshots()), "newest_s": self.world.snapshots_taken}
         summary |= {"used_bytes": 0, "fetching": None, "damaged": 0, "lacking_here": 0}
         summary["rollback"] = {"restoring": True, "problem": None} if self.ticket else None
         return status | {"serving": self.is_primary and not self.ticket, "snapshots": summary}
+
+    def _awaits_choice(self):
+        other = self._reach(self.peer_name)
+        return (
+            other and decision.decide(self._hello(other), other._hello(self)).rule == "both-fresh"
+        )
+
+    def _has_copied_to(self, target):
+        is_done = super()._has_copied_to(target)
+        if target.record.inconsistent:
+            target._commit(target.record.forget_seed())
+        return is_done
+
+    async def _seed(self, command):
+        """Do what the source's worker does for one request."""
+        await self.ask_volume()
+        if self.problem is not None:
+            raise self.problem
+        await asyncio.sleep(1)
+        require_alive()
+        world = self.world
+        is_held = any(each["id"] == command.snapshot_id for each in self._snapshots())
+        if command.cancels or not is_held:
+            if command.backing in self._seeds:
+                self._seeds.pop(command.backing)[0].abandon()
+            if command.cancels:
+                return {"done": False, "percent": 0}
+            raise Refused("It has no such snapshot.", code="SNAPSHOT_FAILED")
+        if command.backing not in self._seeds:
+            if not world.is_calm and world.dice.random() < 0.25:
+                code = world.dice.choice(["SNAPSHOT_FAILED"] * 4 + ["DISK_UNUSABLE"])
+                raise Refused("It gives no seed.", code=code)
+            end_s = time.monotonic() + world.dice.choice(world.seed_times_s)
+            begin = (self.node.state_dir, command.backing, command.size_bytes)
+            self._seeds[command.backing] = self._on_disk(seed.begin, *begin), end_s
+            step_done()
+        new, end_s = self._seeds[command.backing]
+        if time.monotonic() < end_s:
+            return {"done": False, "percent": 50}
+        del self._seeds[command.backing]
+        file = world.file_at(f"/proc/self/fd/{new.fileno()}")
+        file.writes = set(world.content_of(world.checks.volume_with(command.backing)))
+        self._on_disk(new.finish, int(command.snapshot_id, 16), undo=new.abandon)
+        world.seen["seed"] += 1
+        step_done()
+        return {"done": True, "percent": 100}
+
+    @staticmethod
+    def _on_disk(call, *arguments, undo=lambda: None):
+        try:
+            return call(*arguments)
+        except OSError as error:
+            undo()
+            raise Refused("It cannot be written.", str(error), code="DISK_UNUSABLE") from error
 
     def _snapshots(self):
         listed = {"kind": "operator", "size_bytes": SIZE_BYTES, "freed_bytes": 0, "damaged": False}
@@ -53,6 +130,8 @@ class ImageReplica(Replica):
         return [listed | {"name": name, "id": found} for name, found in held.items()]
 
     async def run(self, command, _caller_fd=None):
+        if isinstance(command, commands.SnapshotSeed):
+            return await self._seed(command)
         work = {
             commands.RestoreBegin: self._begin_restore,
             commands.RestoreWrite: self._require_restore,
@@ -84,7 +163,7 @@ class ImageReplica(Replica):
 
     def _take_snapshot(self, command):
         held = self.world.snapshots.setdefault(self.settings.entry_id, {})
-        held[command.name] = secrets.token_hex(8)
+        held[command.name] = f"{random_id():016x}"
         self.world.snapshots_taken += 1
 
     def _delete_snapshot(self, command):
@@ -111,7 +190,7 @@ class ImageNode(Node):
 class ImageOperator(Operator):
     def __init__(self, world):
         super().__init__(world)
-        self._kinds += [self._import] * 4 + [self._clone] * 2
+        self._kinds += [self._import] * 4 + [self._clone] * 4
 
     async def _import(self, _name):
         """Take the steps of `replctl create --from FILE`. It may be ended or killed at any."""
@@ -185,14 +264,28 @@ class ImageChecks(Checks):
         copies = (each for each in self.entries.values() if each.id == entry_id)
         return max(copies, key=lambda each: (each.is_deleted, each.counter))
 
+    def volume_with(self, backing):
+        """Return the id of the volume that has a replica with this backing."""
+        entries = self.entries.values()
+        return next(e.id for e in entries for each in e.replicas if each.backing == backing)
+
+    def on_made_alone(self, replica):
+        entry = self._latest(replica.settings.entry_id)
+        if not entry.source_id or entry.lacks_second:
+            super().on_made_alone(replica)
+            return
+        self._world.seen["seeds differ"] += 1
+        if replica.node.name != self._copies_of(replica)[0].nodes[0]:
+            self.fail("created-once", f"{replica} makes the data, and is not the first replica")
+
     def on_client(self, replica):
         super().on_client(replica)
         entry_id = replica.settings.entry_id
-        if self._latest(entry_id).source.startswith("image "):
-            self._world.seen["client of an image"] += 1
+        if self._latest(entry_id).source:
+            self._world.seen["client of a copy"] += 1
             is_whole = entry_id in self.images and {*self.images[entry_id]} <= replica.file.writes
             if not (is_whole or entry_id in self._world.wiped_since):
-                self.fail("whole", f"{replica} has a client, and lacks a part of its image")
+                self.fail("whole", f"{replica} has a client, and lacks a part of its source")
 
     def on_snapshot_deleted(self, snapshot_id):
         self._world.seen["temporary snapshot deleted"] += 1
@@ -207,6 +300,7 @@ class ImagesWorld(World):
     checks_class = ImageChecks
     operator_class = ImageOperator
     stream = 3 << 40
+    seed_times_s = (0, 0, 5, SLOW_SEED_S)
 
     def __init__(self, seed, folder, loop):
         super().__init__(seed, folder, loop)
@@ -225,6 +319,20 @@ class ImagesWorld(World):
         self._written += count
         return [Write(self._written - back, entry_id) for back in range(count)]
 
+    def content_of(self, entry_id):
+        """Return the writes that a clone must begin with."""
+        if entry_id not in self.checks.images:
+            self.checks.images[entry_id] = self.new_writes(entry_id, PIECES)
+        return self.checks.images[entry_id]
+
+    def _copy_snapshot(self, site, job):
+        node = next(each for each in self.nodes.values() if each.site is site)
+        replica = node.workers.get(job.volume)
+        if replica is None or not replica.can_acknowledge:
+            raise Refused("It is not copied.", code="RESTORE_INTERRUPTED")
+        for write in self.content_of(replica.settings.entry_id):
+            replica.write(write)
+
     def judge(self, catalogue, entry, shown):
         replicas = [each for each in self.replicas() if each.settings.entry_id == entry.id]
         if any(each.is_primary for each in replicas):
@@ -233,15 +341,25 @@ class ImagesWorld(World):
             copied = {each.creation.source_id for each in catalogue.live if each.creation}
             if left := set(self.snapshots.get(entry.id, {}).values()) - copied:
                 return "removed", f"the temporary snapshot {min(left)} of {entry.name} stays"
+        wanted = {each.backing for volume in catalogue.live for each in volume.placed}
+        for disk in (disk for node in self.nodes.values() for disk in node.disks):
+            for path in disk.glob(".*.seed"):
+                if str(disk / path.name[1:].removesuffix(".seed")) not in wanted:
+                    return "removed", f"the seed {path} stays"
         return super().judge(catalogue, entry, shown)
 
     def stand_ins(self):
-        async def run_job(_site, job):
+        async def run_job(site, job):
             # A copy may outlast the time for which a temporary snapshot is spared.
             is_long = isinstance(job, CopySnapshot) and self.dice.random() < 0.5
             await asyncio.sleep(60 if is_long else self.dice.uniform(0.2, 2))
+            if isinstance(job, CopySnapshot):
+                self._copy_snapshot(site, job)
             return {}
 
         yield from super().stand_ins()
         yield host_jobs, "run", run_job
         yield temporaries, "GRACE_S", 30
+        yield reconciler, "CREATION_VALID_S", CREATION_VALID_S
+        yield clones, "CREATION_VALID_S", CREATION_VALID_S
+        yield clones, "RENEW_AFTER_S", 5

@@ -1,12 +1,19 @@
 """Imports and clones keep their promises under random faults, and the checks notice a bug."""
 
+import asyncio
+
 import pytest
 
+from repl.api import cluster_commands as orders
+from repl.api.commands import SnapshotCreate
+from repl.cluster.catalogue import clones
 from repl.cluster.catalogue.entries import VolumeEntry
-from repl.node.supervisor.catalogue import imports
+from repl.node.supervisor.catalogue import duty_decision, imports
+from repl.node.supervisor.catalogue.seeds import Seeds
 from repl.node.supervisor.snapshots import temporaries
 from tests.orders.checks import Violation
-from tests.orders.images_world import ImagesWorld
+from tests.orders.images_world import SLOW_SEED_S, ImagesWorld
+from tests.orders.scenes import NAME, Scene
 from tests.orders.world import simulate
 
 
@@ -30,6 +37,17 @@ def snapshot_goes_during_its_copy(_world):
     yield temporaries, "may_be_copied", lambda _copy, _snapshot_id: False
 
 
+def local_clone_is_never_copied(_world):
+    yield duty_decision, "has_copy", lambda entry, _status: entry.creation.is_local
+
+
+def seed_of_a_deleted_clone_stays(_world):
+    async def discard(_seeds, _entry, _replica):
+        pass
+
+    yield Seeds, "discard", discard
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutant", "rule"),
@@ -37,8 +55,35 @@ def snapshot_goes_during_its_copy(_world):
         (daemon_ends_the_creation, "whole"),
         (abandoned_import_stays, "removed"),
         (snapshot_goes_during_its_copy, "source"),
+        (local_clone_is_never_copied, "whole"),
+        (seed_of_a_deleted_clone_stays, "removed"),
     ],
 )
 def test_a_rule_that_is_taken_out_is_noticed(mutant, rule):
     failures = (simulate(seed, mutant, ImagesWorld).failure for seed in range(1, 30))
     assert any(isinstance(each, Violation) and each.rule == rule for each in failures)
+
+
+class SlowClone(Scene, ImagesWorld):
+    """No command waits for a clone whose seeds take longer than its request holds."""
+
+    given = (("seed_times_s", (SLOW_SEED_S,)), ("is_calm", True))
+
+    async def script(self):
+        await self.create_and_write()
+        await self.operator._run("n2", SnapshotCreate(name="then"), NAME)
+        await self.operator._run(
+            "n2", orders.ClusterCreate(name="new", source=f"{NAME}@then", wait_s=0)
+        )
+        await asyncio.sleep(2 * SLOW_SEED_S)
+        if not self.seen["client of a copy"]:
+            self.checks.fail("finished", "the clone has no client")
+
+
+def request_is_not_renewed(_world):
+    yield clones, "renewed", lambda *_arguments: None
+
+
+def test_a_slow_clone_outlasts_the_time_of_its_request():
+    assert simulate(1, kind=SlowClone).failure is None
+    assert simulate(1, request_is_not_renewed, SlowClone).failure.rule == "finished"
