@@ -37,7 +37,7 @@ def count(folder, name):
             os.kill(os.getpid(), signal.SIGSTOP)
 
 
-def _install(folder):
+def install(folder):
     from repl.cluster.etcd.catalogue import EtcdCatalogue
     from repl.node.supervisor.catalogue import renamed_files, stored
     from repl.node.supervisor.catalogue.duties import Duties
@@ -85,5 +85,5 @@ def _install(folder):
 if __name__ == "__main__":
     from repl.node.main import main
 
-    _install(Path(sys.argv[1]))
+    install(Path(sys.argv[1]))
     sys.exit(main(sys.argv[2:]))

@@ -1,0 +1,64 @@
+"""`python -m tests.support.seeding FOLDER ARGUMENTS...`: a `repld` that halts in a clone.
+
+A step is a call by which a worker builds a seed or makes a replica of one, and each step that
+`stepping` knows in the supervisor. `stepping.arm` chooses the one after which its process stops.
+"""
+
+import functools
+import os
+import sys
+from pathlib import Path
+
+from repl.system.spawn import own_program
+from tests.support import stepping
+from tests.support.nodes import ClusterNode
+
+_FOLDER = "REPL_TEST_SEEDING"
+
+
+def let_halt(node: ClusterNode) -> None:
+    """Make this the node's daemon from its next start on."""
+    words = ["-m", "tests.support.seeding", str(node.folder), "--config", str(node.config_path)]
+    node.repld_command = lambda: [sys.executable, *words]
+
+
+def _run_worker(folder: Path) -> int:
+    from repl.disk.replica import seed
+    from repl.disk.replica.snapshots import seeding
+    from repl.node.worker.main import main
+
+    def counted(call):
+        @functools.wraps(call)
+        def step(*arguments, **options):
+            result = call(*arguments, **options)
+            if result is not None or call.__name__ == "finish":
+                stepping.count(folder, call.__name__)
+            return result
+
+        return step
+
+    for owner, names in (
+        (seed, ("begin", "install")),
+        (seed.Seed, ("finish",)),
+        (seeding, ("share", "restore", "copy")),
+    ):
+        for name in names:
+            setattr(owner, name, counted(getattr(owner, name)))
+    return main()
+
+
+def _run_daemon(folder: str, arguments: list[str]) -> int:
+    from repl.node.supervisor import launcher
+
+    os.environ[_FOLDER] = folder
+    launcher.WORKER_COMMAND = own_program("tests.support.seeding")
+    stepping.install(Path(folder))
+    from repl.node.main import main
+
+    return main(arguments)
+
+
+if __name__ == "__main__":
+    if _FOLDER in os.environ:
+        sys.exit(_run_worker(Path(os.environ[_FOLDER])))
+    sys.exit(_run_daemon(sys.argv[1], sys.argv[2:]))
