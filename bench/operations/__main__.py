@@ -21,6 +21,7 @@ LONG_NAMES = (
     "backups",
     "digests",
     "cluster",
+    "clones",
     "deletions",
     "volumes",
     "holders",
