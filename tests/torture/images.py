@@ -1,7 +1,8 @@
 """An import, a clone and an export beside the faults of a round in the torture of a cluster.
 
 Each command may fail or be killed. One that reports success must have the exact data, and a volume
-that admits a client must have it too.
+that admits a client must have it too. So must each of its replicas, because those of a clone are
+built apart.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import random
 import subprocess
 import time
 from collections import Counter
+from pathlib import Path
 
 from tests.support.daemon import wait_for
 from tests.support.images import MIB, content_of, make_image, slow_command
@@ -20,7 +22,7 @@ from tests.support.nodes import Nodes
 
 #: The share of the rounds with images.
 SHARE = 0.4
-IMPORTED, CLONED = "imported", "cloned"
+IMPORTED, CLONED, EARLIER = "imported", "cloned", "earlier"
 
 
 class ImageRound:
@@ -32,6 +34,8 @@ class ImageRound:
         self._done = done
         self._data = dice.randbytes(3 * MIB) + bytes(MIB)
         self._made: list[str] = []
+        #: Whether the imported volume may have changed since its import.
+        self._is_overwritten = False
 
     def play(self) -> None:
         """Import an image, and then clone and export that volume."""
@@ -51,6 +55,27 @@ class ImageRound:
         is_exported = self._give("export", IMPORTED, str(exported), f"--format={image_format}")
         if is_exported or exported.exists():
             assert content_of(exported, image_format) == self._data
+        self._clone_a_snapshot()
+
+    def _clone_a_snapshot(self) -> None:
+        """Take a snapshot, and clone it while a client overwrites and trims its volume."""
+        if not self._give("snapshot", "create", IMPORTED, "then"):
+            return
+        self._is_overwritten = True
+        changes = ["write 0 64k", "discard 1M 512k", "sleep 1000", "write 2M 1M", "write 3M 4k"]
+        writers = [
+            subprocess.Popen(
+                ["timeout", "20", "qemu-io", "-f", "raw", node.uri(IMPORTED)]
+                + [word for change in changes for word in ("-c", change)],
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+            )
+            for node in self._nodes  # only the primary admits its writer
+        ]
+        if self._give("clone", f"{IMPORTED}@then", EARLIER, "--timeout=15"):
+            self._made.append(EARLIER)
+        for writer in writers:
+            writer.wait()
 
     def _give(self, *words: str) -> bool:
         """Run a command on any node, and sometimes kill it. Return whether it has succeeded."""
@@ -69,21 +94,28 @@ class ImageRound:
     def judge_and_delete(self) -> None:
         """Check the volumes once the faults have ended, and delete them."""
         alpha = self._nodes.all[0]
-        for name in (CLONED, IMPORTED):
+        for name in (EARLIER, CLONED, IMPORTED):
             volume = listed(alpha, name)
             assert volume or name not in self._made, f"{name} was created, and is gone"
-            if name in self._made or (volume and not volume["is_creating"]):
+            is_served = name in self._made or (volume and not volume["is_creating"])
+            if is_served and not (name == IMPORTED and self._is_overwritten):
                 wait_for(lambda name=name: self._has_data(name), deadline_s=DEADLINE_S)
             wait_for(lambda name=name: self._delete(name), deadline_s=DEADLINE_S)
 
     def _has_data(self, name: str) -> bool:
-        primary = self._nodes[wait_healthy(self._nodes.all[0], name)["primary"]]
+        volume = wait_healthy(self._nodes.all[0], name)
+        primary = self._nodes[volume["primary"]]
         try:
             data = content_of(primary.uri(name), "raw")
         except subprocess.CalledProcessError:  # its primary has just changed
             return False
         if data != self._data:
             raise RuntimeError(f"{name} is served, and differs from its image")
+        replicas = volume["replicas"]["in_sync"] if volume["replicas"] else volume["nodes"]
+        for node in replicas:
+            with contextlib.suppress(FileNotFoundError):  # it has just been replaced
+                if Path(volume["backings"][node]).read_bytes() != self._data:
+                    raise RuntimeError(f"the replica of {name} on {node} differs from its image")
         return True
 
     def _delete(self, name: str) -> bool:
