@@ -381,6 +381,7 @@ class SpaceStatus(TypedDict):
     free_bytes: Annotated[int, "The free space of its filesystem."]
     needed_bytes: Annotated[int, "The part of the backing that is shared or not allocated yet."]
     low: Annotated[bool, "True if the backing may soon run out of space."]
+    is_thin: NotRequired[Annotated[bool, "True if its disk may be over-committed."]]
 
 
 class UsageStatus(TypedDict):
@@ -1111,6 +1112,7 @@ class ListedDisk(TypedDict):
     total_bytes: NotRequired[Annotated[int | None, "Its filesystem's size; null likewise."]]
     overcommit: NotRequired[Annotated[float, "The `[cluster] overcommit` that is in effect."]]
     reserve_bytes: NotRequired[Annotated[int, "What `replctl disk release` would free."]]
+    warning: NotRequired[Annotated[ProblemStatus | None, "Set if it fills up, for example."]]
     replicas: Annotated[int, "The number of its replicas."]
     why: Annotated[str, "Why it needs attention; empty if it does not."]
     next: Annotated[str, "What to run or do next."]

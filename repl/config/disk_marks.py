@@ -20,6 +20,8 @@ from typing import Any, Final
 from repl.system.files import replace_file
 
 MARK_NAME: Final = ".repl-disk"
+#: The file that marks a disk as over-committed, and holds its reserve.
+RESERVE_NAME: Final = ".repl-reserve"
 FORMAT_VERSION: Final = 1
 _TEXT_BYTES_MAX: Final = 1 << 20
 
@@ -66,6 +68,11 @@ def check(state_dir: str, node: str, folder: str) -> tuple[str, str]:
     except OSError as error:
         return FAILED, f"{error.filename or folder}: {error.strerror}"
     return OK, ""
+
+
+def is_thin(folder: str) -> bool:
+    """Return whether the directory is on a disk that may be over-committed."""
+    return os.path.exists(os.path.join(folder, RESERVE_NAME))
 
 
 def _encoded(**fields: Any) -> bytes:

@@ -111,7 +111,8 @@ def _of_this_node(parts: Parts, link: LinkAdvice) -> list[Reason]:
         return [reason("full-secondary", reason=volume.full)]
     if volume.full:
         full = reason("full-primary", reason=volume.full, pending=parts.writes.pending)
-        return [full] if volume.record.alone else [full, *serve_on_peer(volume)]
+        may_wait = volume.record.alone or parts.fitness.state.is_thin
+        return [full] if may_wait else [full, *serve_on_peer(volume)]
     if (question := parts.permits.question) is not None and question.peer in volume.peers:
         peer = volume.peers[question.peer]
         found = [peer.reason("awaits-permit", for_s=volume.now - parts.permits.since_s)]

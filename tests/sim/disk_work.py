@@ -118,9 +118,8 @@ class _Backing:
                 self._node.note(Event.DISK_FULL)
             raise OSError(errno.ENOSPC, "no room in the simulated disk")
 
-    def reserve(self, offset: int, length: int) -> bool:
+    def probe_space(self, offset: int, length: int) -> None:
         self._take_room(offset, length)
-        return True
 
     def pwrite(self, buffer: bytes, offset: int) -> None:
         self.pwritev([buffer], offset)

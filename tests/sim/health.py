@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from repl.core.model.fitness import Ailment, Probe
+from repl.core.model.fitness import Ailment, Probe, Withdrawal
 from repl.messages.steps import Advice
 from tests.sim.violation import Rule, Violation
 
@@ -26,15 +26,24 @@ class Health:
         self.is_supervisor_stopped = False
         self.has_failed_service = False
         self.fails_probes = False
+        #: Its disk is over-committed. Its disk has too little space to take over.
+        self.is_thin = self.is_short = False
+        #: For how long this process has run with `is_short`.
+        self.short_s = 0.0
+        #: What the core had before its last tick.
+        self._withdrawal: Withdrawal | None = None
+        self._was_only_full = False
         #: For how long this process has run while something of its disks was held.
         self._held_s = 0.0
 
     def heal(self) -> None:
         self.delay_s = 0.0
         self.is_supervisor_stopped = self.has_failed_service = self.fails_probes = False
+        self.is_thin = self.is_short = False
 
     def on_started(self) -> None:
         self._held_s, self.is_supervisor_stopped = 0.0, False
+        self.short_s = 0.0
 
     def on_released(self) -> None:
         self._held_s = 0.0
@@ -46,17 +55,53 @@ class Health:
             return
         self._held_s += core.tick_s if node.held & {"commits", "syncs", "transfers"} else 0.0
         node.work.watch(core)
+        self._check_withdrawal()
+        self._was_only_full = self._is_only_full
+        self.short_s = self.short_s + core.tick_s if self.is_short else 0.0
+        core.fitness.watch_space(is_thin=self.is_thin, has_free_space=not self.is_short)
         if self.is_supervisor_stopped:
             return
         core.fitness.set_ailments([SERVICE_FAILED] if self.has_failed_service else [])
-        if self.has_failed_service and core.parts.fitness.giving_way.is_due and not node.unanswered:
+        is_starved = self.is_thin and self._is_only_full
+        has_cause = self.has_failed_service or is_starved
+        if has_cause and core.parts.fitness.giving_way.is_due and not node.unanswered:
             node.say("its supervisor hands the volume over")
+            if self._is_only_full:
+                self._check_heir()
             node.world.clock.after(0.0, self._hand_over)
 
     def _hand_over(self) -> None:
         node = self._node
         if node.running and not node.stopping:
             node.demote(lambda _verdict: None, hand_over_by="a failed service")
+
+    @property
+    def _is_only_full(self) -> bool:
+        state = self._node.core.state
+        return bool(state.full) and not state.health.disk_trouble
+
+    def _check_withdrawal(self) -> None:
+        """Judge a withdrawal that the core has decided on in its last tick."""
+        state = self._node.core.parts.fitness.state
+        known = self._withdrawal
+        self._withdrawal = state.withdrawal
+        if state.withdrawal is None or state.withdrawal is known:
+            return
+        if not state.withdrawal.by.startswith("the unfit disk"):
+            return
+        if not self._was_only_full or state.disk_trouble:
+            return
+        if state.is_thin:
+            raise Violation(Rule.FITNESS, f"{self._node.name} withdraws from a full thin disk")
+        self._check_heir()
+
+    def _check_heir(self) -> None:
+        """A full primary hands over only to a peer with free space, as far as it can know."""
+        node = self._node
+        limit_s = node.core.timeouts.peer_timeout_s + NOTICE_S
+        others = [each.health for each in node.world.nodes.values() if each is not node]
+        if all(each.is_short and each.short_s > limit_s for each in others):
+            raise Violation(Rule.FITNESS, f"{node.name} hands over, and no peer has free space")
 
     def probe(self, probe: Probe) -> None:
         """Carry out a probe, which waits for whatever is held."""

@@ -28,6 +28,7 @@
     ask                         alone = "ask" for processes that start from now on
     watch 3s                    the disk timeout for processes that start from now on
     sick NODE slow|probes|service|supervisor | well NODE    an ailment begins | all end
+    sick NODE thin|short                                    its disk is over-committed | nearly full
     rest NODE | hint NODE 2s    its supervisor allows a rest | says how long the peer may be dead
     eager BYTES                 a primary writes without receipts while at most so much is marked
     engine NODE… [lease=S] [prefer=NODE] [outage=S] | manual NODE…    from their next daemon on
@@ -104,6 +105,8 @@ _AILMENTS = {
     "probes": ("fails_probes", True),
     "service": ("has_failed_service", True),
     "supervisor": ("is_supervisor_stopped", True),
+    "thin": ("is_thin", True),
+    "short": ("is_short", True),
 }
 
 

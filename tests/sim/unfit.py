@@ -80,8 +80,12 @@ def stick(scenario: Scenario, node: Node, values: Values) -> None:
 
 @action("stay-full", _draw, aimed=False, own_seeds=True)
 def stay_full(scenario: Scenario, node: Node, values: Values) -> None:
-    """A disk is full for a while."""
+    """A disk is full for a while. It may be over-committed, and the others short of space too."""
     victim = _victim(scenario, node, values[0])
+    kind = HELD.index(cast(str, values[2]))
+    victim.health.is_thin = kind > 0
+    for each in scenario.world.nodes.values():
+        each.health.is_short = kind > 1
     _set_for(scenario, victim, victim, "full", True, values)
 
 

@@ -36,7 +36,8 @@ def situation(volume: VolumeState, state: FitnessState, giving_way: GivingWay) -
     is_primary = node in primaries or (node == volume.node and volume.is_primary)
     has_heir = bool(volume.established_members() or giving_way.heir_on_order())
     is_alone_unfit = {each for each, _ in found} == {node} and has_heir
-    if is_primary and is_alone_unfit and ailment.code in fitness.DISK_UNFIT:
+    may_wait = state.is_thin and ailment.code == fitness.DISK_FULL
+    if is_primary and is_alone_unfit and ailment.code in fitness.DISK_UNFIT and not may_wait:
         return [_ailing(ailment), *serve_on_peer(volume)]
     return [_ailing(ailment)]
 

@@ -68,6 +68,11 @@ class Examination:
         if not (volume.is_primary or any(peer.phase in AGREED for peer in volume.peers.values())):
             self._disk.forget_stalls()  # a node that returns is judged by its next resync
 
+    def on_space(self, *, is_thin: bool, has_free_space: bool) -> None:
+        """Take the last measurement of the backing's filesystem."""
+        self._state.is_thin = is_thin
+        self._state.has_free_space = has_free_space
+
     def on_supervisor(self, ailments: Sequence[Ailment]) -> None:
         """Take the ailments that the supervisor has found."""
         self._told, self._told_s = tuple(ailments), self._disk.clock_s
@@ -112,7 +117,7 @@ class Examination:
         if volume.is_watched:
             wait_s = math.floor(disk.recent_wait_s / WAIT_STEP_S) * WAIT_STEP_S
             slow_s = None if disk.slow_s is None else math.floor(disk.slow_s)
-            report = FitnessReport(report.ailments, wait_s, slow_s)
+            report = FitnessReport(report.ailments, wait_s, slow_s, self._state.has_free_space)
         self._emit_changes(self._state.report, report)
         volume.outbox.changed |= report.ailments != self._state.report.ailments
         self._state.report, self._state.disk_trouble = (

@@ -54,6 +54,10 @@ class Fitness(Feature):
         """
         self.examination.on_sample(running, ended)
 
+    def watch_space(self, *, is_thin: bool, has_free_space: bool) -> None:
+        """Report, before each tick, the state of the backing's filesystem. See `FitnessState`."""
+        self.examination.on_space(is_thin=is_thin, has_free_space=has_free_space)
+
     def probe_done(self, error: str) -> None:
         """Report the end of `Outbox.probe`, with "" if it has succeeded."""
         self.examination.on_probe_done(error)

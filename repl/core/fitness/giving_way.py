@@ -1,7 +1,8 @@
 """An unfit primary gives way to a fit peer. `docs/internals/failover.md` has the rules.
 
 A primary whose disks work demotes as usual. Otherwise it withdraws: it steps down in memory, and
-refuses each connection with a GOODBYE that carries a promotion grant.
+refuses each connection with a GOODBYE that carries a promotion grant. A full disk that is
+over-committed is no reason to withdraw: the supervisor switches, if that costs no client anything.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from repl.core.model.fitness import (
     DISK_STUCK,
     DISK_UNFIT,
     SUPERVISOR_SILENT,
+    FitnessReport,
     Withdrawal,
 )
 from repl.core.model.states import Phase, Task
@@ -90,12 +92,26 @@ class GivingWay:
         if heir is None or self._readiness is None or not self._readiness.would_serve(heir):
             return False
         theirs = self._state.report_of(heir)
+        if self._is_only_full and not self._has_space_for_the_volume(theirs):
+            return False
         if theirs is None:
             return True  # a release that reports nothing; it is in sync, and has no blocker
         if self._state.report.has(DISK_STUCK):
             is_only_slow = all(ailment.code == DISK_SLOW for ailment in theirs.ailments)
             return is_only_slow and self._state.disk.wait_s >= WAIT_RATIO * theirs.wait_s
         return not theirs.ailments
+
+    @property
+    def _is_only_full(self) -> bool:
+        """Whether the disks work, and a write waits for free space."""
+        return bool(self._volume.full) and not self._state.disk_trouble
+
+    def _has_space_for_the_volume(self, theirs: FitnessReport | None) -> bool:
+        """Whether the peer would not fill up as well. Over-committed disks fill up together."""
+        has_free_space = None if theirs is None else theirs.has_free_space
+        if has_free_space is None:
+            return not self._state.is_thin  # release 0.5 does not tell
+        return has_free_space
 
     def _counts(self, code: str) -> bool:
         """Whether this ailment is a reason to give way by now."""
@@ -133,6 +149,8 @@ class GivingWay:
     def _give_way(self, heir: Peer) -> None:
         volume, ailments = self._volume, self._state.report
         is_managed = volume.arbiter_id == PACEMAKER
+        if self._state.is_thin and self._is_only_full:
+            return  # a withdrawal would cut mounts off, whose writes only need to wait
         if any(each.code in DISK_UNFIT and self._counts(each.code) for each in ailments.ailments):
             self._withdraw(heir, "" if is_managed else f"the unfit disk of {volume.node}")
         elif ailments.has(SUPERVISOR_SILENT) and not is_managed:

@@ -32,6 +32,8 @@ class FitnessReport:
     wait_s: float = 0.0
     #: For how long its disks have kept stalling; None if they have not stalled lately.
     slow_s: float | None = None
+    #: Whether its disk has enough free space to take over from a full one. None if it is unknown.
+    has_free_space: bool | None = None
 
     def has(self, code: str) -> bool:
         """Return whether one of the ailments has this code."""
@@ -41,6 +43,8 @@ class FitnessReport:
         """Return the fields for a STATUS frame."""
         ailments = [ailment.to_frame() for ailment in self.ailments]
         body = {"ailments": ailments, "disk_wait_ms": round(self.wait_s * 1000)}
+        if self.has_free_space is not None:
+            body["has_free_space"] = self.has_free_space
         return body if self.slow_s is None else body | {"disk_slow_ms": round(self.slow_s * 1000)}
 
     @classmethod
@@ -48,7 +52,8 @@ class FitnessReport:
         """Invert `to_json`. Raises `PeerError`."""
         ailments = tuple(map(Ailment.from_frame, fields.objects("ailments", AILMENTS_MAX)))
         slow_s = fields.number("disk_slow_ms") / 1000 if fields.has("disk_slow_ms") else None
-        return cls(ailments, fields.number("disk_wait_ms") / 1000, slow_s)
+        has_free_space = fields.flag("has_free_space") if fields.has("has_free_space") else None
+        return cls(ailments, fields.number("disk_wait_ms") / 1000, slow_s, has_free_space)
 
 
 class Probe(NamedTuple):

@@ -493,6 +493,23 @@ class Backing:
             return False
         return retrying(fallocate.reserve, self._fd, offset, length, on=may_pass)
 
+    def probe_space(self, offset: int, length: int) -> None:
+        """Raise OSError (see `NO_SPACE`) if a write of this range would find no space."""
+        self.reserve(offset, length)
+        if not self.can_share:
+            return
+        # An allocated block may need a copy, so only a new allocation shows that there is space.
+        flags = os.O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC
+        try:
+            fd = os.open(os.path.dirname(self.path), flags, 0o600)
+            try:
+                fallocate.reserve(fd, 0, min(length, PIECE_BYTES) + PIECE_BYTES)
+            finally:
+                os.close(fd)
+        except OSError as error:
+            if is_no_space(error):  # any other error says nothing about the backing
+                raise
+
     def next_data(self, offset: int) -> tuple[int, int] | None:
         """Return the first range (start, end) at or after `offset` that may hold data, or None.
 

@@ -11,9 +11,9 @@ import os
 from typing import Final
 
 from nbdserver.linux import fallocate
+from repl.config.disk_marks import RESERVE_NAME, is_thin
 from repl.disk.replica.spare_room import free_bytes
 
-FILE_NAME: Final = ".repl-reserve"
 #: The reserve's share of its filesystem.
 SHARE: Final = 0.01
 _STEP_BYTES: Final = 1 << 20
@@ -24,15 +24,10 @@ def size_for(total_bytes: int) -> int:
     return max(1, int(total_bytes * SHARE) // _STEP_BYTES) * _STEP_BYTES
 
 
-def is_marked(folder: str) -> bool:
-    """Return whether the directory is on an over-committed disk."""
-    return os.path.exists(os.path.join(folder, FILE_NAME))
-
-
 def held_bytes(folder: str) -> int:
     """Return what a release would free. Raises OSError."""
     try:
-        found = os.stat(os.path.join(folder, FILE_NAME))
+        found = os.stat(os.path.join(folder, RESERVE_NAME))
     except FileNotFoundError:
         return 0
     return min(found.st_size, found.st_blocks * 512)
@@ -40,8 +35,8 @@ def held_bytes(folder: str) -> int:
 
 def keep(folder: str, size_bytes: int, leaving_bytes: int) -> None:
     """Mark the disk, and fill its reserve if `leaving_bytes` stay free. Raises OSError."""
-    path = os.path.join(folder, FILE_NAME)
-    if is_marked(folder) and os.stat(path).st_size >= size_bytes:
+    path = os.path.join(folder, RESERVE_NAME)
+    if is_thin(folder) and os.stat(path).st_size >= size_bytes:
         return
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
@@ -62,11 +57,11 @@ def release(folder: str) -> int:
     """Free the reserve, and return its size. Raises OSError."""
     freed_bytes = held_bytes(folder)
     if freed_bytes:
-        os.truncate(os.path.join(folder, FILE_NAME), 0)
+        os.truncate(os.path.join(folder, RESERVE_NAME), 0)
     return freed_bytes
 
 
 def remove(folder: str) -> None:
     """Remove the reserve and the mark. Raises OSError."""
     with contextlib.suppress(FileNotFoundError):
-        os.unlink(os.path.join(folder, FILE_NAME))
+        os.unlink(os.path.join(folder, RESERVE_NAME))

@@ -367,6 +367,9 @@ class ServedVolume:
             self.emit("SPACE_NOT_RESERVED", f"preallocate: {backing.path}: {error.strerror}")
             return
         backing.keeps_space = reserved
+        if backing.can_share and backing.spare.shared_bytes_of(backing.path):
+            why = "it shares blocks with a clone, and overwriting those takes new space"
+            self.emit("SPACE_NOT_RESERVED", f"preallocate: {backing.path}: {why}")
         if not reserved and backing.kind is BackingKind.FILE:
             self.emit(
                 "SPACE_NOT_RESERVED",

@@ -1346,6 +1346,22 @@ MUTANTS: tuple[Mutant, ...] = (
         script="fitness-both-hang",
     ),
     mutant(
+        "withdraw-from-a-full-thin-disk",
+        "GivingWay._give_way",
+        "self._state.is_thin and self._is_only_full",
+        "False",
+        Rule.FITNESS,
+        script="fitness-thin-primary-fills",
+    ),
+    mutant(
+        "give-way-to-a-peer-without-free-space",
+        "GivingWay.is_due",
+        "self._is_only_full and not self._has_space_for_the_volume(theirs)",
+        "False",
+        Rule.FITNESS,
+        script="fitness-full-beside-a-short-peer",
+    ),
+    mutant(
         "give-way-while-paused",
         "Readiness.would_serve",
         "self._failover.arbiter.is_paused or peer.name in self._paused_on",

@@ -102,6 +102,10 @@ class Switch:
     async def close(self) -> None:
         await self._returning.close()
 
+    @property
+    def waits_for_thin_disk(self) -> bool:
+        return _waits_for_thin_disk(self._worker.last_volume(), self._site.node)
+
     def peer_handlers(self) -> PeerHandlers:
         return {CheckSwitch: self._on_check, GiveVolume: self._on_give, TakeVolume: self._on_take}
 
@@ -222,8 +226,9 @@ class Switch:
 
     async def _pass_on(self, drop_clients: bool, by: str, or_back: bool) -> Message:
         """Step back, and return when the peer serves. Raises ReplError."""
+        is_lossless = not drop_clients and self.waits_for_thin_disk
         try:
-            with self._watching_disk():
+            with self._watching_disk(drop_clients):
                 demoted = await self._step_back(drop_clients, by, is_switch=True)
             if not demoted.get("withdrew"):
                 result = await self._calls.run(TakeVolume(by=by, or_back=or_back))
@@ -238,13 +243,18 @@ class Switch:
                 f"{self._site.node} has stepped down without its disk",
                 Step(command=f"replctl status {self._volume}", node=self.peer),
             )
-        return {"unsynced": True}
+        return {"unsynced": not is_lossless or bool(self._why_cut_off)}
 
     @contextlib.contextmanager
-    def _watching_disk(self) -> Iterator[None]:
-        """Cut the device off as soon as the disk is stuck or full, so that no stop waits for it."""
+    def _watching_disk(self, drop_clients: bool) -> Iterator[None]:
+        """Cut the device off as soon as the disk is stuck or full, so that no stop waits for it.
+
+        On a full disk that is over-committed, only `drop_clients` allows that.
+        """
 
         def on_status() -> None:
+            if not drop_clients and self.waits_for_thin_disk:
+                return
             if not self._why_cut_off and (sick := self._own_sickness(self._worker.last_volume())):
                 self._why_cut_off = sick["why"]
                 if (found := attachment_of(self._site.run, self._volume)) is not None:
@@ -284,6 +294,10 @@ class Switch:
                 advice = Advice.from_json(sick)
             raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
         record = self._site.attachment()
+        if record is not None and not drop_clients and _waits_for_thin_disk(status, node):
+            why = f"{record.device} cannot be synced on {node}, whose disk is full"
+            first = f"give it space, and run the command again:  replctl status {volume}"
+            raise Refused(what, why, Advice(first, dropping(command)), code="DEVICE_IN_USE")
         is_useless = self._runner.is_down or self._own_sickness(status) is not None
         for obstacle in self._runner.obstacles:
             if obstacle.code == WAITING and not is_useless:
@@ -524,6 +538,14 @@ class Switch:
 def _ailment(status: VolumeStatus, node: str, codes: frozenset[str]) -> ProblemStatus | None:
     ailments = status["fitness"]["ailments"] if "fitness" in status else []
     return next((each for each in ailments if each["node"] == node and each["code"] in codes), None)
+
+
+def _waits_for_thin_disk(status: VolumeStatus, node: str) -> bool:
+    """Return whether this node's disk is over-committed and full, and otherwise works."""
+    space = status.get("space")
+    if not (status.get("disk_full") and space and space.get("is_thin")):
+        return False
+    return _ailment(status, node, DISK_UNFIT - {DISK_FULL}) is None
 
 
 def _refuse_unfit(status: VolumeStatus, node: str) -> None:

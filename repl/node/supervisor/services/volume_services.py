@@ -387,6 +387,7 @@ class VolumeServices:
             if is_due or self._sent != reports.report_of(self._runner, self._site):
                 self._send_report(asks=self._theirs is None)
             self._give_way_if_due()
+        self._leave_full_disk_if_due()
 
     def _send_report(self, *, asks: bool) -> None:
         self._sent, self._sent_s = reports.report_of(self._runner, self._site), time.monotonic()
@@ -403,6 +404,8 @@ class VolumeServices:
         runner, theirs, status = self._runner, self._theirs, self._worker.last_volume()
         if self._switch.is_busy or (self._handover is not None and not self._handover.done()):
             return
+        if self._switch.waits_for_thin_disk:
+            return  # a service may have failed only because its writes wait
         if not runner.is_down:
             self._next_handover.reset()
             return
@@ -410,11 +413,20 @@ class VolumeServices:
         # Release 0.2 sends no ailments. And a peer without services is fit, but would run none.
         is_ready = theirs and theirs["state"] == State.STOPPED.value and not theirs["blockers"]
         if is_due and is_ready and not self._next_handover.is_pending:
-            self._handover = self._spawn(self._give_way())
+            self._handover = self._spawn(self._give_way("a failed service", drop_clients=True))
 
-    async def _give_way(self) -> None:
+    def _leave_full_disk_if_due(self) -> None:
+        """Try an ordinary switch, which a mount or a client that it would cut off prevents."""
+        status = self._worker.last_volume()
+        is_running = self._switch.is_busy or not (self._handover is None or self._handover.done())
+        if is_running or self._next_handover.is_pending or not self._switch.waits_for_thin_disk:
+            return
+        if "fitness" in status and status["fitness"]["gives_way"]:
+            self._handover = self._spawn(self._give_way("the full disk", drop_clients=False))
+
+    async def _give_way(self, cause: str, *, drop_clients: bool) -> None:
         try:
-            await self._switch.give(True, f"a failed service on {self._site.node}", or_back=False)
+            await self._switch.give(drop_clients, f"{cause} on {self._site.node}", or_back=False)
         except ReplError:  # an event has reported a switch that had begun
             self._next_handover.start()
 

@@ -231,7 +231,7 @@ class Applier:
         if not self._probing:
             self._probing = True
             offset, length = self._wanted
-            work = partial(self._backing.reserve, offset, length)
+            work = partial(self._backing.probe_space, offset, length)
             self._disk.call(offset, length, work, self._on_probed, None, changes=False)
 
     def _on_probed(self, io: Io) -> None:

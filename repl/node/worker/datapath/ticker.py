@@ -84,6 +84,11 @@ class Ticker:
         volume = self.volume
         running = self.disk.running() | self.snapshot_jobs.running()
         volume.fitness.watch_disk(running, self.disk.ended)
+        space = self.disk_watch.space  # a block device has none, and cannot fill up
+        volume.fitness.watch_space(
+            is_thin=space is not None and space.is_thin,
+            has_free_space=space is None or space.is_ample,
+        )
         self.peers.tick()
         volume.set_clients(self.clients.names + self.clients.other_names)
         self.activity.sample()

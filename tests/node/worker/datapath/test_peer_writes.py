@@ -96,9 +96,8 @@ class Disk:
     def preadv(self, _buffers: list[bytearray], _offset: int) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
-    def reserve(self, offset: int, length: int) -> bool:
+    def probe_space(self, offset: int, length: int) -> None:
         self.pwritev([bytes(length)], offset)
-        return True
 
 
 def write_frame(seq: int, offset: int, length: int = 4096) -> ApplyJob:
