@@ -37,7 +37,7 @@ groups:
           next: "replctl status {{ $labels.volume }}"
 
       - alert: ReplNodeDegraded
-        expr: repl_node_finding{level!="ok",code!~"(CERTIFICATE|CONFIG|WATCHDOG)_.*"}
+        expr: repl_node_finding{level!="ok",code!~"(CERTIFICATE|CONFIG|WATCHDOG)_.*|DISK_FILLING|DISK_NEARLY_FULL"}
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -205,6 +205,21 @@ groups:
         annotations:
           summary: "The backing of {{ $labels.volume }} on {{ $labels.instance }} may soon run out of space"
           next: "free some space in its filesystem"
+
+      - alert: ReplDiskFilling
+        expr: repl_node_finding{code="DISK_FILLING"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Less than a fifth of an over-committed disk is free on {{ $labels.instance }}"
+          next: "replctl list"
+
+      - alert: ReplDiskNearlyFull
+        expr: repl_node_finding{code="DISK_NEARLY_FULL"}
+        labels: {severity: critical}
+        annotations:
+          summary: "An over-committed disk on {{ $labels.instance }} is nearly full, and writes will wait"
+          next: "replctl list"
 
       - alert: ReplSnapshotSpaceLow
         expr: repl_snapshots_space_low == 1

@@ -360,6 +360,19 @@ class DiskMark(
     """Declare the filesystem at a directory of `[cluster] backings` to be that node's disk."""
 
 
+class DiskRelease(
+    Command,
+    verb="disk-release",
+    route="POST /v1/cluster/disk-release",
+    result="released_bytes",
+    runs_in=_SUPERVISOR,
+):
+    """Free the reserve of an over-committed disk. It needs no etcd."""
+
+    node: _Node = ""
+    path: Annotated[str, "the disk's directory"] = ""
+
+
 class MarkHere(Command, verb="mark-here", route="", result="changed", runs_in=_SUPERVISOR):
     """Write the mark of one of this node's disks, unless it has it."""
 

@@ -77,6 +77,10 @@ def sentence(cluster: ClusterStatus) -> str:
     if disks := disk_view.needy(cluster):
         sentences.append(f"{counted(len(disks), 'disk is', 'disks are')} unusable.")
     findings = health.of_cluster(cluster)
+    if short := sum(each.code in ("DISK_FILLING", "DISK_NEARLY_FULL") for each in findings):
+        sentences.append(f"{counted(short, 'disk is', 'disks are')} short of space.")
+    if any(each.code == "OVERCOMMIT_REFUSED" for each in findings):
+        sentences.append("Over-commit is not in effect on a disk.")
     for cause, singular, plural in (
         ("stranger", "sees a stranger", "see a stranger"),
         ("node", "needs attention", "need attention"),

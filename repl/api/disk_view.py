@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from repl.api import usage_view
+from repl.api.finding import CRITICAL, DEGRADED, Findings, from_problem
 from repl.api.schema import ClusterStatus, ListedDisk
 from repl.messages import units
 
@@ -22,12 +23,12 @@ def _is_plain(disk: ListedDisk) -> bool:
 
 def is_thin(disk: ListedDisk) -> bool:
     """Return whether a disk may promise more than it holds, or has done so."""
-    return disk.get("overcommit", 1) > 1 or bool(disk.get("reserve_bytes"))
+    return disk.get("overcommit", 1) > 1 or bool(disk.get("reserve_bytes") or disk.get("warning"))
 
 
 def _promised(disk: ListedDisk) -> str:
     promised = usage_view.size_cell(disk.get("promised_bytes"))
-    if not (is_thin(disk) and disk["capacity_bytes"]):
+    if not (is_thin(disk) and disk.get("capacity_bytes")):
         return promised
     return f"{promised} ({disk['promised_bytes'] / disk['capacity_bytes']:.0%})"
 
@@ -55,3 +56,10 @@ def rows(cluster: ClusterStatus) -> list[tuple[str, ...]]:
 def needy(cluster: ClusterStatus) -> list[ListedDisk]:
     """Return the disks that need attention."""
     return [disk for _node, disk in _known(cluster) if disk["why"]]
+
+
+def warnings_of(disk: ListedDisk) -> Findings:
+    """Yield the finding about an over-committed disk, if it has one."""
+    if warning := disk.get("warning"):
+        level = CRITICAL if warning["code"] == "DISK_NEARLY_FULL" else DEGRADED
+        yield from_problem(level, "overcommit", warning)

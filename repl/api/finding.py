@@ -61,6 +61,7 @@ CAUSES: Final = {
     "damage-repeated": "A disk has damaged data more than once.",
     "digests": "New checksums (digests) cannot be stored.",
     "stale": "Of the cluster: etcd cannot be read.",
+    "overcommit": "An over-committed disk fills up, or a disk cannot be over-committed.",
     "volume": "Of the cluster: a volume needs attention.",
     "node-down": "Of the cluster: a node is down.",
     "node-unknown": "Of the cluster: a node has no current report, and does not count as down yet.",

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from repl.api import copies, network_paths
+from repl.api import copies, disk_view, network_paths
 from repl.api.features import (
     backups,
     disks,
@@ -140,6 +140,8 @@ def _node(node: NodeStatus) -> Findings:
     for problem in filter(None, problems):
         level = CRITICAL if problem["code"] == "WATCHDOG_STARVED" else DEGRADED
         yield from_problem(level, "node", problem)
+    for disk in node["cluster"].get("disks", ()) if "cluster" in node else ():
+        yield from disk_view.warnings_of(disk)
     for release in node.get("pending_releases", ()):
         name = release["volume"]
         why = f"the release of {name} on {node['node']} is pending: {release['why']}"
@@ -249,6 +251,7 @@ def _nodes(cluster: ClusterStatus) -> Findings:
             step = Advice.from_json(problem).on(name)
             yield replace(from_problem(DEGRADED, "node", problem), steps=step, subject=name)
         for disk in node.get("disks", ()) if node["up"] else ():
+            yield from (replace(each, subject=name) for each in disk_view.warnings_of(disk))
             if disk["why"]:
                 part = _disk_part(name, disk["path"])
                 yield Finding(

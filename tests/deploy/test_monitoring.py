@@ -61,6 +61,14 @@ TROUBLES = {
     "note": ((), {(*VOLUME, "findings"): [finding("link") | {"level": "ok"}]}),
     "listener": (("ReplNodeDegraded",), {("findings",): [finding("node", "ADDRESS_WAITING")]}),
     "node's finding with its own alert": ((), {("findings",): [finding("node", "CONFIG_INVALID")]}),
+    "disk filling": (
+        ("ReplDiskFilling",),
+        {("findings",): [finding("overcommit", "DISK_FILLING")]},
+    ),
+    "disk nearly full": (
+        ("ReplDiskNearlyFull",),
+        {("findings",): [finding("overcommit", "DISK_NEARLY_FULL")]},
+    ),
     "no primary": (("ReplNoPrimary",), {(*VOLUME, "serving"): False}),
     "services": (("ReplServicesBlocked",), {(*VOLUME, "services", "blockers"): BLOCKER}),
     "slow": (
@@ -201,7 +209,9 @@ def test_queries_name_only_metrics_and_label_values_that_exist():
     exposed = defaultdict(set)
     status = healthy.with_standby()
     status["volumes"][0]["findings"] = [finding(cause) for cause in CAUSES]
-    for sample in samples(status):
+    codes = ("DISK_FILLING", "DISK_NEARLY_FULL")
+    filling = status | {"findings": [finding("overcommit", code) for code in codes]}
+    for sample in (*samples(status), *samples(filling)):
         exposed[sample.name] |= {*sample.labels.items(), ("instance", "")}
     variables = [variable["query"] for variable in DASHBOARD["templating"]["list"]]
     for query in [*QUERIES, *variables, *re.findall(r"expr: (.*)", ALERTS.read_text())]:

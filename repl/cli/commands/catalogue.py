@@ -552,7 +552,7 @@ def remove(session: Session, /, name: str, dry_run: bool, **waiting: Any) -> Non
 
 @click.group()
 def disk() -> None:
-    """Register, drain or resume a disk of a node. DIR is its directory in [cluster] backings."""
+    """Manage a disk of a node. DIR is its directory in [cluster] backings."""
 
 
 _disk_argument = click.argument("path", metavar="DIR")
@@ -566,6 +566,25 @@ def mark(session: Session, name: str, path: str) -> None:
     """Register the disk at DIR, so that new replicas can be placed on it. Mount it first."""
     reply = order(session, commands.DiskMark, name, TIMEOUT_S, False, node=name, path=path)
     finish(session, reply, f"{path} on {name} is registered, and can take new replicas.")
+
+
+@disk.command()
+@_node_argument
+@_disk_argument
+@pass_session
+def release(session: Session, name: str, path: str) -> None:
+    """Free the reserve of a full, over-committed disk, so that waiting writes continue.
+
+    Use that time to shut clients down or to free space. The reserve is 1 % of the disk, and
+    returns by itself once a fifth of the disk is free.
+    """
+    reply = session.client.run(commands.DiskRelease(node=name, path=path), timeout_s=TIMEOUT_S)
+    session.object(reply)
+    released = units.format_size(reply["released_bytes"])
+    if reply["released_bytes"]:
+        session.say(f"Released {released} of {path} on {name}. Free more space now:  replctl list")
+    else:
+        session.say(f"{path} on {name} has no reserve left. To free space, follow:  replctl list")
 
 
 @disk.command("drain")

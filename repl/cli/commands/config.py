@@ -17,7 +17,7 @@ from repl.config.backing_checks import check_each
 from repl.config.backups import store_warnings
 from repl.config.constants import CONFIG_DEFAULT
 from repl.config.groups import group_id
-from repl.config.settings import load_config
+from repl.config.settings import Config, load_config
 from repl.config.storage_checks import check_storage
 from repl.config.watchdog import device_problem
 from repl.messages.errors import ConfigInvalid
@@ -45,6 +45,7 @@ def check(session: Session, file: str, node: str | None) -> None:
     """
     found = load_config(file, node)
     problems, warnings = check_storage(found)
+    problems += _overcommit_problems(found)
     warnings += found.notes
     warnings += _group_warnings(found.node.status_group)
     if found.hook is not None and not shutil.which(program := found.hook.command[0]):
@@ -94,3 +95,10 @@ def _group_warnings(group: str | None) -> list[str]:
     except ValueError as problem:
         return [f"node.status_group: {problem}"]
     return []
+
+
+def _overcommit_problems(config: Config) -> list[str]:
+    from repl.cluster.setup import separation
+
+    found = check_each(["cluster.overcommit"], lambda _key: separation.conflicts(config))
+    return [f"{key}: {each.why}" for key, conflicts in found.items() for each in conflicts[:1]]

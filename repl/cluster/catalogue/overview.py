@@ -17,7 +17,7 @@ from repl.cluster.catalogue import (
     survivors,
     usage,
 )
-from repl.cluster.catalogue.entries import NodeState, VolumeEntry
+from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport, primaries_among
 from repl.cluster.catalogue.wastebasket import with_present_name
 from repl.messages import pvc
@@ -109,9 +109,14 @@ def of_node(view: ClusterView, node: str, volumes: list[dict[str, Any]]) -> dict
         "keep_deleted_s": report.keep_s if report else None,
         "replicas": sum(node in each["nodes"] for each in volumes),
         "primaries": sum(node == each["primary"] for each in volumes),
-        "problem": problem
-        and {"code": problem.code, "why": problem.why, **problem.advice.to_json()},
+        "problem": _of_problem(problem),
     }
+
+
+def _of_problem(problem: Trouble | None) -> dict[str, Any] | None:
+    if problem is None:
+        return None
+    return {"code": problem.code, "why": problem.why, **problem.advice.to_json()}
 
 
 def _space_of(view: ClusterView, node: str) -> dict[str, Any]:
@@ -144,6 +149,7 @@ def of_disks(view: ClusterView, node: str) -> list[dict[str, Any]]:
                 "total_bytes": disk.total_bytes or None,
                 "overcommit": disk.overcommit,
                 "reserve_bytes": disk.reserve_bytes,
+                "warning": _of_problem(disk.warning),
                 "replicas": folders.count(disk.path),
                 "why": trouble.why if trouble else "",
                 **Advice(trouble.advice if trouble else "").to_json(),

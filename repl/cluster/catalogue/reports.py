@@ -243,8 +243,8 @@ class DiskReport:
     can_share: bool = False
     #: The `[cluster] overcommit` that is in effect for it.
     overcommit: float = 1.0
-    #: Why the configured ratio is not in effect.
-    refusal: Trouble | None = None
+    #: That it fills up, or why the configured ratio is not in effect.
+    warning: Trouble | None = None
     #: Its ratio is above 1, or it has more promised than its capacity since the ratio was.
     is_thin: bool = False
     #: What `replctl disk release` would free.

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from repl.cluster.etcd import moved_votes
-from repl.cluster.setup import arrival, description, files, host, voter
+from repl.cluster.setup import arrival, description, files, host, separation, voter
 from repl.cluster.setup.bundle import Bundle
 from repl.cluster.setup.description import (
     REPLICATION_PORT,
@@ -143,6 +143,8 @@ def _check_voter(plan: JoinPlan) -> None:
     check_etcd_version(voter.ETCD_VERSION_MIN, "the voter's settings need")
     if not plan.is_voter_new:
         return
+    if plan.config is not None:
+        separation.check_voter(plan.config, plan.root)
     if member := plan.moved and plan.moved.member_at(machine):
         has_run = member.has_started
     else:

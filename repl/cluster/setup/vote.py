@@ -25,7 +25,7 @@ from repl.cluster.etcd.catalogue import EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
 from repl.cluster.etcd.client import EtcdClient
 from repl.cluster.etcd.voter_state import read_cluster_version
-from repl.cluster.setup import description, files, host, membership, voter
+from repl.cluster.setup import description, files, host, membership, separation, voter
 from repl.cluster.setup.bundle import Bundle
 from repl.cluster.setup.description import VOTER_CLIENT_PORT, VOTER_PEER_PORT, Cluster, Machine
 from repl.cluster.setup.join import check_etcd_version
@@ -88,6 +88,7 @@ async def _take(plan: JoinPlan, leaving: str, tell: Callable[[str], object]) -> 
     settings, known = FailoverSettings(), [each.client_url for each in cluster.machines]
     if machine.is_node:
         config = load_config(plan.root / files.CONFIGURATION)
+        separation.check_voter(config, plan.root)
         settings = config.failover
         known += moved_votes.load(config.node.state_dir, settings)
     async with membership.connected((), tls) as client:

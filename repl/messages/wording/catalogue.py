@@ -65,9 +65,26 @@ CODES = {
         remedy="Mount or repair the disk. To register a new one, run `replctl disk mark NODE DIR`.",
     ),
     "OVERCOMMIT_REFUSED": Code(
-        error="`state_dir`, snapshots or etcd's data would lie on an over-committed filesystem, "
+        error="Snapshots, `state_dir` or etcd's data would lie on an over-committed filesystem, "
         "which may fill up.",
         remedy="Give the backings a filesystem of their own, or set `[cluster] overcommit = 1`.",
+    ),
+    "DISK_FILLING": Code(
+        error="Less than a fifth of an over-committed disk is free.",
+        remedy="Follow `replctl list`, which names the volumes that grow and a way to free space.",
+    ),
+    "DISK_NEARLY_FULL": Code(
+        error="Less than a tenth of an over-committed disk is free. Writes wait once it is full.",
+        remedy="Follow `replctl list` now. If writes wait, `replctl disk release NODE DIR` lets "
+        "them continue for a while.",
+    ),
+    "NO_RESERVE": Code(
+        error="The disk is not over-committed, so it has no reserve to release.",
+        remedy="Delete other files on that filesystem, or enlarge it.",
+    ),
+    "RESERVE_RELEASED": Code(
+        event=("warning", "An operator has released the reserve of an over-committed disk."),
+        remedy="Free space on that disk. The reserve returns once a fifth of the disk is free.",
     ),
     "DISK_MARKED": Code(event=("info", "An operator has registered a disk for new replicas.")),
     "MOVE_BLOCKED": Code(

@@ -15,6 +15,7 @@ server, sockets, watchdog, lock.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -34,7 +35,9 @@ from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
 from repl.cluster.catalogue.entries import NodeState, Trouble
 from repl.cluster.etcd import moved_votes
+from repl.cluster.setup import separation
 from repl.config.addresses import Address
+from repl.config.backing_checks import LOOKUP_TIMEOUT_S
 from repl.config.kinds import ADDRESSES_PER_PEER_MAX
 from repl.config.settings import Config
 from repl.messages.errors import NoSuchThing, ReplError
@@ -196,6 +199,9 @@ class Supervisor:
 
     async def _start(self) -> None:
         node, nbd = self._config.node, self._config.nbd
+        with contextlib.suppress(OSError):  # a disk that hangs must not keep the others down
+            async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+                await file_work.run(separation.check_start, self._config)
         self._stack.callback(StateDirLock(node.state_dir).close)
         self.events.resume(*await self._event_file.load(EVENTS_MAX))
         self._event_file.start()

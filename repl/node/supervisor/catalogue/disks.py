@@ -19,6 +19,7 @@ from repl.config.settings import Config
 from repl.disk.replica import reserve, sharing
 from repl.disk.replica.metadata.file import metadata_path
 from repl.disk.replica.sharing import Share
+from repl.disk.replica.snapshots import directories
 from repl.disk.replica.snapshots.place import MARGIN_BYTES, reserve_bytes_of
 from repl.messages.errors import Refused
 from repl.messages.steps import Advice, Step, Steps
@@ -203,18 +204,18 @@ def _with_overcommit(config: Config, disk: DiskReport, contents: Contents) -> Di
     assert config.cluster is not None
     folder = disk.path
     ratio = config.cluster.overcommit
-    if ratio == 1 and not reserve.is_marked(folder):
+    if ratio == 1 and not disk_marks.is_thin(folder):
         return disk
-    if conflicts := separation.conflicts_on(folder, config):
+    if conflicts := separation.conflicts_on(folder, config, directories.current_path):
         why = f"{config.node.name} does not over-commit {folder}: {conflicts[0].why}"
-        disk = replace(disk, refusal=Trouble(separation.CODE, why, conflicts[0].advice))
+        disk = replace(disk, warning=Trouble(separation.CODE, why, conflicts[0].advice))
         ratio = 1.0
-    if ratio > 1 or (reserve.is_marked(folder) and folder not in contents.sufficient):
+    if ratio > 1 or (disk_marks.is_thin(folder) and folder not in contents.sufficient):
         with contextlib.suppress(OSError):  # the disk is full, and the next survey tries again
             _keep_reserve(config, folder)
     else:
         reserve.remove(folder)
-    is_thin = ratio > 1 or reserve.is_marked(folder)
+    is_thin = ratio > 1 or disk_marks.is_thin(folder)
     return replace(
         disk, overcommit=ratio, is_thin=is_thin, reserve_bytes=reserve.held_bytes(folder)
     )
@@ -225,7 +226,7 @@ def _keep_reserve(config: Config, folder: str) -> None:
     total_bytes = measure_filesystem(folder, config.node.state_dir).total_bytes
     size_bytes = reserve.size_for(total_bytes)
     # A reserve that was released comes back only when the shortage is over.
-    leaving_bytes = int(total_bytes * FREE_SHARE_MIN) if reserve.is_marked(folder) else size_bytes
+    leaving_bytes = int(total_bytes * FREE_SHARE_MIN) if disk_marks.is_thin(folder) else size_bytes
     reserve.keep(folder, size_bytes, leaving_bytes)
 
 

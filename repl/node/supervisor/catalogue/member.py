@@ -44,7 +44,7 @@ from repl.cluster.catalogue import (
     third_replica,
     usage,
 )
-from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
+from repl.cluster.catalogue.entries import NodeEntry, PlacedReplica, Trouble, VolumeEntry
 from repl.cluster.catalogue.rebuilding import Primary
 from repl.cluster.catalogue.reports import (
     ClusterView,
@@ -59,16 +59,18 @@ from repl.cluster.etcd.catalogue import EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
 from repl.cluster.etcd.client import EtcdClient
 from repl.config import disk_marks
+from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import holds_on
 from repl.node.supervisor.backups.deletion_marks import DeletionMarker
-from repl.node.supervisor.catalogue import addresses, reporting, waits
+from repl.node.supervisor.catalogue import addresses, reporting, thin_disks, waits
 from repl.node.supervisor.catalogue.copy import Copy, random_id
 from repl.node.supervisor.catalogue.disks import Contents, Disks
 from repl.node.supervisor.catalogue.duties import SWITCHES, Duties, Run
 from repl.node.supervisor.catalogue.inquiry import Inquiry
+from repl.node.supervisor.catalogue.loads import Loads
 from repl.node.supervisor.catalogue.reconciler import Reconciler
 from repl.node.supervisor.catalogue.watch import Watch
 from repl.node.supervisor.reload.reloader import Reloader
@@ -146,6 +148,8 @@ class Member:
         self._primaries: dict[str, Primary] = {}
         self._disks = Disks()
         self._disk_reports: tuple[DiskReport, ...] = ()
+        self._loads = Loads()
+        self._overcommitted_paths: dict[str, bool] = {}
         self._files: dict[str, FileVolume] = {}
         self._paths: tuple[UsedPath, ...] = ()
         #: By `snapshot_dir` of any volume: why this node cannot use it, or "".
@@ -295,6 +299,12 @@ class Member:
             status = status | {"group": conform(GroupStatus, group)}
         if (watch := self._watches.get(name)) and watch.obstacles:
             status = waits.with_obstacles(status, watch.obstacles)
+        if entry is not None and status.get("disk_full"):
+            folder = self._reconciler.replica_of(entry).folder
+            disk = next((each for each in self._disk_reports if each.path == folder), None)
+            if disk is not None and disk.is_thin and disk.warning is None:
+                self._measure_now.set()
+            status = thin_disks.with_way_out(status, disk)
         return reporting.with_move_advice(
             status, node=self.node, is_newcomer=self.is_newcomer(name), successor=successor
         )
@@ -387,8 +397,8 @@ class Member:
             self._awaited_measurements = []
             config, reconciler = self._reloader.config, self._reconciler
             assert config.cluster is not None
-            replicas = [reconciler.replica_of(each) for each in reconciler.held.values()]
-            files = [each.backing for each in replicas if not each.is_device]
+            replicas = {name: reconciler.replica_of(each) for name, each in reconciler.held.items()}
+            files = [each.backing for each in replicas.values() if not each.is_device]
             missing = self._missing_backings()
             with contextlib.suppress(OSError):
                 if missing or self._returned:
@@ -404,15 +414,40 @@ class Member:
                 self._volumes.usage.sharing.shares,
                 self._sufficient_disks(),
             )
-            self._disk_reports = await self._disks.measure(config, contents)
+            disks = await self._disks.measure(config, contents)
+            await self._take_disks(disks, replicas)
             self._wake()
             for each in awaited:
                 each.set()
             is_lacking = any(self._dir_problems.values()) or any(
-                d.trouble for d in self._disk_reports
+                d.trouble or d.warning for d in self._disk_reports
             )
             pause_s = IDLE_PAUSE_S if is_lacking or missing else MEASURE_PAUSE_S
             await set_within(self._measure_now, pause_s)
+
+    async def _take_disks(
+        self, disks: tuple[DiskReport, ...], replicas: dict[str, PlacedReplica]
+    ) -> None:
+        """Make these measurements the node's own, with what over-commit adds to them."""
+        if not any(each.is_thin for each in disks):
+            self._overcommitted_paths = {}
+            self._disk_reports = disks
+            return
+        with contextlib.suppress(OSError):  # the next measurement tries again
+            config = self._reloader.config
+            self._overcommitted_paths = await thin_disks.paths_of(config, self._snapshot_dirs())
+        loads = thin_disks.loads_of(self._loads, self._volumes, replicas)
+        self._disk_reports = thin_disks.with_warnings(self.copy.view(), self.node, disks, loads)
+
+    async def release_reserve(self, path: str, by: str) -> int:
+        """Free the reserve of one of this node's disks, and return its size. Raises ReplError."""
+        freed_bytes = await thin_disks.release(self._reloader.config, self._disk_reports, path)
+        if freed_bytes:
+            text = f"{by} released {units.format_size(freed_bytes)} of {path} on {self.node}"
+            self._volumes.emit("", "RESERVE_RELEASED", text, path=path, by=by)
+            self._busy_until_s = time.monotonic() + BUSY_S
+            self._measure_now.set()
+        return freed_bytes
 
     def _sufficient_disks(self) -> list[str]:
         """Return the disks whose replicas are known to fit even when they are full."""
@@ -537,6 +572,7 @@ class Member:
             replicas=replicas,
             files={n: each for n, each in self._files.items() if not reconciler.is_running(n)},
             paths=self._paths,
+            overcommitted_paths=self._overcommitted_paths,
             troubles=(*unreadable, *unusable),
             problem=next(iter(self._address_troubles()), None) or self.own_problem(),
             wastebasket=self.wastebasket.reports(),
@@ -626,6 +662,7 @@ class Member:
         copy, was_fresh = self.copy, self.copy.is_fresh
         # An idle node reads no reports, unless its status needs them for the advice.
         needs_reports = any(map(self._may_need_recovery, self._reconciler.held))
+        needs_reports |= any(each.is_thin and each.warning for each in self._disk_reports)
         view = await copy.refresh(with_reports=needs_reports)
         self._has_reports = needs_reports
         if not was_fresh:

@@ -29,7 +29,7 @@ from repl.cluster.catalogue.entries import (
 from repl.config.settings import PeerSettings, VolumeSettings
 from repl.messages.errors import ReplError
 from repl.node.supervisor import file_work
-from repl.node.supervisor.catalogue import addresses, disks, removal, stored
+from repl.node.supervisor.catalogue import addresses, disks, removal, stored, thin_disks
 from repl.node.supervisor.catalogue.copy import Copy
 from repl.node.supervisor.catalogue.renamed_files import rename_files
 from repl.node.supervisor.catalogue.reporting import accepting
@@ -86,6 +86,8 @@ class Reconciler:
         self._renamed: set[str] = set()
         #: By volume id: the `snapshot_dir` with which it ran. Its entry may have a pending one.
         self._snapshot_dirs: dict[int, str] = {}
+        #: Those that an entry newly asks for, and that this node refuses.
+        self._overcommitted_dirs: dict[str, bool] = {}
         self._retry_s: dict[str, float] = {}
         self._tasks = Tasks()
         #: Returns when no duty works on the volume of this name any more.
@@ -152,6 +154,7 @@ class Reconciler:
         await self._take_new_names()
         catalogue, troubles = self.copy.catalogue, dict[str, Trouble]()
         file_names = {n: old for n, old in self._file_names.items() if n not in self._renamed}
+        await self._place_snapshot_dirs(catalogue)
         held = self._next_held(catalogue, file_names, troubles)
         if not await self._store(catalogue, held, file_names):
             return
@@ -174,6 +177,20 @@ class Reconciler:
             if name in self.troubles:
                 troubles[name] = self.troubles[name]
         self.troubles = troubles
+
+    async def _place_snapshot_dirs(self, catalogue: Catalogue) -> None:
+        """Find the new `snapshot_dir`s that lie on an over-committed disk, or may do so."""
+        wanted = (each for each in catalogue.live if each.replica_on(self._node))
+        folders = {each.settings.get("snapshot_dir") for each in wanted}
+        folders -= {each.settings.get("snapshot_dir") for each in self.held.values()}
+        self._overcommitted_dirs = {}
+        if new := [each for each in folders if each]:
+            try:
+                found = await thin_disks.paths_of(self._reloader.config, new)
+            except OSError:
+                is_thin = any(each.is_thin for each in self.copy.own_report.disks)
+                found = dict.fromkeys(new, is_thin)
+            self._overcommitted_dirs = {each: True for each in new if found.get(each)}
 
     def _next_held(
         self, catalogue: Catalogue, file_names: dict[str, str], troubles: dict[str, Trouble]
@@ -209,7 +226,9 @@ class Reconciler:
         self, entry: VolumeEntry, old: VolumeEntry | None, troubles: dict[str, Trouble]
     ) -> VolumeEntry:
         """Return the entry with the former values of the keys that this node refuses."""
-        refused = keys.refused_by(accepting(self._reloader.config), entry.name, entry.settings)
+        own = accepting(self._reloader.config)
+        own = replace(own, overcommitted_paths=self._overcommitted_dirs)
+        refused = keys.refused_by(own, entry.name, entry.settings)
         if not refused:
             return entry
         key, why = next(iter(refused.items()))

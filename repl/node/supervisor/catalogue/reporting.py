@@ -45,6 +45,8 @@ from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.lifecycle import is_opening
 
 STEP_CHARACTERS_MAX: Final = 300
+#: The records and the index of saved blocks take less than this share of the blocks themselves.
+SAVE_OVERHEAD_SHARE: Final = 0.1
 
 
 def accepting(config: Config) -> NodeReport:
@@ -184,6 +186,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         is_promotable=has_no_primary and status["promotable"]["ok"],
         promotion=status["promotable"]["code"] if has_no_primary else "",
         usage=_usage_of(status),
+        can_keep_trimmed=_can_keep_trimmed(status),
         members=tuple(replicas["members"]) if replicas else (),
         follower=replicas["follower"] if replicas else "",
         in_sync=tuple(replicas["in_sync"]) if replicas else (),
@@ -228,6 +231,18 @@ def _usage_of(status: VolumeStatus) -> Usage | None:
     # The status may come from a node of a later release, with further fields.
     found = status.get("usage")
     return Usage(**conform(UsageStatus, found)) if found else None
+
+
+def _can_keep_trimmed(status: VolumeStatus) -> bool:
+    """Return whether the snapshots could save every allocated block, as a trim may make them."""
+    usage = _usage_of(status)
+    if usage is None or status["problem"] is not None or "snapshots" not in status:
+        return False
+    snapshots = status["snapshots"]
+    if not snapshots or not snapshots["count"]:
+        return True
+    needed_bytes = usage.allocated_bytes * (1 + SAVE_OVERHEAD_SHARE)
+    return snapshots["used_bytes"] + needed_bytes <= snapshots["limit_bytes"]
 
 
 def _awaits_snapshots(status: VolumeStatus, node: str) -> bool:

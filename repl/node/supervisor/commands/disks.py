@@ -63,5 +63,15 @@ async def mark_here(call: Call, command: commands.MarkHere) -> JsonObject:
     return {"changed": await member.mark_disk(command.path, command.operator)}
 
 
-def _path_in(command: commands.DiskOrder) -> str:
+@handles(commands.DiskRelease)
+async def release(call: Call, command: commands.DiskRelease) -> JsonObject:
+    member = ordering.member_of(call, _INSTEAD)
+    if command.node != member.node:
+        placement.require_node(member.copy.view(), command.node)
+        relayed = commands.DiskRelease(node=command.node, path=command.path, by=command.operator)
+        return await member.inquiry.run(command.node, relayed, "", MARK_TIMEOUT_S)
+    return {"released_bytes": await member.release_reserve(_path_in(command), command.operator)}
+
+
+def _path_in(command: commands.DiskOrder | commands.DiskRelease) -> str:
     return os.path.normpath(command.path)

@@ -19,9 +19,11 @@ from typing import Final
 from repl.api.commands import Reload
 from repl.api.placeholders import error_status
 from repl.api.schema import ChangeStatus, ConfigStatus, ReloadResult, VolumeStatus
+from repl.cluster.setup import separation
 from repl.config import diff
 from repl.config.diff import Change, Effect
 from repl.config.settings import Config, PeerSettings, VolumeSettings, load_config
+from repl.disk.replica.snapshots.directories import current_path
 from repl.messages.errors import ConfigMistake, Refused, ReplError, TimedOut, UsageError
 from repl.messages.sanitize import escaped_strings
 from repl.messages.steps import Advice, Step, Steps
@@ -167,6 +169,7 @@ class Reloader:
             files, texts = await reading.read_whole(file, load, self._texts)
             wanted = self._with_catalogue(files, files.peers)
             await file_work.run(plans.check_backings, self.config, wanted)
+            await file_work.run(separation.check_change, self.config, wanted, current_path)
         self.check(self.config, wanted)
         plan = plans.make_plan(self.config, wanted, self._last_volumes())
         for name in {order.create, order.remove} & self._catalogue[0].keys():
