@@ -11,6 +11,7 @@ import traceback
 from collections import Counter
 
 from tests.orders.bad_day import BadDay
+from tests.orders.full_disks import FullDisksWorld
 from tests.orders.groups import GroupsWorld
 from tests.orders.images_world import ImagesWorld
 from tests.orders.interrupted_move import InterruptedMove
@@ -31,6 +32,7 @@ KINDS = {
     "rename": RenameWorld,
     "three-rename": ThreeRenameWorld,
     "groups": GroupsWorld,
+    "full-disks": FullDisksWorld,
     "names": NamesWorld,
 }
 
