@@ -296,8 +296,11 @@ class Switch:
         record = self._site.attachment()
         if record is not None and not drop_clients and _waits_for_thin_disk(status, node):
             why = f"{record.device} cannot be synced on {node}, whose disk is full"
-            first = f"give it space, and run the command again:  replctl status {volume}"
-            raise Refused(what, why, Advice(first, dropping(command)), code="DEVICE_IN_USE")
+            advice = Advice(
+                Step("free space as this advises, and switch again", f"replctl status {volume}"),
+                dropping(command),
+            )
+            raise Refused(what, why, advice, code="DEVICE_IN_USE")
         is_useless = self._runner.is_down or self._own_sickness(status) is not None
         for obstacle in self._runner.obstacles:
             if obstacle.code == WAITING and not is_useless:
