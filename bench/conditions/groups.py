@@ -34,6 +34,8 @@ SAVES = "limit-saves"
 #: The C baseline with the syncs that bound our recovery, and the one that gets the trims.
 SYNCS = "limit-periodic-sync"
 TRIMS = "limit-trims"
+#: The C baseline with the costs of all our rules.
+RULES = "limit-rules"
 #: The C baseline with our rules' costs and TLS.
 ENCRYPTED = "limit-tls"
 #: The sparse volume of the scattered writes is this many times as large as the others.
@@ -78,7 +80,7 @@ def _require_snapshots(served: Served, count: int) -> None:
 def cold(run: Run, rows: Sequence[Row]) -> list[Figure]:
     """Measure writes that begin without any write intent, beside the C baseline."""
     (row,) = rows
-    baselines = {key: CONTENDERS[key] for key in (BASELINE, SYNCS)}
+    baselines = {key: CONTENDERS[key] for key in (BASELINE, SYNCS, RULES)}
     with run.filled({OURS: run.pair(), **baselines}) as up:
 
         def cool(key: str) -> None:
@@ -92,6 +94,8 @@ def cold(run: Run, rows: Sequence[Row]) -> list[Figure]:
             row.figure(name, taken, OURS, BASELINE, lane.in_words()),
             ratio("The C baseline with `--periodic-sync` ÷ without", taken, SYNCS, BASELINE),
             ratio("Ours ÷ the C baseline with `--periodic-sync`", taken, OURS, SYNCS),
+            ratio("The C baseline with all our rules' costs ÷ without", taken, RULES, BASELINE),
+            ratio("Ours ÷ the C baseline with those costs", taken, OURS, RULES),
         ]
 
 
