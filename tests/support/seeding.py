@@ -2,11 +2,13 @@
 
 A step is a call by which a worker builds a seed or makes a replica of one, and each step that
 `stepping` knows in the supervisor. `stepping.arm` chooses the one after which its process stops.
+If `FOLDER/hangs` exists, the copy of a seed hangs instead, and is soon given up.
 """
 
 import functools
 import os
 import sys
+import threading
 from pathlib import Path
 
 from repl.system.spawn import own_program
@@ -25,11 +27,15 @@ def let_halt(node: ClusterNode) -> None:
 def _run_worker(folder: Path) -> int:
     from repl.disk.replica import seed
     from repl.disk.replica.snapshots import seeding
+    from repl.node.worker import seeds
     from repl.node.worker.main import main
 
     def counted(call):
         @functools.wraps(call)
         def step(*arguments, **options):
+            if call.__name__ == "copy" and (folder / "hangs").exists():
+                seeds.HANG_S = 1
+                threading.Event().wait()
             result = call(*arguments, **options)
             if result is not None or call.__name__ == "finish":
                 stepping.count(folder, call.__name__)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeVar
@@ -31,6 +30,8 @@ from repl.system.background import in_thread
 
 #: Before each step, the wastebasket deletes what it may until this much space is free.
 FREE_BYTES_WANTED: Final = 8 * seeding.STEP_BYTES
+#: If a step has not ended after this long, another node's copy must do.
+HANG_S: Final = 60.0
 
 T = TypeVar("T")
 
@@ -55,20 +56,22 @@ class Seeds:
         if build.task.done():
             self._builds.pop(command.backing, None)
             build.task.result()
+        elif build.is_hanging:
+            self._builds.pop(command.backing, None)
+            build.give_up()
+            raise build.refusal(f"its disk has not answered for {HANG_S:g} s")
         return build
 
     async def cancel(self, backing: str) -> None:
         """End the work on a seed, and return once it has stopped."""
         if (build := self._builds.pop(backing, None)) is not None:
-            build.is_cancelled = True
-            with contextlib.suppress(ReplError):
-                await asyncio.shield(build.task)
+            build.give_up()
+            await asyncio.wait([build.task])
 
     def close(self) -> None:
         """End all work. The volume's files may be closed at once, because no seed is finished."""
         for build in self._builds.values():
-            build.is_cancelled = True
-            build.task.add_done_callback(asyncio.Task.exception)
+            build.give_up()
 
 
 class Build:
@@ -85,8 +88,19 @@ class Build:
         self._snapshot_id = int(command.snapshot_id, 16)
         self._own_delta = self._engine.volume.snapshots.index.chain(self._snapshot_id)[:1]
         self.percent = 0
-        self.is_cancelled = False
+        self._is_given_up = False
+        #: When the present step began to wait for its turn.
+        self._step_began_s: float | None = None
         self.task = asyncio.get_running_loop().create_task(self._run())
+
+    @property
+    def is_hanging(self) -> bool:
+        return self._step_began_s is not None and volume_now_s() - self._step_began_s > HANG_S
+
+    def give_up(self) -> None:
+        """End the work after the present step, whose thread may still use the seed's file."""
+        self._is_given_up = True
+        self.task.add_done_callback(_drop_refusal)
 
     async def _run(self) -> None:
         try:
@@ -97,12 +111,12 @@ class Build:
         except Contradicted as error:
             # This lists the damage, so that the status shows it and a heal can follow.
             supply = self._engine.volume.snapshots.supply
-            if not self.is_cancelled:
+            if not self._is_given_up:
                 self._engine.run_turn(partial(supply, self._snapshot_id, error.spans, _ignore))
-            raise self._refusal(str(error.strerror)) from error
+            raise self.refusal(str(error.strerror)) from error
         except OSError as error:
             code = "VOLUME_BUSY" if is_shortage(error) else "SNAPSHOT_FAILED"
-            raise self._refusal(str(error.strerror or error), code) from error
+            raise self.refusal(str(error.strerror or error), code) from error
 
     def _source(self) -> Source:
         self._require_sound()
@@ -110,18 +124,18 @@ class Build:
         snapshot = self._engine.volume.snapshots.index.find(self._snapshot_id)
         assert area is not None and snapshot is not None
         if snapshot.size_bytes > self._command.size_bytes:
-            raise self._refusal("the snapshot is larger than the new volume")
+            raise self.refusal("the snapshot is larger than the new volume")
         return Source(area, snapshot.id, snapshot.size_bytes, self._engine.files.backing.fileno())
 
     def _require_sound(self) -> None:
         """Raise Refused unless this node's copy of the snapshot may become a replica."""
-        if self.is_cancelled:
-            raise self._refusal("the work was interrupted", "VOLUME_BUSY")
+        if self._is_given_up:
+            raise self.refusal("the work was interrupted", "VOLUME_BUSY")
         snapshots = self._engine.volume.snapshots
         if (cause := snapshots.seed_refusal(self._snapshot_id)) is not None:
-            raise self._refusal(cause.why)
+            raise self.refusal(cause.why)
         if snapshots.index.chain(self._snapshot_id)[:1] != self._own_delta:
-            raise self._refusal("its copy of the snapshot was replaced meanwhile")
+            raise self.refusal("its copy of the snapshot was replaced meanwhile")
 
     async def _build(self, source: Source) -> None:
         command = self._command
@@ -189,12 +203,14 @@ class Build:
             spare.claim(os.path.dirname(self._command.backing), FREE_BYTES_WANTED)
             return call()
 
+        self._step_began_s = volume_now_s()
         async with self._turn:
             self._require_sound()
-            began_s = time.monotonic()
+            began_s = volume_now_s()
             result = await in_thread(work, "seed")
             if rests and self._engine.volume.budget.has_clients(volume_now_s()):
-                await asyncio.sleep(time.monotonic() - began_s)
+                await asyncio.sleep(volume_now_s() - began_s)
+        self._step_began_s = None
         return result
 
     async def _write(self, call: Callable[[], T]) -> T:
@@ -206,7 +222,7 @@ class Build:
 
         return await in_thread(work, "seed")
 
-    def _refusal(self, why: str, code: str = "SNAPSHOT_FAILED") -> Refused:
+    def refusal(self, why: str, code: str = "SNAPSHOT_FAILED") -> Refused:
         name = self._engine.volume.name
         return Refused(f"{name} gives no seed.", why, f"replctl status {name}", code=code)
 
@@ -215,6 +231,12 @@ class Build:
         advice = "free some space on that disk" if is_no_space(error) else "check that disk"
         why = f"{backing} cannot be written: {error.strerror}"
         return Refused(f"{backing} is not made.", why, advice, code="DISK_UNUSABLE")
+
+
+def _drop_refusal(task: asyncio.Task[None]) -> None:
+    """Take the outcome for which no caller waits any more. A bug is still reported."""
+    with contextlib.suppress(ReplError, asyncio.CancelledError):
+        task.result()
 
 
 def _ignore(_patches: object) -> None:

@@ -66,7 +66,9 @@ def backing(nodes, volume, node):
 
 def assert_each_replica_has(nodes, volume, content):
     entry = wait_healthy(nodes["alpha"], volume)
-    assert steps.read(nodes[entry["primary"]], volume) == content
+    primary = nodes[entry["primary"]]
+    primary.wait_volume(lambda v: not v.get("is_creating"), "admits clients", volume)
+    assert steps.read(primary, volume) == content
     for node, path in entry["backings"].items():
         assert Path(path).read_bytes() == content, f"the replica on {node} differs"
 
@@ -270,6 +272,16 @@ def test_a_local_copy_does_not_take_a_damaged_hole_for_zeroes(tmp_path):
             assert punch_hole(file.fileno(), 0, DATA_BYTES)
         ctl(nodes["alpha"], "clone", "db@then", "new")
         assert_each_replica_has(nodes, "new", content)
+
+
+@slow
+def test_a_source_that_hangs_on_one_node_does_not_hold_the_clone_up(tmp_path):
+    with cluster(tmp_path, "ext4", prepare=lambda nodes: seeding.let_halt(nodes["beta"])) as nodes:
+        content = take(nodes)
+        (nodes["beta"].folder / "hangs").touch()
+        ctl(nodes["alpha"], "clone", "db@then", "new")
+        assert_each_replica_has(nodes, "new", content)
+        assert not seed_files(nodes)
 
 
 @slow
