@@ -10,7 +10,7 @@ from tests.support.listing import cluster_of, wait_all_up
 from tests.support.nodes import Nodes
 from tests.support.own_filesystem import OwnFilesystem
 
-PIECE_BYTES = 64 << 10
+PIECE_BYTES = 512 << 10
 DEADLINE_S = 120
 
 

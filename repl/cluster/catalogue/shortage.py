@@ -49,8 +49,7 @@ def warning_of(
     volumes = [v for v, r in files if not v.is_deleted and r in v.placed and v.name in loads]
     volumes.sort(key=lambda v: (-loads[v.name].grown_bytes, -loads[v.name].own_bytes, v.name))
     is_full = any(loads[each.name].is_full for each in volumes)
-    is_short = disk.free_bytes < FREE_SHARE_MIN * disk.total_bytes
-    if not (is_full or (is_short and view.is_overcommitted(node, disk))):
+    if not (is_full or (_has_little_free(disk) and view.is_overcommitted(node, disk))):
         return None
     promised = units.format_size(view.commitment_of(node, disk).promised_bytes)
     free = f"has {units.format_size(disk.free_bytes)} of {units.format_size(disk.total_bytes)} free"
@@ -88,14 +87,32 @@ def _release(node: str, disk: DiskReport, *, is_full: bool) -> Iterator[Step]:
 
 
 def _move(view: ClusterView, node: str, volumes: list[VolumeEntry]) -> Iterator[Step]:
-    """Yield the move of the first volume that another node can take."""
-    for volume in volumes:
-        is_busy = volume.move or volume.relocation or volume.creation or volume.revival
-        if is_busy or placement.stranded_by(view, volume, node):
-            continue
-        if placement.candidates_beside(view, volume, volume.nodes_without(node)):
-            yield Step("to free space, move a replica", f"replctl move {volume.name} --from {node}")
-            return
+    """Yield the move of one of the first volumes that another node can take.
+
+    A volume moves one replica at a time, so nodes that are short together advise different ones.
+    """
+    movable = (each for each in volumes if _is_movable(view, each, node))
+    chosen = None
+    for index, chosen in enumerate(movable):
+        if index >= sum(each < node and _is_short(view, each) for each in chosen.nodes):
+            break
+    if chosen is not None:
+        yield Step("to free space, move a replica", f"replctl move {chosen.name} --from {node}")
+
+
+def _is_movable(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
+    is_busy = volume.move or volume.relocation or volume.creation or volume.revival
+    if is_busy or placement.stranded_by(view, volume, node):
+        return False
+    return bool(placement.candidates_beside(view, volume, volume.nodes_without(node)))
+
+
+def _is_short(view: ClusterView, node: str) -> bool:
+    return any(_has_little_free(each) for each in view.disks_of(node) if each.is_thin)
+
+
+def _has_little_free(disk: DiskReport) -> bool:
+    return disk.free_bytes < FREE_SHARE_MIN * disk.total_bytes
 
 
 def _trim(

@@ -64,6 +64,12 @@ def test_the_fastest_grower_is_advised_to_move():
     assert commands(warning(scene(15))) == ["replctl move web --from a"]
 
 
+def test_two_nodes_that_are_short_together_advise_different_moves():
+    view = scene(15)
+    second = shortage.warning_of(view, "b", view.disks_of("b")[0], LOADS)
+    assert commands(second) == ["replctl move db --from b"]
+
+
 def test_no_move_is_advised_that_the_other_node_would_refuse():
     assert commands(warning(scene(15, spare_gib=40))) == []
 

@@ -266,50 +266,64 @@ def test_a_clone_adds_nothing_to_the_capacity_and_the_usage(kind):
         wait_listed(alpha, "copy", lambda v: usage(v).get("backing_bytes", 0) >= 64 * MIB)
 
 
-def follow_advice(nodes, writers):
+def follow_advice(nodes, writer):
     """Run the first command that `list` advises for each disk. Return whether all is well."""
-    cluster = cluster_of(nodes["gamma"])
-    for disk in (each for node in cluster["nodes"] for each in node["disks"]):
+    gamma = nodes["gamma"]
+    for disk in (each for node in cluster_of(gamma)["nodes"] for each in node["disks"]):
         for words in commands_in(disk["warning"])[:1] if disk["warning"] else ():
             if words[:2] == ["disk", "release"]:  # it also says to shut the clients down
-                for writer in writers:
-                    writer.must_stop.set()
-            print(disk["warning"]["why"], words)
-            nodes["gamma"].ctl(*words, *["--timeout=20"] * (words[0] == "move"), deadline_s=60)
-    return nodes["gamma"].ctl("list", "--check").returncode == 0
+                writer.must_stop.set()
+            done = gamma.ctl(*words, deadline_s=DEADLINE_S)
+            print(disk["warning"]["why"], words, done.stderr)
+    return gamma.ctl("list", "--check").returncode == 0
+
+
+def ends_or_waits(node, name, writer):
+    """Wait until a writer has ended or waits for space. Return whether it has ended."""
+
+    def is_decided():
+        writer.join(0.5)
+        return not writer.is_alive() or node.volume(name).get("disk_full")
+
+    wait_for(is_decided, what=f"the writer of {name} ends or waits", deadline_s=DEADLINE_S)
+    return not writer.is_alive()
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_twenty_clones_fill_their_disks_and_the_advice_loses_nothing():
-    size_bytes = 48 * MIB
-    sizes = (512 * MIB, 512 * MIB, 2048 * MIB)
-    with thin_nodes("xfs", sizes, lease_s=5) as (nodes, _disks):
-        alpha, beta, gamma = nodes
-        create(alpha, "template", size="48MiB")
-        template = write(alpha, "template", 8 * MIB).ljust(size_bytes, b"\0")
+    size_bytes = 32 * MIB
+    with thin_nodes("xfs", (320 * MIB, 320 * MIB, 2048 * MIB), lease_s=5) as (nodes, _disks):
+        alpha, _beta, gamma = nodes
+        create(alpha, "template", size="32MiB")
+        template = write(alpha, "template", 12 * MIB).ljust(size_bytes, b"\0")
         ctl(alpha, "snapshot", "create", "template", "base")
         names = [f"vm{number}" for number in range(20)]
         for name in names:
             ctl(alpha, "clone", "template@base", name, "--nodes=alpha,beta")
             ctl(alpha, "snapshot", "create", name, "fresh")
-        primaries = {name: nodes[listed(alpha, name)["primary"]] for name in names}
-        writers = {name: Writer(primaries[name].uri(name), size_bytes) for name in names}
+        primaries = {name: nodes[each["primary"]] for name, each in listed(alpha).items()}
+        expected = {}
+        for name in names:
+            expected[name] = write(primaries[name], name, 4 * MIB) + template[4 * MIB :]
 
-        def is_stalled():
-            volumes = (*alpha.status()["volumes"], *beta.status()["volumes"])
-            return any(each.get("disk_full") and each["role"] == "primary" for each in volumes)
-
-        wait_for(is_stalled, what="a write waits for space", deadline_s=300)
-        wait_for(lambda: follow_advice(nodes, writers.values()), what="all is well", deadline_s=600)
-
-        for name, writer in writers.items():
+        for name in names:
+            writer = Writer(primaries[name].uri(name), size_bytes)
+            if not ends_or_waits(primaries[name], name, writer):
+                break
             writer.finish()
+            expected[name] = writer.over(expected[name])
+        assert writer.is_alive(), "the disks have not filled up"
+        wait_for(lambda: follow_advice(nodes, writer), what="all is well", deadline_s=300)
+        writer.finish()
+        expected[name] = writer.over(expected[name])
+
+        for name in names:
             volume = wait_ok(gamma, name)
             primary = nodes[volume["primary"]]
-            assert read_all(primary.uri(name)) == writer.over(template), name
+            assert read_all(primary.uri(name)) == expected[name], name
             for node, path in volume["backings"].items():
-                assert Path(path).read_bytes() == writer.over(template), (name, node)
+                assert Path(path).read_bytes() == expected[name], (name, node)
             assert snapshot_data(primary, f"{name}@fresh") == template, name
         assert snapshot_data(alpha, "template@base") == template
         assert not any(node.events("SNAPSHOT_GIVEN_UP") for node in nodes)
