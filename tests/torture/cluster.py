@@ -25,7 +25,7 @@ from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
 from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.nodes import ClusterNode, Nodes
-from tests.torture import group, group_backups, images, io_limits, priorities
+from tests.torture import full_disks, group, group_backups, images, io_limits, priorities
 from tests.torture.guest import GUEST, migrating_guest
 from tests.torture.lane import SWITCHED_SHARE, LaneWatch
 from tests.torture.pod import POD, running_pod
@@ -292,6 +292,7 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
         contextlib.nullcontext() if os.geteuid() else own_mounts(),
         priorities.short_resyncs_paced(),
         Nodes.make(4, cluster=("replace_after = 2", group.COMMANDS), lease_s=2) as nodes,
+        contextlib.nullcontext({}) if os.geteuid() else full_disks.overcommitted(nodes) as disks,
         contextlib.nullcontext() if os.geteuid() else group.separate_mount_points(nodes),
     ):
         for node in nodes:
@@ -350,7 +351,11 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 image_dice = random.Random(f"{seed}/{number}/images")
                 has_images = image_dice.random() < images.SHARE
                 image_round = images.ImageRound(nodes, image_dice, this.done)
-                with ThreadPoolExecutor(BESIDE_MAX) as pool:
+                disk_dice = random.Random(f"{seed}/{number}/disks")
+                with (
+                    full_disks.filled(nodes, disks, disk_dice, this.done),
+                    ThreadPoolExecutor(BESIDE_MAX) as pool,
+                ):
                     given = [pool.submit(this.give, *each) for each in orders]
                     if has_images:
                         given.append(pool.submit(image_round.play))
