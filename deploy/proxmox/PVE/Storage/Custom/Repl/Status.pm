@@ -49,8 +49,8 @@ sub warn_of_cluster ($cluster, $storeid) {
     warn "repl: storage $storeid is healthy again.\n" if !@problems;
     for my $problem (@problems) {
         my $sentence = $problem->{sentence};
-        $sentence = "etcd cannot be read: $sentence." if $sentence eq $cluster->{stale};
-        my $text = "storage $storeid is $problem->{level}: $sentence";
+        $sentence = "etcd cannot be read: $sentence" if $sentence eq $cluster->{stale};
+        my $text = "storage $storeid is $problem->{level}: " . ($sentence =~ s/\.?\z/./r);
         warn printable("repl: $text Next: " . ($problem->{next} || 'replctl list')), "\n";
     }
     return;
