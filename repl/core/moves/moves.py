@@ -17,7 +17,8 @@ from repl.core.membership import former_member, identity, peer_names, succession
 from repl.core.membership.generations import Generations
 from repl.core.membership.process_pause import ProcessPause
 from repl.core.membership.roles import Roles
-from repl.core.model import lineage
+from repl.core.model import guards, lineage
+from repl.core.model.differences import Differences
 from repl.core.model.failover import PACEMAKER
 from repl.core.model.placement import Move
 from repl.core.model.procedure import Awaited, Procedure, Steps
@@ -101,6 +102,8 @@ class Moves(Feature):
         self._retired: Awaited[None] | None = None
         self._retry_at_s, self._retry_s = 0.0, RETRY_S
         self._was_slow = False
+        #: This replica's damage when `_replace_unlisted_zeroes` last looked at it.
+        self._damaged: Differences = ()
 
     @property
     def _peer(self) -> Peer:
@@ -122,6 +125,10 @@ class Moves(Feature):
             volume.change_record(record.confirm_move() if is_kept else record.forget_move())
             if self._guest is not None and not resuming.is_tracked(self._guest):
                 volume.set_base(self._guest.name, 0)
+            elif self._guest is not None:
+                # The zeroes rule: the last process knew for which of these it had sent zeroes.
+                for start, end, _ in guards.ranges_of(record.guarded):
+                    self._guest.mark_dirty(start, end - start)
 
     def on_placed(self, before: Move | None) -> None:
         """Give the volume the guest that its new placement asks for."""
@@ -249,12 +256,23 @@ class Moves(Feature):
             return
         if guest.connected and not self.wants_guest:
             guest.drop("the move does not continue now")
+        self._replace_unlisted_zeroes(guest)
         if self._procedure.is_running:
             if self._why_no_swap(guest) is not None:
                 self._call_off()
         elif _is_copied(guest) and volume.now >= self._retry_at_s and not self._why_no_swap(guest):
             self._procedure.start(self._swap(guest))
         self._procedure.advance()
+
+    def _replace_unlisted_zeroes(self, newcomer: Peer) -> None:
+        """Keep the zeroes rule: have a lost block copied again once it has left the list."""
+        if self._verify.damaged is self._damaged:
+            return
+        self._damaged = self._verify.damaged
+        if newcomer.source is not None and newcomer.source.has_lost_outside(self._damaged):
+            # This marks the lost blocks dirty. The newcomer's snapshots may share the zeroes, and
+            # it compares them on each new connection.
+            newcomer.drop("a lost block is no longer damaged: the handshake begins anew")
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         """Tell the newcomer of a new generation, which all later frames carry."""

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from repl.core.handshake.decision import Action
 from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.coverage import mask_of, spans_of
-from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.core.model.differences import BLOCK_BYTES, Differences, Span, overlapping
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from repl.core.replication.range_locks import Reservation
@@ -514,6 +514,10 @@ class Source:
     def _is_newcomer(self) -> bool:
         """Whether the target is that of a move. A third replica may have the only good copy."""
         return self._peer.is_guest and self._peer is not self._volume.third
+
+    def has_lost_outside(self, ranges: Differences) -> bool:
+        """Return whether this resync has given up a block that none of these ranges has."""
+        return any(not overlapping(ranges, offset, offset + 1) for offset in self._lost)
 
     def _send_parts(self, chunk: _Chunk, parts: list[tuple[int, bytes]]) -> None:
         if not parts:

@@ -75,10 +75,10 @@ class Pair:
 
 
 @contextlib.contextmanager
-def paired(snapshot_bytes: int = 0) -> Iterator[Pair]:
+def paired(snapshot_bytes: int = 0, features: tuple[str, ...] = ()) -> Iterator[Pair]:
     geometry = Geometry(size_bytes=2 * MIB, first_bytes=MIB // 2)
     plan = replace(
-        plan_of(2, ()),
+        plan_of(2, features),
         geometry=geometry,
         link=Link(),
         timeouts=Timeouts(),

@@ -15,10 +15,10 @@ from repl.core.verify import digests
 from tests.sim import growth_work
 from tests.sim import node as nodes
 from tests.sim.client import Client
-from tests.sim.disk import BLOCK_BYTES
+from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.geometry import MIB
 from tests.sim.healing import seeds
-from tests.sim.healing.cases import AT, CASES, Pair, paired, play
+from tests.sim.healing.cases import AT, CASES, Pair, leave_out_a_block, paired, play
 from tests.sim.healing.checker import blocks_in, disk_of, work_of
 from tests.sim.healing.work import FILE_NAME
 from tests.sim.ledger import Op, OpKind
@@ -50,6 +50,14 @@ def test_a_target_drops_its_old_digest_of_a_block_that_is_left_out(pair: Pair, f
     pair.until(pair.world.established)
     findings = run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
     assert [blocks_in(each.ranges) for each in findings.damage] == [{AT}, {AT}]
+
+
+@pytest.mark.parametrize("kind", [OpKind.WRITE, OpKind.ZERO, OpKind.TRIM])
+def test_a_change_to_a_part_of_a_block_that_was_left_out_is_rejected(pair: Pair, kind) -> None:
+    leave_out_a_block(pair)
+    (op,) = seeds.ask(pair.scenario, [(kind, AT, SECTOR_BYTES)], 30.0)
+    assert op.ended is not None and not op.acked
+    assert blocks_in(pair.secondary.core.damaged) == {AT}
 
 
 def test_damage_that_the_peers_digest_has_proven_stays_known_without_the_peer(pair: Pair) -> None:

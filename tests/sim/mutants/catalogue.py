@@ -1777,6 +1777,24 @@ MUTANTS: tuple[Mutant, ...] = (
         case="etcd_shows_the_generation_of_the_node_that_left",
         cases="tests.sim.move_cases",
     ),
+    mutant(
+        "leave-the-newcomer-zeroes-for-an-unlisted-block",
+        "Moves.poll",
+        "self._replace_unlisted_zeroes(guest)",
+        "pass",
+        Rule.SPREAD,
+        case="a_client_writes_a_part_of_the_block",
+        cases="tests.sim.healing.newcomer_cases",
+    ),
+    mutant(
+        "forget-the-zeroes-of-a-newcomer-in-a-crash",
+        "Moves.on_opened",
+        "guards.ranges_of(record.guarded)",
+        "()",
+        Rule.SPREAD,
+        case="the_digests_are_lost_in_a_crash",
+        cases="tests.sim.healing.newcomer_cases",
+    ),
     # Features beside each other.
     mutant(
         "lose-the-proof-of-damage-in-a-crash",

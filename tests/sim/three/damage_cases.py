@@ -17,7 +17,7 @@ from repl.core.model.findings import Findings, RunState
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import Fetched, VerifyOrder
-from tests.sim.disk import BLOCK_BYTES, Loss
+from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.features import plan_of
 from tests.sim.geometry import MIB, Geometry, applied
 from tests.sim.healing import seeds
@@ -327,6 +327,17 @@ def a_resync_leaves_the_follower_its_older_copy_of_a_lost_block(three: Damaged) 
     three.start_follower()
     three.run(2.0)
     expect(disk_of(three.c).shown(AT, BLOCK_BYTES) == older, Rule.SPREAD, "it is overwritten")
+    expect_listed(three.a, *three.nodes)
+
+
+@case
+def a_part_of_a_lost_block_is_not_written_without_the_follower(three: Damaged) -> None:
+    a_resync_leaves_the_follower_its_older_copy_of_a_lost_block(three)
+    for step in (three.lose_follower, three.start_follower):
+        step()
+        for kind in (OpKind.WRITE, OpKind.TRIM):
+            (op,) = seeds.ask(three.scenario, [(kind, AT, SECTOR_BYTES)], 30.0)
+            expect(op.ended and not op.acked, Rule.LAUNDERED, f"{op} is not rejected")
     expect_listed(three.a, *three.nodes)
 
 
