@@ -9,6 +9,8 @@ from typing import Final
 from repl.cluster.catalogue import placement
 from repl.cluster.catalogue.entries import CREATION_VALID_S, NodeState, VolumeEntry
 from repl.cluster.catalogue.reports import SEEDS_LEVEL, ClusterView
+from repl.messages.errors import Refused
+from repl.messages.steps import Advice, Step
 
 #: A node that builds a seed renews the request when it has reached this age.
 RENEW_AFTER_S: Final = 60
@@ -37,6 +39,21 @@ def with_source_nodes(
             break
         nodes.append(holder)
     return nodes
+
+
+def no_place_at_source(view: ClusterView, volume: VolumeEntry, holders: Sequence[str]) -> Refused:
+    """Return the error that says why no node that has the snapshot can take a replica."""
+    lines = [f"one replica must be on {' or '.join(holders)}, where {volume.source} is"]
+    known = (node for node in holders if node in view.catalogue.nodes)
+    lines += [f"{node}: {placement.obstacle(view, volume, node, '')}" for node in known]
+    steps = [Step("correct that on one of them. To see the nodes", "replctl list")]
+    origin = view.catalogue.named(volume.source_name)
+    leaving = holders[0]
+    if origin and placement.candidates_beside(view, origin, origin.nodes_without(leaving)):
+        move = f"replctl move {origin.name} --from {leaving}"
+        steps.append(Step("or first move the source to another node", move))
+    what = f"Cannot create {volume.name}."
+    return Refused(what, "\n".join(lines), Advice(*steps), code="NO_PLACE")
 
 
 def renewed(view: ClusterView, volume: VolumeEntry, now_s: int) -> VolumeEntry | None:

@@ -236,10 +236,12 @@ def _with_source(view: ClusterView, order: NewVolume, volume: VolumeEntry, asked
     firsts = [node for node in (*order.nodes, *able) if node in order.source_nodes]
     if firsts and len({firsts[0], *order.nodes}) <= order.replicas:
         return list(dict.fromkeys([firsts[0], *order.nodes]))
+    if not firsts and order.source_nodes:
+        raise clones.no_place_at_source(view, volume, order.source_nodes)
     holders = " or ".join(order.source_nodes)
     raise Refused(
         f"Cannot create {order.name}.",
-        f"one replica needs free space on {holders}, where {order.creation.source} is",
+        f"one replica must be on {holders}, where {order.creation.source} is",
         Advice(
             "create it there, since it can move afterwards",
             Step("to see the nodes", "replctl list"),

@@ -98,6 +98,22 @@ def test_a_clone_that_needs_blocks_of_its_own_needs_the_free_space(cluster, chan
         clone(cluster, "new", *changes, nodes=["a", "b"])
 
 
+def test_a_refusal_says_why_no_node_of_the_source_can_take_it():
+    with pytest.raises(Refused) as refusal:
+        clone(with_template(thin(5)))
+    assert "a: its over-committed disk /srv has 5 GiB free" in refusal.value.why
+
+
+@pytest.mark.parametrize("others_gib", [1, 100])
+def test_a_refusal_advises_to_move_the_source_only_if_another_node_can_take_that(others_gib):
+    cluster = with_template(thin(5))
+    for node in "cd":
+        cluster.change_report(node, disks=(disk("/srv", 1, others_gib),))
+    with pytest.raises(Refused) as refusal:
+        clone(cluster)
+    assert ("replctl move db --from a" in str(refusal.value.advice)) == (others_gib == 100)
+
+
 @pytest.mark.parametrize(("level", "is_local"), [(SEEDS_LEVEL, True), (SEEDS_LEVEL - 1, False)])
 def test_it_is_local_only_once_every_node_knows_seeds(level, is_local):
     cluster = with_template(disk("/srv", 1, 100))
