@@ -380,6 +380,9 @@ def _create_from_seed(request: _Request) -> metafile.DiskMetadataFile | None:
     """Make a finished seed the backing, and return its new metadata. None without such a seed."""
     found = seed.install(request.state_dir, request.name, request.backing_path, request.size_bytes)
     if found is None:
+        if not is_taken(request.backing_path):
+            # A crash may have left a seed unfinished, or the volume may have outgrown it.
+            seed.remove(request.state_dir, request.backing_path)
         return None
     record = VolumeRecord(
         node_id=request.random_id(),

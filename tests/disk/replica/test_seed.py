@@ -118,6 +118,17 @@ def test_another_file_in_the_seeds_place_is_not_used(site):
     assert opened_as(site.root) == "blank"
 
 
+@pytest.mark.parametrize("is_finished", [False, True], ids=["unfinished", "of another size"])
+def test_a_seed_that_is_not_used_takes_no_space(site, is_finished):
+    new = begin(site, 2 * SIZE_BYTES)
+    if is_finished:
+        new.finish(SNAPSHOT_ID)
+    site.open()
+    left = os.listdir(site.image.parent)
+    new.abandon()
+    assert left == ["r0.img"]
+
+
 def test_a_seed_never_replaces_a_file(site):
     finish(site)
     site.image.write_bytes(b"x" * SIZE_BYTES)
