@@ -300,6 +300,25 @@ def test_a_clone_that_does_not_fit_is_undone(tmp_path):
 
 
 @slow
+def test_a_third_replica_whose_seed_fails_after_the_creation_follows_when_it_has_space(tmp_path):
+    with cluster(tmp_path, "ext4", 3, lambda nodes: seeding.let_halt(nodes["gamma"])) as nodes:
+        alpha, _beta, gamma = nodes
+        ctl(alpha, "set", "db", "replicas=3")
+        content = take(nodes)
+        stepping.arm(gamma.folder, 2)
+        words = ["replicas=3", "--nodes=alpha,beta,gamma", "--allow-degraded", "--background"]
+        ctl(alpha, "create", "new", "--from=db@then", *words)
+        wait_for(lambda: stepping.halted_at(gamma.folder) == "begin")
+        wait_for(lambda: not listed(alpha, "new")["is_creating"])
+        gamma.disk.fill()
+        gamma.thaw()
+        wait_for(lambda: not seed_files([gamma]))
+        gamma.disk.make_room()
+        gamma.wait_volume(lambda v: v.get("volume_id"), "has joined", "new")
+        assert_each_replica_has(nodes, "new", content)
+
+
+@slow
 def test_deleting_an_unfinished_clone_removes_its_seed(tmp_path):
     with cluster(tmp_path, "ext4", prepare=lambda nodes: seeding.let_halt(nodes["beta"])) as nodes:
         alpha, beta = nodes

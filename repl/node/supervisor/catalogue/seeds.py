@@ -87,8 +87,11 @@ class Seeds:
     def prepare(self, entry: VolumeEntry, replica: PlacedReplica) -> Seeding | None:
         """Begin the seed that a replica needs before its start. Return like `of`."""
         creation = entry.creation
+        found = self._seedings.get(replica.id)
+        if creation is None and found is not None and found.state is State.FAILED:
+            # The others have ended the creation, so no request is repeated. A peer has the data.
+            found.state = State.READY
         if creation is not None and creation.is_local:
-            found = self._seedings.get(replica.id)
             is_repeated = found and found.trouble and found.began_s != creation.began_s
             if found is None or is_repeated:
                 seeding = self._seedings[replica.id] = Seeding(creation.began_s)
