@@ -558,6 +558,8 @@ class ClusterView:
         """Return what a replica has yet to get by a copy, or by its preallocation."""
         if volume.is_deleted or any(each.replica == replica for each in volume.retired):
             return 0
+        if volume.creation is None and not self._whole_reports(volume):
+            return 0  # it is stopped or lost, so nothing is copied
         report = self.last_report_of(volume.name, replica)
         usage = None if report is None else report.usage
         if report is not None and report.is_whole and volume.creation is None:
@@ -570,6 +572,11 @@ class ClusterView:
                 0 if report and report.is_whole else self.brought_bytes(volume, replica.node, disk)
             )
         return max(0, self.data_bytes(volume) - (usage.allocated_bytes if usage else 0))
+
+    def _whole_reports(self, volume: VolumeEntry) -> list[ReplicaReport]:
+        """Return the last reports of the replicas that have all the volume's data."""
+        reports = (self.last_report_of(volume.name, each) for each in volume.replicas)
+        return [each for each in reports if each is not None and each.is_whole]
 
     def shares_blocks(self, volume: VolumeEntry, node: str, disk: DiskReport) -> bool:
         """Return whether a clone that is being created would share its source's blocks there."""
@@ -598,11 +605,12 @@ class ClusterView:
         if volume.creation is not None:
             if not volume.creation.source:
                 return 0
-            origin = self.catalogue.named(volume.source_name)
+            # A clone keeps its `source`, even when it is later restored from a backup.
+            is_copy = volume.creation.source == volume.source
+            origin = self.catalogue.named(volume.source_name) if is_copy else None
         if origin is None:
             return volume.size_bytes
-        reports = (self.last_report_of(origin.name, each) for each in origin.replicas)
-        usages = [each.usage for each in reports if each and each.is_whole and each.usage]
+        usages = [each.usage for each in self._whole_reports(origin) if each.usage]
         # A snapshot may have data that its volume has trimmed since.
         counts_snapshots = origin is not volume
         known = (each.allocated_bytes + each.snapshots_bytes * counts_snapshots for each in usages)

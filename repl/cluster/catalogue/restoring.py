@@ -140,6 +140,8 @@ def _require_able(view: ClusterView, volume: VolumeEntry, node: str) -> None:
 def _without_replicas(view: ClusterView, volume: VolumeEntry) -> tuple[ClusterView, VolumeEntry]:
     """Return the cluster and the entry as if the lost replicas took no node and no space."""
     bare = replace(volume, replicas=(), move=None, relocation=None, retired=())
+    # It is placed as a blank volume. Its full size may never have fitted an over-committed disk.
+    bare = replace(bare, creation=Creation())
     catalogue = replace(view.catalogue, volumes={**view.catalogue.volumes, bare.id: bare})
     return replace(view, catalogue=catalogue), bare
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import keys, orders, overview, placement
+from repl.cluster.catalogue import keys, orders, overview, placement, restoring
 from repl.cluster.catalogue.entries import (
     Catalogue,
     Creation,
@@ -14,6 +14,7 @@ from repl.cluster.catalogue.entries import (
     VolumeEntry,
 )
 from repl.cluster.catalogue.reports import (
+    FEATURE_LEVEL,
     ClusterView,
     DiskReport,
     NodeReport,
@@ -183,3 +184,33 @@ def test_two_directories_of_one_filesystem_are_listed_once_for_their_node():
 def test_snapshots_are_refused_on_an_overcommitted_filesystem(folder, expected):
     report = NodeReport(overcommitted_paths={"/srv": True, "/srv/other-disk": False})
     assert ("snapshot_dir" in keys.refused_by(report, "db", {"snapshot_dir": folder})) == expected
+
+
+def test_the_restore_of_a_former_clone_does_not_count_as_a_copy_of_its_template():
+    view = cluster([disk()], [volume("template", 50)], {"template": usage(1)})
+    restored = replace(blank(50), source="template@base", creation=Creation(source="backup 1"))
+    assert view.data_bytes(restored) == 50 * GIB
+
+
+def with_closed(view, name, **fields):
+    """Return the view in which no replica of a volume is open, as when it is stopped or lost."""
+    reports = dict(view.reports)
+    for each in view.catalogue.named(name).replicas:
+        closed = ReplicaReport(name, each.id, **fields)
+        reports[each.node] = replace(reports[each.node], replicas={name: closed})
+    return replace(view, reports=reports)
+
+
+@pytest.mark.parametrize("known", [None, usage(1)], ids=["lost", "stopped"])
+def test_a_volume_that_no_replica_could_be_copied_from_keeps_no_other_off_its_disks(known):
+    view = with_closed(cluster([disk()], [volume("db", 150)]), "db", usage=known)
+    assert placement.candidates(view, blank(10), "") == ["c", "a", "b"]
+
+
+def test_a_lost_volume_that_is_larger_than_its_disks_can_be_restored():
+    lost = volume("db", 150)
+    view = with_closed(cluster([disk()], [lost]), "db")
+    reports = {
+        node: replace(each, feature_level=FEATURE_LEVEL) for node, each in view.reports.items()
+    }
+    assert restoring.able_nodes(replace(view, reports=reports), lost) == ["a", "b", "c"]
