@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from repl.core.model.differences import Differences
+from repl.core.model.read_check import ReadCheck, ReadCounts
 from repl.core.verify.sectors import Sectors
 
 
@@ -17,3 +18,5 @@ class VerifyState:
         #: The ranges in which this replica is known to be damaged. No read trusts it there.
         self.damaged: Differences = ()
         self.sectors = sectors
+        self.read_check = ReadCheck.OFF
+        self.reads = ReadCounts()

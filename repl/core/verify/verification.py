@@ -59,7 +59,6 @@ class Verification(Feature):
     def __init__(self, volume: VolumeState, writes: ClientWrites) -> None:
         self._volume = volume
         self._writes = writes
-        self._writes = writes
         self.state = VerifyState(Sectors(volume))
         self.findings = Findings()
         self._is_active = False

@@ -1,0 +1,31 @@
+"""The setting `read_check`, and what the checks of clients' reads have counted."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+
+
+class ReadCheck(Enum):
+    """What a read does about the stored digests of its blocks."""
+
+    #: Compare and heal. Serve a mismatch about which no peer can be asked.
+    HEAL = "heal"
+    #: Like `HEAL`, but fail such a read.
+    STRICT = "strict"
+    OFF = "off"
+
+
+@dataclass(slots=True)
+class ReadCounts:
+    """The clients' reads since this process started."""
+
+    #: The bytes that were served, and those of them that were compared with a digest.
+    read_bytes: int = 0
+    checked_bytes: int = 0
+    #: The blocks of this replica that were healed because a client read them.
+    healed_blocks: int = 0
+    #: The blocks that contradict their digests now, and that no peer could heal or judge.
+    unhealed_blocks: int = 0
+    #: The blocks that contradict their digests now, and are the same on all replicas.
+    agreed_blocks: int = 0
