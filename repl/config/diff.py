@@ -49,7 +49,7 @@ EFFECTS: Final[Mapping[str, Effect]] = {
     **_each(Effect.LIVE, "peers.*", "address addresses fingerprint"),
     "volumes.*": Effect.LIVE,
     "volumes.*.size": Effect.GROW,
-    **_each(Effect.LIVE, "volumes.*", "resync_rate_limit clients serve_after_outage_s"),
+    **_each(Effect.LIVE, "volumes.*", "resync_rate_limit clients serve_after_outage_s read_check"),
     **_each(Effect.LIVE, "volumes.*", "resync_priority lane iops_limit bandwidth_limit"),
     **_each(Effect.VOLUME, "volumes.*", "backing peers preallocate alone export spin cache"),
     **_each(Effect.VOLUME, "volumes.*", "wide_intents digests writers prefer start undo_size"),

@@ -368,6 +368,14 @@ class VolumeSettings:
         "`false` deletes them, and the nodes may differ.",
         default=True,
     )
+    read_check: str = setting(
+        kinds.choice("heal", "strict", "off"),
+        "Whether the primary compares the blocks that clients read with their digests, and heals "
+        "a damaged one from another replica. If no other replica can be asked, `heal` serves the "
+        "block, and `strict` fails the read. `strict` needs `digests`. The value on the primary "
+        "applies.",
+        default="heal",
+    )
     writers: str = setting(
         kinds.choice("many", "one"),
         'With `"one"`, the previous writer is disconnected when a newer NBD connection begins to '
@@ -433,6 +441,13 @@ class VolumeSettings:
         """Every node that may connect to this replica."""
         names = (*self.peers, self.newcomer, *self.others, *self.formers)
         return tuple(dict.fromkeys(name for name in names if name))
+
+
+def check_read_check(volume: VolumeSettings, contents: FileContents) -> None:
+    """Report a `strict` that would check no read."""
+    if volume.read_check == "strict" and not volume.digests:
+        path = ("volumes", volume.name, "read_check")
+        contents.report(path, '"strict" needs digests to compare with, but digests is false')
 
 
 @dataclass(frozen=True, slots=True)
@@ -660,6 +675,7 @@ def _check_peers(config: Config, contents: FileContents) -> None:
 
 def _check_volumes(config: Config, contents: FileContents) -> None:
     for volume in config.volumes.values():
+        check_read_check(volume, contents)
         path = ("volumes", volume.name, "peers")
         if len(volume.peers) > PEERS_PER_VOLUME_MAX:
             contents.report(

@@ -31,7 +31,7 @@ PARAMETERS: Final = (
     *("resync_rate_limit", "serve_after_outage_s", "snapshot_size", "snapshots.PERIOD"),
     *("backup.store", "backup.every", "backup.rate_limit", "backup.keep.PERIOD"),
     "backup.read_back_percent",
-    *("resync_priority", "iops_limit", "bandwidth_limit"),
+    *("resync_priority", "iops_limit", "bandwidth_limit", "read_check"),
     "replicas",
 )
 #: The one parameter that is no setting: `replctl create --allow-degraded`.

@@ -41,6 +41,7 @@ class WorkerVolume:
     alone: str = "continue"
     wide_intents: bool = True
     digests: bool = True
+    read_check: str = "heal"
     resync_rate_bytes_max: int = 0
     resync_priority: str = "balanced"
     iops_limit: int = 0
@@ -203,6 +204,7 @@ class WorkerSettings:
                     volume.alone != "ask" if volume.wide_intents is None else volume.wide_intents
                 ),
                 digests=volume.digests,
+                read_check=volume.read_check,
                 resync_rate_bytes_max=volume.resync_rate_bytes_max,
                 resync_priority=volume.resync_priority,
                 iops_limit=volume.iops_limit,

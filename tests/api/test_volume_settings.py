@@ -45,6 +45,7 @@ EVERYTHING = {
     "cache": "writeback",
     "wide_intents": False,
     "digests": False,
+    "read_check": "off",
     "writers": "one",
     "prefer": "inf",
     "serve_after_outage_s": 90.5,

@@ -136,6 +136,21 @@ def test_worker_is_told_whether_intents_may_widen(
     assert WorkerSettings.of(config, config.volumes["r0"]).volume.wide_intents is is_wide
 
 
+@pytest.mark.parametrize(
+    ("options", "mode"),
+    [("", "heal"), ("digests = false", "heal"), ('read_check = "strict"', "strict")],
+)
+def test_worker_is_told_how_to_check_reads(tmp_path: Path, options: str, mode: str) -> None:
+    config = load(tmp_path, NODE + NBD + PEER + VOLUME + options)
+    assert WorkerSettings.of(config, config.volumes["r0"]).volume.read_check == mode
+
+
+def test_strict_reads_are_refused_without_digests(tmp_path: Path) -> None:
+    with pytest.raises(ConfigInvalid) as refusal:
+        load(tmp_path, NODE + NBD + PEER + VOLUME + 'read_check = "strict"\ndigests = false')
+    assert "volumes.r0.read_check" in refusal.value.why
+
+
 def test_what_holds_a_volume_back_is_read(tmp_path: Path) -> None:
     options = 'alone = "ask"\nresync_rate_limit = "100MB/s"\nspin = false\nwriters = "one"\n'
     options += 'export = "any"\n'

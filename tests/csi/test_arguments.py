@@ -106,6 +106,7 @@ def test_every_parameter_is_a_setting_of_a_volume():
         "redundancy",
         "500",
         "50M",
+        "strict",
         "3",
     ]
     names = [each.replace("PERIOD", "daily") for each in arguments.PARAMETERS]

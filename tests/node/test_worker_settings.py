@@ -52,6 +52,7 @@ def test_the_message_of_the_first_release_reads_back_unchanged():
     assert message["volume"].pop("cache") == "writeback"
     assert message["volume"].pop("wide_intents") is True
     assert message["volume"].pop("digests") is True
+    assert message["volume"].pop("read_check") == "heal"
     assert message["volume"].pop("lane") is True
     assert message["volume"].pop("resync_priority") == "balanced"
     assert message["volume"].pop("iops_limit") == 0

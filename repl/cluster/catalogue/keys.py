@@ -22,7 +22,7 @@ from repl.config.key_index import PLACED_KEYS, settable_keys
 from repl.config.redaction import REMOVED, with_secrets
 from repl.config.schema import KeyPosition, Table
 from repl.config.services import check_services
-from repl.config.settings import VolumeSettings
+from repl.config.settings import VolumeSettings, check_read_check
 from repl.messages import units
 from repl.messages.errors import UsageError
 from repl.messages.settings import unknown_key
@@ -39,6 +39,8 @@ _NEW_IN_0_5: Final = {
     "iops_limit": "requests are not limited while the primary is there",
     "bandwidth_limit": "requests are not limited while the primary is there",
 }
+#: The same for release 0.5.
+_NEW_IN_0_6: Final = {"read_check": "reads are not checked while the primary is there"}
 _SETTABLE: Final = [each.name for each in settable_keys()]
 _TABLE: Final = Table.of(VolumeSettings)
 #: The keys whose value is a duration.
@@ -153,16 +155,19 @@ def notes_on_access(old: VolumeEntry, new: VolumeEntry) -> list[str]:
 def notes_on_old_nodes(view: ClusterView, volume: VolumeEntry) -> list[str]:
     """Return a note for each key of the volume that one of its nodes does not know yet.
 
-    Release 0.4 runs such a volume, and keeps the key when it writes the entry.
+    An older release runs such a volume, and keeps the key when it writes the entry.
     """
-    old = view.older_than_0_5(each.node for each in volume.placed)
-    if not old:
-        return []
+    nodes = [each.node for each in volume.placed]
+    releases = (
+        ("0.5", view.older_than_0_5(nodes), _NEW_IN_0_5),
+        ("0.6", view.lacking_read_checks(nodes), _NEW_IN_0_6),
+    )
     return [
-        f"{key} needs release 0.5 on {' and '.join(old)}. Until the upgrade, {meanwhile}, and "
-        f"`replctl set {volume.name}` works only on upgraded nodes."
-        for key, meanwhile in _NEW_IN_0_5.items()
-        if key in volume.settings
+        f"{key} needs release {release} on {' and '.join(old)}. Until the upgrade, {meanwhile}, "
+        f"and `replctl set {volume.name}` works only on upgraded nodes."
+        for release, old, new_keys in releases
+        for key, meanwhile in new_keys.items()
+        if old and key in volume.settings
     ]
 
 
@@ -245,6 +250,7 @@ def check(volume: VolumeEntry, others: Iterable[VolumeEntry]) -> None:
         contents.report((*path, "alone"), '"ask" needs an operator, but etcd decides')
     if settings.backup is not None and settings.snapshot_bytes_max == 0:
         contents.report((*path, "backup"), "needs a snapshot, but snapshot_size is 0")
+    check_read_check(settings, contents)
     if not os.path.isabs(str(volume.settings.get("snapshot_dir", "/"))):
         contents.report((*path, "snapshot_dir"), "must be an absolute path")
     # Any two volumes may come to share a node.

@@ -43,8 +43,10 @@ PENDING_RELEASES_LEVEL: Final = 4
 GROUPS_LEVEL: Final = 4
 #: The one from which it builds a clone from its own snapshot.
 SEEDS_LEVEL: Final = 5
+#: The one from which it knows the key `read_check`.
+READ_CHECK_LEVEL: Final = 6
 #: What a node of this release reports as its `feature_level`.
-FEATURE_LEVEL: Final = SEEDS_LEVEL
+FEATURE_LEVEL: Final = READ_CHECK_LEVEL
 #: A new replica must leave this share of an over-committed filesystem free.
 FREE_SHARE_MIN: Final = 0.2
 #: A rebuild need only leave this much, because redundancy matters more.
@@ -469,6 +471,11 @@ class ClusterView:
         """Return those of these nodes that have not reported a release that follows a rename."""
         levels = {node: report.feature_level for node, report in self.reports.items()}
         return [node for node in nodes if levels.get(node, 0) < RENAME_LEVEL]
+
+    def lacking_read_checks(self, nodes: Iterable[str]) -> list[str]:
+        """Return those of these nodes that would serve reads without checking them."""
+        levels = {node: report.feature_level for node, report in self.reports.items()}
+        return [node for node in nodes if levels.get(node, 0) < READ_CHECK_LEVEL]
 
     def keepers(self) -> list[str]:
         """Return the nodes whose wastebaskets count: all but those that are removed and down."""

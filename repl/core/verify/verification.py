@@ -22,6 +22,7 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import overlapping, union
 from repl.core.model.findings import PAIR, Findings, VerifyRun, merge, merge_returned
 from repl.core.model.progress import Progress
+from repl.core.model.read_check import ReadCheck
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import Fetched, Keep, VerifyOrder, VerifyResult
@@ -129,6 +130,11 @@ class Verification(Feature):
         """Begin to keep digests, or drop them. Until the first call, the peer sees no support."""
         self.state.knows_digests = True
         self.digests.configure(is_wanted)
+
+    def set_read_check(self, mode: ReadCheck) -> None:
+        """Take the setting `read_check`. It applies to the reads that begin from now on."""
+        self._volume.outbox.changed |= mode is not self.state.read_check
+        self.state.read_check = mode
 
     def on_digest_file_lost(self) -> None:
         """Report that the digest file is missing, damaged, or older than the record."""

@@ -34,6 +34,7 @@ from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
 from repl.core.model.budget import CELLS, Budget
 from repl.core.model.fitness import Ailment
+from repl.core.model.read_check import ReadCheck
 from repl.core.model.record import VolumeRecord
 from repl.core.model.throttle import ResyncPriority, ThrottleSettings
 from repl.core.model.timeouts import Timeouts
@@ -288,6 +289,7 @@ class ServedVolume:
         self._engine.verify_host.open(
             self.settings.state_dir, keeps_digests=self.settings.volume.digests
         )
+        core.verification.set_read_check(ReadCheck(self.settings.volume.read_check))
         self._poll_undo(self._engine)
         self._engine.start()
         self._snapshot_dir.finish(self.emit)
@@ -306,6 +308,8 @@ class ServedVolume:
         core.set_failover_policy(settings.failover)
         self._engine.lane.is_enabled = settings.volume.lane
         self._engine.set_io_limits(settings.io_limits)
+        read_check = ReadCheck(settings.volume.read_check)
+        self._engine.run_turn(partial(core.verification.set_read_check, read_check))
         self._limit_snapshots(core)
         self._engine.command(
             actions.TakePlacement(settings.placement, "".join(settings.peer_names))

@@ -211,6 +211,7 @@ def test_worker_gets_its_settings_and_its_events_reach_the_log(tmp_path: Path) -
                     "cache": "direct",
                     "wide_intents": True,
                     "digests": True,
+                    "read_check": "heal",
                     "undo_bytes_max": 4 << 30,
                     "snapshot_dir": "",
                     "may_create": True,

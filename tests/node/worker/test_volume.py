@@ -14,6 +14,7 @@ import pytest
 
 from repl.api.commands import Adopt, Status
 from repl.api.schema import PeerStatus, VolumeStatus, conform
+from repl.core.model.read_check import ReadCheck
 from repl.disk.replica.metadata.commit import Loaded, Metadata, MetadataFile
 from repl.messages.errors import ReplError
 from repl.messages.events import Note
@@ -154,6 +155,21 @@ def test_the_setting_of_the_lane_applies_at_the_start_and_at_a_reload(tmp_path: 
         message["volume"]["lane"] = True
         volume.reconfigure(WorkerSettings.from_message(message))
         assert volume.require_open().lane.is_enabled
+        await volume.stop()
+
+    asyncio.run(follow())
+
+
+def test_the_check_of_reads_applies_at_the_start_and_at_a_reload(tmp_path: Path) -> None:
+    async def follow() -> None:
+        message = settings(tmp_path)
+        volume = served(tmp_path, message=message)
+        volume.open()
+        state = volume.require_open().volume.verification.state
+        assert state.read_check is ReadCheck.HEAL
+        message["volume"]["read_check"] = "strict"
+        volume.reconfigure(WorkerSettings.from_message(message))
+        assert state.read_check is ReadCheck.STRICT
         await volume.stop()
 
     asyncio.run(follow())

@@ -149,7 +149,8 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     if lags and ordering.is_stuck(lags[0]):
         await _undo_creation(member, view.catalogue.current(entry), lags[0])
     view = member.copy.view()
-    return ordering.result(view, entry, lags, is_changed, _notes_on_degraded_start(view, entry))
+    notes = [*_notes_on_degraded_start(view, entry), *keys.notes_on_old_nodes(view, entry)]
+    return ordering.result(view, entry, lags, is_changed, notes)
 
 
 def _mounts_others(command: commands.ClusterCreate) -> bool:
