@@ -79,6 +79,8 @@ class Plan:
     bad_sectors: bool = False
     #: What alpha and beta do about stored digests; empty in a seed without them.
     digests: tuple[str, ...] = ()
+    #: The key `read_check` of the nodes that keep digests.
+    read_check: str = "off"
     #: Backups are restored onto the volume.
     restores: bool = False
     #: The limit on each node's snapshots; 0 in a seed without them.

@@ -134,7 +134,7 @@ class Scenario:
         if plan.verifies:
             self.damage = Damage(world)
         if plan.digests:
-            self.digests = DigestChecker(world, plan.digests)
+            self.digests = DigestChecker(world, plan.digests, plan.read_check)
         if plan.bad_sectors:
             self.bad_sectors = BadSectors(self)
         if plan.snapshot_bytes:

@@ -1,7 +1,8 @@
 """Silent damage on both nodes, and a heal that the round's faults interrupt.
 
 The damage lies in blocks that no client writes, and each block keeps one good replica. A verify
-lists it before the first fault, because a crash drops the digests under the write intents.
+lists it before the first fault, because a crash drops the digests under the write intents. Before
+that, a client reads damage that is not listed.
 """
 
 from __future__ import annotations
@@ -45,12 +46,21 @@ class Rot:
                 ledger.acknowledge(version)
             handle.flush()
         self._expect(self._verify(), {}, "before any damage")
+        self._read_unlisted_damage()
         for block, node in self._victims.items():
-            with node.backing().open("r+b", buffering=0) as image:
-                os.pwrite(image.fileno(), b"rotten", block * BLOCK_BYTES + block % 512)
-                os.fsync(image.fileno())
+            _damage(node, block)
         self._expect(self._verify(), self._victims, "after the damage")
         self._verify("--heal", "--rate", HEAL_RATE, "--background")
+
+    def _read_unlisted_damage(self) -> None:
+        """Beside the other clients' writes, a read must heal what no verify has found."""
+        primary = self._scene.primary
+        with steps.connected(primary) as handle:
+            for block in self._written:
+                before = handle.pread(BLOCK_BYTES, block * BLOCK_BYTES)
+                _damage(primary, block)
+                if handle.pread(BLOCK_BYTES, block * BLOCK_BYTES) != before:
+                    raise TortureFailed(f"a client reads the damage in block {block}")
 
     def judge(self) -> Counter[str]:
         """Heal what is left, once the faults have ended. The scene's judge checks the content."""
@@ -90,3 +100,9 @@ class Rot:
             for each in wait_for(result, WELL_DEADLINE_S, f"verify {options} ends")["ranges"]
             for offset in range(each["offset"], each["offset"] + each["length"], BLOCK_BYTES)
         }
+
+
+def _damage(node: Node, block: int) -> None:
+    with node.backing().open("r+b", buffering=0) as image:
+        os.pwrite(image.fileno(), b"rotten", block * BLOCK_BYTES + block % 512)
+        os.fsync(image.fileno())

@@ -227,6 +227,15 @@ class Coverage:
         untabled_end = max(untabled_end, offset + length)
         return Cover(self.digests_id, offset, length, covered, tabled, untabled_end)
 
+    def cover_if_any(self, offset: int, length: int) -> Cover | None:
+        """Like `cover`, and fast for a short range. None if no block of it is covered."""
+        covered = _set_blocks(self.uncovered, offset, length) ^ _all_blocks(length)
+        if not covered:
+            return None
+        extents = range(offset >> EXTENT_SHIFT, ((offset + length - 1) >> EXTENT_SHIFT) + 1)
+        tabled = tuple([extent for extent in extents if self.tabled.is_set(extent)])
+        return Cover(self.digests_id, offset, length, covered, tabled, offset + length)
+
     @property
     def share(self) -> float:
         """The covered part of the data. Space that was never written, or is a hole, is no data."""
@@ -298,7 +307,7 @@ def _set_blocks(bitmap: Bitmap, offset: int, length: int) -> int:
     if bitmap.all_in(offset, length):
         return _all_blocks(length)
     mask = 0
-    if bitmap.any_in(offset, length) if length == EXTENT_BYTES else bitmap.count:
+    if bitmap.any_in(offset, length) if length >= EXTENT_BYTES else bitmap.count:
         for at in range(offset, offset + length, BLOCK_BYTES):
             if bitmap.is_set(at >> bitmap.block_shift):
                 mask |= 1 << (at - offset) // BLOCK_BYTES

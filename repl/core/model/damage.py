@@ -100,7 +100,8 @@ class Seen:
             return [(first, last - first) for first, last in parts if first < last]
 
         damaged = {node_id: cut(spans) for node_id, spans in self.damaged.items()}
-        return Seen(start, end, self.node_ids, cut(self.left), damaged)
+        healed = {node_id: cut(spans) for node_id, spans in self.healed.items()}
+        return Seen(start, end, self.node_ids, cut(self.left), damaged, healed)
 
     def of_leader(self) -> Seen:
         """Return what is known of the first replica alone."""

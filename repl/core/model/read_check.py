@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
+#: The blocks that differ from their stored digests: by its offset, the digest that each one has.
+Mismatches = dict[int, bytes]
+
 
 class ReadCheck(Enum):
     """What a read does about the stored digests of its blocks."""

@@ -19,6 +19,7 @@ from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
 from repl.core.model.verify_jobs import Fail, VerifyResult
 from repl.core.replication.range_locks import Reservation
 from repl.core.replication.writes import ClientWrites
+from repl.core.verify import suspicion
 from repl.core.verify.proof import UnitProof, judge, stored_form
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.requests import PIECE_BYTES_MAX, VerifyRequest, VerifyStep, span_bytes
@@ -38,6 +39,13 @@ class Aim:
     fetches: bool = False
     #: A further replica is asked next, so no block is given up yet.
     is_tentative: bool = False
+    #: For a read's mismatch: heal, and change nothing else. It gets the result, not `seen`.
+    on_concluded: Callable[[suspicion.Conclusion], None] | None = None
+
+    @property
+    def gives_up(self) -> bool:
+        """Whether a resync's target is told of the blocks that stay damaged."""
+        return self.heals and self.on_concluded is None
 
 
 @dataclass(slots=True)
@@ -143,6 +151,9 @@ class Check:
     def _spans(self, mask: int) -> list[Span]:
         return spans_of(self._offset, self._length, mask)
 
+    def _may_copy(self, step: VerifyStep) -> bool:
+        return step is VerifyStep.HEAL or self._aim.on_concluded is None
+
     def _goes_on(self, *results: VerifyResult) -> bool:
         if not self.is_over and any(result.is_declined for result in results):
             self.outcome.is_declined = True
@@ -158,7 +169,26 @@ class Check:
             self.outcome.patches.append((offset, data[:length]))
             data = data[length:]
 
+    def _conclude(self, seen: Seen, here: VerifyResult, good_elsewhere: int) -> None:
+        """End the check of a read's mismatch."""
+        replicas, then = self._replicas, self._aim.on_concluded
+        assert then is not None
+        are_in_sync = bool(replicas.others) and all(e.is_established for e in replicas.others)
+        has_asked_all = are_in_sync and not replicas.lacks_a_replica
+        self.outcome.is_readable_here = True  # a bad sector is left to the read that meets it
+        self.outcome.is_complete = True
+        then(
+            suspicion.conclude(
+                seen, here, good_elsewhere=good_elsewhere, has_asked_all=has_asked_all
+            )
+        )
+        if not self.is_over:
+            self._finish()
+
     def _fail_to_write(self, node: str, error: str) -> None:
+        if self._aim.on_concluded is not None:
+            self._compare()  # the block is then listed, so that reads get it from the other replica
+            return
         self.outcome.error = f"{node} cannot write at byte {self._offset}: {error}"
         self._finish()
 
@@ -202,13 +232,17 @@ class _Check(Check):
             self._replicas.ask_both(self._request(VerifyStep.SAVE, overruled), self._on_saved)
             return
         for (step, to_peer), mask in self._copies(proof).items():
-            if mask and (step, to_peer) not in self._tried:
+            if mask and self._may_copy(step) and (step, to_peer) not in self._tried:
                 self._tried.add((step, to_peer))
                 then = partial(self._on_read, step, to_peer, mask)
                 self._replicas.ask(
                     self._request(VerifyStep.READ, mask), then, is_remote=not to_peer
                 )
                 return
+        if self._aim.on_concluded is not None:
+            self._note_lost(proof, proof.damaged_here)
+            self._conclude(self._seen(proof), here, proof.good_there)
+            return
         unsupplied = self._unsupplied(proof)
         if self._aim.is_tentative:
             self._note_lost(proof, proof.damaged_here | unsupplied)
@@ -346,6 +380,12 @@ class _Check(Check):
     def _complete(self, proof: UnitProof, *, is_certain: bool = True) -> None:
         if self.is_over:
             return
+        self.outcome.seen = self._seen(proof) if is_certain else None
+        self.outcome.is_readable_here = not proof.unreadable_here
+        self.outcome.is_complete = True
+        self._finish()
+
+    def _seen(self, proof: UnitProof) -> Seen:
         node_ids = self._replicas.node_ids
         damaged_here, damaged_there, unequal = (
             proof.damaged_here,
@@ -366,10 +406,7 @@ class _Check(Check):
         ):
             seen.damaged[node_id] = self._spans(damaged)
             seen.healed[node_id] = self._spans(healed & ~damaged)
-        self.outcome.seen = seen if is_certain else None
-        self.outcome.is_readable_here = not proof.unreadable_here
-        self.outcome.is_complete = True
-        self._finish()
+        return seen
 
     def _fetch(self, proof: UnitProof) -> None:
         """Read from the peer what is damaged here, or differs and is not proven to be good here."""

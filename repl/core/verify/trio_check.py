@@ -63,10 +63,14 @@ class TrioCheck(Check):
             self._trio.ask_all(self._request(VerifyStep.SAVE, overruled), self._on_saved)
             return
         for copy in self._copies(proof):
-            if blocks := copy.blocks & ~self._tried[copy.step, copy.target]:
+            blocks = copy.blocks & ~self._tried[copy.step, copy.target]
+            if blocks and self._may_copy(copy.step):
                 self._begin_copy(copy._replace(blocks=blocks))
                 return
         self._note_lost(proof, proof.damaged[HERE])
+        if self._aim.on_concluded is not None:
+            self._conclude(self._seen(proof), answers[HERE], proof.good_anywhere)
+            return
         if any(answer.stored for answer in answers):
             self._adopt(proof, answers[HERE])
         self._complete(proof)
@@ -184,13 +188,16 @@ class TrioCheck(Check):
     def _complete(self, proof: TrioProof, *, is_certain: bool = True) -> None:
         if self.is_over:
             return
+        self.outcome.seen = self._seen(proof) if is_certain else None
+        self.outcome.is_readable_here = not proof.unreadable[HERE]
+        self.outcome.is_complete = True
+        self._finish()
+
+    def _seen(self, proof: TrioProof) -> Seen:
         node_ids = self._trio.node_ids
         seen = Seen(self._offset, self._offset + self._length, node_ids, self._spans(proof.unequal))
         for place, node_id in enumerate(node_ids):
             damaged = proof.damaged[place] | proof.unsupplied(place)
             seen.damaged[node_id] = self._spans(damaged)
             seen.healed[node_id] = self._spans(self._healed[place] & ~damaged)
-        self.outcome.seen = seen if is_certain else None
-        self.outcome.is_readable_here = not proof.unreadable[HERE]
-        self.outcome.is_complete = True
-        self._finish()
+        return seen

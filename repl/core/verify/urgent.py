@@ -17,6 +17,7 @@ from repl.core.verify import pieces
 from repl.core.verify.links import Link, Links
 from repl.core.verify.pieces import Aim, PieceOutcome, Pieces
 from repl.core.verify.requests import span_bytes
+from repl.core.verify.suspicion import Conclusion
 
 
 class Urgent:
@@ -102,6 +103,17 @@ class Urgent:
     def heal_for_write(self, spans: list[Span], then: Callable[[Fetched], None]) -> None:
         """Like `heal`, with the whole result."""
         self._visit(spans, then, heals=True)
+
+    def suspect(
+        self, span: Span, on_concluded: Callable[[Conclusion], None], then: Callable[[bool], None]
+    ) -> None:
+        """Check a piece in which a read has met a mismatch, and heal it.
+
+        `on_concluded` gets the result of each comparison: with three replicas there may be two.
+        `then` learns whether the last of them has ended. It may be called at once.
+        """
+        aim = Aim(heals=True, on_concluded=on_concluded)
+        self._check(span, aim, lambda outcome: then(outcome.is_complete), waits=True)
 
     def _visit(self, spans: list[Span], then: Callable[[Fetched], None], *, heals: bool) -> None:
         left, fetched = self._pieces_of(spans), Fetched()
@@ -194,7 +206,7 @@ class Urgent:
         """Check with a replica that is in sync first, and with the other if blocks still lack."""
         links = [e for e in self._links.all if e.pair.peer.is_named or e.pair.peer.source]
         links.sort(key=lambda link: not link.pair.peer.is_established)
-        if aim.heals and len(links) == 2 and not links[0].pair.peer.is_established:
+        if aim.gives_up and len(links) == 2 and not links[0].pair.peer.is_established:
             self._heal_from_targets(links, span, then, until_s)
             return
 
@@ -284,7 +296,7 @@ class Urgent:
 
         def check_alone() -> None:
             # A resync must not leave a block out before its target has been asked, and told.
-            needs_peer = aim.heals and pair is not None and pair.is_resync_with_digests
+            needs_peer = aim.gives_up and pair is not None and pair.is_resync_with_digests
             if waits and not needs_peer and self._alone.replicas.check_term():
                 self._on_started()
                 self._alone.check(span, aim, then)

@@ -19,7 +19,7 @@ from repl.core.handshake.hello import Hello
 from repl.core.model import findings as stored_form
 from repl.core.model.coverage import ChangeWatch
 from repl.core.model.damage import Seen
-from repl.core.model.differences import overlapping, union
+from repl.core.model.differences import blocks_of, overlapping, union
 from repl.core.model.findings import PAIR, Findings, VerifyRun, merge, merge_returned
 from repl.core.model.progress import Progress
 from repl.core.model.read_check import ReadCheck
@@ -32,6 +32,7 @@ from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify import first_verify, orders, overtaking, report
 from repl.core.verify.background import Background
+from repl.core.verify.checked_reads import CheckedReads
 from repl.core.verify.failed_reads import FailedReads
 from repl.core.verify.links import Link, Links
 from repl.core.verify.pair import Pair
@@ -90,6 +91,7 @@ class Verification(Feature):
         self._links = Links(volume, self.replica, writes, self._on_term_ended)
         self.urgent = Urgent(volume, self._links, self._alone, self._activate, self._note)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
+        self.checked_reads = CheckedReads(volume, self.state, self.urgent, self._note)
         writes.heals.healer = PartialWrites(volume, self.state, lambda: self.findings, self.urgent)
         self._background = Background(volume, self.count_client_requests, self._note)
 
@@ -157,8 +159,14 @@ class Verification(Feature):
         end = offset + length
         found = overlapping(self.state.damaged, offset, end)
         cut = [(max(each.start, offset), min(each.end, end)) for each in found]
+
+        def on_fetched(fetched: Fetched) -> None:
+            then(fetched)
+            supplied = [(at, len(data)) for at, data in fetched.patches]
+            self.checked_reads.heal_listed(blocks_of(supplied))
+
         if cut:
-            self.urgent.fetch([(start, stop - start) for start, stop in cut], then)
+            self.urgent.fetch([(start, stop - start) for start, stop in cut], on_fetched)
         return bool(cut)
 
     def may_rewrite(self, offset: int, length: int) -> bool:
@@ -321,6 +329,7 @@ class Verification(Feature):
             if checks:
                 checks.tick()
         self.urgent.tick()
+        self.checked_reads.tick()
         self.digests.tick()
         self._forget_former_replicas()
         if volume.now - self._told_s >= KEEP_INTERVAL_S:

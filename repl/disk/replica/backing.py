@@ -406,14 +406,14 @@ class Backing:
         finally:
             os.close(fd)
 
-    def forget_cached(self) -> None:
-        """Drop the backing's clean pages from the cache, so that later reads go to the disk.
+    def forget_cached(self, offset: int = 0, length: int = 0) -> None:
+        """Drop clean pages from the cache, so that later reads go to the disk. By default all.
 
         If writeback failed under an earlier process, the kernel has marked the affected pages
         clean. It serves them as if they were on the disk, and syncs on a new descriptor succeed.
         Dirty pages stay in the cache.
         """
-        retrying(os.posix_fadvise, self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        retrying(os.posix_fadvise, self._fd, offset, length, os.POSIX_FADV_DONTNEED)
 
     def punch(self, offset: int, length: int) -> None:
         """Zero exactly this range, and deallocate as much of it as possible.

@@ -2,7 +2,7 @@
 
 The core decides which digests are valid. This module stores them, and compares data with them. A
 table that is missing, unreadable or damaged holds no digest, so the file can never accuse a block
-by its own damage. All functions may block, and may run in any thread.
+by its own damage. All functions but `expected_if_cached` may block, and may run in any thread.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from repl.core.model.coverage import (
     Cover,
     spans_of,
 )
-from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.core.model.differences import BLOCK_BYTES, Span, blocks_of
+from repl.core.model.read_check import Mismatches
 from repl.core.model.verify_jobs import DigestEntry, StoreDigests
 from repl.disk.delta.files import DiskFolder, File, Folder
 from repl.disk.replica.uncached import digest_of, digest_of_zeroes
@@ -47,6 +48,7 @@ _MASK_BYTES = EXTENT_BLOCKS // 8
 _DIGESTS_BYTES = EXTENT_BLOCKS * STORED_BYTES
 _ALL_BLOCKS = (1 << EXTENT_BLOCKS) - 1
 _NO_WHOLE = bytes(_WHOLE_BYTES)
+_NO_WAIT = getattr(os, "RWF_NOWAIT", 0)
 TABLES_OFFSET = 4096
 TABLE_BYTES = _DIGESTS_BYTES + _MASK_BYTES + _WHOLE_BYTES + _CHECKSUM_BYTES
 
@@ -113,6 +115,14 @@ class Expected:
         mask = self.contradicted(offset, length, digest, lambda: stored_digests_of(data))
         return spans_of(offset, length, mask)
 
+    def mismatches(self, data: Data) -> Mismatches:
+        """Like `damaged`, with the digest that each of those blocks has."""
+        view = memoryview(data)
+        return {
+            at: stored_digests_of(view[at - self.offset :][:BLOCK_BYTES])
+            for at in sorted(blocks_of(self.damaged(data)))
+        }
+
 
 class DigestFile:
     """The file `name` in a folder. `has_room` tells whether it may grow."""
@@ -147,11 +157,26 @@ class DigestFile:
 
     def expected(self, cover: Cover) -> Expected:
         """Return the digests of the covered blocks of a range."""
+        return self._expected(cover, self._read)
+
+    def expected_if_cached(self, cover: Cover) -> Expected | None:
+        """Like `expected`, but never blocks. None unless the page cache has the tables intact."""
+        try:
+            return self._expected(cover, self._read_cached)
+        except OSError:
+            return None
+
+    def fileno(self) -> int:
+        """Return the descriptor, or -1. A `store` with a new id replaces it."""
+        descriptor = None if self._file is None else self._file.fileno()
+        return -1 if descriptor is None else descriptor
+
+    def _expected(self, cover: Cover, read: Callable[[int, int], _Table]) -> Expected:
         digests, present, wholes = bytearray(), 0, {}
         for extent, start, length in _by_extent(cover.offset, cover.length):
             first, blocks = start % EXTENT_BYTES // BLOCK_BYTES, -(-length // BLOCK_BYTES)
             if extent in cover.tabled:
-                table = self._read(cover.digests_id, extent)
+                table = read(cover.digests_id, extent)
                 part = bytes(table.digests[first * STORED_BYTES : (first + blocks) * STORED_BYTES])
                 has, whole = table.present >> first, table.whole
             else:
@@ -168,11 +193,18 @@ class DigestFile:
             raw = retrying(self._read_raw, extent)
         except OSError:
             raw = b""
-        body = raw[:-_CHECKSUM_BYTES]
-        if len(raw) < TABLE_BYTES or raw != _sealed(body, digests_id, extent):
-            return _Table(bytearray(_DIGESTS_BYTES))
-        present = int.from_bytes(body[_DIGESTS_BYTES:-_WHOLE_BYTES], "little")
-        return _Table(bytearray(body[:_DIGESTS_BYTES]), present, body[-_WHOLE_BYTES:])
+        return _table_of(raw, digests_id, extent) or _Table(bytearray(_DIGESTS_BYTES))
+
+    def _read_cached(self, digests_id: int, extent: int) -> _Table:
+        """Raises OSError. Without the lock, a table may be half written."""
+        file = self._file  # it keeps the descriptor open
+        descriptor = None if file is None else file.fileno()
+        raw = bytearray(TABLE_BYTES)
+        if descriptor is not None and _NO_WAIT:
+            os.preadv(descriptor, [raw], _offset_of(extent), _NO_WAIT)
+        if (table := _table_of(bytes(raw), digests_id, extent)) is None:
+            raise OSError(errno.EAGAIN, "the table is not at hand")
+        return table
 
     def _read_raw(self, extent: int, count: int = 1) -> bytes:
         with self._lock:
@@ -243,6 +275,15 @@ def in_state_dir(state_dir: str, volume: str) -> DigestFile:
         return found.f_bavail * found.f_frsize >= FREE_BYTES_MIN
 
     return DigestFile(DiskFolder(path), volume, has_room)
+
+
+def _table_of(raw: bytes, digests_id: int, extent: int) -> _Table | None:
+    """Return None for a table that is missing or damaged."""
+    body = raw[:-_CHECKSUM_BYTES]
+    if len(raw) < TABLE_BYTES or raw != _sealed(body, digests_id, extent):
+        return None
+    present = int.from_bytes(body[_DIGESTS_BYTES:-_WHOLE_BYTES], "little")
+    return _Table(bytearray(body[:_DIGESTS_BYTES]), present, body[-_WHOLE_BYTES:])
 
 
 def _enter(entry: DigestEntry, tables: dict[int, _Table]) -> None:

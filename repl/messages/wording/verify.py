@@ -66,6 +66,8 @@ TEMPLATES: dict[str, Template | str] = {
     "DAMAGE_HEALED": "{bytes:size} of the replica on {damaged_on} was healed from the other one",
     "DAMAGE_REPEATED": "the disk of {damaged_on} has damaged data {episodes} times",
     "DATA_LOST": "no replica has the content of {bytes:size}, first at byte {offset}",
+    "READ_MISMATCH": "a client's read has found {bytes:size} that is not what was written, "
+    "first at byte {offset}, and no peer can heal it",
     "DIGESTS_DROPPED": "the digest file on {node} is missing, damaged or old, and is made anew",
     "DIGESTS_NOT_STORED": "{node} cannot store digests: {reason}",
     "compared-equal": "the full resync found 0 B that differed",
@@ -107,6 +109,15 @@ CODES = {
         event=("warning", "Blocks of a replica do not match their stored checksums."),
         remedy="Unless `DAMAGE_HEALED` follows, run `replctl verify VOL --heal` while both "
         "replicas are in sync. Read that node's kernel log.",
+    ),
+    "READ_MISMATCH": Code(
+        event=(
+            "error",
+            "A read has met blocks that do not match their stored checksums, and no peer can heal "
+            "them now. The client gets them, or with `read_check = strict` an error.",
+        ),
+        remedy="Bring the peer back: the blocks are then healed without a command. "
+        "`replctl status VOL` says what else to do. Read this node's kernel log.",
     ),
     "DAMAGE_HEALED": Code(
         event=("info", "Damaged blocks were overwritten with the other replica's good ones."),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, cast
 from repl.core.model.coverage import STORED_BYTES
 from repl.core.model.differences import Differences, Span, overlapping
 from repl.core.model.findings import Findings, RunState
+from repl.core.model.read_check import ReadCheck
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched, StoreDigests
 from repl.disk.replica.digests import stored_digests_of
@@ -51,7 +52,7 @@ def _blocks_of(spans: list[Span]) -> list[int]:
 class Checker:
     """The damage of one world. It gives each node a `FlawedDisk` and their `DigestWork`."""
 
-    def __init__(self, world: World, modes: tuple[str, ...]) -> None:
+    def __init__(self, world: World, modes: tuple[str, ...], read_check: str = "off") -> None:
         self._world = world
         #: How often each situation has come about.
         self.reached: Counter[str] = Counter()
@@ -89,7 +90,7 @@ class Checker:
         for node, mode in zip(world.every.values(), (*modes, KEEPS), strict=False):
             disk = node.data = FlawedDisk(node.data.size_bytes)
             disk.known, disk.on_change = known, lambda at, node=node: self._on_change(node, at)
-            node.digests = DigestWork(node, self, mode)
+            node.digests = DigestWork(node, self, mode, ReadCheck(read_check))
         world.on_start.append(lambda node: work_of(node).on_start())
         world.on_verify_jobs = lambda node, jobs: work_of(node).jobs.carry_out(jobs)
 
@@ -226,6 +227,7 @@ class Checker:
         disk = disk_of(node)
         for place, flaw in disk.in_range(offset, length).items():
             block = block_of(place)
+            flaw.was_shared |= self._is_shared(node, block)
             is_chosen = self.has_chosen and any(
                 disk_of(other).in_range(block, BLOCK_BYTES) for other in self.others_of(node)
             )
@@ -280,6 +282,8 @@ class Checker:
     def on_repair(self, node: Node, place: int, sector: bytes, *, is_chosen: bool) -> bytes:
         """A heal, a mend or an operator's repair writes a sector. Return what reaches the disk."""
         disk, block = disk_of(node), block_of(place)
+        if not is_chosen:
+            self._check_accused(node, block, "a heal")
         if sector == disk.image[place : place + SECTOR_BYTES]:
             self.reached["source healed" if targets_of(node) else "healed"] += place in disk.flaws
             self.reached["mended"] += place in disk.bad
@@ -499,8 +503,6 @@ class Checker:
 
     def on_client_read(self, node: Node, op: Op, listed: dict[int, Flaw], fetched: Fetched) -> None:
         """A client reads no guarded flaw that was listed when its read began."""
-        if fetched.lost:
-            return  # it gets an error
         for place, flaw in disk_of(node).in_range(op.offset, op.length).items():
             is_patched = any(at <= place < at + len(data) for at, data in fetched.patches)
             is_same = self._is_shared(node, block_of(place))
@@ -586,9 +588,13 @@ class Checker:
         if not has_cause and self._world.exactness.written.isdisjoint(near):
             raise Violation(Rule.COVERED, f"{node.name} drops the digest of byte {place}")
 
-    def _check_accused(self, node: Node, block: int, by: str) -> None:
+    def may_be_damaged(self, node: Node, block: int) -> bool:
+        """Whether damage was ever put into a block, or has been copied there."""
         is_doubtful = block in self._ambiguous or block in self._tolerated
-        if block not in self._spoiled[node.name] and not is_doubtful:
+        return is_doubtful or block in self._spoiled[node.name]
+
+    def _check_accused(self, node: Node, block: int, by: str) -> None:
+        if not self.may_be_damaged(node, block):
             raise Violation(Rule.ACCUSED, f"{by} accuses {node.name} at byte {block}")
 
     def _is_behind(self, accused: Node, block: int, lister: Node) -> bool:

@@ -29,6 +29,8 @@ class Flaw:
     is_exposed: bool
     #: The snapshots that never have it: an operator has accepted it although a good copy existed.
     good_in: frozenset[int] = frozenset()
+    #: All replicas showed the same block when a check read it.
+    was_shared: bool = False
 
 
 class _Flawed(bytes):

@@ -13,7 +13,7 @@ from unittest import mock
 from repl.core import actions
 from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import VerifyOrder
-from repl.core.verify import background, digests, sweep
+from repl.core.verify import background, checked_reads, digests, sweep
 from tests.sim.actions import ACTIONS, action
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
@@ -38,6 +38,7 @@ _FAULTS = (
     *("demote", "switch", "promote", "burst", "new-disk", "digests-rot", "digests-fail"),
     *("digests-lost", "full-resync"),
 )
+_READ_CHECKS = ("heal", "heal", "strict", "strict", "off")
 _CRASHES = ("crash", "power", "crash-both", "power-both")
 _CHECKS = ("check", "check", "heal-damage", "heal-damage", "self-check", "keep-replica")
 
@@ -45,6 +46,8 @@ _CHECKS = ("check", "check", "heal-damage", "heal-damage", "self-check", "keep-r
 def with_digests(plan: Plan) -> Plan:
     """Return the plan with episodes among its steps: data, rest, damage, checks and faults."""
     choice = random.Random(f"digests {plan.seed}")
+    early = random.Random(f"checked reads {plan.seed}")
+    read_check = early.choice(_READ_CHECKS)
 
     def step(name: str, wait_s: float, node: str = "") -> Step:
         return Step(name, node or choice.choice(NODE_NAMES), wait_s, ACTIONS[name].draw(choice))
@@ -66,6 +69,14 @@ def with_digests(plan: Plan) -> Plan:
             steps.insert(choice.randint(2, len(steps)), fault)
         return steps
 
+    def with_early_reads(steps: list[Step]) -> list[Step]:
+        """Let a client meet the damage before any check has listed it."""
+        if read_check != "off" and early.random() < 0.7:
+            after_rot = [each.action for each in steps].index("rot") + 1
+            read = Step("read-damage", NODE_NAMES[0], early.choice((0.0, 0.003, 0.2)), ())
+            steps.insert(after_rot + early.choice((0, 0, 1)), read)
+        return steps
+
     if plan.geometry.size_bytes > 8 << 20:
         # The checkers hash the whole volume often.
         plan = replace(plan, geometry=replace(plan.geometry, size_bytes=(4 << 20) + 512))
@@ -77,11 +88,12 @@ def with_digests(plan: Plan) -> Plan:
     for steps in map(list, plan.rounds):
         del steps[AIMS + 5 :]
         for place in (choice.randint(0, len(steps)), 0):
-            steps[place:place] = episode()
+            steps[place:place] = with_early_reads(episode())
         rounds.append(tuple(steps))
     # These seeds last long in virtual time. A lighter load keeps them as cheap as the others.
     load = replace(plan.load, pause_s=0.1, depth=min(plan.load.depth, 4))
-    return replace(plan, load=load, rounds=tuple(rounds), rounds_wanted=1, digests=tuple(modes))
+    plan = replace(plan, load=load, rounds=tuple(rounds), rounds_wanted=1, digests=tuple(modes))
+    return replace(plan, read_check=read_check)
 
 
 @contextlib.contextmanager
@@ -90,6 +102,7 @@ def small_pauses(plan: Plan) -> Iterator[None]:
     choice = random.Random(f"digest sizes {plan.seed}")
     values = (
         (background, "PAUSE_S", choice.choice((0.3, 1.5))),
+        (checked_reads, "RETRY_S", 2.0),
         (digests, "BATCH_OFFERS", choice.choice((2, 256))),
         (digests, "BATCH_WAIT_S", choice.choice((0.1, 2.0))),
         (digests, "OFFER_KEPT_S", 3.0),

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, cast
 from repl.core.model.differences import Span
 from repl.core.model.findings import Findings
 from repl.core.model.outbox import CopyJob, SendJob
+from repl.core.model.read_check import ReadCheck
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched, StoreDigests
 from repl.core.replication.heals import Verdict
+from repl.core.verify.checked_reads import Answer
 from repl.core.wire import Type
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import DigestFile
@@ -21,6 +23,7 @@ from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.healing.disk import FlawedDisk
+from tests.sim.healing.reads import ReadWork
 from tests.sim.jobs import send_fields
 from tests.sim.ledger import Op
 from tests.sim.snapshots.memory_folder import MemoryFolder, MemoryPlace
@@ -40,7 +43,7 @@ class DigestWork:
     #: No resync read is served from a cache.
     direct = True
 
-    def __init__(self, node: Node, checker: Checker, mode: str) -> None:
+    def __init__(self, node: Node, checker: Checker, mode: str, read_check: ReadCheck) -> None:
         self._node = node
         self.checker = checker
         self.mode = mode
@@ -53,6 +56,9 @@ class DigestWork:
         self._files: dict[int, Findings] = {}
         #: A repair's write is reaching the backing, which the checker judges by itself.
         self.is_repairing = False
+        #: The disk has no room for a repair, as under a block that it shares with a clone.
+        self.refuses_repairs = False
+        self.reads = ReadWork(node, self, ReadCheck.OFF if mode == OLDER else read_check)
 
     @property
     def disk(self) -> FlawedDisk:
@@ -64,6 +70,7 @@ class DigestWork:
         self.place.step, self.is_repairing = lambda: None, False
         self.digests = _CheckedFile(self.folder, partial(self.checker.on_storing, node))
         verification.open(self._files.get(node.node_id, Findings()))
+        verification.state.read_check = self.reads.mode
         if self.mode != OLDER:
             verification.configure_digests(self.mode == KEEPS)
             if not self.digests.open(core.record.digests_id, core.record.digests_serial):
@@ -157,7 +164,7 @@ class DigestWork:
 
     def pwritev(self, buffers, offset: int, *, is_chosen: bool = True) -> None:
         node, (data,) = self._node, buffers
-        if node.full and not self.disk.is_allocated(offset, len(data)):
+        if self.refuses_repairs or (node.full and not self.disk.is_allocated(offset, len(data))):
             raise OSError(errno.ENOSPC, "no room in the simulated disk")
         for start in range(0, len(data), SECTOR_BYTES):
             sector = bytes(data[start : start + SECTOR_BYTES])
@@ -262,8 +269,11 @@ class DigestWork:
                     self.checker.on_given_up(node)
                     self.disk.bad -= bad  # other seeds fail the replica
                     read(fetched)
-            else:
-                self.checker.on_client_read(node, op, listed, fetched)
+            elif fetched.lost:
+                answer(op, before)  # with an error
+            elif (verdict := self.reads.judge(op, fetched)) is not Answer.WAIT:
+                if verdict is Answer.SERVE:
+                    self.checker.on_client_read(node, op, listed, fetched)
                 answer(op, before)
 
         def on_fetched(fetched: Fetched) -> None:

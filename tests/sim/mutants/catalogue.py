@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.sim.mutants import (
     catching_up,
+    checked_reads,
     clones,
     lane_core,
     lane_rules,
@@ -1916,5 +1917,6 @@ MUTANTS: tuple[Mutant, ...] = (
     *lane_core.MUTANTS,
     *lane_trims.MUTANTS,
     *saves.MUTANTS,
+    *checked_reads.MUTANTS,
     *clones.MUTANTS,
 )

@@ -14,14 +14,18 @@ from typing import Any
 
 from repl.core import actions as commands
 from repl.core.model.findings import Findings, RunState
+from repl.core.model.read_check import ReadCheck
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import Fetched, VerifyOrder
+from repl.core.verify import checked_reads
+from repl.core.verify.checked_reads import Answer
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.features import plan_of
 from tests.sim.geometry import MIB, Geometry, applied
 from tests.sim.healing import seeds
 from tests.sim.healing.checker import blocks_in, disk_of
+from tests.sim.healing.read_cases import check_reads, read
 from tests.sim.healing.work import KEEPS
 from tests.sim.ledger import OpKind
 from tests.sim.network import Link
@@ -176,6 +180,26 @@ def a_client_reads_the_only_good_copy_from_the_follower(three: Damaged) -> None:
     three.until(lambda: found)
     right = [(AT, bytes(three.c.data.image[AT : AT + BLOCK_BYTES]))]
     expect(found[0].patches == right and not found[0].lost, Rule.READ_DAMAGE, "it gets no data")
+
+
+@case
+def a_read_heals_both_members_from_the_follower(three: Damaged) -> None:
+    check_reads(three.a, ReadCheck.STRICT)
+    three.rot(three.a, three.b)
+    read(three.scenario, AT)
+    three.expect_flaws_on()
+
+
+@case
+def a_read_is_served_while_the_only_good_copy_is_away(three: Damaged) -> None:
+    check_reads(three.a, ReadCheck.HEAL)
+    three.lose_follower()
+    three.checker.plant(three.a, AT, 1)
+    three.checker.plant(three.b, AT, 2)
+    expect(read(three.scenario, AT) is Answer.SERVE, Rule.ACCUSED, "two replicas condemn it")
+    three.start_follower()
+    three.run(2 * checked_reads.RETRY_S)
+    expect(not disk_of(three.a).flaws, Rule.UNHEALED, "the follower does not heal it")
 
 
 @case

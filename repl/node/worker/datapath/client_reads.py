@@ -1,9 +1,9 @@
 """Serving the NBD requests that change nothing: reads, block status and hints.
 
-Cached data is served within the turn, and anything else is read by the `DiskQueue`. A read that
-meets a bad sector is repeated after the core has mended it. Any other failed read gets no reply, so
-that the client resends it to a node that can read the data. The core makes all replication
-decisions.
+Cached data is served within the turn, and anything else is read by the `DiskQueue`. Blocks that
+have a stored digest are compared with it before the reply. A read that meets a mismatch or a bad
+sector is repeated after the core has healed it. Any other failed read gets no reply, so that the
+client resends it to a node that can read the data. The core makes all replication decisions.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import errno
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
 from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, DiskQueue, Io, may_repeat_blocking
@@ -24,12 +24,16 @@ from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
 from nbdserver.requests import Extents, Request, Responder, StatusRequest
 from nbdserver.wire.replies import reply_read
+from repl.core.model.coverage import Cover
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.model.verify_jobs import Fetched
+from repl.core.verify.checked_reads import Answer
 from repl.core.volume import Volume
 from repl.disk.replica.backing import Backing, is_bad_sector
+from repl.disk.replica.digests import Expected
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.block_status import BlockStatus, allocation_of
+from repl.node.worker.datapath.read_checks import ReadChecks
 
 #: Reads of at least this size use a pooled buffer. For smaller ones a new bytearray is cheaper.
 POOLED_READ_BYTES_MIN: Final = 64 << 10
@@ -38,6 +42,15 @@ POOLED_READ_BYTES_MAX: Final = 256 << 20
 SPARE_READ_BYTES_MAX: Final = 16 << 20
 
 _Holes = list[tuple[int, int]]
+
+
+class _Read(NamedTuple):
+    """A request with the data for its reply. `hold` is the pooled buffer that has it."""
+
+    request: Request
+    data: Buffer
+    holes: _Holes | None
+    hold: Chunk | None
 
 
 class ClientReader:
@@ -49,6 +62,7 @@ class ClientReader:
         backing: Backing,
         disk: DiskQueue,
         threads: IoThreads,
+        checks: ReadChecks,
         failed: Callable[[str], None],
         run_again: Callable[[Callable[[], None]], None],
     ) -> None:
@@ -57,6 +71,7 @@ class ClientReader:
         self._is_direct = backing.direct is not None
         self._disk = disk
         self._threads = threads
+        self._checks = checks
         self._failed = failed
         self.run_turn = run_again
         #: Hole lookup for the loop's thread, which must never wait for the disk.
@@ -192,16 +207,20 @@ class ClientReader:
         if not self._disk.order.is_clear(request.offset, request.offset + length, False):
             self._read_later(request)
             return
+        cover = self._checks.cover_of(request)
         holes: _Holes | None = None
         # The lookup needs the file's lock, which a write in flight may hold for long.
         if connection.tells_holes and not self._disk.order.changing:
             holes = self._allocation.holes_now(request.offset, length, self._page_cache.hidden)
-            if holes is not None and len(holes) == 1:
+            # A hole may itself be damage, unless the extent has never had data.
+            if holes is not None and len(holes) == 1 and not (cover and cover.tabled):
+                self._checks.count(request, cover.covered if cover else 0)
                 connection.reply_sparse(request, [length])
                 add_once(answered, connection)
                 return
         if (
             holes is None
+            and cover is None
             and length >= FILE_DATA_BYTES_MIN
             and connection.sends_at_once(length)
             and self._page_cache.holds(request.offset, length)
@@ -209,6 +228,7 @@ class ClientReader:
         ):
             backing = self._backing
             data = FileData(backing.fileno(), request.offset, length, backing.lost.look)
+            self._checks.count(request)
             connection.reply_file(request, data)
             add_once(answered, connection)
             return
@@ -225,10 +245,57 @@ class ClientReader:
             self._could_not(request, error)
             return
         if cached:
-            reply_read(request, buffer, holes, hold)
-            add_once(answered, connection)
+            self._check(_Read(request, buffer, holes, hold), cover, answered)
             return
         self._disk.read(request.offset, length, buffer, self._on_ended, (request, holes, hold))
+
+    def _check(self, read: _Read, cover: Cover | None, answered: list[Responder]) -> None:
+        """Queue the reply to a read, unless it must wait for its digests or for a heal."""
+        if cover is None:
+            self._checks.count(read.request)
+            self._queue_reply(read, Answer.SERVE, answered)
+        elif (expected := self._checks.expected_now(cover)) is not None:
+            self._queue_reply(read, self._checks.judge(read.request, read.data, expected), answered)
+        else:
+            self._checks.load(cover, partial(self._on_digests_loaded, read))
+
+    def _on_digests_loaded(self, read: _Read, expected: Expected) -> None:
+        request = read.request
+
+        def send() -> None:
+            answered: list[Responder] = []
+            if not self._volume.serving:
+                _release(read.hold)
+                self._volume.client_read(request)
+            elif self.met_old_data():
+                _release(read.hold)
+                self._volume.forget(request)
+            else:
+                self._queue_reply(read, self._checks.judge(request, read.data, expected), answered)
+            for connection in answered:
+                connection.send_replies()
+
+        if request.connection is None or self._decided_again(request):
+            _release(read.hold)
+        else:
+            self.run_turn(send)
+
+    def _queue_reply(self, read: _Read, answer: Answer, answered: list[Responder]) -> None:
+        request, data, holes, hold = read
+        connection = request.connection
+        assert connection is not None
+        if answer is Answer.WAIT:
+            _release(hold)
+            return
+        if answer is Answer.FAIL:
+            _release(hold)
+            connection.reply(request, errno.EIO, text="damaged, and no peer can heal it now")
+        else:
+            if self._is_direct and connection.tells_holes:
+                # Asking the file system for holes could make the loop wait for the disk.
+                holes = zeroes_in(data)
+            reply_read(request, data, holes, hold)
+        add_once(answered, connection)
 
     def _read_later(self, request: Request) -> None:
         length = request.length
@@ -261,12 +328,8 @@ class ClientReader:
                 _release(hold)
                 volume.client_read(request)
             else:
-                data = cast(Buffer, io.result)
-                if self._is_direct and connection.tells_holes:
-                    # Asking the file system for holes could make the loop wait for the disk.
-                    holes = zeroes_in(data)
-                reply_read(request, data, holes, hold)
-                add_once(answered, connection)
+                read = _Read(request, cast(Buffer, io.result), holes, hold)
+                self._check(read, self._checks.cover_of(request), answered)
         for connection in answered:
             connection.send_replies()
 

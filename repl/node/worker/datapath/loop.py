@@ -53,6 +53,7 @@ from repl.node.worker.datapath.pacing import Pacer
 from repl.node.worker.datapath.peer_writes import Applier
 from repl.node.worker.datapath.peers import Peers
 from repl.node.worker.datapath.probes import Prober
+from repl.node.worker.datapath.read_checks import ReadChecks
 from repl.node.worker.datapath.replies import Replier
 from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.node.worker.datapath.snapshot_jobs import SnapshotJobs
@@ -119,11 +120,14 @@ class DataPath:
         failed = volume.disk_failed
         applier = Applier(volume, backing, disk, cached, failed)
         writer = ClientWriter(volume, backing, disk, cached, threads.zero, failed)
-        self._reader = ClientReader(volume, backing, disk, threads.disk, failed, turns.run_turn)
+        self.verify_host = VerifyHost(loop, volume, files, turns.run_turn)
+        checks = ReadChecks(volume, backing, threads.disk, self.verify_host, turns.run_turn)
+        self._reader = ClientReader(
+            volume, backing, disk, threads.disk, checks, failed, turns.run_turn
+        )
         syncer = Syncer(volume, turns, disk, applier, self.latency)
         committer = Committer(volume, turns, files, threads.commit, disk, connections, on_fatal)
         undo = UndoVersions(files, threads.commit, cached)
-        self.verify_host = VerifyHost(loop, volume, files, turns.run_turn)
         resync_reader = ResyncReader(volume, backing, disk, failed, self.verify_host.expected)
         self._resync_reader = resync_reader
         verified = volume.verification.job_done

@@ -1,0 +1,260 @@
+"""The rule for a client's read whose data differs from the stored digests.
+
+The replicas examine those blocks under a reservation, and heal what is proven to be damaged. The
+read then begins anew, and is compared again. So a race or a misread costs a round trip, and nothing
+else. No mismatch counts as a sector error. docs/internals/verify.md gives the rules.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
+from itertools import islice
+from typing import Final, TypeVar
+
+from repl.core.model.coverage import Cover
+from repl.core.model.damage import Seen
+from repl.core.model.differences import BLOCK_BYTES, Span, overlapping
+from repl.core.model.outbox import Op
+from repl.core.model.read_check import Mismatches, ReadCheck
+from repl.core.state.volume_state import VolumeState
+from repl.core.verify import pieces
+from repl.core.verify.state import VerifyState
+from repl.core.verify.suspicion import Conclusion
+from repl.core.verify.urgent import Urgent
+
+#: A read that still meets a mismatch after so many checks is treated as if no peer could be asked.
+ATTEMPTS_MAX: Final = 3
+#: So many blocks, and so many reads, are remembered.
+REMEMBERED_MAX: Final = 4096
+#: The checks that run at once. A peer declines requests beyond `pair.SERVED_MAX`.
+CHECKS_MAX: Final = 16
+#: How often the remembered blocks are checked again, and how many of each kind.
+RETRY_S = 10.0
+RETRIED_MAX: Final = 256
+#: The least time between two events.
+EVENT_GAP_S: Final = 60.0
+
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+
+
+class Answer(Enum):
+    """What the engine does with the data of a read."""
+
+    SERVE = auto()
+    FAIL = auto()
+    #: Drop the data. The core tells when to read again.
+    WAIT = auto()
+
+
+@dataclass(slots=True)
+class _Read:
+    """What the checks for one read have shown."""
+
+    attempts: int = 0
+    agreed: Mismatches = field(default_factory=dict)
+    unhealed: Mismatches = field(default_factory=dict)
+
+
+class CheckedReads:
+    """The mismatches of one volume. `on_seen` gets what is proven."""
+
+    def __init__(
+        self,
+        volume: VolumeState,
+        state: VerifyState,
+        urgent: Urgent,
+        on_seen: Callable[[Seen], None],
+    ) -> None:
+        self._volume = volume
+        self._state = state
+        self._urgent = urgent
+        self._on_seen = on_seen
+        self._reads: dict[Op, _Read] = {}
+        self._agreed: Mismatches = {}
+        self._unhealed: Mismatches = {}
+        #: The checks that have not begun, and the number of those that have.
+        self._queue: deque[tuple[Span, Callable[[Conclusion | None], None]]] = deque()
+        self._running = 0
+        self._is_starting = False
+        #: The pieces in `_queue`, or being checked, for which no read waits.
+        self._unawaited: set[Span] = set()
+        self._retried_s = volume.now
+        self._told_s = volume.now - EVENT_GAP_S
+        #: Listed damage is not healed before this time, because a heal has not lasted.
+        self._heals_listed_s = volume.now
+
+    @property
+    def is_on(self) -> bool:
+        """Whether reads are compared with the digests."""
+        return self._state.read_check is not ReadCheck.OFF and self._volume.coverage.is_on
+
+    def cover_of(self, offset: int, length: int) -> Cover | None:
+        """Describe the whole blocks of a read, if any is to be compared.
+
+        Call it when the data has been read. Each earlier write has then uncovered its blocks.
+        """
+        if not self.is_on:
+            return None
+        coverage = self._volume.coverage
+        start, end = offset + -offset % BLOCK_BYTES, offset + length
+        if end < coverage.uncovered.size_bytes:
+            end -= end % BLOCK_BYTES
+        return coverage.cover_if_any(start, end - start) if start < end else None
+
+    def judge(self, read: Op, mismatches: Mismatches, again: Callable[[], None]) -> Answer:
+        """Decide on a read. After `WAIT`, `again` is called once, and perhaps at once."""
+        past = self._reads.pop(read, None) or _Read()
+        doubted = {
+            offset: digest
+            for offset, digest in mismatches.items()
+            if digest not in (self._agreed.get(offset), past.agreed.get(offset))
+        }
+        if not doubted:
+            return Answer.SERVE
+        if past.attempts == ATTEMPTS_MAX or doubted.items() <= past.unhealed.items():
+            self._remember(doubted, {})
+            return Answer.FAIL if self._state.read_check is ReadCheck.STRICT else Answer.SERVE
+        _add(self._reads, {read: past})
+        self._check_for(past, self._pieces_around(doubted), again)
+        return Answer.WAIT
+
+    def heal_listed(self, blocks: Iterable[int]) -> None:
+        """Heal listed damage that another replica has supplied to a read."""
+        if self.is_on and self._volume.now >= self._heals_listed_s:
+            self._check_unawaited(blocks)
+
+    def tick(self) -> None:
+        """Check the remembered blocks again. A peer may be back, or they may have changed."""
+        if not (self._agreed or self._unhealed):
+            return
+        volume = self._volume
+        if not self.is_on:
+            self._forget([*self._agreed, *self._unhealed])
+        elif volume.now - self._retried_s >= RETRY_S and not self._unawaited:
+            self._retried_s = volume.now
+            self._forget(filter(self._is_settled, [*self._agreed, *self._unhealed]))
+            for blocks in (self._unhealed, self._agreed):
+                self._check_unawaited(list(islice(blocks, RETRIED_MAX)))
+
+    def _is_settled(self, offset: int) -> bool:
+        """Return whether a block has lost its digest, or is listed."""
+        is_listed = bool(overlapping(self._state.damaged, offset, offset + 1))
+        return is_listed or self._volume.coverage.uncovered.any_in(offset, 1)
+
+    def _pieces_around(self, blocks: Iterable[int]) -> list[Span]:
+        """Return spans that hold these blocks, and of which one check takes each."""
+        groups: dict[int, list[int]] = {}
+        for offset in sorted(blocks):
+            groups.setdefault(offset // pieces.PIECE_BYTES, []).append(offset)
+        size_bytes = self._volume.size_bytes
+        return [
+            (group[0], min(group[-1] + BLOCK_BYTES, size_bytes) - group[0])
+            for group in groups.values()
+        ]
+
+    def _check_for(self, read: _Read, spans: list[Span], again: Callable[[], None]) -> None:
+        ended: list[Conclusion | None] = []
+
+        def on_checked(conclusion: Conclusion | None) -> None:
+            ended.append(conclusion)
+            if conclusion is not None:
+                read.agreed |= conclusion.agreed
+                read.unhealed |= conclusion.unhealed
+            if len(ended) == len(spans):
+                # A change of the role proves nothing, however often it interrupts.
+                read.attempts += None not in ended
+                again()
+
+        self._queue += [(span, on_checked) for span in spans]
+        self._start_checks()
+
+    def _check_unawaited(self, blocks: Iterable[int]) -> None:
+        for span in self._pieces_around(blocks):
+            if span not in self._unawaited and len(self._unawaited) < 2 * RETRIED_MAX:
+                self._unawaited.add(span)
+                self._queue.append((span, partial(self._on_unawaited_ended, span)))
+        self._start_checks()
+
+    def _on_unawaited_ended(self, span: Span, _conclusion: Conclusion | None) -> None:
+        self._unawaited.remove(span)
+
+    def _start_checks(self) -> None:
+        if self._is_starting:
+            return  # a check has ended at once, and a long queue must not become a deep stack
+        self._is_starting = True
+        while self._queue and self._running < CHECKS_MAX:
+            self._running += 1
+            self._start(*self._queue.popleft())
+        self._is_starting = False
+
+    def _start(self, span: Span, then: Callable[[Conclusion | None], None]) -> None:
+        conclusions: list[Conclusion] = []
+
+        def on_concluded(conclusion: Conclusion) -> None:
+            conclusions.append(conclusion)
+            self._record(conclusion)
+
+        def on_ended(is_complete: bool) -> None:
+            last = conclusions[-1] if is_complete else None
+            if last is not None:
+                self._revise(span, last)
+            self._running -= 1
+            then(last)
+            self._start_checks()
+
+        self._urgent.suspect(span, on_concluded, on_ended)
+
+    def _record(self, conclusion: Conclusion) -> None:
+        self._state.reads.healed_blocks += conclusion.healed_blocks
+        for seen in conclusion.proven:
+            if seen.damaged[seen.node_ids[0]]:
+                self._heals_listed_s = self._volume.now + RETRY_S
+            self._on_seen(seen)
+
+    def _revise(self, span: Span, conclusion: Conclusion) -> None:
+        """Replace what is remembered of a span."""
+        # All replicas had this content, and that still holds while one of them is away.
+        agreed = conclusion.agreed | {
+            offset: digest
+            for offset, digest in conclusion.unhealed.items()
+            if self._agreed.get(offset) == digest
+        }
+        unhealed = {at: digest for at, digest in conclusion.unhealed.items() if at not in agreed}
+        is_told = unhealed.keys() <= self._unhealed.keys()
+        self._forget(range(span[0], sum(span), BLOCK_BYTES))
+        self._remember(unhealed, agreed, is_told=is_told)
+
+    def _remember(self, unhealed: Mismatches, agreed: Mismatches, *, is_told: bool = False) -> None:
+        volume = self._volume
+        is_new = not is_told and not unhealed.keys() <= self._unhealed.keys()
+        _add(self._unhealed, unhealed)
+        _add(self._agreed, agreed)
+        self._count()
+        if is_new and volume.now - self._told_s >= EVENT_GAP_S:
+            self._told_s = volume.now
+            volume.emit("READ_MISMATCH", offset=min(unhealed), bytes=len(unhealed) * BLOCK_BYTES)
+
+    def _forget(self, blocks: Iterable[int]) -> None:
+        for offset in blocks:
+            self._agreed.pop(offset, None)
+            self._unhealed.pop(offset, None)
+        self._count()
+
+    def _count(self) -> None:
+        reads = self._state.reads
+        counts = len(self._unhealed), len(self._agreed)
+        if counts != (reads.unhealed_blocks, reads.agreed_blocks):
+            reads.unhealed_blocks, reads.agreed_blocks = counts
+            self._volume.outbox.changed = True
+
+
+def _add(remembered: dict[_Key, _Value], new: dict[_Key, _Value]) -> None:
+    """Add entries, and drop the oldest beyond `REMEMBERED_MAX`."""
+    remembered |= new
+    for key in list(islice(remembered, max(0, len(remembered) - REMEMBERED_MAX))):
+        del remembered[key]

@@ -1,0 +1,92 @@
+"""Comparing the data of clients' reads with the stored digests, on the Python path.
+
+The core says which blocks are covered, and decides on each mismatch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from nbdserver.disk.threads import IoThreads
+from nbdserver.linux.transfers import Buffer
+from nbdserver.requests import Request
+from repl.core.model.coverage import Cover
+from repl.core.model.differences import BLOCK_BYTES
+from repl.core.verify.checked_reads import Answer
+from repl.core.volume import Volume
+from repl.disk.replica.backing import Backing
+from repl.disk.replica.digests import Expected
+from repl.node.worker.datapath.verify_jobs import JobHost
+
+#: Linux drops only whole folios from the page cache.
+FOLIO_BYTES_MAX: Final = 2 << 20
+
+
+class ReadChecks:
+    """The checks of one volume's reads. `run_turn` runs its argument in a turn of the core."""
+
+    def __init__(
+        self,
+        volume: Volume,
+        backing: Backing,
+        threads: IoThreads,
+        host: JobHost,
+        run_turn: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._volume = volume
+        self._checked_reads = volume.verification.checked_reads
+        self._counts = volume.verification.state.reads
+        self._backing = backing
+        self._threads = threads
+        self._host = host
+        self._run_turn = run_turn
+
+    def cover_of(self, request: Request) -> Cover | None:
+        """Describe the blocks of a read that are to be compared. None if there are none."""
+        return self._checked_reads.cover_of(request.offset, request.length)
+
+    def expected_now(self, cover: Cover) -> Expected | None:
+        """Return the digests, unless that would wait for the disk."""
+        return self._host.digests.expected_if_cached(cover)
+
+    def load(self, cover: Cover, then: Callable[[Expected], None]) -> None:
+        """Read the digests in a thread. `then` runs outside a turn."""
+
+        def on_loaded(expected: Expected | None, error: Exception | None) -> None:
+            assert expected is not None, error
+            then(expected)
+
+        self._threads.run(self._host.digests.expected, cover, done=on_loaded)
+
+    def count(self, request: Request, checked_blocks: int = 0) -> None:
+        """Count a read that is served. `checked_blocks` is a mask."""
+        self._counts.read_bytes += request.length
+        self._counts.checked_bytes += min(request.length, checked_blocks.bit_count() * BLOCK_BYTES)
+
+    def judge(self, request: Request, data: Buffer, expected: Expected) -> Answer:
+        """Compare the data of a read. After `Answer.WAIT`, the core gets the request again."""
+        start = expected.offset - request.offset
+        mismatches = expected.mismatches(memoryview(data)[start : start + expected.length])
+        answer = Answer.SERVE
+        if mismatches:
+            answer = self._checked_reads.judge(request, mismatches, partial(self._again, request))
+        if answer is Answer.SERVE:
+            self.count(request, expected.valid)
+        return answer
+
+    def _again(self, request: Request) -> None:
+        def read() -> None:
+            if request.connection is not None:
+                self._volume.client_read(request)
+
+        # The check has read the disk. If only the page cache is wrong, so must the next attempt.
+        before_bytes = request.offset % FOLIO_BYTES_MAX
+        after_bytes = -(request.offset + request.length) % FOLIO_BYTES_MAX
+        self._threads.run(
+            self._backing.forget_cached,
+            request.offset - before_bytes,
+            before_bytes + request.length + after_bytes,
+            done=lambda _result, _error: self._run_turn(read),
+        )

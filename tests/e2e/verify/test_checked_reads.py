@@ -1,0 +1,109 @@
+"""A client reads damage that nobody has listed, on real daemons."""
+
+import os
+import subprocess
+from dataclasses import replace
+
+import pytest
+
+from tests.e2e.verify.test_damage import (
+    BLOCK,
+    DATA,
+    assert_unreadable,
+    block_at,
+    block_of,
+    read,
+    start_covered,
+)
+from tests.e2e.verify.test_verify import UNSAMPLED, damage
+from tests.support.cache_modes import cache_mode, default_cache_only  # noqa: F401 (a fixture)
+from tests.support.daemon import MIB, wait_for
+
+slow = pytest.mark.slow
+
+
+def set_read_check(pair, mode):
+    for node in pair.nodes:
+        node.volumes = tuple(
+            replace(each, options=(*each.options, f'read_check = "{mode}"'))
+            for each in node.volumes
+        )
+        node.write_config()
+
+
+def lose_beta(pair):
+    pair.beta.stop()
+    pair.alpha.wait_volume(lambda v: v["serving"], "serves alone")
+
+
+def forget_cached(path):
+    with path.open("rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def test_a_read_gets_the_good_block_and_heals_the_bad_one(small_pair):
+    start_covered(small_pair)
+    damage(small_pair.alpha, UNSAMPLED)
+    assert read(small_pair.alpha, 0, len(DATA)) == DATA
+    assert block_of(small_pair.alpha, UNSAMPLED) == block_at(UNSAMPLED)
+
+
+@slow
+def test_a_read_waits_for_digests_that_are_not_cached(small_pair):
+    alpha = small_pair.alpha
+    start_covered(small_pair)
+    damage(alpha, UNSAMPLED)
+    (digests,) = alpha.folder.glob("**/digests/r0")
+    forget_cached(digests)
+    assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
+
+
+@slow
+def test_data_that_has_become_a_hole_is_healed(small_pair):
+    alpha = small_pair.alpha
+    start_covered(small_pair)
+    hole = f"--offset={UNSAMPLED}", f"--length={16 * BLOCK}"
+    subprocess.run(["fallocate", "--punch-hole", *hole, alpha.backing()], check=True)
+    assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
+
+
+@slow
+@default_cache_only
+def test_a_block_that_differs_on_both_replicas_fails(small_pair):
+    start_covered(small_pair)
+    damage(small_pair.alpha, UNSAMPLED, b"one")
+    damage(small_pair.beta, UNSAMPLED, b"two")
+    assert_unreadable(small_pair.alpha, UNSAMPLED)
+
+
+@slow
+@default_cache_only
+def test_heal_serves_a_mismatch_alone_and_heals_it_when_the_peer_is_back(small_pair):
+    alpha = small_pair.alpha
+    start_covered(small_pair)
+    lose_beta(small_pair)
+    damage(alpha, UNSAMPLED)
+    assert read(alpha, UNSAMPLED) == block_of(alpha, UNSAMPLED) != block_at(UNSAMPLED)
+    wait_for(lambda: "READ_MISMATCH" in alpha.log_text(), what="the mismatch is logged")
+    small_pair.beta.start()
+    wait_for(lambda: block_of(alpha, UNSAMPLED) == block_at(UNSAMPLED), 60, "it is healed")
+
+
+@slow
+def test_strict_fails_only_the_mismatch_while_the_peer_is_away(small_pair):
+    alpha = small_pair.alpha
+    set_read_check(small_pair, "strict")
+    start_covered(small_pair)
+    lose_beta(small_pair)
+    damage(alpha, UNSAMPLED)
+    assert_unreadable(alpha, UNSAMPLED)
+    assert read(alpha, 0, MIB) == DATA[:MIB]
+
+
+@slow
+@default_cache_only
+def test_off_serves_what_the_disk_has(small_pair):
+    set_read_check(small_pair, "off")
+    start_covered(small_pair)
+    damage(small_pair.alpha, UNSAMPLED)
+    assert read(small_pair.alpha, UNSAMPLED) != block_at(UNSAMPLED)

@@ -1,0 +1,205 @@
+"""A client reads a block that differs from its digest, and that nobody has listed.
+
+`python -m tests.sim.healing.read_cases NAME` plays one case for the hunt of a mutant.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+
+from repl.core.model.read_check import ReadCheck
+from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.verify import checked_reads
+from repl.core.verify.checked_reads import Answer
+from tests.sim.disk import BLOCK_BYTES
+from tests.sim.healing import seeds
+from tests.sim.healing.cases import AT, Pair, paired
+from tests.sim.healing.checker import blocks_in, disk_of, work_of
+from tests.sim.ledger import OpKind
+from tests.sim.node import Node
+from tests.sim.scenario import Scenario
+from tests.sim.verifying.seeds import run_order
+from tests.sim.violation import Rule, Violation
+
+CASES: dict[str, Callable[[Pair], None]] = {}
+
+
+def case(play: Callable[[Pair], None]) -> Callable[[Pair], None]:
+    CASES[play.__name__] = play
+    return play
+
+
+def expect(condition: object, rule: Rule, text: str) -> None:
+    if not condition:
+        raise Violation(rule, text)
+
+
+def check_reads(node: Node, mode: ReadCheck) -> None:
+    reads = work_of(node).reads
+    reads.mode = node.core.verification.state.read_check = mode
+    reads.misread_share = 0.0
+
+
+def read(scenario: Scenario, offset: int = AT, length: int = BLOCK_BYTES) -> Answer | None:
+    """Return what the core has last said about the read. None if it met no mismatch."""
+    node = scenario.world.primary()
+    (op,) = seeds.ask(scenario, [(OpKind.READ, offset, length)], 60.0)
+    expect(op.acked, Rule.CONVERGENCE, f"{op} does not end")
+    return work_of(node).reads.answers.get(op)
+
+
+def expect_healed(node: Node) -> None:
+    expect(not disk_of(node).flaws, Rule.UNHEALED, f"{node.name} keeps its damage")
+    expect(not node.core.state.listed, Rule.UNHEALED, "the block stays listed")
+    counts = node.core.verification.state.reads
+    expect(counts.healed_blocks, Rule.UNHEALED, "no heal is counted")
+    expect(not counts.unhealed_blocks, Rule.UNHEALED, "the finding stays")
+
+
+def expect_unlisted(node: Node) -> None:
+    expect(not node.core.state.listed, Rule.ACCUSED, "a suspicion is listed as damage")
+
+
+@case
+def a_read_heals_its_block(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    read(pair.scenario)
+    expect_healed(pair.primary)
+
+
+@case
+def a_mismatch_is_no_sector_error(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    read(pair.scenario)
+    sectors = pair.primary.core.verification.state.sectors
+    expect(not sectors.has_recent_errors, Rule.BAD_SECTOR, "it counts as a sector error")
+
+
+@case
+def a_read_heals_listed_damage(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    read(pair.scenario)
+    pair.scenario.run(2.0)
+    expect_healed(pair.primary)
+
+
+@case
+def a_misread_is_only_read_again(pair: Pair) -> None:
+    check_reads(pair.primary, ReadCheck.STRICT)
+    work_of(pair.primary).reads.misread_share = 1.0
+    expect(read(pair.scenario) is Answer.WAIT, Rule.ACCUSED, "the second attempt is not trusted")
+    expect(pair.primary.core.verification.findings.is_blank, Rule.ACCUSED, "something is found")
+
+
+@case
+def heal_serves_a_mismatch_without_a_peer_and_lists_nothing(pair: Pair) -> None:
+    pair.lose_secondary()
+    pair.checker.plant(pair.primary, AT, 1)
+    expect(read(pair.scenario) is Answer.SERVE, Rule.ACCUSED, "it is not served")
+    expect_unlisted(pair.primary)
+
+
+@case
+def strict_fails_a_mismatch_without_a_peer(pair: Pair) -> None:
+    check_reads(pair.primary, ReadCheck.STRICT)
+    pair.lose_secondary()
+    pair.checker.plant(pair.primary, AT, 1)
+    expect(read(pair.scenario) is Answer.FAIL, Rule.READ_DAMAGE, "it does not fail")
+
+
+@case
+def a_returning_peer_heals_a_served_mismatch(pair: Pair) -> None:
+    pair.lose_secondary()
+    pair.checker.plant(pair.primary, AT, 1)
+    read(pair.scenario)
+    pair.secondary.start()
+    pair.until(pair.world.established)
+    pair.scenario.run(2 * checked_reads.RETRY_S)
+    expect_healed(pair.primary)
+
+
+@case
+def a_write_ends_the_finding(pair: Pair) -> None:
+    pair.lose_secondary()
+    pair.checker.plant(pair.primary, AT, 1)
+    read(pair.scenario)
+    pair.write(AT)
+    pair.scenario.run(2 * checked_reads.RETRY_S)
+    counts = pair.primary.core.verification.state.reads
+    expect(not counts.unhealed_blocks, Rule.UNHEALED, "the finding stays")
+
+
+@case
+def strict_serves_a_block_in_which_the_replicas_agree(pair: Pair) -> None:
+    check_reads(pair.primary, ReadCheck.STRICT)
+    for node in (pair.primary, pair.secondary):
+        pair.checker.plant(node, AT, 1)
+    expect(read(pair.scenario) is Answer.SERVE, Rule.ACCUSED, "it is not served")
+    expect_unlisted(pair.primary)
+    pair.lose_secondary()
+    pair.scenario.run(2 * checked_reads.RETRY_S)
+    expect(read(pair.scenario) is Answer.SERVE, Rule.ACCUSED, "the agreement is forgotten")
+
+
+@case
+def an_agreement_holds_only_for_that_content(pair: Pair) -> None:
+    check_reads(pair.primary, ReadCheck.STRICT)
+    for node in (pair.primary, pair.secondary):
+        pair.checker.plant(node, AT, 1)
+    read(pair.scenario)
+    pair.checker.plant(pair.primary, AT + 512, 1)
+    read(pair.scenario)
+    expect(pair.primary.core.damaged, Rule.READ_DAMAGE, "other damage passes as agreed")
+
+
+@case
+def a_block_that_no_replica_has_is_listed(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.checker.plant(pair.secondary, AT, 2)
+    read(pair.scenario)
+    lost = blocks_in(pair.primary.core.verification.findings.lost)
+    expect(lost == {AT}, Rule.READ_DAMAGE, "the block is not listed as lost")
+
+
+@case
+def the_peer_supplies_a_block_whose_heal_cannot_be_written(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    work_of(pair.primary).refuses_repairs = True
+    read(pair.scenario)
+    expect(pair.checker.reached["read from the peer"], Rule.READ_DAMAGE, "no peer supplies it")
+
+
+@case
+def more_reads_than_the_peer_serves_at_once_are_all_healed(pair: Pair) -> None:
+    check_reads(pair.primary, ReadCheck.STRICT)
+    blocks = range(0, pair.primary.core.served_bytes, BLOCK_BYTES)
+    for offset in blocks:
+        pair.checker.plant(pair.primary, offset, 1)
+    ops = seeds.ask(pair.scenario, [(OpKind.READ, at, BLOCK_BYTES) for at in blocks] * 3, 60.0)
+    expect(all(op.acked for op in ops), Rule.CONVERGENCE, "a read does not end")
+    expect_healed(pair.primary)
+
+
+def play(name: str) -> None:
+    """Play a case. Raises `Violation`."""
+    with paired() as pair:
+        check_reads(pair.primary, ReadCheck.HEAL)
+        CASES[name](pair)
+
+
+def main(name: str) -> int:
+    """Print the outcome as the simulator's `--json` does."""
+    failures = []
+    try:
+        play(name)
+    except Violation as error:
+        failures.append({"rule": error.rule.value, "failure": str(error)})
+    print(json.dumps({"seeds": 1, "failures": failures}))
+    return len(failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))

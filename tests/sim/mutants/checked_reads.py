@@ -1,0 +1,94 @@
+"""The deliberate bugs in the rules for a read whose data differs from the stored digests."""
+
+from __future__ import annotations
+
+from tests.sim.mutants.mutant import Edit, Mutant
+from tests.sim.violation import Rule
+
+
+def _bug(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
+    return Mutant(name, *edit, frozenset(rules), case=case, cases="tests.sim.healing.read_cases")
+
+
+def _of_three(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
+    return Mutant(name, *edit, frozenset(rules), case=case, cases="tests.sim.three.damage_cases")
+
+
+MUTANTS: tuple[Mutant, ...] = (
+    _bug(
+        "mismatch-is-served-at-once",
+        "a_read_heals_its_block",
+        Edit("CheckedReads.judge", "if not doubted:", "if True:"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "mismatch-is-a-verdict",
+        "a_misread_is_only_read_again",
+        Edit("CheckedReads.judge", "past.attempts == ATTEMPTS_MAX", "True"),
+        Rule.ACCUSED,
+    ),
+    _bug(
+        "heal-fails-without-a-peer",
+        "heal_serves_a_mismatch_without_a_peer_and_lists_nothing",
+        Edit("CheckedReads.judge", "is ReadCheck.STRICT", "is not ReadCheck.OFF"),
+        Rule.ACCUSED,
+    ),
+    _bug(
+        "strict-serves-without-a-peer",
+        "strict_fails_a_mismatch_without_a_peer",
+        Edit("CheckedReads.judge", "is ReadCheck.STRICT", "is ReadCheck.OFF"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "agreement-holds-for-any-content",
+        "an_agreement_holds_only_for_that_content",
+        Edit(
+            "CheckedReads.judge",
+            "digest not in (self._agreed.get(offset), past.agreed.get(offset))",
+            "offset not in self._agreed",
+        ),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "agreement-ends-with-the-peer",
+        "strict_serves_a_block_in_which_the_replicas_agree",
+        Edit("CheckedReads._revise", "self._agreed.get(offset) == digest", "False"),
+        Rule.ACCUSED,
+    ),
+    _bug(
+        "served-mismatch-is-never-healed",
+        "a_returning_peer_heals_a_served_mismatch",
+        Edit("CheckedReads.tick", "volume.now - self._retried_s >= RETRY_S", "False"),
+        Rule.UNHEALED,
+    ),
+    _bug(
+        "read-leaves-listed-damage",
+        "a_read_heals_listed_damage",
+        Edit("CheckedReads.heal_listed", "self.is_on", "False"),
+        Rule.UNHEALED,
+    ),
+    _bug(
+        "suspicion-alone-is-listed",
+        "heal_serves_a_mismatch_without_a_peer_and_lists_nothing",
+        Edit("conclude", "listed = damaged & good_elsewhere", "listed = damaged"),
+        Rule.ACCUSED,
+    ),
+    _bug(
+        "unwritable-heal-is-not-listed",
+        "the_peer_supplies_a_block_whose_heal_cannot_be_written",
+        Edit("Check._fail_to_write", "self._aim.on_concluded is not None", "False"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "lost-block-is-not-listed",
+        "a_block_that_no_replica_has_is_listed",
+        Edit("conclude", "listed |= damaged & unequal", "pass"),
+        Rule.READ_DAMAGE,
+    ),
+    _of_three(
+        "two-of-three-condemn-a-read",
+        "a_read_is_served_while_the_only_good_copy_is_away",
+        Edit("Check._conclude", " and not replicas.lacks_a_replica", ""),
+        Rule.ACCUSED,
+    ),
+)
