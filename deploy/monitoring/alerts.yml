@@ -29,7 +29,7 @@ groups:
 
       # These two fire for every finding that has no alert of its own.
       - alert: ReplVolumeDegraded
-        expr: repl_volume_finding{level="degraded",cause!~"stopped|one-copy|two-of-three|peer-away|peer-behind|local-replica|services|no-failover|space-low|damaged|replicas-differ|snapshots|backup"}
+        expr: repl_volume_finding{level="degraded",cause!~"stopped|one-copy|two-of-three|peer-away|peer-behind|local-replica|services|no-failover|space-low|disk-corrupts|damaged|replicas-differ|checksum-mismatch|snapshots|backup"}
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -151,6 +151,27 @@ groups:
         annotations:
           summary: "The replica of {{ $labels.volume }} on {{ $labels.replica }} is damaged"
           next: "replctl verify {{ $labels.volume }} --heal"
+
+      - alert: ReplReadsUnhealed
+        expr: repl_read_check_unhealed_blocks > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Clients of {{ $labels.volume }} read damaged blocks that no peer could heal"
+          next: "replctl status {{ $labels.volume }}"
+
+      - alert: ReplChecksumMismatch
+        expr: repl_read_check_agreed_blocks > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Blocks of {{ $labels.volume }} fail their checksums, and are the same on all replicas"
+          next: "replctl verify {{ $labels.volume }}"
+
+      - alert: ReplDiskCorrupting
+        expr: repl_volume_disk_corrupting == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.volume }} on {{ $labels.instance }} keeps corrupting data"
+          next: "replctl status {{ $labels.volume }}"
 
       - alert: ReplDamageHealed
         expr: increase(repl_damage_healed_bytes_total[1d]) > 0 unless repl_damage_repeated == 1

@@ -33,8 +33,11 @@ _NAMES_MAX = 4
 #: The causes that do not follow from a volume's verdict, so the verdict must not hide them.
 _INDEPENDENT = (
     "data-lost",
+    "unhealed",
+    "disk-corrupts",
     "damaged",
     "replicas-differ",
+    "checksum-mismatch",
     "growth",
     "space-low",
     "two-holders",

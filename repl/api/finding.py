@@ -37,8 +37,12 @@ CAUSES: Final = {
     "local-replica": "This node's replica is not up-to-date.",
     "clients-wait": "Clients on this node wait for the volume.",
     "frozen": "The volume's requests wait.",
+    "unhealed": "A read has found blocks that fail their checksums, and no peer could heal them.",
+    "disk-corrupts": "A node's disk keeps corrupting data.",
     "damaged": "A replica has damage that can be healed.",
     "replicas-differ": "A verify has found differences.",
+    "checksum-mismatch": "A read has found blocks that fail their checksums, and are the same on "
+    "all replicas.",
     "space-low": "A sparse backing may run out of space.",
     "services": "The services have failed, were stopped by an operator, or would not start on a "
     "node.",

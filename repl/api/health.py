@@ -16,6 +16,7 @@ from typing import Final
 from repl.api import copies, disk_view, network_paths
 from repl.api.features import (
     backups,
+    checked_reads,
     disks,
     failover,
     integrity,
@@ -58,6 +59,7 @@ _FEATURES: Final = (
     failover,
     services,
     integrity,
+    checked_reads,
     snapshots,
     backups,
 )

@@ -661,6 +661,12 @@ class FitnessStatus(TypedDict):
     ailments: Annotated[list[ProblemStatus], "The faults of this node and of a connected peer."]
     gives_way: Annotated[bool, "True while this unfit primary is to hand over to its healthy peer."]
     can_hand_over: Annotated[bool, "True on a primary whose peer could take over from it now."]
+    corrupting_nodes: NotRequired[
+        Annotated[list[str], "Of this node and the connected ones: those whose disks corrupt data."]
+    ]
+    leaves_disk: NotRequired[
+        Annotated[bool, "True while this primary is to switch, because its disk corrupts data."]
+    ]
     withdrawn: Annotated[bool, "True while this node has stepped down and refuses its peer."]
     successor: Annotated[str | None, "The peer, once it has taken over from a withdrawn node."]
     in_doubt: Annotated[bool, "True on a primary that may have been replaced 30 s ago."]
@@ -754,6 +760,18 @@ class DigestsStatus(TypedDict):
     covered_share: Annotated[float, "The part of the data that has a valid digest, from 0 to 1."]
     uncovered_bytes: Annotated[int, "The bytes that have none, mostly because they have changed."]
     error: Annotated[str, "Why new digests cannot be stored; empty if they can."]
+
+
+class ReadCheckStatus(TypedDict):
+    """The checks of the reads that this node has served since the volume's worker started."""
+
+    mode: Annotated[Word, "The volume's `read_check` on this node: `heal`, `strict` or `off`."]
+    read_bytes: Annotated[int, "The bytes that clients have read."]
+    checked_bytes: Annotated[int, "Those of them that were compared with a digest."]
+    checked_share: Annotated[float | None, "Their share, from 0 to 1; null before the first read."]
+    healed_blocks: Annotated[int, "The blocks of 4 KiB that were healed because of a read."]
+    unhealed_blocks: Annotated[int, "The blocks that fail their digests, and no peer could heal."]
+    agreed_blocks: Annotated[int, "The blocks that fail their digests, and are equal everywhere."]
 
 
 class VerifyRunStatus(ProgressStatus):
@@ -892,6 +910,7 @@ class VolumeStatus(TypedDict):
     ]
     verify: NotRequired[Annotated[VerifyStatus | None, "Null until a verify, or a finding."]]
     digests: NotRequired[Annotated[DigestsStatus | None, "Null with `digests = false`."]]
+    read_check: NotRequired[Annotated[ReadCheckStatus, "The checks of the clients' reads."]]
     failover: NotRequired[Annotated[FailoverStatus | None, "Null if failover is manual."]]
     fitness: NotRequired[Annotated[FitnessStatus, "Whether the nodes can serve it."]]
     space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]

@@ -192,6 +192,11 @@ def failover_blockers(volume: VolumeStatus) -> list[ProblemStatus]:
     return failover["blockers"] if (failover := volume.get("failover")) else []
 
 
+def corrupting_nodes(volume: VolumeStatus) -> list[str]:
+    """Return the nodes whose disks keep corrupting the volume's data."""
+    return volume["fitness"].get("corrupting_nodes", []) if "fitness" in volume else []
+
+
 def primary_services(volume: VolumeStatus) -> str | None:
     """Return the state of the services on the primary; None if there is none, or it is unknown."""
     if (services := volume.get("services")) is None:

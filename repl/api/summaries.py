@@ -9,6 +9,7 @@ from __future__ import annotations
 from repl.api import health
 from repl.api.features import (
     backups,
+    checked_reads,
     disks,
     failover,
     integrity,
@@ -33,6 +34,7 @@ def lines(volume: VolumeStatus) -> list[Line]:
         "Verified": integrity.verified_line(volume),
         "Damage": integrity.damage_line(volume),
         "Digests": integrity.digests_line(volume),
+        "Reads": checked_reads.line(volume),
         "Snapshot": snapshots.line(volume),
         "Rollback": snapshots.rollback_line(volume),
         "Backup": backups.line(volume),

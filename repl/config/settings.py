@@ -370,10 +370,10 @@ class VolumeSettings:
     )
     read_check: str = setting(
         kinds.choice("heal", "strict", "off"),
-        "Whether the primary compares the blocks that clients read with their digests, and heals "
-        "a damaged one from another replica. If no other replica can be asked, `heal` serves the "
-        "block, and `strict` fails the read. `strict` needs `digests`. The value on the primary "
-        "applies.",
+        "Whether the primary [compares](../operations/checked-reads.md) the blocks that clients "
+        "read with their digests, and heals a damaged one from another replica. If no other "
+        "replica can be asked, `heal` serves the block, and `strict` fails the read. `strict` "
+        "needs `digests`. The value on the primary applies.",
         default="heal",
     )
     writers: str = setting(

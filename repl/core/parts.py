@@ -110,7 +110,7 @@ class Parts:
             state, holder, self.writes, self.generations, self.snapshots.rollback
         )
         self.fitness = Fitness(
-            state, self.roles, self.permits, verify.sectors, self.failover, self.readiness
+            state, self.roles, self.permits, verify, self.failover, self.readiness
         )
         register = self.failover.arbiter if isinstance(self.failover, AutomaticFailover) else None
         self.provisional = Provisional(state, self.writes, self.generations, self.roles, register)

@@ -120,6 +120,22 @@ TROUBLES = {
         ("ReplDamageRepeated",),
         {(*DAMAGE, "healed_bytes"): lambda m: m // 9, (*DAMAGE, "is_repeated"): True},
     ),
+    "unhealed": (("ReplReadsUnhealed",), {(*VOLUME, "read_check", "unhealed_blocks"): 1}),
+    "mismatch": (
+        ("ReplChecksumMismatch",),
+        {
+            (*VOLUME, "read_check", "agreed_blocks"): 1,
+            (*VOLUME, "findings"): [finding("checksum-mismatch")],
+        },
+    ),
+    "corrupting disk": (
+        ("ReplDiskCorrupting",),
+        {
+            (*VOLUME, "fitness", "corrupting_nodes"): ["alpha"],
+            (*VOLUME, "findings"): [finding("disk-corrupts")],
+        },
+    ),
+    "the peer's corrupting disk": ((), {(*VOLUME, "fitness", "corrupting_nodes"): ["beta"]}),
     "digests": (("ReplDigestsNotStored",), {(*VOLUME, "digests", "error"): "full"}),
     "overdue": (("ReplVerifyOverdue",), {(*VOLUME, "verify", "verified_s"): -56 * DAY_S}),
     "longest pause of the timer": ((), {(*VOLUME, "verify", "verified_s"): -(14 + 35 + 1) * DAY_S}),

@@ -27,7 +27,7 @@ from tests.sim.clones.plans import with_clones
 from tests.sim.forwarding.seeds import with_forwarding
 from tests.sim.healing.seeds import with_digests
 from tests.sim.lane.seeds import with_lane
-from tests.sim.plan import NODE_NAMES, Plan, make_plan
+from tests.sim.plan import FIRST_NEW_SEED, NODE_NAMES, Plan, make_plan
 from tests.sim.sick_disks import with_tampering
 from tests.sim.snapshots.restores import with_restores
 from tests.sim.snapshots.seeds import with_snapshots
@@ -94,8 +94,6 @@ _LIMITS_CHANCE = 0.2
 _OLDER_CHANCE = 0.2
 #: Only new seeds draw it, so that the tests' seeds keep their plans.
 _CLONES_CHANCE = 0.3
-#: New seeds begin here. Every second one has a small set of features. The tests' seeds are lower.
-FIRST_NEW_SEED = 1 << 20
 #: The most features of a small set, beside `three` and the wanted ones.
 SMALL_SET_MAX = 3
 #: A volume with three replicas has none of these, or moves its replicas in another way.

@@ -30,6 +30,13 @@ class Health:
         self.is_thin = self.is_short = False
         #: For how long this process has run with `is_short`.
         self.short_s = 0.0
+        #: The blocks that reads heal in the next tick.
+        self.healed_blocks = 0
+        #: Whether its supervisor acts on a corrupting disk, which it does not in a calm.
+        self._is_corrupting = False
+        #: For how long this process has known of that, and whether it has been secondary since.
+        self.corrupting_s = 0.0
+        self._has_left = False
         #: What the core had before its last tick.
         self._withdrawal: Withdrawal | None = None
         self._was_only_full = False
@@ -40,8 +47,12 @@ class Health:
         self.delay_s = 0.0
         self.is_supervisor_stopped = self.has_failed_service = self.fails_probes = False
         self.is_thin = self.is_short = False
+        self._is_corrupting = False
+        self.healed_blocks = 0
 
     def on_started(self) -> None:
+        self.corrupting_s = 0.0
+        self._has_left = False
         self._held_s, self.is_supervisor_stopped = 0.0, False
         self.short_s = 0.0
 
@@ -59,8 +70,10 @@ class Health:
         self._was_only_full = self._is_only_full
         self.short_s = self.short_s + core.tick_s if self.is_short else 0.0
         core.fitness.watch_space(is_thin=self.is_thin, has_free_space=not self.is_short)
+        self._count_heals()
         if self.is_supervisor_stopped:
             return
+        self._leave_corrupting_disk()
         core.fitness.set_ailments([SERVICE_FAILED] if self.has_failed_service else [])
         is_starved = self.is_thin and self._is_only_full
         has_cause = self.has_failed_service or is_starved
@@ -74,6 +87,38 @@ class Health:
         node = self._node
         if node.running and not node.stopping:
             node.demote(lambda _verdict: None, hand_over_by="a failed service")
+
+    def _count_heals(self) -> None:
+        core = self._node.core
+        self._is_corrupting |= bool(self.healed_blocks)
+        core.verification.state.reads.healed_blocks += self.healed_blocks
+        self.healed_blocks = 0
+        if core.parts.fitness.state.corrupts_data:
+            self.corrupting_s += core.tick_s
+            self._has_left |= not core.state.is_primary
+
+    def _leave_corrupting_disk(self) -> None:
+        """Switch as if all clients were services, which stop. Other clients would prevent it."""
+        node = self._node
+        is_ready = self._is_corrupting and not node.unanswered
+        if is_ready and node.core.parts.fitness.corruption.is_switch_due:
+            node.say("its supervisor switches")
+            self._check_switch()
+            node.world.clock.after(0.0, self._hand_over)
+
+    def _check_switch(self) -> None:
+        """Judge the core's wish to leave a corrupting disk, by what this node can know."""
+        node, state = self._node, self._node.core.state
+        limit_s = node.core.timeouts.peer_timeout_s + NOTICE_S
+        others = [each for each in node.world.nodes.values() if each is not node]
+        mistakes = {
+            "for the second time": self._has_left,
+            "although etcd does not decide": node.policy.engine != "etcd",
+            "by a withdrawal": state.full or state.health.disk_trouble,
+            "to another": all(each.health.corrupting_s > limit_s for each in others),
+        }
+        for mistake in filter(mistakes.get, mistakes):
+            raise Violation(Rule.FITNESS, f"{node.name} leaves a corrupting disk {mistake}")
 
     @property
     def _is_only_full(self) -> bool:

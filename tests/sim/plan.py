@@ -25,6 +25,8 @@ Value = str | int | float | bool
 ROUNDS_MAX = 5
 #: Aimed faults of one round.
 AIMS = 3
+#: New seeds begin here. Every second one has a small set of features. The tests' seeds are lower.
+FIRST_NEW_SEED = 1 << 20
 NODE_NAMES = ("alpha", "beta")
 
 

@@ -29,6 +29,7 @@
     watch 3s                    the disk timeout for processes that start from now on
     sick NODE slow|probes|service|supervisor | well NODE    an ailment begins | all end
     sick NODE thin|short                                    its disk is over-committed | nearly full
+    heal NODE N                 reads have healed so many blocks of its replica
     rest NODE | hint NODE 2s    its supervisor allows a rest | says how long the peer may be dead
     eager BYTES                 a primary writes without receipts while at most so much is marked
     engine NODE… [lease=S] [prefer=NODE] [outage=S] | manual NODE…    from their next daemon on
@@ -52,7 +53,7 @@ What can be expected: `ack vN`, `granted`, `refused CODE`, `NODE role R`, `NODE 
 `NODE phase PHASE`, `NODE members a,b`, `NODE holds OFFSET LENGTH vN|zero`,
 `NODE hole OFFSET LENGTH`, `NODE dirty BYTES`, `NODE down`, `NODE ails CODE|no`,
 `NODE in-doubt yes|no`, `NODE rests yes|no`, `NODE can-hand-over yes|no` (`switch` needs that),
-`NODE fork first|later` (of the volume's backups),
+`NODE names NODE,…|none` (as corrupting), `NODE fork first|later` (of the volume's backups),
 `NODE in-lane N` (requests and frames), `NODE carried N` (by this process's lane, to their end),
 `handshake RULE`, `said TEXT`, `equal`, `resync bytes <= N`, `NODE intents N`,
 `NODE shows-differing BYTES` (in a split-brain), `NODE blocker CODE`, `claim NODE|none` (in the
@@ -323,6 +324,8 @@ class Script:
             node.full = verb == "full"
         elif verb == "sick":
             setattr(node.health, *_AILMENTS[words[1]])
+        elif verb == "heal":
+            node.health.healed_blocks += int(words[1])
         elif verb == "well":
             node.health.heal()
         elif verb == "power":
@@ -535,6 +538,7 @@ _VALUES: dict[str, Callable[[Node], str]] = {
     "rests": lambda node: "yes" if node.core.is_resting else "no",
     "in-doubt": lambda node: "yes" if node.core.status()["fitness"]["in_doubt"] else "no",
     "can-hand-over": lambda node: "yes" if node.core.status()["fitness"]["can_hand_over"] else "no",
+    "names": lambda node: ",".join(sorted(node.core.parts.fitness.corruption.nodes())) or "none",
     "phase": lambda node: node.core.state.peers[node.peer].phase.value,
     "members": _members,
     "fork": _fork,

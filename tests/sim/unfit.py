@@ -9,14 +9,14 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from repl.core.fitness import examination, slow_peers
+from repl.core.fitness import corruption, examination, slow_peers
 from repl.core.model.failover import PACEMAKER
 from tests.sim import actions
 from tests.sim.actions import ACTIONS, Values, action
 from tests.sim.arbiter import Path
 from tests.sim.client import Client, Load
 from tests.sim.ledger import Op, OpKind
-from tests.sim.plan import NODE_NAMES, Plan, Step
+from tests.sim.plan import FIRST_NEW_SEED, NODE_NAMES, Plan, Step
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
@@ -44,6 +44,8 @@ def with_fitness(plan: Plan) -> Plan:
         "fail-probes",
     ]
     names += ["crawl", "switch-off-disk"] if plan.attention else ["crawl"]
+    if plan.seed >= FIRST_NEW_SEED:  # the tests' seeds keep their plans
+        names += ["corrupt-disk"] * 2
 
     def with_faults(steps: tuple[Step, ...]) -> tuple[Step, ...]:
         mixed = list(steps)
@@ -107,6 +109,14 @@ def fail_service(scenario: Scenario, node: Node, values: Values) -> None:
 def fail_probes(scenario: Scenario, node: Node, values: Values) -> None:
     victim = _victim(scenario, node, values[0])
     _set_for(scenario, victim, victim.health, "fails_probes", True, values)
+
+
+@action("corrupt-disk", _draw, aimed=False, own_seeds=True)
+def corrupt_disk(scenario: Scenario, node: Node, values: Values) -> None:
+    """Reads heal so many blocks that the disk is named."""
+    victim = _victim(scenario, node, values[0])
+    scenario.world.fault(victim.name, "its disk corrupts data")
+    victim.health.healed_blocks = corruption.HEALED_BLOCKS_MAX
 
 
 @action("crawl", _draw, aimed=False, own_seeds=True)
@@ -235,6 +245,7 @@ def _stuck_secondary_is_cut_off(scenario: Scenario, primary: Node, secondary: No
 def _needs_its_peer(primary: Node) -> bool:
     """Return whether this primary must not continue alone."""
     has_errors = primary.core.verification.state.sectors.has_recent_errors
+    has_errors |= primary.core.parts.fitness.state.corrupts_data
     return bool(primary.world.alone_asks or primary.core.state.listed or has_errors)
 
 

@@ -52,6 +52,12 @@ def due(
     return None
 
 
+def would_stay(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
+    """Return whether `node` could become the primary without owing a change of roles."""
+    is_changing = volume.move or volume.relocation or volume.creation or volume.is_shrinking
+    return view.state_of(node) is NodeState.ACTIVE and not is_changing
+
+
 def _among_three(
     view: ClusterView, volume: VolumeEntry, node: str, report: ReplicaReport
 ) -> Handover | None:

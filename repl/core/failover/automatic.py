@@ -250,9 +250,13 @@ class AutomaticFailover(Failover):
         if not rivals:
             return 0.0
         is_fit = not volume.health.report.ailments
-        reports = map(volume.health.report_of, rivals)
+        reports = [volume.health.report_of(peer) for peer in rivals]
         if all(is_fit == bool(report and report.ailments) for report in reports):
             return VACANCY_S if is_fit else LONG_VACANCY_S
+        corrupts_data = bool(volume.health.report.corrupts_data)
+        theirs = {report and report.corrupts_data for report in reports}
+        if theirs == {not corrupts_data}:
+            return LONG_VACANCY_S if corrupts_data else VACANCY_S
         last_primary = volume.record.generation.primary
         names = {peer.node_id: peer.name for peer in rivals} | {volume.record.node_id: volume.node}
         # With three replicas, `prefer` may name the follower, which is never promoted this way.

@@ -113,11 +113,15 @@ class Examination:
         volume, disk = self._volume, self._disk
         trouble = self._disk_trouble()
         ailments = (*filter(None, (trouble, self._lesser_trouble())), *self._told)
-        report = FitnessReport(ailments[: fitness.AILMENTS_MAX])
+        corrupts_data = self._state.corrupts_data
+        report = FitnessReport(
+            ailments[: fitness.AILMENTS_MAX], corrupts_data=corrupts_data or None
+        )
         if volume.is_watched:
             wait_s = math.floor(disk.recent_wait_s / WAIT_STEP_S) * WAIT_STEP_S
             slow_s = None if disk.slow_s is None else math.floor(disk.slow_s)
-            report = FitnessReport(report.ailments, wait_s, slow_s, self._state.has_free_space)
+            has_free_space = self._state.has_free_space
+            report = FitnessReport(report.ailments, wait_s, slow_s, has_free_space, corrupts_data)
         self._emit_changes(self._state.report, report)
         volume.outbox.changed |= report.ailments != self._state.report.ailments
         self._state.report, self._state.disk_trouble = (
@@ -126,7 +130,8 @@ class Examination:
         )
         for peer in volume.peers.values():
             news, sent = (peer.connection_number, report), self._sent.get(peer.name)
-            has_news = news != sent and (volume.is_watched or bool(ailments) or sent is not None)
+            is_told = volume.is_watched or bool(ailments) or corrupts_data or sent is not None
+            has_news = news != sent and is_told
             if peer.phase in AGREED and has_news:
                 self._sent[peer.name] = news
                 peer.send_status(report.to_json())

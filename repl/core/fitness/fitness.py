@@ -8,6 +8,7 @@ from typing import Any
 from repl.core.failover.controller import Failover
 from repl.core.failover.readiness import Readiness
 from repl.core.fitness import advice, dismissal
+from repl.core.fitness.corruption import Corruption
 from repl.core.fitness.examination import Examination
 from repl.core.fitness.giving_way import GivingWay
 from repl.core.fitness.slow_peers import SlowPeers
@@ -17,7 +18,7 @@ from repl.core.membership.roles import Roles
 from repl.core.model.fitness import Ailment
 from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.verify.sectors import Sectors
+from repl.core.verify.state import VerifyState
 from repl.core.wire import Fields
 from repl.messages.wording.reasons import Reason
 
@@ -30,7 +31,7 @@ class Fitness(Feature):
         volume: VolumeState,
         roles: Roles,
         permits: Permits,
-        sectors: Sectors,
+        verify: VerifyState,
         failover: Failover | None,
         readiness: Readiness | None,
     ) -> None:
@@ -39,7 +40,8 @@ class Fitness(Feature):
         self.state = FitnessState(volume)
         self.examination = Examination(volume, self.state)
         self.giving_way = GivingWay(volume, self.state, roles, readiness)
-        self._slow_peers = SlowPeers(volume, self.state, sectors, permits, failover)
+        self._slow_peers = SlowPeers(volume, self.state, verify.sectors, permits, failover)
+        self.corruption = Corruption(volume, self.state, verify.reads, self.giving_way, readiness)
 
     def situation(self) -> list[Reason]:
         """Return the worst ailment of either node with its remedy; nothing if both are fit."""
@@ -69,6 +71,7 @@ class Fitness(Feature):
     # `Feature`, where these methods are described.
 
     def watch(self) -> None:
+        self.corruption.tick()
         self.examination.tick()
         self.giving_way.tick()
         self._slow_peers.tick()
@@ -117,6 +120,8 @@ class Fitness(Feature):
             ],
             "gives_way": self.giving_way.is_due,
             "can_hand_over": self.giving_way.heir_on_order() is not None,
+            "corrupting_nodes": self.corruption.nodes(),
+            "leaves_disk": self.corruption.is_switch_due,
             "withdrawn": withdrawal is not None,
             "successor": (withdrawal.successor or None) if withdrawal else None,
             "in_doubt": self._failover is not None and self._failover.is_in_doubt,

@@ -64,7 +64,7 @@ class SlowPeers:
         if isinstance(self._permits.provider, AskOperator) or not volume.is_watched:
             return False
         has_damage = bool(volume.listed) or self._sectors.has_recent_errors
-        if has_damage or self._state.report.ailments:
+        if has_damage or self._state.corrupts_data or self._state.report.ailments:
             return False
         needs_claim = peer.is_member and peer.terms.shares_arbiter and failover is not None
         return not (needs_claim and failover is not None and failover.arbiter.blockers())

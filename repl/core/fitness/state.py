@@ -21,6 +21,8 @@ class FitnessState:
         #: Whether the backing's disk may be over-committed, and `FitnessReport.has_free_space`.
         self.is_thin = False
         self.has_free_space: bool | None = None
+        #: Whether the disk keeps corrupting data. See `Corruption`.
+        self.corrupts_data = False
         #: By peer: the number of a connection, and the report last received on it.
         self.received: dict[str, tuple[int, FitnessReport]] = {}
         #: Set while this node offers its peer a promotion grant that it has not stored.

@@ -34,6 +34,8 @@ class FitnessReport:
     slow_s: float | None = None
     #: Whether its disk has enough free space to take over from a full one. None if it is unknown.
     has_free_space: bool | None = None
+    #: Whether its disk keeps corrupting data, which is no ailment. None if it does not tell.
+    corrupts_data: bool | None = None
 
     def has(self, code: str) -> bool:
         """Return whether one of the ailments has this code."""
@@ -45,6 +47,8 @@ class FitnessReport:
         body = {"ailments": ailments, "disk_wait_ms": round(self.wait_s * 1000)}
         if self.has_free_space is not None:
             body["has_free_space"] = self.has_free_space
+        if self.corrupts_data is not None:
+            body["corrupts_data"] = self.corrupts_data
         return body if self.slow_s is None else body | {"disk_slow_ms": round(self.slow_s * 1000)}
 
     @classmethod
@@ -53,7 +57,9 @@ class FitnessReport:
         ailments = tuple(map(Ailment.from_frame, fields.objects("ailments", AILMENTS_MAX)))
         slow_s = fields.number("disk_slow_ms") / 1000 if fields.has("disk_slow_ms") else None
         has_free_space = fields.flag("has_free_space") if fields.has("has_free_space") else None
-        return cls(ailments, fields.number("disk_wait_ms") / 1000, slow_s, has_free_space)
+        corrupts_data = fields.flag("corrupts_data") if fields.has("corrupts_data") else None
+        wait_s = fields.number("disk_wait_ms") / 1000
+        return cls(ailments, wait_s, slow_s, has_free_space, corrupts_data)
 
 
 class Probe(NamedTuple):

@@ -19,6 +19,7 @@ from repl.core.model.differences import (
 )
 from repl.core.model.findings import Findings, RunState, VerifyRun
 from repl.core.model.progress import STALLED_AFTER_S, Progress
+from repl.core.model.read_check import ReadCheck, ReadCounts
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.first_verify import is_first_verify
 from repl.messages.wording.reasons import Reason, reason
@@ -58,6 +59,20 @@ def digests_status(volume: VolumeState, error: str) -> dict[str, Any] | None:
         return None
     uncovered_bytes, share = volume.coverage.uncovered.set_bytes, volume.coverage.share
     return {"uncovered_bytes": uncovered_bytes, "covered_share": share, "error": error}
+
+
+def read_check_status(mode: ReadCheck, reads: ReadCounts) -> dict[str, Any]:
+    """Return the `read_check` object of the status."""
+    share = reads.checked_bytes / reads.read_bytes if reads.read_bytes else None
+    return {
+        "mode": mode.value,
+        "read_bytes": reads.read_bytes,
+        "checked_bytes": reads.checked_bytes,
+        "checked_share": share,
+        "healed_blocks": reads.healed_blocks,
+        "unhealed_blocks": reads.unhealed_blocks,
+        "agreed_blocks": reads.agreed_blocks,
+    }
 
 
 def _damage_status(damage: Damage, now_s: int) -> dict[str, Any]:

@@ -624,6 +624,7 @@ class Verification(Feature):
         return {
             "verify": self.status(),
             "digests": report.digests_status(self._volume, self.digests.error),
+            "read_check": report.read_check_status(self.state.read_check, self.state.reads),
             "repaired_sectors": self.state.sectors.status(),
         }
 

@@ -81,6 +81,8 @@ TEMPLATES: dict[str, Template | str] = {
     "DISK_FULL": _FULL,
     "DISK_HAS_ROOM": "the local replica has free space again",
     "SECTOR_REPAIRED": "{length:size} at byte {offset} was unreadable; rewritten from {peer}",
+    "DISK_CORRUPTS": "the disk of {node} keeps corrupting data: reads have healed {blocks} blocks "
+    "within an hour",
     "NODE_FIT": "{node} is fit to serve {volume} again",
     "gives-way": "{node} hands {volume} over to {peer}: {cause}",
     "PEER_LEFT_BEHIND": "{node} continues without {peer} until its disk has recovered",
@@ -126,6 +128,13 @@ CODES = {
         event=("warning", "An unreadable range was rewritten with the peer's data."),
         remedy="Check the disk with `smartctl`, and run `replctl verify VOL` to find more. "
         "Replace a disk that has such errors again and again.",
+    ),
+    "DISK_CORRUPTS": Code(
+        event=("error", "Reads have healed many blocks of this node's replica within an hour."),
+        problem="A node's disk keeps corrupting data.",
+        remedy="Follow `replctl status VOL`: let the peer serve, heal the volume with "
+        "`replctl verify VOL --heal`, and replace that disk. The warning ends when the volume "
+        "restarts on that node.",
     ),
     "DISK_HAS_ROOM": Code(
         event=("info", "The local replica has free space again; waiting requests continue.")

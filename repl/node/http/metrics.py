@@ -51,6 +51,7 @@ from repl.api.schema import (
     NegotiationStatus,
     NodeStatus,
     PeerStatus,
+    ReadCheckStatus,
     ServicesStatus,
     SnapshotsStatus,
     SpaceStatus,
@@ -63,6 +64,7 @@ from repl.api.schema import (
     WatchdogStatus,
     conform,
 )
+from repl.api.status import corrupting_nodes
 from repl.node.http.server import Backend, http_logger
 from repl.node.http.web.access import is_loopback_host
 from repl.node.http.web.connections import HttpServer
@@ -241,6 +243,11 @@ _USAGE: Scope[UsageStatus] = _of_volumes(lambda volume: volume.get("usage"))
 _VERIFY: Scope[VerifyStatus] = _of_volumes(lambda volume: volume.get("verify"))
 _DAMAGE: Scope[DamageStatus] = Scope(("volume", "replica"), _damage_of_replicas)
 _DIGESTS: Scope[DigestsStatus] = _of_volumes(lambda volume: volume.get("digests"))
+_READ_CHECK: Scope[ReadCheckStatus] = _of_volumes(lambda volume: volume.get("read_check"))
+_OWN_DISK: Scope[bool] = Scope(
+    ("volume",),
+    lambda s: [((v["name"],), s["node"] in corrupting_nodes(v)) for v in s["volumes"]],
+)
 # During a renewal, two certificates have the same use and name.
 _CERTIFICATE: Scope[CertificateStatus] = Scope(
     ("use", "name", "fingerprint"),
@@ -483,6 +490,42 @@ METRICS: Final = (
         "repl_digests_failing",
         "1 while new digests cannot be stored.",
         lambda digests: bool(digests["error"]),
+    ),
+    _READ_CHECK.metric(
+        "repl_read_check_mode",
+        "1 for the volume's `read_check` on this node.",
+        lambda reads: _one_of(("heal", "strict", "off"), reads["mode"]),
+        by="mode",
+    ),
+    _READ_CHECK.metric(
+        "repl_read_check_read_bytes_total",
+        "Bytes that clients have read from this node's replica.",
+        lambda reads: reads["read_bytes"],
+    ),
+    _READ_CHECK.metric(
+        "repl_read_check_checked_bytes_total",
+        "Those of them that were compared with a digest.",
+        lambda reads: reads["checked_bytes"],
+    ),
+    _READ_CHECK.metric(
+        "repl_read_check_healed_blocks_total",
+        "Blocks of 4 KiB that were healed because a client read them.",
+        lambda reads: reads["healed_blocks"],
+    ),
+    _READ_CHECK.metric(
+        "repl_read_check_unhealed_blocks",
+        "Blocks that fail their digests now, and that no peer could heal.",
+        lambda reads: reads["unhealed_blocks"],
+    ),
+    _READ_CHECK.metric(
+        "repl_read_check_agreed_blocks",
+        "Blocks that fail their digests now, and that are the same on all replicas.",
+        lambda reads: reads["agreed_blocks"],
+    ),
+    _OWN_DISK.metric(
+        "repl_volume_disk_corrupting",
+        "1 if this node's disk keeps corrupting the volume's data.",
+        lambda is_corrupting: is_corrupting,
     ),
     _SNAPSHOTS.metric(
         "repl_snapshots",

@@ -82,6 +82,15 @@ def volume(minute):
             "damage": {node: conform(DamageStatus, {}) for node in ("alpha", "beta")},
         },
         digests={"covered_share": 1.0, "uncovered_bytes": 0, "error": ""},
+        read_check={
+            "mode": "heal",
+            "read_bytes": 8192 * minute,
+            "checked_bytes": 4096 * minute,
+            "checked_share": 0.5,
+            "healed_blocks": 0,
+            "unhealed_blocks": 0,
+            "agreed_blocks": 0,
+        },
         repaired_sectors={"total": 0, "recent": 0},
         undo={"versions": 1, "whole": 1, "used_bytes": 4096},
         usage={

@@ -6,6 +6,7 @@ from tests.sim.mutants import (
     catching_up,
     checked_reads,
     clones,
+    corruption,
     lane_core,
     lane_rules,
     lane_trims,
@@ -1919,4 +1920,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *saves.MUTANTS,
     *checked_reads.MUTANTS,
     *clones.MUTANTS,
+    *corruption.MUTANTS,
 )

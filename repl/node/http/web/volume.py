@@ -19,6 +19,7 @@ from repl.api.schema import (
     conform,
 )
 from repl.api.status import (
+    corrupting_nodes,
     is_connected,
     is_diverged_alone,
     is_forwarding,
@@ -34,6 +35,7 @@ from repl.node.http.web.texts import presentable, services_of
 
 _DISK_LEVELS: Final = {"up-to-date": "ok", "failed": "critical", UNKNOWN: "unknown"}
 _DIVERGED: Final = {"disk": "diverged", "level": "critical"}
+_CORRUPTING: Final = {"disk": "corrupts data", "level": "degraded"}
 _USAGE_HEADS: Final = ("NODE", "USED", "BACKING", "SNAPSHOTS", "UNDO", "METADATA")
 _SNAPSHOT_HEADS: Final = ("NAME", "TAKEN", "NODES", "HOLDS", "FREES")
 _BACKUP_HEADS: Final = ("ID", "TAKEN", "NODE", "SIZE", "ADDED")
@@ -82,11 +84,13 @@ def _replica(node: str, role: str, disk: str, detail: str) -> JsonObject:
 
 
 def _with_damage(volume: VolumeStatus, replica: JsonObject) -> JsonObject:
-    """Mark a replica that would otherwise look well, if it has damaged blocks."""
+    """Mark a replica that would otherwise look well, if it has damaged blocks or a bad disk."""
+    if replica["level"] != "ok":
+        return replica
     found = volume.get("verify")
     damage = found["damage"].get(replica["node"]) if found else None
-    if not (found and damage and damage["damaged_bytes"]) or replica["level"] != "ok":
-        return replica
+    if not (found and damage and damage["damaged_bytes"]):
+        return replica | _CORRUPTING if replica["node"] in corrupting_nodes(volume) else replica
     disk = f"{units.format_size(damage['damaged_bytes'])} damaged"
     return replica | {"disk": disk, "level": "critical" if found["lost_bytes"] else "degraded"}
 

@@ -375,6 +375,9 @@ def _unarmed_why(status: VolumeStatus) -> str:
 
 
 def _has_damage(status: VolumeStatus, node: str) -> bool:
+    reads = status.get("read_check")
+    if reads and (reads["unhealed_blocks"] or reads["agreed_blocks"]):
+        return True
     if not (found := status.get("verify")):
         return False
     own = found["damage"].get(node)

@@ -23,10 +23,10 @@ from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected
 from repl.cluster.catalogue import groups
 from repl.messages.errors import Refused, ReplError
+from repl.messages.pacemaker import move_advice
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.commands.primary import pass_on
-from repl.node.supervisor.pacemaker.resource import move_advice
 
 
 @handles(Start)

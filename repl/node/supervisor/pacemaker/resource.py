@@ -19,7 +19,7 @@ from repl.api.commands import (
 from repl.api.schema import VolumeStatus
 from repl.config.settings import Config
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
-from repl.messages.steps import Advice, Step
+from repl.messages.pacemaker import move_advice
 from repl.node.ipc import Message
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.pacemaker import tools
@@ -38,14 +38,6 @@ SCORE_WAIT_S: Final = 0.5
 CIB_READS_MAX: Final = 20
 CIB_PAUSE_S: Final = 0.1
 _RESOURCE_NAME: Final = re.compile(r"\w[\w.-]{0,200}")
-
-
-def move_advice(node: str) -> Advice:
-    """Return the commands with which Pacemaker makes `node` the primary."""
-    return Advice(
-        Step(command=f"crm_resource --resource CLONE --move --promoted --node {node}"),
-        Step("afterwards", "crm_resource --resource CLONE --clear"),
-    )
 
 
 def _check_name(verb: str, resource: str) -> None:

@@ -13,7 +13,7 @@ from repl.api.commands import JsonObject, Release
 from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, VolumeStatus
-from repl.cluster.catalogue import group_requests, group_start, groups
+from repl.cluster.catalogue import group_requests, group_start, groups, handovers
 from repl.cluster.catalogue.answers import Answer, Answers
 from repl.cluster.catalogue.entries import VolumeEntry
 from repl.cluster.catalogue.group_start import Cause, Hindrance, primary_in
@@ -99,6 +99,12 @@ class Group:
             return ""
         leaders = groups.claimants(self._cluster().view().catalogue, entry_id)
         return leaders[0].name if leaders else ""
+
+    def would_stay_on(self, node: str) -> bool:
+        """Return whether the catalogue would leave this volume's primary role on that node."""
+        if not self._entry_id():
+            return True
+        return handovers.would_stay(self._cluster().view(), self._leader(), node)
 
     # Asking.
 

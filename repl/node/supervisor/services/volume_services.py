@@ -30,6 +30,7 @@ from repl.node.ipc import Message
 from repl.node.supervisor.peer_calls import PeerCalls, PeerHandlers
 from repl.node.supervisor.services import local_device, reports
 from repl.node.supervisor.services.backoff import Backoff
+from repl.node.supervisor.services.corrupting_disk import CorruptingDisk
 from repl.node.supervisor.services.group import Group
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.reports import ServicesReport
@@ -112,6 +113,7 @@ class VolumeServices:
         self._sent_s = 0.0
         self._handover: asyncio.Task[None] | None = None
         self._next_handover = Backoff(*HANDOVER_PAUSES_S, self._on_change)
+        self._corrupting_disk = CorruptingDisk(site.node, self._switch, self._on_change)
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def open(self) -> None:
@@ -143,6 +145,7 @@ class VolumeServices:
         closing = (self._switch.close(), self._calls.close(), self.group.close())
         await asyncio.gather(*self._tasks, *closing, return_exceptions=True)
         self._next_handover.cancel()
+        self._corrupting_disk.close()
 
     def change(
         self, services: Sequence[ServiceSettings], former: Sequence[ServiceSettings] | None
@@ -356,6 +359,7 @@ class VolumeServices:
         if has_moved or not self._is_paired(status):
             self._theirs = self._sent = None
         self._tenure.follow(status)
+        self._corrupting_disk.follow(status)
         self._on_change()
 
     async def _was_disturbed(self, since_s: float) -> bool:
@@ -388,6 +392,7 @@ class VolumeServices:
                 self._send_report(asks=self._theirs is None)
             self._give_way_if_due()
         self._leave_full_disk_if_due()
+        self._leave_corrupting_disk_if_due()
 
     def _send_report(self, *, asks: bool) -> None:
         self._sent, self._sent_s = reports.report_of(self._runner, self._site), time.monotonic()
@@ -399,10 +404,20 @@ class VolumeServices:
             self._send_report(asks=False)
         self._on_change()
 
+    @property
+    def _is_switching(self) -> bool:
+        return self._switch.is_busy or not (self._handover is None or self._handover.done())
+
+    @property
+    def _would_peer_run_services(self) -> bool:
+        """Release 0.2 sends no ailments. And a peer without services is fit, but would run none."""
+        theirs = self._theirs
+        return bool(theirs and theirs["state"] == State.STOPPED.value and not theirs["blockers"])
+
     def _give_way_if_due(self) -> None:
         """Run the switch that the core has decided on. For a sick disk, the core acts itself."""
-        runner, theirs, status = self._runner, self._theirs, self._worker.last_volume()
-        if self._switch.is_busy or (self._handover is not None and not self._handover.done()):
+        runner, status = self._runner, self._worker.last_volume()
+        if self._is_switching:
             return
         if self._switch.waits_for_thin_disk:
             return  # a service may have failed only because its writes wait
@@ -410,19 +425,25 @@ class VolumeServices:
             self._next_handover.reset()
             return
         is_due = "fitness" in status and status["fitness"]["gives_way"]
-        # Release 0.2 sends no ailments. And a peer without services is fit, but would run none.
-        is_ready = theirs and theirs["state"] == State.STOPPED.value and not theirs["blockers"]
-        if is_due and is_ready and not self._next_handover.is_pending:
+        if is_due and self._would_peer_run_services and not self._next_handover.is_pending:
             self._handover = self._spawn(self._give_way("a failed service", drop_clients=True))
 
     def _leave_full_disk_if_due(self) -> None:
         """Try an ordinary switch, which a mount or a client that it would cut off prevents."""
         status = self._worker.last_volume()
-        is_running = self._switch.is_busy or not (self._handover is None or self._handover.done())
-        if is_running or self._next_handover.is_pending or not self._switch.waits_for_thin_disk:
+        is_waiting = self._is_switching or self._next_handover.is_pending
+        if is_waiting or not self._switch.waits_for_thin_disk:
             return
         if "fitness" in status and status["fitness"]["gives_way"]:
             self._handover = self._spawn(self._give_way("the full disk", drop_clients=False))
+
+    def _leave_corrupting_disk_if_due(self) -> None:
+        """Try an ordinary switch, unless it would start or lose services, or soon be undone."""
+        if self._is_switching or not self._corrupting_disk.is_due(self._worker.last_volume()):
+            return
+        is_running = self._runner.state is State.RUNNING and self._would_peer_run_services
+        if (is_running or not self._runner.services) and self.group.would_stay_on(self._peer):
+            self._handover = self._spawn(self._corrupting_disk.leave())
 
     async def _give_way(self, cause: str, *, drop_clients: bool) -> None:
         try:
