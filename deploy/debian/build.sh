@@ -23,7 +23,7 @@ cd "$(dirname "$0")/../.."
 revision=${REVISION:-1}
 [[ $revision =~ ^[0-9][0-9A-Za-z.~]*$ ]] || fail "REVISION=$revision: it must be like 2 or 1.1"
 if ! command -v dpkg-checkbuilddeps >/dev/null || ! dpkg-checkbuilddeps deploy/debian/control; then
-    fail "this needs Debian 12 or later, and:  apt install build-essential debhelper python3-dev python3-venv libuv1"
+    fail "this needs Debian 12 or later, and:  apt install build-essential debhelper python3-dev python3-venv libuv1 libxxhash-dev"
 fi
 # Now, because the package's copyright file is only made after the compilation.
 python3 -B deploy/debian/licences.py --check

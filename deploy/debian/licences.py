@@ -20,7 +20,8 @@ OWN_NAME = "repl-nbd"
 DOCUMENTS = Path("/usr/share/doc")
 INTRODUCTION = """\
 The Python libraries below are in /usr/lib/repl, as their authors publish them. The source of each
-is in the Python Package Index under that name and version.
+is in the Python Package Index under that name and version. The C module repl.lane._native contains
+code of Debian's libxxhash-dev, whose notices are in the section on xxhash.
 
 On Debian, /usr/share/common-licenses has these licences in full: Apache-2.0, CC0-1.0, GPL-2, GPL-3
 and LGPL-2.1. The texts of the others that a part of a library names are in this file."""

@@ -9,7 +9,7 @@
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin"
 
-readonly TOOLS=(build-essential debhelper python3-dev python3-venv libffi8 libuv1 libxxhash0 libzstd1)
+readonly TOOLS=(build-essential debhelper python3-dev python3-venv libffi8 libuv1 libxxhash-dev libzstd1)
 readonly SOURCES=(CHANGELOG.md LICENSE README.md pyproject.toml setup.py deploy docs nbdserver repl)
 
 say() { printf 'set-up: %s\n' "$*" >&2; }

@@ -21,6 +21,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 STRICT_FLAGS = ("-Wall", "-Wextra", "-Werror")
+#: The lane compiles with it and without it, so its arrival must cause a new build.
+XXHASH_HEADER = Path("/usr/include/xxhash.h")
 
 
 class BuildFailed(Exception):
@@ -65,9 +67,10 @@ def settings(root: Path) -> tuple[dict[str, list[Path]], list[str]]:
 
 
 def headers_of(modules: dict[str, list[Path]]) -> list[Path]:
-    """Return the headers that lie beside the sources."""
+    """Return the headers that lie beside the sources, and the system's optional one."""
     folders = {source.parent for sources in modules.values() for source in sources}
-    return sorted(header for folder in folders for header in folder.glob("*.h"))
+    own = sorted(header for folder in folders for header in folder.glob("*.h"))
+    return [*own, XXHASH_HEADER] if XXHASH_HEADER.exists() else own
 
 
 def include_flags() -> list[str]:

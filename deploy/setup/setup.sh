@@ -32,6 +32,7 @@ mount           mount
 mount           umount
 gcc             gcc
 libc6-dev       /usr/include/stdlib.h
+libxxhash-dev   /usr/include/xxhash.h
 python3-dev     /usr/include/python3*/Python.h
 "
 
@@ -90,6 +91,7 @@ readonly DEB_PACKAGES="
 build-essential /usr/share/build-essential/list
 debhelper       dh
 libuv1          /usr/share/doc/libuv1*/copyright
+libxxhash-dev   /usr/include/xxhash.h
 python3-dev     /usr/include/python3*/Python.h
 python3-venv    /usr/lib/python3*/ensurepip/__init__.py
 "

@@ -32,6 +32,10 @@ REASONS: Final = {
         "repl was installed without its C modules",
         "Install the Debian package, or install again with a C compiler and Python's headers.",
     ),
+    "no_xxhash": Reason(
+        "they were checked reads, and repl was compiled without the header of libxxhash",
+        "Install the Debian package, or install `libxxhash-dev` and then repl again.",
+    ),
     "writeback": Reason(
         "the backing is used through the page cache",
         'Set `cache = "direct"`, and use a filesystem that allows direct I/O.',
@@ -91,6 +95,10 @@ REASONS: Final = {
     "damage": Reason(
         "a replica has damaged or differing blocks",
         "Heal them with `replctl verify VOL --heal`.",
+    ),
+    "digest": Reason(
+        "a block differed from its stored checksum, or that checksum could not be read",
+        "If that lasts, check the disks of the backing and of `state_dir`.",
     ),
     # The volume's state.
     "role": Reason(

@@ -9,6 +9,8 @@ LINKS: int
 STREAMS: int
 RANGES_MAX: int
 TRANSFER_BYTES_MAX: int
+#: Whether it was built with xxhash.h. If not, Python takes the reads that need a stored digest.
+HAS_XXHASH: int
 
 _Prepare: TypeAlias = Callable[[list[tuple[int, int]], list[tuple[int, int]]], bool]
 
@@ -59,13 +61,14 @@ class Rules:
     def take_results(self) -> list[tuple[int, int]]:
         """Return (slot, byte count or -errno) of the recalled writes that have ended."""
     def free_memory(self) -> bool:
-        """Return the slots' memory to the kernel, unless one is in use. Return whether it did."""
+        """Free the slots and the cached tables, unless a slot is in use. Return whether it did."""
 
 class Stepper(Rules):
     """The rules with events as calls. An effect is one of these tuples:
 
     ("send", link, type, seq, offset, length, generation, flags, payload), ("read", slot),
-    ("write", slot), ("punch", slot), ("sync",) and ("reply", slot).
+    ("write", slot), ("punch", slot), ("tables", slot, offset, length), ("sync",) and
+    ("reply", slot).
     """
 
     def __init__(self, geometry: Geometry, /) -> None: ...
@@ -93,7 +96,10 @@ class Stepper(Rules):
         """Decline what only the parser judges. `why` is a key of `REASONS`."""
     def ack(self, link: int, applied: int, durable: int, received: int, /) -> bool:
         """Take an ACK. False means that it is declined."""
-    def transfer_ended(self, slot: int, result: int, /) -> None: ...
+    def transfer_ended(self, slot: int, result: int, found: bytes = b"", /) -> None:
+        """Take a byte count or -errno, and what a read has found."""
+    def tables_ended(self, slot: int, result: int, found: bytes, /) -> None:
+        """The same for a read of the digest file."""
     def sync_ended(self, has_succeeded: bool, /) -> None: ...
     def advance(self) -> list[tuple[Any, ...]]:
         """Start all that can start, and return the effects."""
@@ -132,6 +138,8 @@ class Lane(Rules):
         """Return the ring's descriptor, which is readable while a result waits."""
     def set_checks(self, checks: tuple[int, bool, int, int, int, bytes], /) -> None:
         """Take the backing's `QuickChecks`."""
+    def set_digest_file(self, fd: int, uses_threads: bool, /) -> None:
+        """Read tables from this descriptor. It must stay open while any transfer is running."""
     def close(self) -> None:
         """Wait until the kernel has ended all operations, and release everything."""
     def open_stream(

@@ -39,7 +39,8 @@ bool binding_open(RulesObject *self, PyObject *geometry, const Effects *effects)
     rules->effects = effects;
     if (!take_bounds(&rules->latency, bounds))
         return false;
-    if (!slots_open(&rules->slots)) {
+    rules->tables = tables_open();
+    if (!rules->tables || !slots_open(&rules->slots)) {
         PyErr_SetFromErrno(PyExc_OSError);
         return false;
     }
@@ -57,6 +58,7 @@ bool binding_check(const RulesObject *self, int stream)
 static void rules_dealloc(RulesObject *self)
 {
     slots_close(&self->rules.slots);
+    tables_close(self->rules.tables);
     Py_XDECREF(self->grant);
     Py_TYPE(self)->tp_free(self);
 }
@@ -75,6 +77,7 @@ static PyObject *free_memory(RulesObject *self, PyObject *Py_UNUSED(unused))
     if (slots->used)
         Py_RETURN_FALSE;
     slots_free_memory(slots);
+    tables_free_memory(self->rules.tables);
     Py_RETURN_TRUE;
 }
 
@@ -123,7 +126,8 @@ PyMODINIT_FUNC PyInit__native(void)
         PyModule_AddType(module, &lane_type) || PyModule_AddType(module, &reader_type) ||
         PyModule_AddType(module, &additions_type) || PyModule_AddIntMacro(module, LINKS) ||
         PyModule_AddIntMacro(module, STREAMS) || PyModule_AddIntMacro(module, RANGES_MAX) ||
-        PyModule_AddIntMacro(module, TRANSFER_BYTES_MAX))
+        PyModule_AddIntMacro(module, TRANSFER_BYTES_MAX) ||
+        PyModule_AddIntMacro(module, HAS_XXHASH))
         Py_CLEAR(module);
     return module;
 }

@@ -30,6 +30,9 @@ typedef struct {
     Tables tables;
     /* `pages` is NULL while no snapshot saves blocks. */
     BitmapView saved;
+    /* These two hold only while the grant checks reads. */
+    BitmapView uncovered;
+    BitmapView tabled;
 } RulesObject;
 
 #define OBJECT_OF(type, member, pointer) ((type *)((char *)(pointer) - offsetof(type, member)))

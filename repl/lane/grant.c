@@ -29,17 +29,31 @@ static Intents intents_of(Rules *rules, uint64_t offset, uint64_t length)
     return intents;
 }
 
-static bool is_set(const BitmapView *bitmap, uint64_t block)
+/* Return the bytes of a page. NULL means that it has no set bit, or that Python lacks memory. */
+static const uint8_t *page_of(const BitmapView *bitmap, uint64_t number)
 {
-    uint64_t bit = block % (bitmap->page_bytes * 8);
-    PyObject *key = PyLong_FromUnsignedLongLong(block / (bitmap->page_bytes * 8));
+    if (!PyDict_GET_SIZE(bitmap->pages))
+        return NULL;
+    PyObject *key = PyLong_FromUnsignedLongLong(number);
     PyObject *page = key ? PyDict_GetItemWithError(bitmap->pages, key) : NULL;
     Py_XDECREF(key);
-    if (!page || !PyByteArray_Check(page) || (uint64_t)PyByteArray_GET_SIZE(page) <= bit / 8) {
+    bool is_page = page && PyByteArray_Check(page);
+    if (!is_page || (uint64_t)PyByteArray_GET_SIZE(page) < bitmap->page_bytes) {
         PyErr_Clear();
-        return false;
+        return NULL;
     }
-    return (uint8_t)PyByteArray_AS_STRING(page)[bit / 8] >> bit % 8 & 1;
+    return (const uint8_t *)PyByteArray_AS_STRING(page);
+}
+
+static bool has_bit(const uint8_t *page, uint64_t bit)
+{
+    return page && page[bit / 8] >> bit % 8 & 1;
+}
+
+static bool is_set(const BitmapView *bitmap, uint64_t block)
+{
+    uint64_t page_bits = bitmap->page_bytes * 8;
+    return has_bit(page_of(bitmap, block / page_bits), block % page_bits);
 }
 
 static bool is_saved(Rules *rules, uint64_t offset, uint64_t length)
@@ -55,7 +69,36 @@ static bool is_saved(Rules *rules, uint64_t offset, uint64_t length)
     return true;
 }
 
-const Facts grant_facts = {.intents_of = intents_of, .is_saved = is_saved};
+static bool find_covered(Rules *rules, uint64_t first_block, int count, bool *is_covered)
+{
+    const BitmapView *uncovered = &OBJECT_OF(RulesObject, rules, rules)->uncovered;
+    uint64_t page_bits = uncovered->page_bytes * 8;
+    const uint8_t *page = NULL;
+    uint64_t page_start = 0;
+    bool is_any = false;
+    for (int place = 0; place < count; place++) {
+        uint64_t bit = (first_block + (uint64_t)place) >> (uncovered->block_shift - BLOCK_SHIFT);
+        if (!place || bit - page_start >= page_bits) {
+            page = page_of(uncovered, bit / page_bits);
+            page_start = bit - bit % page_bits;
+        }
+        is_covered[place] = !has_bit(page, bit - page_start);
+        is_any |= is_covered[place];
+    }
+    return is_any;
+}
+
+static bool has_table(Rules *rules, uint64_t extent)
+{
+    return is_set(&OBJECT_OF(RulesObject, rules, rules)->tabled, extent);
+}
+
+const Facts grant_facts = {
+    .intents_of = intents_of,
+    .is_saved = is_saved,
+    .find_covered = find_covered,
+    .has_table = has_table,
+};
 
 static bool refuse(const char *what)
 {
@@ -168,15 +211,49 @@ static bool is_shift(int shift)
     return shift >= 0 && shift < 64;
 }
 
-/* Take the result of `Bitmap.view`, or None. */
-static bool take_saved(BitmapView *view, PyObject *source)
+/* Take the result of `Bitmap.view`. */
+static bool take_bitmap(BitmapView *view, PyObject *source)
 {
-    if (source == Py_None)
-        return true;
     if (!PyArg_Parse(source, "(O!Ki)", &PyDict_Type, &view->pages, &view->page_bytes,
                      &view->block_shift))
         return false;
-    return (view->page_bytes && is_shift(view->block_shift)) || refuse("saved blocks");
+    return (view->page_bytes && is_shift(view->block_shift)) || refuse("bitmaps");
+}
+
+static bool take_saved(BitmapView *view, PyObject *source)
+{
+    return source == Py_None || take_bitmap(view, source);
+}
+
+typedef struct {
+    PyObject *uncovered;
+    PyObject *tabled;
+} Coverage;
+
+static bool take_digests(RulesObject *self, PyObject *source)
+{
+    static Field own_fields[] = {
+        FIELD(Digests, size_bytes), FIELD(Digests, has_file), FIELD(Digests, is_storing),
+        FIELDS_END,
+    };
+    static Field version_fields[] = {
+        FIELD(Version, digests_id), FIELD(Version, serial), FIELDS_END,
+    };
+    static Field map_fields[] = {FIELD(Coverage, uncovered), FIELD(Coverage, tabled), FIELDS_END};
+    Digests *digests = &self->rules.grant.digests;
+    Coverage coverage;
+    if (source == Py_None)
+        return true;
+    if (!fields_take(digests, own_fields, source) ||
+        !fields_take(&digests->version, version_fields, source) ||
+        !fields_take(&coverage, map_fields, source) ||
+        !take_bitmap(&self->uncovered, coverage.uncovered) ||
+        !take_bitmap(&self->tabled, coverage.tabled))
+        return false;
+    if (!digests->version.digests_id || self->uncovered.block_shift < BLOCK_SHIFT)
+        return refuse("digests");
+    digests->are_checked = true;
+    return true;
 }
 
 static bool take_tables(Tables *tables, PyObject *source)
@@ -253,6 +330,7 @@ static void permit_nothing(Grant *grant)
     grant->may_read = false;
     grant->may_write = false;
     grant->inbound = (Inbound){0};
+    grant->digests = (Digests){0};
     for (int link = 0; link < LINKS; link++)
         grant->links[link] = (Link){0};
 }
@@ -266,6 +344,7 @@ typedef struct {
     PyObject *syncs;
     PyObject *allowance;
     PyObject *busy;
+    PyObject *digests;
 } Parts;
 
 static bool take_grant(RulesObject *self, Parts *parts, PyObject *source)
@@ -275,15 +354,16 @@ static bool take_grant(RulesObject *self, Parts *parts, PyObject *source)
         FIELD(Grant, lease_ends_s), FIELD(Grant, wait_s_max), FIELDS_END,
     };
     static Field part_fields[] = {
-        FIELD(Parts, now_s), FIELD(Parts, writes),    FIELD(Parts, frames), FIELD(Parts, blocks),
-        FIELD(Parts, syncs), FIELD(Parts, allowance), FIELD(Parts, busy),   FIELDS_END,
+        FIELD(Parts, now_s),  FIELD(Parts, writes),  FIELD(Parts, frames),
+        FIELD(Parts, blocks), FIELD(Parts, syncs),   FIELD(Parts, allowance),
+        FIELD(Parts, busy),   FIELD(Parts, digests), FIELDS_END,
     };
     Grant *grant = &self->rules.grant;
     return fields_take(grant, own_fields, source) && fields_take(parts, part_fields, source) &&
            take_writes(grant, parts->writes) && take_inbound(&grant->inbound, parts->frames) &&
            take_blocks(self, parts->blocks) && take_syncs(&grant->syncs, parts->syncs) &&
            take_allowance(&grant->allowance, parts->allowance) &&
-           take_ranges(&grant->busy, parts->busy);
+           take_ranges(&grant->busy, parts->busy) && take_digests(self, parts->digests);
 }
 
 PyObject *grant_begin(RulesObject *self, PyObject *source)

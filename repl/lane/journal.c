@@ -77,12 +77,13 @@ PyObject *journal_take(RulesObject *self, PyObject *Py_UNUSED(unused))
     const Rules *rules = &self->rules;
     const Journal *journal = &rules->journal;
     const Syncs *syncs = &rules->grant.syncs;
-    return Py_BuildValue("diNNiKK(NN)NNNNi", rules->now_s, journal->reads,
+    return Py_BuildValue("diNNiKK(NN)NNNNiKK", rules->now_s, journal->reads,
                          list_of(&journal->begun), list_of(&journal->written), journal->covered,
                          syncs->begun, syncs->ended, link_news(rules, 0), link_news(rules, 1),
                          inbound_news(rules), list_of(&journal->unmarked),
                          list_of(&journal->unsaved), PyBool_FromLong(journal->wants_sync),
-                         count_writes_in_flight(rules));
+                         count_writes_in_flight(rules), journal->read_bytes,
+                         journal->checked_bytes);
 }
 
 PyObject *journal_offer_preparations(RulesObject *self, PyObject *prepare)

@@ -42,9 +42,8 @@ static PyObject *lane_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSE
 static void drain(Ring *ring)
 {
     while (ring->in_flight > ring->unsubmitted) {
-        Slot *slot;
         if (ring_has_result(ring))
-            ring_take_result(ring, &slot);
+            ring_take_result(ring);
         else
             poll(&(struct pollfd){.fd = ring->fd, .events = POLLIN}, 1, CLOSE_POLL_MS);
     }
@@ -62,6 +61,8 @@ static PyObject *lane_close(Lane *self, PyObject *Py_UNUSED(unused))
         stream_free(stream);
     }
     slots_close(&self->base.rules.slots);
+    tables_close(self->base.rules.tables);
+    self->base.rules.tables = NULL;
     PyBuffer_Release(&self->loop_news);
     Py_CLEAR(self->judge_reads);
     Py_CLEAR(self->judge_sync);
@@ -84,6 +85,16 @@ static PyObject *set_checks(Lane *self, PyObject *fields)
 {
     if (!checks_take(&self->checks, fields))
         return NULL;
+    Py_RETURN_NONE;
+}
+
+static PyObject *set_digest_file(Lane *self, PyObject *args)
+{
+    int fd, uses_threads;
+    if (!PyArg_ParseTuple(args, "ip", &fd, &uses_threads))
+        return NULL;
+    self->ring.tables_fd = fd;
+    self->ring.tables_use_threads = uses_threads;
     Py_RETURN_NONE;
 }
 
@@ -229,6 +240,7 @@ static PyMethodDef methods[] = {
     {"close", METHOD(lane_close), METH_NOARGS, NULL},
     {"fileno", METHOD(lane_fileno), METH_NOARGS, NULL},
     {"set_checks", METHOD(set_checks), METH_O, NULL},
+    {"set_digest_file", METHOD(set_digest_file), METH_VARARGS, NULL},
     {"open_stream", METHOD(open_stream), METH_VARARGS, NULL},
     {"close_stream", METHOD(close_stream), METH_VARARGS, NULL},
     {"give_input", METHOD(give_input), METH_VARARGS, NULL},

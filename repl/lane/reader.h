@@ -6,7 +6,6 @@
 #include "lane.h"
 
 enum {
-    BLOCK_BYTES = 4096,
     /* The reads that run together have at most this much data. */
     READER_BYTES = 256 << 10,
     READS_MAX = READER_BYTES / BLOCK_BYTES,

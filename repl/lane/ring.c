@@ -11,8 +11,10 @@
 #include <unistd.h>
 
 enum {
-    /* A power of two above the number of slots, so that the ring is never full. */
-    ENTRIES = 256,
+    /* A power of two above two operations for each slot, so that the ring is never full. */
+    ENTRIES = 512,
+    /* In the tag of a slot's operation, which is otherwise the slot's address. */
+    TAG_TABLES = 1,
     /* Since Linux 5.19: post completions at the next system call, without an interrupt. */
     SETUP_COOPERATIVE = 1 << 8,
     /* The pause after a passing shortage. */
@@ -46,6 +48,7 @@ bool ring_open(Ring *ring, int file_fd, bool uses_threads)
 {
     struct io_uring_params params;
     *ring = (Ring){.fd = set_up(&params), .file_fd = file_fd, .uses_threads = uses_threads};
+    ring->tables_fd = -1;
     if (ring->fd < 0)
         return false;
 
@@ -158,6 +161,16 @@ void ring_add_transfer(Ring *ring, Slot *slot)
     }
 }
 
+void ring_add_tables(Ring *ring, Slot *slot, Expected *expected)
+{
+    struct io_uring_sqe *entry = add_entry(ring, IORING_OP_READ, (uintptr_t)slot | TAG_TABLES);
+    entry->flags = ring->tables_use_threads ? IOSQE_ASYNC : 0;
+    entry->fd = ring->tables_fd;
+    entry->addr = (uintptr_t)expected->raw;
+    entry->len = (uint32_t)tables_bytes(expected);
+    entry->off = tables_offset(expected);
+}
+
 void ring_add_sync(Ring *ring)
 {
     add_entry(ring, IORING_OP_FSYNC, 0)->fsync_flags = IORING_FSYNC_DATASYNC;
@@ -222,11 +235,15 @@ int32_t ring_take_tagged(Ring *ring, uint64_t *tag)
     return result;
 }
 
-int32_t ring_take_result(Ring *ring, Slot **slot)
+Ended ring_take_result(Ring *ring)
 {
     uint64_t tag;
     int32_t result = ring_take_tagged(ring, &tag);
-    *slot = (Slot *)(uintptr_t)tag;
-    bool has_punched = *slot && is_punch(*slot) && result == 0;
-    return has_punched ? (int32_t)(*slot)->header.length : result;
+    Slot *slot = (Slot *)(uintptr_t)(tag & ~(uint64_t)TAG_TABLES);
+    bool has_punched = slot && is_punch(slot) && result == 0;
+    return (Ended){
+        .slot = slot,
+        .is_of_tables = tag & TAG_TABLES,
+        .result = has_punched ? (int32_t)slot->header.length : result,
+    };
 }

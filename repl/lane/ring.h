@@ -4,6 +4,7 @@
 #define LANE_RING_H
 
 #include "slots.h"
+#include "tables.h"
 
 #include <linux/io_uring.h>
 #include <sys/uio.h>
@@ -13,6 +14,9 @@ typedef struct {
     int file_fd;
     /* Whether the kernel hands each operation to a thread without trying it first. */
     bool uses_threads;
+    /* The same two for the digest file. */
+    int tables_fd;
+    bool tables_use_threads;
 
     void *queues;
     size_t queues_bytes;
@@ -35,6 +39,15 @@ typedef struct {
     int vectors_used;
 } Ring;
 
+/* The result of an operation: a byte count or a negative errno. For a punched hole, its length. */
+typedef struct {
+    /* The first of the operation's slots, or NULL for a sync. */
+    Slot *slot;
+    /* It has read that slot's tables, and not its data. */
+    bool is_of_tables;
+    int32_t result;
+} Ended;
+
 /* These two return false and set errno on failure. */
 bool ring_open(Ring *ring, int file_fd, bool uses_threads);
 /* Start the prepared operations. After a passing shortage, some are left in `unsubmitted`. */
@@ -43,12 +56,10 @@ bool ring_submit(Ring *ring);
 void ring_close(Ring *ring);
 
 void ring_add_transfer(Ring *ring, Slot *slot);
+void ring_add_tables(Ring *ring, Slot *slot, Expected *expected);
 void ring_add_sync(Ring *ring);
 bool ring_has_result(const Ring *ring);
-/* Take the next result, which for a punched hole is its length. `slot` becomes the first of the
- * operation's slots, or NULL for a sync.
- */
-int32_t ring_take_result(Ring *ring, Slot **slot);
+Ended ring_take_result(Ring *ring);
 
 /* For a thread that may block, and whose reads have numbers in place of slots. */
 

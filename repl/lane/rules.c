@@ -8,6 +8,8 @@ void rules_begin_run(Rules *rules, double now_s)
 {
     Journal *journal = &rules->journal;
     journal->reads = 0;
+    journal->read_bytes = 0;
+    journal->checked_bytes = 0;
     journal->carried = 0;
     journal->begun.count = 0;
     journal->trimmed_bytes = 0;
@@ -57,7 +59,7 @@ void rules_decline(Rules *rules, int stream, Decline why)
 /* Let Python take one request after this run. The others of its stream stay. */
 void rules_leave(Rules *rules, Slot *slot, Decline why)
 {
-    assert(slot->stage == STAGE_WAITING || slot->stage == STAGE_HELD);
+    assert(slot->stage == STAGE_WAITING || slot->stage == STAGE_HELD || why == DECLINE_DIGEST);
     slot->is_leaving = true;
     rules->journal.leaving = why;
     rules->needs_core = true;
@@ -193,6 +195,9 @@ void rules_transfer_ended(Rules *rules, Slot *slot, int32_t result)
 {
     assert(is_in_kernel(slot));
     slot->result = result;
+    slot->has_result = true;
+    if (slot->awaits_tables)
+        return;
     if (slot->stage == STAGE_DROPPED) {
         slot->stage = STAGE_RETURNED;
         slots_release(&rules->slots, slot);

@@ -11,6 +11,7 @@
 
 #include "latency.h"
 #include "slots.h"
+#include "tables.h"
 
 enum {
     RANGES_MAX = 512,
@@ -118,6 +119,16 @@ typedef struct {
     uint64_t bytes_max;
 } Trims;
 
+/* The stored digests that reads are compared with. */
+typedef struct {
+    bool are_checked;
+    Version version;
+    uint64_t size_bytes;
+    /* The lane has the digest file, and a thread may be writing to that. */
+    bool has_file;
+    bool is_storing;
+} Digests;
+
 typedef struct {
     uint64_t size_bytes;
     uint64_t generation;
@@ -129,6 +140,7 @@ typedef struct {
     Credit credit;
     Allowance allowance;
     Trims trims;
+    Digests digests;
     /* After this time in the lane, a request no longer waits there for Python or for credit. */
     double wait_s_max;
     /* The number of the last save that has ended, and of the one that would be asked for now. */
@@ -168,6 +180,9 @@ typedef struct {
 
 typedef struct {
     int reads;
+    /* The data of the replies, and the part of it that was compared with digests. */
+    uint64_t read_bytes;
+    uint64_t checked_bytes;
     /* The replies to clients, and the frames that were applied. */
     int carried;
     Spans begun;
@@ -211,12 +226,17 @@ typedef struct {
     Intents (*intents_of)(Rules *rules, uint64_t offset, uint64_t length);
     /* Whether no snapshot still needs the old content of the range. */
     bool (*is_saved)(Rules *rules, uint64_t offset, uint64_t length);
+    /* Tell for each of some blocks whether it is covered. Return whether any is. */
+    bool (*find_covered)(Rules *rules, uint64_t first_block, int count, bool *is_covered);
+    bool (*has_table)(Rules *rules, uint64_t extent);
 } Facts;
 
 /* What the rules do. A slot's data stays valid until the next `rules_admit`. */
 typedef struct {
     void (*send)(Rules *rules, int link, const Frame *frame);
     void (*start_transfer)(Rules *rules, Slot *slot);
+    /* Read the tables that the slot's `Expected` names. */
+    void (*start_tables)(Rules *rules, Slot *slot);
     void (*start_sync)(Rules *rules);
     void (*reply)(Rules *rules, const Slot *slot);
 } Effects;
@@ -235,6 +255,7 @@ struct Rules {
     /* The last reading of the clock that followed no pause. */
     double now_s;
     Slots slots;
+    TableMemory *tables;
     Journal journal;
     Latency latency;
 
@@ -259,6 +280,11 @@ struct Rules {
     int lockstep_flushes;
 };
 
+static inline Expected *expected_of(const Rules *rules, const Slot *slot)
+{
+    return &rules->tables->expected[slot->index];
+}
+
 /* Events. */
 
 /* Begin a run, once `grant` and `clients` are set. */
@@ -272,6 +298,7 @@ void rules_arrived(Rules *rules, Slot *slot);
 /* Take an ACK, or decline it and return false. */
 bool rules_on_ack(Rules *rules, int link, uint64_t applied, uint64_t durable, uint64_t received);
 void rules_transfer_ended(Rules *rules, Slot *slot, int32_t result);
+void rules_tables_ended(Rules *rules, Slot *slot, int32_t result);
 /* If the sync has failed, it stays the running one, and the core must end it. */
 void rules_sync_ended(Rules *rules, bool has_succeeded);
 /* Start all that can start now. */
@@ -307,6 +334,11 @@ bool blocks_are_pinned(const Rules *rules, const Slot *slot);
 bool blocks_may_be_punched(Rules *rules, const Slot *slot);
 bool blocks_seek_intents(Rules *rules, Slot *slot);
 bool blocks_seek_save(Rules *rules, Slot *slot);
+/* Find what a read's blocks must be. Return false if the lane cannot read their tables. */
+bool digests_expect(Rules *rules, Slot *slot);
+void digests_read_tables(Rules *rules, Slot *slot);
+/* Return whether a read that has ended may be answered. If so, count its checked bytes. */
+bool digests_pass(Rules *rules, const Slot *slot);
 bool limits_allow(const Rules *rules);
 void limits_charge(Rules *rules, const Slot *slot);
 bool journal_has_space(const Rules *rules);

@@ -46,11 +46,16 @@ static void begin_read(Rules *rules, Slot *slot)
         leave_if_overdue(rules, slot);
         return;
     }
+    if (!digests_expect(rules, slot)) {
+        rules_leave(rules, slot, DECLINE_DIGEST);
+        return;
+    }
     if (!pass_limits(rules, slot))
         return;
     rules->journal.reads++;
     slot->stage = STAGE_ON_DISK;
     rules->effects->start_transfer(rules, slot);
+    digests_read_tables(rules, slot);
 }
 
 /* Notice a client that flushes after each write, so that its next write is synced at once. */
@@ -309,6 +314,20 @@ static void refund_credit(Rules *rules, const Slot *slot)
     credit->free_bytes += length + growth_bytes;
 }
 
+/* Return whether a read's data may go to the client. If not, let the read go.
+ *
+ * The reply follows at once, and so finds the data in the processor's cache.
+ */
+static bool pass_read(Rules *rules, Slot *slot)
+{
+    if (!digests_pass(rules, slot)) {
+        rules_leave(rules, slot, DECLINE_DIGEST);
+        return false;
+    }
+    rules->journal.read_bytes += slot->header.length;
+    return true;
+}
+
 bool rules_answer(Rules *rules, uint64_t read_bytes_max)
 {
     if (rules->failed_slots)
@@ -316,12 +335,15 @@ bool rules_answer(Rules *rules, uint64_t read_bytes_max)
     uint64_t read_bytes = 0;
     for (Slot *slot = rules->slots.oldest, *next; slot; slot = next) {
         next = slot->newer;
-        if (!is_finished(rules, slot))
+        if (slot->is_leaving || !is_finished(rules, slot))
             continue;
         if (read_bytes >= read_bytes_max)
             return true;
-        if (slot->header.kind == KIND_READ)
+        if (slot->header.kind == KIND_READ) {
+            if (!pass_read(rules, slot))
+                continue;
             read_bytes += slot->header.length;
+        }
         assert(slot->odd == DECLINE_NONE);
         Timed timed = is_punch(slot) ? TIMED_OTHER : (Timed)slot->header.kind;
         latency_add(&rules->latency, timed, rules->now_s - slot->arrived_s);

@@ -22,6 +22,11 @@ static void start_transfer(Rules *rules, Slot *slot)
     ring_add_transfer(&lane_of(rules)->ring, slot);
 }
 
+static void start_tables(Rules *rules, Slot *slot)
+{
+    ring_add_tables(&lane_of(rules)->ring, slot, expected_of(rules, slot));
+}
+
 static void start_sync(Rules *rules)
 {
     ring_add_sync(&lane_of(rules)->ring);
@@ -32,7 +37,7 @@ static void reply(Rules *rules, const Slot *slot)
     nbd_reply(lane_of(rules)->streams[slot->header.stream], slot);
 }
 
-const Effects lane_effects = {send_frame, start_transfer, start_sync, reply};
+const Effects lane_effects = {send_frame, start_transfer, start_tables, start_sync, reply};
 
 static bool receive(Lane *lane)
 {
@@ -98,15 +103,17 @@ static bool reap(Lane *lane)
     Slot *reads[SLOTS];
     int read_count = 0;
     while (ring_has_result(&lane->ring)) {
-        Slot *slot;
-        int32_t result = ring_take_result(&lane->ring, &slot);
+        Ended ended = ring_take_result(&lane->ring);
+        Slot *slot = ended.slot;
         if (!slot) {
-            if (!end_sync(lane, result))
+            if (!end_sync(lane, ended.result))
                 return false;
+        } else if (ended.is_of_tables) {
+            rules_tables_ended(&lane->base.rules, slot, ended.result);
         } else if (is_change(slot)) {
-            end_transfer(&lane->base.rules, slot, result);
+            end_transfer(&lane->base.rules, slot, ended.result);
         } else {
-            slot->result = result;
+            slot->result = ended.result;
             reads[read_count++] = slot;
         }
     }

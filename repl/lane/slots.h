@@ -50,6 +50,7 @@ typedef enum {
     DECLINE_MEMORY,
     DECLINE_IO_LIMIT,
     DECLINE_SLOW,
+    DECLINE_DIGEST,
 } Decline;
 
 /* The order of the stages has no meaning. */
@@ -108,6 +109,13 @@ typedef struct Slot {
     uint64_t seqs[LINKS];
     bool needs_receipt[LINKS];
     bool syncs_early;
+
+    /* Of a read: whether it has covered blocks, and whether the kernel still reads their tables. It
+     * stays on the disk until that has ended, even if `result` is here.
+     */
+    bool is_compared;
+    bool awaits_tables;
+    bool has_result;
 
     /* Why the lane cannot carry this request, and whether Python takes it after this run. */
     Decline odd;

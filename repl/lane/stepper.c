@@ -38,6 +38,13 @@ static void note_transfer(Rules *rules, Slot *slot)
     add_effect(rules, Py_BuildValue("si", is_punch(slot) ? "punch" : name, slot->index));
 }
 
+static void note_tables(Rules *rules, Slot *slot)
+{
+    const Expected *expected = expected_of(rules, slot);
+    add_effect(rules, Py_BuildValue("siKi", "tables", slot->index, tables_offset(expected),
+                                    tables_bytes(expected)));
+}
+
 static void note_sync(Rules *rules)
 {
     add_effect(rules, Py_BuildValue("(s)", "sync"));
@@ -48,7 +55,7 @@ static void note_reply(Rules *rules, const Slot *slot)
     add_effect(rules, Py_BuildValue("si", "reply", slot->index));
 }
 
-static const Effects NOTED_EFFECTS = {note_send, note_transfer, note_sync, note_reply};
+static const Effects NOTED_EFFECTS = {note_send, note_transfer, note_tables, note_sync, note_reply};
 
 static PyObject *stepper_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords))
 {
@@ -157,12 +164,35 @@ static PyObject *ack(Stepper *self, PyObject *args)
 static PyObject *transfer_ended(Stepper *self, PyObject *args)
 {
     int index, result;
-    if (!PyArg_ParseTuple(args, "ii", &index, &result))
+    const char *found = "";
+    Py_ssize_t count = 0;
+    if (!PyArg_ParseTuple(args, "ii|y#", &index, &result, &found, &count))
         return NULL;
     Slot *slot = index >= 0 && index < SLOTS ? &self->base.rules.slots.all[index] : NULL;
-    if (!slot || !is_in_kernel(slot))
+    if (!slot || !is_in_kernel(slot) || slot->has_result)
         return PyErr_Format(PyExc_ValueError, "this slot is not on the disk");
+    if ((uint64_t)count > data_bytes(&slot->header))
+        return PyErr_Format(PyExc_ValueError, "the data does not fit the slot");
+    memcpy(slot->data, found, (size_t)count);
     rules_transfer_ended(&self->base.rules, slot, result);
+    Py_RETURN_NONE;
+}
+
+static PyObject *tables_ended(Stepper *self, PyObject *args)
+{
+    int index, result;
+    const char *found;
+    Py_ssize_t count;
+    if (!PyArg_ParseTuple(args, "iiy#", &index, &result, &found, &count))
+        return NULL;
+    Slot *slot = used_slot(self, index);
+    if (!slot)
+        return NULL;
+    Expected *expected = expected_of(&self->base.rules, slot);
+    if (!slot->awaits_tables || count > tables_bytes(expected))
+        return PyErr_Format(PyExc_ValueError, "this slot does not wait for such tables");
+    memcpy(expected->raw, found, (size_t)count);
+    rules_tables_ended(&self->base.rules, slot, result);
     Py_RETURN_NONE;
 }
 
@@ -220,6 +250,7 @@ static PyMethodDef methods[] = {
     {"decline", METHOD(decline), METH_VARARGS, NULL},
     {"ack", METHOD(ack), METH_VARARGS, NULL},
     {"transfer_ended", METHOD(transfer_ended), METH_VARARGS, NULL},
+    {"tables_ended", METHOD(tables_ended), METH_VARARGS, NULL},
     {"sync_ended", METHOD(sync_ended), METH_O, NULL},
     {"advance", METHOD(advance), METH_NOARGS, NULL},
     {"answer", METHOD(answer), METH_VARARGS, NULL},

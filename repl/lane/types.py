@@ -59,6 +59,7 @@ REASONS: Final = {
     11: Decline.MEMORY,
     12: Decline.IO_LIMIT,
     13: Decline.SLOW,
+    14: Decline.DIGEST,
 }
 
 

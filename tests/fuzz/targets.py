@@ -91,6 +91,7 @@ TARGETS: Final = {
         Target("lane-requests", "lane.requests", _LANE, is_slow=True),
         Target("lane-frames", "lane.frames", _LANE, is_slow=True),
         Target("lane-disk", "lane.disk", _LANE, is_slow=True),
+        Target("lane-checks", "lane.checks", _LANE, is_slow=True),
     )
 }
 QUICK_TARGETS: Final = [name for name, target in TARGETS.items() if not target.is_slow]

@@ -10,7 +10,7 @@ from tests.fuzz.inputs import Unlike
 from tests.fuzz.targets import TARGETS
 
 #: How many seeds of each target CI runs. The slow tests run the next ones.
-SEEDS = {"lane-requests": 4, "lane-frames": 8, "lane-disk": 3}
+SEEDS = {"lane-requests": 4, "lane-frames": 8, "lane-disk": 3, "lane-checks": 2}
 SLOW_FACTOR = 8
 #: The inputs are full of what the lane must decline. It carries about three times this part.
 CARRIED_PART_MIN = 0.1

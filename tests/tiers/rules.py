@@ -41,6 +41,7 @@ NEVER_QUICK = (
     "deploy/test_c_modules.py",
     "deploy/test_compile.py",
     "deploy/test_without_c.py",
+    "deploy/test_without_xxhash.py",
     "fuzz/test_lane.py",
     "node/worker/datapath/test_budgets.py",
 )

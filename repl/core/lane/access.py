@@ -21,6 +21,7 @@ from repl.core.model.lane import (
     Blocks,
     Conditions,
     Decline,
+    DigestGrant,
     FrameGrant,
     FrameNews,
     Grant,
@@ -35,6 +36,7 @@ from repl.core.model.lane import (
 )
 from repl.core.model.outbox import Commit, DiskJob
 from repl.core.model.pins import PinTable
+from repl.core.model.read_check import ReadCheck
 from repl.core.model.write import Stage, Write
 from repl.core.parts import Parts
 from repl.core.replication.receiver import Receiver
@@ -174,6 +176,22 @@ class LaneAccess:
             busy=busy,
             allowance=conditions.allowance,
             wait_s_max=conditions.wait_s_max,
+            digests=self._digest_grant(conditions.has_digest_file) if may_read else None,
+        )
+
+    def _digest_grant(self, has_file: bool) -> DigestGrant | None:
+        coverage = self._volume.coverage
+        verification = self._parts.verification
+        if verification.state.read_check is ReadCheck.OFF or not coverage.is_on:
+            return None
+        return DigestGrant(
+            digests_id=coverage.digests_id,
+            serial=self._volume.record.digests_serial,
+            size_bytes=coverage.uncovered.size_bytes,
+            uncovered=coverage.uncovered.view(),
+            tabled=coverage.tabled.view(),
+            has_file=has_file,
+            is_storing=verification.digests.is_storing,
         )
 
     def _linked_peers(self) -> tuple[Peer | None, Peer | None]:
@@ -297,6 +315,9 @@ class LaneAccess:
             assert self._receiver is not None
             self._receiver.on_carried(FrameNews._make(journal.frames), journal.begun)
             return
+        reads = self._parts.verification.state.reads
+        reads.read_bytes += journal.read_bytes
+        reads.checked_bytes += journal.checked_bytes
         if journal.begun:
             self._mark_for_absent(journal.begun)
         self._writes.on_carried(journal)

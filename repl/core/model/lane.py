@@ -16,6 +16,8 @@ from repl.core.model.io_limits import Allowance
 
 #: (start, end, is_strict). `Grant` and `Blocks` say what strict means for their lists.
 Range = tuple[int, int, bool]
+#: The result of `Bitmap.view`.
+BitmapView = tuple[dict[int, bytearray], int, int]
 #: (number of its last frame, offset, length) of a write.
 LogEntry = tuple[int, int, int]
 
@@ -34,6 +36,8 @@ class Decline(enum.Enum):
     RESTING = "resting"
     LEASE = "lease"
     DAMAGE = "damage"
+    DIGEST = "digest"
+    NO_XXHASH = "no_xxhash"
     GENERATION = "generation"
     MEMBER = "member"
     RESYNC = "resync"
@@ -98,6 +102,8 @@ class Conditions(NamedTuple):
     wait_s_max: float = math.inf
     #: The backing can punch holes that are aligned to this. 0 if the lane must punch none.
     hole_unit_bytes: int = 0
+    #: The lane can read the replica's digest file.
+    has_digest_file: bool = False
 
 
 class LinkGrant(NamedTuple):
@@ -160,14 +166,30 @@ class Blocks(NamedTuple):
     hot: dict[int, int]
     coming: set[int]
     region_shift: int
-    #: `Bitmap.view` of the blocks that the live delta has. None if no snapshot saves blocks.
-    saved: tuple[dict[int, bytearray], int, int] | None
+    #: The blocks that the live delta has. None if no snapshot saves blocks.
+    saved: BitmapView | None
     #: The number of the last save that has ended, and of the one that would be asked for now.
     last_save: int
     next_save: int
     #: A strict pin stops every write, and another one only a trim or a write of zeroes.
     pins: list[Range]
     trims: TrimGrant | None = None
+
+
+class DigestGrant(NamedTuple):
+    """The stored digests that the lane compares reads with. It only reads the two maps."""
+
+    digests_id: int
+    #: It changes after a batch is written, and before that covers a block. A cached table holds
+    #: only under the serial under which its read began.
+    serial: int
+    size_bytes: int
+    uncovered: BitmapView
+    tabled: BitmapView
+    #: Without the file, a read that needs a table goes to Python.
+    has_file: bool
+    #: A batch may be on its way into the file, so a table with a wrong checksum may only be torn.
+    is_storing: bool
 
 
 class SyncGrant(NamedTuple):
@@ -200,6 +222,8 @@ class Grant(NamedTuple):
     allowance: Allowance
     #: After this time in the lane, a request no longer waits there for Python or for credit.
     wait_s_max: float
+    #: None if reads are not checked.
+    digests: DigestGrant | None = None
 
 
 class LinkNews(NamedTuple):
@@ -251,6 +275,9 @@ class Journal(NamedTuple):
     wants_sync: bool
     #: The clients' writes that have begun in the lane, and are still there.
     writes_in_flight: int
+    #: The data of its replies, and the part of it that was compared with digests.
+    read_bytes: int = 0
+    checked_bytes: int = 0
 
 
 def total_bytes(spans: list[Span]) -> int:

@@ -166,6 +166,11 @@ class Digests:
         """Whether this replica is being resynced."""
         return any(peer.phase is Phase.TARGET for peer in self._volume.peers.values())
 
+    @property
+    def is_storing(self) -> bool:
+        """Whether a batch has begun, and has not covered its blocks yet."""
+        return self._is_storing
+
     # Reading.
 
     def watch(self, exact: Iterable[Span] = ()) -> ChangeWatch:

@@ -136,6 +136,11 @@ class DigestFile:
         self._file: File | None = None
         self._id = 0
 
+    @property
+    def file(self) -> File | None:
+        """The open file. A `store` with a new id replaces it, and its last reference closes it."""
+        return self._file
+
     def open(self, digests_id: int, serial: int) -> bool:
         """Return whether the file has this id and serial. Remove it if not.
 
@@ -165,11 +170,6 @@ class DigestFile:
             return self._expected(cover, self._read_cached)
         except OSError:
             return None
-
-    def fileno(self) -> int:
-        """Return the descriptor, or -1. A `store` with a new id replaces it."""
-        descriptor = None if self._file is None else self._file.fileno()
-        return -1 if descriptor is None else descriptor
 
     def _expected(self, cover: Cover, read: Callable[[int, int], _Table]) -> Expected:
         digests, present, wholes = bytearray(), 0, {}

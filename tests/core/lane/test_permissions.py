@@ -16,6 +16,7 @@ import pytest
 from repl.core.lane.access import BUSY_RANGES_MAX, Permit
 from repl.core.lane.permissions import is_sent_writes
 from repl.core.model.lane import Conditions, Decline, SyncBy
+from repl.core.model.read_check import ReadCheck
 from repl.core.model.states import Phase
 from repl.core.replication.trims import UNSURVEYED_BYTES_MAX
 from repl.core.volume import Volume
@@ -239,3 +240,29 @@ def test_trims_are_refused_beside_snapshots(world: World, force: Force, node: st
     core = getattr(world, node).core
     force(core, "state.gate.is_on", True)
     assert _trims(core) is None
+
+
+@pytest.mark.parametrize(
+    ("mode", "has_digests", "is_checked"),
+    [
+        (ReadCheck.HEAL, True, True),
+        (ReadCheck.STRICT, True, True),
+        (ReadCheck.OFF, True, False),
+        (ReadCheck.HEAL, False, False),
+    ],
+)
+def test_reads_are_checked_if_that_is_wanted_and_digests_are_kept(
+    world: World, force: Force, mode: ReadCheck, has_digests: bool, is_checked: bool
+) -> None:
+    core = world.alpha.core
+    force(core, "parts.verification.state.read_check", mode)
+    force(core, "state.coverage.is_on", has_digests)
+    assert (_permit(core).grant.digests is not None) == is_checked
+
+
+def test_the_lane_is_told_of_a_batch_of_digests(world: World, force: Force) -> None:
+    core = world.alpha.core
+    force(core, "parts.verification.state.read_check", ReadCheck.HEAL)
+    force(core, "state.coverage.is_on", True)
+    force(core, "parts.verification.digests.is_storing", True)
+    assert _permit(core).grant.digests.is_storing

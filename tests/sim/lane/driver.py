@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from repl.core.lane.access import Permit
 from repl.core.model.lane import Credit, Decline, Journal
+from repl.disk.delta.files import File
 from repl.lane.types import Handed, Outcome
 from repl.link.connection import PeerConnection
 from repl.node.worker.datapath.lane.driver import Host, LaneDriver
@@ -102,6 +103,7 @@ class SimulatedDriver(LaneDriver):
             forget_holes=_ignore,
             serve_intents=self._serve_intents,
             serve_saves=self._serve_saves,
+            digest_file=lambda: None if node.digests is None else node.digests.digests.file,
             now_s=lambda: self._clock.now_s * node.clock_rate,
         )
 
@@ -112,6 +114,10 @@ class SimulatedDriver(LaneDriver):
     @property
     def carried(self) -> int:
         return self.share.carried + self.stepped.uncounted
+
+    @property
+    def lent_file(self) -> File | None:
+        return self._digest_file.file
 
     # The data path, as the driver sees it.
 
@@ -291,6 +297,7 @@ class SimulatedDriver(LaneDriver):
 
     def _count(self, journal: Journal, outcome: Outcome) -> None:
         self.counts["carried"] += outcome.carried
+        self.counts["checked bytes"] += journal.checked_bytes
         self.counts["recalled"] += self._handover.recalls - self._counted_recalls
         self.counts["intents prepared"] += len(journal.unmarked)
         self.counts["saves prepared"] += len(journal.unsaved)

@@ -9,9 +9,11 @@ from __future__ import annotations
 import errno
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from repl.disk.delta.files import File
 from tests.sim.disk import SECTOR_BYTES, Operation
+from tests.sim.lane import checks
 from tests.sim.ledger import Op
 from tests.sim.violation import Violation
 
@@ -20,6 +22,17 @@ if TYPE_CHECKING:
 
 #: In place of a slot: the result is that of a sync.
 SYNC = -1
+#: The chance that a table's read meets a write, while a batch of digests is being stored.
+TORN = 0.2
+
+
+class Result(NamedTuple):
+    """The end of an operation: a byte count or a negative errno, and what it has read."""
+
+    slot: int
+    count: int
+    found: bytes = b""
+    is_of_tables: bool = False
 
 
 class Read:
@@ -28,8 +41,14 @@ class Read:
     def __init__(self, op: Op, before: bytearray) -> None:
         self.op = op
         self.before = before
+        #: The right content, and what the disk has shown in its place.
         self.found = b""
+        self.shown = b""
         self.violation: Violation | None = None
+        #: By offset: the digests of its flawed blocks when it began, which the lane must apply.
+        self.guards: dict[int, bytes] = {}
+        #: It has read tables, and one of them has not arrived intact.
+        self.lacks_tables = False
 
 
 class Ring:
@@ -43,8 +62,8 @@ class Ring:
         self._choice = choice
         self._odd = odd
         self._on_result = on_result
-        #: (slot, byte count or negative errno) of what has ended, until the lane takes it.
-        self.results: list[tuple[int, int]] = []
+        #: What has ended, until the lane takes it.
+        self.results: list[Result] = []
 
     def write(self, slot: int, offset: int, payload: Callable[[], bytes]) -> None:
         """Begin a write. Like a kernel, this looks at the slot's memory only later."""
@@ -78,13 +97,30 @@ class Ring:
             if port.has_bad_sector(op):
                 return -errno.EIO
             read.found = self._node.data.pread(op.offset, op.length)
+            read.shown = checks.shown(self._node, read)
             try:
                 port.check_read(op, read.before, read.found)
             except Violation as violation:
                 read.violation = violation
             return op.length
 
-        self._begin(slot, "transfers", land)
+        self._begin(slot, "transfers", land, lambda count: Result(slot, count, read.shown))
+
+    def read_tables(self, slot: int, read: Read, file: File, offset: int, length: int) -> None:
+        found = bytearray()
+
+        def land() -> int:
+            read.lacks_tables = True
+            if self._choice.random() < self._odd:
+                return -errno.EAGAIN
+            found[:] = file.read(offset, length)
+            is_storing = self._node.core.verification.digests.is_storing
+            if found and is_storing and self._choice.random() < TORN:
+                found[self._choice.randrange(len(found))] ^= 1
+            read.lacks_tables = not checks.are_intact(self._node, bytes(found), offset, length)
+            return len(found)
+
+        self._begin(slot, "transfers", land, lambda count: Result(slot, count, bytes(found), True))
 
     def sync(self) -> None:
         """Begin a sync, which covers only what has landed by now."""
@@ -101,7 +137,13 @@ class Ring:
 
         self._begin(SYNC, "syncs", land)
 
-    def _begin(self, slot: int, kind: str, land: Callable[[], int]) -> None:
+    def _begin(
+        self,
+        slot: int,
+        kind: str,
+        land: Callable[[], int],
+        result_of: Callable[[int], Result] | None = None,
+    ) -> None:
         node = self._node
 
         def carry_out() -> None:
@@ -112,7 +154,7 @@ class Ring:
             self._after(self._delay_s(), lambda: report(result))
 
         def report(result: int) -> None:
-            self.results.append((slot, result))
+            self.results.append(Result(slot, result) if result_of is None else result_of(result))
             self._on_result()
 
         delay_s = self._delay_s() + node.health.delay_s

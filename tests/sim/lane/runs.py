@@ -15,7 +15,8 @@ from repl.core.model.lane import Journal
 from repl.core.model.outbox import SendJob
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.wire import Type
-from repl.lane.types import Geometry, Outcome, Traffic
+from repl.lane.types import Geometry, Handed, Kind, Outcome, Traffic
+from tests.sim.lane import checks
 from tests.sim.lane.clients import ClientSocket
 from tests.sim.lane.habits import Habits
 from tests.sim.lane.ring import SYNC, Read, Ring
@@ -87,6 +88,22 @@ class SteppedLane:
 
     def has_begun(self, op: Op) -> bool:
         return (op.offset, op.length) in self._rules.spans()
+
+    def take_leaving(self) -> list[tuple[Any, ...]]:
+        """Like that of `Rules`. A read that leaves with its data has failed the comparison."""
+        leaving = self._rules.take_leaving()
+        for handed in map(Handed._make, leaving):
+            read = self._reads.pop(handed.slot, None)
+            if read is not None and read.op is self._request_at(handed):
+                self._driver.counts["reads that failed their check"] += 1
+                checks.on_withdrawn(self._node, read)
+        return leaving
+
+    def _request_at(self, handed: Handed) -> Op | None:
+        return self._request_in(handed.slot) if handed.kind == Kind.READ else None
+
+    def set_digest_file(self, _fd: int, _uses_threads: bool) -> None:
+        """A simulated file has no descriptor, so the ring gets the driver's."""
 
     # Streams.
 
@@ -237,11 +254,13 @@ class SteppedLane:
 
     def _reap(self) -> None:
         results, self._ring.results = self._ring.results, []
-        for slot, result in results:
+        for slot, count, found, is_of_tables in results:
             if slot == SYNC:
-                self._rules.sync_ended(self._driver.judge_sync(result))
+                self._rules.sync_ended(self._driver.judge_sync(count))
+            elif is_of_tables:
+                self._rules.tables_ended(slot, count, found)
             else:
-                self._rules.transfer_ended(slot, result)
+                self._rules.transfer_ended(slot, count, found)
 
     # Effects.
 
@@ -279,7 +298,13 @@ class SteppedLane:
     def _read(self, slot: int) -> None:
         op = self._request_in(slot)
         self._reads[slot] = Read(op, self._node.client_port.begin_read(op))
+        checks.on_begun(self._node, self._reads[slot])
         self._ring.read(slot, self._reads[slot])
+
+    def _tables(self, slot: int, offset: int, length: int) -> None:
+        file = self._driver.lent_file
+        assert file is not None
+        self._ring.read_tables(slot, self._reads[slot], file, offset, length)
 
     def _sync(self) -> None:
         self._ring.sync()
@@ -304,4 +329,5 @@ class SteppedLane:
             raise read.violation
         if node.digests is not None:
             node.digests.on_plain_read(op)
+            checks.on_served(node, read)
         node.client_port.end_read(op, read.found)

@@ -18,11 +18,11 @@ from tests.sim.mutants.mutated import ROOT
 OBJECTS = ROOT / "build/mutants"
 
 
-def build(changed: dict[Path, str], folder: Path) -> Path:
+def build(changed: dict[Path, str], folder: Path, *more_flags: str) -> Path:
     """Build the module in a folder, with these texts in place of their files. Return its path."""
     compiler = shlex.split(sysconfig.get_config_var("CC"))
     modules, common_flags = c_modules.settings(ROOT)
-    flags = [*common_flags, *c_modules.include_flags(), f"-I{ROOT / LANE}"]
+    flags = [*common_flags, *c_modules.include_flags(), f"-I{ROOT / LANE}", *more_flags]
     command = [*compiler, *flags, "-fPIC", "-DNDEBUG", "-w"]
     inputs = []
     for source in modules["repl.lane._native"]:

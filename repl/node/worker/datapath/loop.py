@@ -172,6 +172,7 @@ class DataPath:
             forget_holes=feeder.forget_holes,
             serve_intents=committer.serve_lane,
             serve_saves=self.snapshot_jobs.serve_lane,
+            digest_file=self.verify_host.digest_file,
         )
         self.lane = LaneDriver(lane_host)
         self.clients = Clients(

@@ -15,6 +15,7 @@ from repl.core.model.differences import Span
 from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import READS_MAX, VerifyResult
 from repl.core.volume import Volume
+from repl.disk.delta.files import File
 from repl.disk.replica import digests
 from repl.disk.replica.digests import DigestFile, Expected
 from repl.disk.replica.findings_file import FindingsFile
@@ -71,6 +72,10 @@ class VerifyHost:
     def digests(self) -> DigestFile:
         assert self._digests is not None
         return self._digests
+
+    def digest_file(self) -> File | None:
+        """Return the open digest file, if there is one."""
+        return None if self._digests is None else self._digests.file
 
     def expected(self, cover: Cover) -> Expected:
         """Return the stored digests of a range. Blocks."""

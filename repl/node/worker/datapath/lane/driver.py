@@ -29,6 +29,7 @@ from repl.core.model.lane import Conditions, Credit, Decline, Journal, total_byt
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.volume import Volume
 from repl.core.wire import Frame
+from repl.disk.delta.files import File
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.checks import WRITTEN_OFFSETS_MAX, QuickChecker
 from repl.lane.types import REASONS, Geometry, Handed, Outcome, Timed, Traffic
@@ -37,6 +38,7 @@ from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.busy_poll import BusyPoll
 from repl.node.worker.datapath.client_reads import ClientReader
 from repl.node.worker.datapath.client_writes import ClientWriter
+from repl.node.worker.datapath.lane.digest_file import LentDigestFile
 from repl.node.worker.datapath.lane.event_loop import WatchedLoop
 from repl.node.worker.datapath.lane.handover import Handover
 from repl.node.worker.datapath.lane.share import LaneShare
@@ -91,6 +93,8 @@ class Host:
     #: `serve_lane` of `Committer` and of `SnapshotJobs`, which the lane calls in its run.
     serve_intents: Callable[[list[tuple[int, int]]], bool]
     serve_saves: Callable[[list[tuple[int, int]]], bool]
+    #: The replica's digest file, if it has one now.
+    digest_file: Callable[[], File | None]
     now_s: Callable[[], float] = volume_now_s
 
 
@@ -118,6 +122,7 @@ class LaneDriver:
         self.share = LaneShare(self.unavailable or Decline.RESTING)
         self._lane: _native.Lane | None = None
         self._handover: Handover
+        self._digest_file = LentDigestFile()
         #: The open streams, by their number and by their connection.
         self._streams: dict[int, Stream] = {}
         self._stream_of: dict[Connection | PeerConnection, Stream] = {}
@@ -193,10 +198,12 @@ class LaneDriver:
             self._wake()
 
     def tick(self) -> None:
-        """Return the memory of an idle lane."""
+        """Return the memory of an idle lane, and a digest file that has been replaced."""
         is_idle = self._volume.now - self._active_s >= MEMORY_KEPT_S
         if self._has_memory and is_idle and self._lane is not None:
             self._has_memory = not self._lane.free_memory()
+        if self._lane is not None:
+            self._digest_file.follow(self._lane, self._host.digest_file())
 
     def close(self) -> None:
         """Wait until the kernel has left the lane's memory. No visit follows."""
@@ -206,6 +213,7 @@ class LaneDriver:
             self._handover.may_hold_requests = False
             self._loop.remove_reader(lane.fileno())
             lane.close()
+            self._digest_file = LentDigestFile()
 
     # Waking.
 
@@ -311,6 +319,7 @@ class LaneDriver:
         if handover.has_withdrawn:
             self._resubmit()
             return None
+        self._digest_file.follow(lane, self._host.digest_file())
         permit = self._permit()
         if not handover.enter(permit):
             self.share.reason = permit.refusal or Decline.GENERATION
@@ -329,6 +338,7 @@ class LaneDriver:
             may_sync=host.backing.begin_sync(),
             allowance=host.limits.allowance(),
             hole_unit_bytes=host.backing.hole_unit_bytes,
+            has_digest_file=self._digest_file.file is not None,
         )
         conditions = self._handover.conditions(given)
         if not self.is_enabled:
@@ -504,6 +514,8 @@ class LaneDriver:
         """Give Python what the lane has declined. With `why`, that is everything."""
         if outcome.leaving:
             self.share.reason = REASONS[outcome.leaving] or self.share.reason
+            if self.share.reason is Decline.DIGEST and not _native.HAS_XXHASH:
+                self.share.reason = Decline.NO_XXHASH
         for _stream, number in outcome.declines:
             self.share.reason = REASONS[number] or permit.refusal or Decline.CONTROL_FRAME
             if self.share.reason is Decline.LINK:
