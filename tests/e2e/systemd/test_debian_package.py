@@ -122,8 +122,8 @@ def guest(packages, request):
 
 def upgrade(guest):
     """Upgrade the package with the commands of the manual."""
-    page = (ROOT / "docs/operations/install.md").read_text()
-    script = re.search(r"^### Upgrade a node\n.*?^```sh\n(.*?)^```", page, re.M | re.S)[1]
+    page = (ROOT / "docs/operations/upgrading.md").read_text()
+    script = re.search(r"^## Upgrade a node\n.*?^```sh\n(.*?)^```", page, re.M | re.S)[1]
     guest.fetch("upgrade")
     guest.run("cd /root/upgrade\n" + script.replace("apt install", f"{APT} install"))
 
