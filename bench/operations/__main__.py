@@ -20,6 +20,7 @@ LONG_NAMES = (
     "trims",
     "backups",
     "digests",
+    "coverage",
     "cluster",
     "clones",
     "deletions",

@@ -21,7 +21,7 @@ from tests.sim.unreachable import wrongly_unreachable
 slow = pytest.mark.slow
 #: The alternatives of one setting. `restores` is `snapshots` with restores.
 ALTERNATIVES = ({"etcd", "pacemaker"}, {"digests", "verify"}, {"snapshots", "restores"})
-HEALS = {"listed", "healed", "heals", "read from the peer"}
+HEALS = {"listed", "healed", "heals", "read from the peer", "covered under an intent"}
 
 
 def _run(seeds: range, features: str | None = None) -> list[Outcome]:
@@ -75,7 +75,8 @@ def test_histories_are_forced_and_chosen() -> None:
         pytest.param(
             range(20, 50),
             HEALS
-            | {"left out", "source healed", "stored alone", "read lost", "mended", "file lost"},
+            | {"left out", "source healed", "stored alone", "read lost", "mended", "file lost"}
+            | {"written again under its intent", "crashed after that"},
             marks=slow,
         ),
     ],

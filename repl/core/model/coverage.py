@@ -12,7 +12,7 @@ docs/internals/verify.md gives the rules.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from repl.core.model.bitmap import Bitmap
@@ -27,6 +27,8 @@ STORED_BYTES: Final = 3
 #: Reads that begin within this time share a watch, because each watch slows every write.
 WATCH_SHARED_S: Final = 1.0
 WATCHES_MAX: Final = 3
+#: A page of a narrow watch has the bits of one extent, or of a few.
+_NARROW_PAGE_BYTES: Final = EXTENT_BLOCKS // 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +61,34 @@ class ChangeWatch:
         return [] if self.is_void else spans_in(self.touched, offset, length, False)
 
 
+class _NarrowWatch(ChangeWatch):
+    """The continuation of a watch for a short range. Other changes cost it no time or memory."""
+
+    def __init__(self, wide: ChangeWatch, offset: int, length: int) -> None:
+        like = wide.touched
+        super().__init__(
+            Bitmap(like.size_bytes, like.block_shift, _NARROW_PAGE_BYTES), wide.began_s
+        )
+        self.users = 1
+        self.start = offset
+        self.end = offset + length
+        self.extents = extents_of(offset, length)
+        for span in spans_of(offset, length, set_blocks(like, offset, length)):
+            self.touched.mark(*span)
+
+    def on_change(self, offset: int, length: int) -> None:
+        """Record a change in one of its extents."""
+        # A change beside the range may share a bit with it, but never one of another extent.
+        start = max(offset, self.extents.start << EXTENT_SHIFT)
+        end = min(offset + length, self.extents.stop << EXTENT_SHIFT)
+        self.touched.mark(start, end - start)
+
+    def untouched(self, offset: int, length: int) -> list[Span]:
+        is_watched = self.start <= offset and offset + length <= self.end
+        assert is_watched, "stale-digest rule: the range was not watched"
+        return super().untouched(offset, length)
+
+
 class Coverage:
     """The two bitmaps, and the watches. `digests_id` is 0 while the replica has no digests."""
 
@@ -71,6 +101,10 @@ class Coverage:
         self.digests_id = digests_id
         self.is_on = bool(digests_id)
         self._watches: list[ChangeWatch] = []
+        #: The narrow watches by extent, and the range of bytes that has all these extents.
+        self._narrow: dict[int, list[_NarrowWatch]] = {}
+        self._narrow_start = 0
+        self._narrow_end = 0
         #: The uncovered bytes in the extents without a table. Negative until they are counted.
         self._untabled_bytes = -1
         #: The blocks that were covered when a change touched them, since the last snapshot. Such a
@@ -86,6 +120,8 @@ class Coverage:
             self._count(offset, length, uncovered.mark(offset, length))
         for watch in self._watches:
             watch.touched.mark(offset, length)
+        if offset < self._narrow_end and self._narrow_start < offset + length:
+            self._tell_narrow(offset, length)
 
     def on_changes(self, spans: list[Span]) -> None:
         """Like `on_change`, for many ranges at once."""
@@ -98,6 +134,19 @@ class Coverage:
                 self._count(offset, length, -(-length >> shift))
         for watch in self._watches:
             watch.touched.mark_spans(spans)
+        start = self._narrow_start
+        end = self._narrow_end
+        for offset, length in spans if end else ():
+            if offset < end and start < offset + length:
+                self._tell_narrow(offset, length)
+
+    def _tell_narrow(self, offset: int, length: int) -> None:
+        narrow = self._narrow
+        extents = extents_of(offset, length)
+        # A zeroing may have millions of extents.
+        for extent in extents if len(extents) <= len(narrow) else narrow:
+            for watch in narrow.get(extent, ()):
+                watch.on_change(offset, length)
 
     def _mark_outgoing(self, outgoing: Bitmap, offset: int, length: int) -> None:
         uncovered = self.uncovered
@@ -149,15 +198,31 @@ class Coverage:
         end = min(offset + length, self.uncovered.size_bytes) if self.is_on else offset
         while offset < end:
             size = min(end - offset, EXTENT_BYTES - offset % EXTENT_BYTES)
-            covered = _set_blocks(self.uncovered, offset, size) ^ _all_blocks(size)
+            covered = set_blocks(self.uncovered, offset, size) ^ _all_blocks(size)
             if self._outgoing is not None:
-                covered |= _set_blocks(self._outgoing, offset, size)
+                covered |= set_blocks(self._outgoing, offset, size)
             if covered:
                 extent = offset >> EXTENT_SHIFT
                 tabled = (extent,) if self.tabled.is_set(extent) else ()
                 covers.append(Cover(self.digests_id, offset, size, covered, tabled, offset + size))
             offset += size
         return covers
+
+    def cover_to_keep(self, extent: int) -> Cover:
+        """Describe the digests that an extent's table must keep when it is written again.
+
+        A snapshot's save still compares the outgoing blocks with theirs.
+        """
+        offset, length = self.span_of(extent)
+        cover = self.cover(offset, length)
+        if self._outgoing is None:
+            return cover
+        return replace(cover, covered=cover.covered | set_blocks(self._outgoing, offset, length))
+
+    def span_of(self, extent: int) -> Span:
+        """Return the range of an extent. The last one may be short."""
+        offset = extent << EXTENT_SHIFT
+        return offset, min(EXTENT_BYTES, self.uncovered.size_bytes - offset)
 
     def uncover(self, offset: int, length: int) -> None:
         """Drop the digests of a range that does not change."""
@@ -200,7 +265,7 @@ class Coverage:
         """Take a new size. New space reads as zeroes, and so is covered."""
         end = min(size_bytes, self.uncovered.size_bytes)
         # The last extent's table, or one that is being stored, has no digests for the new space.
-        has_table = bool(self._watches) or self.tabled.is_set((end - 1) >> EXTENT_SHIFT)
+        has_table = self.is_watched or self.tabled.is_set((end - 1) >> EXTENT_SHIFT)
         self._void_watches()
         self.uncovered.resize(size_bytes, block_shift)
         self.tabled.resize(size_bytes, EXTENT_SHIFT)
@@ -215,12 +280,18 @@ class Coverage:
     def _void_watches(self) -> None:
         for watch in self._watches:
             watch.is_void = True
-        self._watches, self._untabled_bytes = [], -1
+        for narrow in self._narrow.values():
+            for watch in narrow:
+                watch.is_void = True
+        self._watches = []
+        self._narrow = {}
+        self._bound_narrow()
+        self._untabled_bytes = -1
 
     def cover(self, offset: int, length: int) -> Cover:
         """Describe a range that begins on a block."""
-        covered = mask_of(offset, spans_in(self.uncovered, offset, length, False))
-        extents = range(offset >> EXTENT_SHIFT, ((offset + length - 1) >> EXTENT_SHIFT) + 1)
+        covered = set_blocks(self.uncovered, offset, length) ^ _all_blocks(length)
+        extents = extents_of(offset, length)
         tabled = tuple([extent for extent in extents if self.tabled.is_set(extent)])
         behind = self.tabled.next_run((offset + length) >> EXTENT_SHIFT)
         untabled_end = self.tabled.size_bytes if behind is None else behind[0] << EXTENT_SHIFT
@@ -229,10 +300,10 @@ class Coverage:
 
     def cover_if_any(self, offset: int, length: int) -> Cover | None:
         """Like `cover`, and fast for a short range. None if no block of it is covered."""
-        covered = _set_blocks(self.uncovered, offset, length) ^ _all_blocks(length)
+        covered = set_blocks(self.uncovered, offset, length) ^ _all_blocks(length)
         if not covered:
             return None
-        extents = range(offset >> EXTENT_SHIFT, ((offset + length - 1) >> EXTENT_SHIFT) + 1)
+        extents = extents_of(offset, length)
         tabled = tuple([extent for extent in extents if self.tabled.is_set(extent)])
         return Cover(self.digests_id, offset, length, covered, tabled, offset + length)
 
@@ -252,9 +323,7 @@ class Coverage:
     def on_tabled(self, extent: int) -> None:
         """Record that an extent has a durable table."""
         if self.tabled.mark_blocks(extent, extent + 1) and self._untabled_bytes > 0:
-            offset = extent << EXTENT_SHIFT
-            length = min(EXTENT_BYTES, self.tabled.size_bytes - offset)
-            self._untabled_bytes -= self._uncovered_bytes(offset, length)
+            self._untabled_bytes -= self._uncovered_bytes(*self.span_of(extent))
 
     def watch(
         self, now_s: float, in_flight: Iterable[Span], exact: Iterable[Span] = ()
@@ -275,11 +344,39 @@ class Coverage:
         watches[-1].users += 1
         return watches[-1]
 
+    def narrow(self, watch: ChangeWatch, offset: int, length: int) -> ChangeWatch:
+        """Exchange one use of a watch for a watch of a short range, which begins on a block."""
+        if watch.is_void:
+            return watch
+        narrow = _NarrowWatch(watch, offset, length)
+        for extent in narrow.extents:
+            self._narrow.setdefault(extent, []).append(narrow)
+        self._bound_narrow()
+        self.release(watch)
+        return narrow
+
     def release(self, watch: ChangeWatch) -> None:
         """End one use of a watch."""
         watch.users -= 1
-        if not watch.users and not watch.is_void:
+        if watch.users or watch.is_void:
+            return
+        if not isinstance(watch, _NarrowWatch):
             self._watches.remove(watch)
+            return
+        for extent in watch.extents:
+            self._narrow[extent].remove(watch)
+            if not self._narrow[extent]:
+                del self._narrow[extent]
+        self._bound_narrow()
+
+    def _bound_narrow(self) -> None:
+        self._narrow_start = min(self._narrow, default=0) << EXTENT_SHIFT
+        self._narrow_end = max(self._narrow, default=-1) + 1 << EXTENT_SHIFT
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether any watch is in use."""
+        return bool(self._watches or self._narrow)
 
     def on_stored(self, watch: ChangeWatch, offset: int, length: int) -> None:
         """Cover the untouched part of a range. Its digests, and `tabled`, must be durable."""
@@ -288,30 +385,48 @@ class Coverage:
             self._count(span[0], span[1], -self.uncovered.clear(span[0], span[1]))
             self.guards.on_covered(span[0], span[1])
 
-    def uncovered_extents(self, first: int, last: int) -> Iterator[int]:
-        """Yield the extents from `first` to `last` (exclusive) that have an uncovered block."""
+    def uncovered_extents(self, first: int, last: int) -> Iterator[tuple[int, int]]:
+        """Yield each extent from `first` to `last` (exclusive) that has uncovered blocks.
+
+        It comes with the mask of these blocks.
+        """
         shift = EXTENT_SHIFT - self.uncovered.block_shift
-        while (run := self.uncovered.next_run(first << shift)) is not None:
-            start, first = run[0] >> shift, ((run[1] - 1) >> shift) + 1
-            yield from range(start, min(first, last))
-            if first >= last:
+        extent = first
+        while extent < min(last, self.tabled.bits):
+            if mask := set_blocks(self.uncovered, *self.span_of(extent)):
+                yield extent, mask
+                extent += 1
+            elif (run := self.uncovered.next_run(extent << shift)) is not None:
+                extent = run[0] >> shift
+            else:
                 return
+
+
+def extents_of(offset: int, length: int) -> range:
+    """Return the numbers of the extents that a range touches."""
+    return range(offset >> EXTENT_SHIFT, (offset + length - 1 >> EXTENT_SHIFT) + 1)
 
 
 def _all_blocks(length: int) -> int:
     return (1 << -(-length // BLOCK_BYTES)) - 1
 
 
-def _set_blocks(bitmap: Bitmap, offset: int, length: int) -> int:
+def set_blocks(bitmap: Bitmap, offset: int, length: int) -> int:
     """Return the mask of a short range's set blocks. `spans_in` would convert a whole page."""
-    if bitmap.all_in(offset, length):
-        return _all_blocks(length)
-    mask = 0
-    if bitmap.any_in(offset, length) if length >= EXTENT_BYTES else bitmap.count:
-        for at in range(offset, offset + length, BLOCK_BYTES):
-            if bitmap.is_set(at >> bitmap.block_shift):
-                mask |= 1 << (at - offset) // BLOCK_BYTES
-    return mask
+    shift = bitmap.block_shift
+    if length == BLOCK_BYTES:
+        return int(bitmap.is_set(offset >> shift))  # as for most reads of a client
+    count = (offset + length - 1 >> shift) + 1 - (offset >> shift)
+    page_bits = bitmap.page_bytes * 8
+    page_no, bit = divmod(offset >> shift, page_bits)
+    pages = b"".join(map(bitmap.page, range(page_no, page_no + (bit + count - 1) // page_bits + 1)))
+    bits = int.from_bytes(pages[bit >> 3 : bit + count + 7 >> 3], "little") >> (bit & 7)
+    bits &= (1 << count) - 1
+    width = (1 << shift) // BLOCK_BYTES
+    if width == 1:
+        return bits
+    mask = int(f"{bits:b}".replace("0", "0" * width).replace("1", "1" * width), 2)
+    return mask >> offset // BLOCK_BYTES % width & _all_blocks(length)
 
 
 def spans_in(bitmap: Bitmap, offset: int, length: int, value: bool) -> list[Span]:

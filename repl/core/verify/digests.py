@@ -2,8 +2,9 @@
 
 A scan of uncovered blocks leaves an **offer**. The leader accepts those parts of it in which the
 replicas agree. Accepted digests are stored in batches, one at a time, in this order: the digest
-file is synced, a commit stores its serial and its new tables, and only then are the blocks covered.
-So a crash at any point leaves a block uncovered, or covered by a durable digest.
+file is synced, a commit stores its serial and its new tables, the backing is synced where it may
+have to be, and only then are the blocks covered. So a crash at any point leaves a block uncovered,
+or covered by a durable digest of durable content.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ from functools import partial
 from repl.core.model import guards
 from repl.core.model import verify_jobs as jobs
 from repl.core.model.coverage import (
-    EXTENT_BYTES,
     EXTENT_SHIFT,
     STORED_BYTES,
     ChangeWatch,
     Cover,
+    extents_of,
     mask_of,
+    set_blocks,
     spans_in,
     spans_of,
 )
@@ -31,12 +33,15 @@ from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import DigestEntry, DigestOffer, VerifyResult
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import requests
+from repl.core.verify.hot_extents import HotExtents
 from repl.core.verify.requests import Then, VerifyRequest, VerifyStep
 from repl.core.wire import DIGEST_BYTES
 
 #: A batch begins with this many offers, or when the oldest has waited this long.
 BATCH_OFFERS = 256
 BATCH_WAIT_S = 2.0
+#: While clients write, it waits so many times as long, because its syncs delay theirs.
+BUSY_WAIT_FACTOR = 5
 #: An offer that the leader has not decided on is dropped after this time.
 OFFER_KEPT_S = 30.0
 
@@ -73,6 +78,7 @@ class Digests:
         self.in_flight: Callable[[], Iterable[Span]] = tuple
         #: Why the last batch could not be stored. Empty if it was.
         self.error = ""
+        self._hot = HotExtents()
         self._scanned: dict[int, _Scanned] = {}
         self._queue: list[_Accepted] = []
         self._queued_s = 0.0
@@ -188,9 +194,22 @@ class Digests:
             is_proof = request.step is VerifyStep.EXAMINE
             watch = self.watch(spans_of(offset, length, cover.covered) if is_proof else ())
             then = partial(self._on_scanned, request, cover, watch, is_valid, then)
+            if not is_proof and self._volume.maps.intents.count:
+                self._note_hot(offset, length)
         offers = request.step is VerifyStep.SCAN
         job = jobs.Digest(self._number(then), offset, length, request.detail, cover, offers)
         self._volume.outbox.add_verify_job(job)
+
+    def _note_hot(self, offset: int, length: int) -> None:
+        """Record a scan for each extent that begins in its range, and has a write intent."""
+        for extent in extents_of(offset, length):
+            span = self._coverage.span_of(extent)
+            if span[0] >= offset and self._has_intent(*span):
+                uncovered = set_blocks(self._coverage.uncovered, *span)
+                self._hot.on_read(extent, uncovered, self._volume.now)
+
+    def _has_intent(self, offset: int, length: int) -> bool:
+        return self._volume.maps.intents.any_in(offset, length)
 
     def _on_scanned(
         self,
@@ -225,6 +244,8 @@ class Digests:
         has_offer = bool(entries) or self._coverage.uncovered.any_in(offset, hole_end - offset)
         if has_offer and is_valid():
             self._drop_scan(offset)
+            if hole_end <= offset + length:
+                watch = self._coverage.narrow(watch, offset, length)
             self._scanned[offset] = _Scanned(watch, entries, hole_end, self._volume.now)
         else:
             self._coverage.release(watch)
@@ -237,26 +258,29 @@ class Digests:
         then(VerifyResult(result.data, result.hole_end, flags))
 
     def _wanted(self, offset: int, *, is_alone: bool) -> VerifyResult:
-        """Answer `VerifyStep.WANTED`. An extent is cold when it has no write intent."""
+        """Answer `VerifyStep.WANTED`."""
         volume, coverage = self._volume, self._coverage
         first, extents = offset >> EXTENT_SHIFT, requests.WINDOW_BYTES >> EXTENT_SHIFT
         if not coverage.is_on:
             return VerifyResult(bytes(extents // 8), volume.size_bytes)
-        intents = volume.maps.intents
         mask = sum(
             1 << extent - first
-            for extent in coverage.uncovered_extents(first, first + extents)
-            if not intents.is_set(extent << EXTENT_SHIFT >> intents.block_shift)
-            and not (is_alone and not self._has_sole_copy(extent << EXTENT_SHIFT))
+            for extent, uncovered in coverage.uncovered_extents(first, first + extents)
+            if self._is_due(extent, uncovered)
+            and not (is_alone and not self._has_sole_copy(extent, uncovered))
         )
         shift = coverage.uncovered.block_shift
         behind = coverage.uncovered.next_run(offset + requests.WINDOW_BYTES >> shift)
         next_offset = volume.size_bytes if behind is None else behind[0] << shift
         return VerifyResult(mask.to_bytes(extents // 8, "little"), next_offset)
 
-    def _has_sole_copy(self, offset: int) -> bool:
-        spans = self._sole_copies((offset, min(EXTENT_BYTES, self._volume.size_bytes - offset)))
-        return any(self._coverage.uncovered.any_in(*span) for span in spans)
+    def _is_due(self, extent: int, uncovered: int) -> bool:
+        if not self._hot.must_wait(extent, uncovered, self._volume.now):
+            return True
+        return not self._has_intent(*self._coverage.span_of(extent))
+
+    def _has_sole_copy(self, extent: int, uncovered: int) -> bool:
+        return bool(uncovered & self._sole_blocks(*self._coverage.span_of(extent)))
 
     # Accepting.
 
@@ -279,12 +303,27 @@ class Digests:
         if (scanned := self._scanned.get(offset)) is None:
             return
         scanned.entries = [
-            replace(entry, spans=[part for span in entry.spans for part in self._sole_copies(span)])
+            _limited(entry, self._sole_blocks(entry.offer.offset, entry.offer.length))
             for entry in scanned.entries
         ]
         if scanned.hole_end:
             parts = self._sole_copies((offset, scanned.hole_end - offset))
             scanned.hole_end = sum(parts[0]) if parts and parts[0][0] == offset else 0
+
+    @property
+    def _may_have_sole_copies(self) -> bool:
+        volume = self._volume
+        return not volume.peers or (volume.is_primary and volume.record.alone)
+
+    def _sole_blocks(self, offset: int, length: int) -> int:
+        """Return `_sole_copies` of a short range as a mask, which is much faster."""
+        volume = self._volume
+        mask = mask_of(offset, [(offset, length)]) if self._may_have_sole_copies else 0
+        for dirty in volume.maps.dirty.values():
+            mask &= set_blocks(dirty, offset, length)
+        listed = overlapping(volume.listed, offset, offset + length)
+        spans = [(start, end - start) for start, end, _ in listed]
+        return mask & ~mask_of(offset, _within(spans, offset, length))
 
     def _sole_copies(self, span: Span) -> list[Span]:
         """Return the parts of a span that no other replica has, and that are not listed as bad.
@@ -292,7 +331,7 @@ class Digests:
         Any other block may be damaged here and good on the peer, which a digest would then accuse.
         """
         volume, spans = self._volume, [span]
-        if volume.peers and not (volume.is_primary and volume.record.alone):
+        if not self._may_have_sole_copies:
             return []
         for dirty in volume.maps.dirty.values():
             spans = [part for each in spans for part in spans_in(dirty, *each, True)]
@@ -309,6 +348,7 @@ class Digests:
             # Other adoptions can be left to a later scan, and are too many for a watch each.
             proves_loss = request.proves_loss or self.is_target
             watch = self.watch(request.spans if proves_loss else ())
+            watch = self._coverage.narrow(watch, request.offset, request.length)
             self._enqueue(_Accepted(watch, [entry], [], replaces=True))
 
     def _enqueue(self, accepted: _Accepted) -> None:
@@ -337,8 +377,14 @@ class Digests:
         for offset, scanned in list(self._scanned.items()):
             if now - scanned.ended_s >= OFFER_KEPT_S:
                 self._drop_scan(offset)
-        if self._queue and now - self._queued_s >= BATCH_WAIT_S:
+        if self._queue and now - self._queued_s >= self._batch_wait_s:
             self._start_batch()
+
+    @property
+    def _batch_wait_s(self) -> float:
+        # Beside listed damage, a digest that waits may be its proof.
+        may_wait = self._volume.intents.hot and not self._volume.listed
+        return BATCH_WAIT_S * BUSY_WAIT_FACTOR if may_wait else BATCH_WAIT_S
 
     # Storing.
 
@@ -358,14 +404,12 @@ class Digests:
                     continue
                 accepted.entries.append(entry)
                 for extent in needed - extents.keys():
-                    start = extent << EXTENT_SHIFT
-                    length = min(EXTENT_BYTES, coverage.tabled.size_bytes - start)
-                    extents[extent] = coverage.cover(start, length)
+                    extents[extent] = coverage.cover_to_keep(extent)
         started, self._after_start = self._after_start, []
         for then in started:
             then()
         if not extents:
-            self._end_batch(batch)
+            self._end_when_durable(batch)
             return
         entries = [entry for accepted in batch for entry in accepted.entries]
         digests_id, serial = coverage.digests_id, volume.record.digests_serial + 1
@@ -374,12 +418,13 @@ class Digests:
         volume.outbox.add_verify_job(job)
 
     def _still_true(self, accepted: _Accepted, entry: DigestEntry) -> DigestEntry:
-        spans = [part for span in entry.spans for part in accepted.watch.untouched(*span)]
-        if not accepted.replaces:
+        offset = entry.offer.offset
+        length = entry.offer.length
+        mask = mask_of(offset, accepted.watch.untouched(offset, length))
+        if mask and not accepted.replaces:
             # A covered block never gets a fresh digest: it may be damaged.
-            uncovered = self._coverage.uncovered
-            spans = [part for span in spans for part in spans_in(uncovered, *span, True)]
-        return replace(entry, spans=spans)
+            mask &= set_blocks(self._coverage.uncovered, offset, length)
+        return _limited(entry, mask)
 
     def _on_written(
         self, batch: list[_Accepted], job: jobs.StoreDigests, result: VerifyResult
@@ -391,12 +436,22 @@ class Digests:
         if result.error or job.digests_id != self._coverage.digests_id:
             for accepted in batch:
                 accepted.entries = []
-            self._end_batch(batch)
+            self._end_when_durable(batch)
             return
         for extent in job.extents:
             self._coverage.on_tabled(extent)
         volume.change_record(volume.record.with_digests(job.digests_id, job.serial))
-        volume.commits.request(lambda: self._end_batch(batch), with_maps=True)
+        volume.commits.request(lambda: self._end_when_durable(batch), with_maps=True)
+
+    def _end_when_durable(self, batch: list[_Accepted]) -> None:
+        """Keep the durability rule: a power loss must not take back what a digest describes."""
+        offers = [entry.offer for accepted in batch for entry in accepted.entries if entry.spans]
+        spans = [(offer.offset, offer.length) for offer in offers]
+        spans += [hole for accepted in batch for hole in accepted.holes]
+        if any(self._has_intent(*span) for span in spans):
+            self._volume.syncs.request(lambda: self._end_batch(batch))
+        else:
+            self._end_batch(batch)
 
     def _end_batch(self, batch: list[_Accepted]) -> None:
         coverage, before = self._coverage, self._coverage.uncovered.count
@@ -416,6 +471,13 @@ class Digests:
             self._start_batch()
 
 
+def _limited(entry: DigestEntry, mask: int) -> DigestEntry:
+    """Return an entry for only those of its blocks that a mask of its offer selects."""
+    offer = entry.offer
+    mask &= mask_of(offer.offset, entry.spans)
+    return replace(entry, spans=spans_of(offer.offset, offer.length, mask))
+
+
 def _within(spans: list[Span], offset: int, length: int) -> list[Span]:
     """Return the parts of the spans that lie in a range."""
     cut = [(max(at, offset), min(at + size, offset + length)) for at, size in spans]
@@ -423,8 +485,4 @@ def _within(spans: list[Span], offset: int, length: int) -> list[Span]:
 
 
 def _extents_of(spans: list[Span]) -> set[int]:
-    return {
-        extent
-        for offset, length in spans
-        for extent in range(offset >> EXTENT_SHIFT, (offset + length - 1 >> EXTENT_SHIFT) + 1)
-    }
+    return {extent for span in spans for extent in extents_of(*span)}

@@ -56,7 +56,7 @@ class VerifyStep(enum.IntEnum):
     ADOPT = 9
     #: Overwrite blocks that are proven to be damaged, and make that durable.
     HEAL = 10
-    #: Return a bit for each cold extent of a window that has uncovered blocks. `hole_end` is
+    #: Return a bit for each extent of a window that is due for digests. `hole_end` is
     #: the next uncovered block behind the window. With `detail`, only sole copies count.
     WANTED = 11
     #: Have the snapshots save the blocks. It needs `Hello.saves`.

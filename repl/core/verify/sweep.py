@@ -45,6 +45,8 @@ CHUNKS_MAX = 16
 #: While clients make requests, one unit is read at a time, and the node's budget sets the rest that
 #: follows. In the background, a rest lasts at least this many times as long as the read.
 BACKGROUND_REST_FACTOR = 100
+#: The same for an urgent read, and only if a client of this volume made a request during it.
+URGENT_REST_FACTOR = 50
 REST_S_MAX = 2.0
 
 _NO_LIMIT = ThrottleSettings()
@@ -66,18 +68,29 @@ class Listener(Protocol):
         """The run cannot go on."""
 
 
+@dataclass(frozen=True, slots=True)
+class InBackground:
+    """What a sweep needs to know if it is a part of a background pass."""
+
+    #: Tells whether the extent at an offset should not wait long for its digests.
+    is_urgent: Callable[[int], bool]
+    #: Whether the pass ends with this sweep, and so has all its digests stored at once.
+    is_last: bool
+
+
 @dataclass(slots=True)
 class _Chunk:
     """A range from its first read until it is reported. `pending` counts its reads and checks."""
 
     seen: Seen
     pending: int
+    is_urgent: bool = False
 
 
 class Sweep:
     """One pass. After an interruption it is over, and a new one begins at the cursor.
 
-    With `only`, it visits just these ranges. With `in_background`, it makes more way for clients.
+    With `only`, it visits just these ranges. With `background`, it makes more way for clients.
     """
 
     def __init__(
@@ -88,7 +101,7 @@ class Sweep:
         listener: Listener,
         only: Differences | None = None,
         *,
-        in_background: bool = False,
+        background: InBackground | None = None,
     ) -> None:
         self.is_over = False
         self._replicas = checks.replicas
@@ -97,7 +110,7 @@ class Sweep:
         self._run = run
         self._aim = Aim(run.source_id, run.heals)
         self._only = only
-        self._rest_factor = BACKGROUND_REST_FACTOR if in_background else 0
+        self._background = background
         self._listener = listener
         self._position = run.cursor
         self._chunks: deque[_Chunk] = deque()
@@ -107,8 +120,10 @@ class Sweep:
         self._throttle = Throttle(limit, self._volume.now)
         self._client_requests = client_requests
         self._requests_seen = client_requests()
+        #: Their number when the last read or check began.
+        self._requests_before = self._requests_seen
         #: Whether clients made a request between the ends of the last two reads.
-        self._has_clients = in_background
+        self._has_clients = background is not None
         self._is_resting = self._is_ending = False
 
     def start(self, *, has_known_ranges: bool) -> None:
@@ -140,6 +155,7 @@ class Sweep:
         while self._may_start(self._checks, CHECKS_MAX) and self._suspects:
             chunk, span = self._suspects.popleft()
             self._checks += 1
+            self._requests_before = self._client_requests()
             then = partial(self._on_checked, chunk, span[0], self._volume.now)
             self.checks.check(span, self._aim, then)
         while self._may_start(self._reads, READS_MAX) and not self._suspects:
@@ -150,7 +166,8 @@ class Sweep:
             self._read(*span_to_read)
         if not (self.is_over or self._is_ending or self._chunks) and self._next() is None:
             self._is_ending = True
-            if self._replicas.replica.state.knows_digests:
+            is_last = self._background is None or self._background.is_last
+            if is_last and self._replicas.replica.state.knows_digests:
                 self._replicas.ask_both(VerifyRequest(VerifyStep.STORE), self._on_stored)
             else:
                 self._on_stored(VerifyResult(), VerifyResult())
@@ -183,6 +200,8 @@ class Sweep:
 
     def _read(self, start: int, end: int) -> None:
         chunk = _Chunk(Seen(start, end, self._replicas.node_ids), pending=1)
+        chunk.is_urgent = self._background is not None and self._background.is_urgent(start)
+        self._requests_before = self._client_requests()
         self._chunks.append(chunk)
         self._position = end
         self._reads += 1
@@ -282,9 +301,17 @@ class Sweep:
         if self._has_clients and not self._is_resting:
             self._is_resting = True
             piece_s = now_s - began_s
-            rest_s = max(budget.rest_after(now_s, piece_s), piece_s * self._rest_factor)
+            rest_s = max(budget.rest_after(now_s, piece_s), piece_s * self._rest_factor(chunk))
             self._replicas.replica.wake(min(rest_s, REST_S_MAX), self._end_rest)
         self.advance()
+
+    def _rest_factor(self, chunk: _Chunk) -> int:
+        """Return how many times as long as the work that has just ended a rest must last."""
+        if self._background is None:
+            return 0
+        if not chunk.is_urgent:
+            return BACKGROUND_REST_FACTOR
+        return URGENT_REST_FACTOR if self._client_requests() != self._requests_before else 0
 
     def _end_rest(self) -> None:
         self._is_resting = False

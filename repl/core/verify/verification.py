@@ -150,6 +150,7 @@ class Verification(Feature):
         """Report the end of a job of `Outbox.verify`."""
         if not self._volume.failed:
             self.replica.on_job_done(number, result)
+            self.is_active |= self._background.checks is not None  # its rest may have ended
 
     def fetch_damaged(self, offset: int, length: int, then: Callable[[Fetched], None]) -> bool:
         """Get what a read of a range needs beside the backing. False if it meets no known damage.
@@ -238,11 +239,11 @@ class Verification(Feature):
 
     @property
     def prevents_dozing(self) -> bool:
-        return self._is_active
+        return self._is_active or self._background.checks is not None
 
     @property
     def prevents_rest(self) -> bool:
-        return self._is_active or self.findings.running is not None
+        return self.prevents_dozing or self.findings.running is not None
 
     def on_frame(self, peer: Peer, frame: Frame) -> None:
         """Handle a frame of a comparison. Raises `PeerError` if it breaks the protocol."""
@@ -320,7 +321,8 @@ class Verification(Feature):
             checks.replicas.check_term()
         overtaking.begin_checks(self._volume, self._writes, self._links.checks, self._alone)
         is_checking = any(checks or checks.replicas.is_busy for checks in self._all_checks)
-        self.is_active = is_checking or bool(self._sweep) or self._background.checks is not None
+        # A background pass rests nearly always, and a poll would then only slow the clients.
+        self.is_active = is_checking or bool(self._sweep)
 
     def tick(self) -> None:
         """Watch the time limit and the reservations, share the progress, and resume the work."""

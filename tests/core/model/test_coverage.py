@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.core.model.coverage import EXTENT_BYTES, Coverage, mask_of, spans_in, spans_of
+from repl.core.model.bitmap import Bitmap
+from repl.core.model.coverage import EXTENT_BYTES, Coverage, mask_of, set_blocks, spans_in, spans_of
 from repl.core.model.record import Bitmaps
 
 BLOCK, MIB = 4096, EXTENT_BYTES
@@ -34,14 +35,18 @@ def cover(coverage, offset, length):
         ([], lambda c: None, []),
         ([(BLOCK, 1)], lambda c: None, [(BLOCK, BLOCK)]),
         ([], lambda c: c.on_change(BLOCK - 1, 2), [(0, 2 * BLOCK)]),
+        ([], lambda c: c.on_changes([(MIB - 1, 2)]), [(MIB - BLOCK, 2 * BLOCK)]),
         ([], lambda c: c.restart(8, is_zeroes=False), [(0, SIZE_BYTES)]),
         ([], lambda c: c.resize(2 * SIZE_BYTES, 12), [(0, SIZE_BYTES)]),
     ],
-    ids=["quiet", "in flight", "written", "dropped", "grown"],
+    ids=["quiet", "in flight", "written", "in the lane", "dropped", "grown"],
 )
-def test_a_read_covers_only_what_nothing_has_touched(in_flight, meanwhile, left):
+@pytest.mark.parametrize("is_narrow", [False, True], ids=["wide", "narrow"])
+def test_a_read_covers_only_what_nothing_has_touched(in_flight, meanwhile, left, is_narrow):
     coverage = new_coverage(is_zeroes=False)
     watch = coverage.watch(0.0, in_flight)
+    if is_narrow:
+        watch = coverage.narrow(watch, 0, SIZE_BYTES)
     meanwhile(coverage)
     coverage.on_stored(watch, 0, SIZE_BYTES)
     coverage.release(watch)
@@ -55,6 +60,46 @@ def test_every_watch_sees_a_change_however_many_share_one():
         coverage.release(watch)
     coverage.on_change(0, 1)
     assert [watch.untouched(0, 2 * BLOCK) for watch in watches[10:]] == [[(BLOCK, BLOCK)]] * 10
+
+
+SPANS = st.tuples(st.integers(0, 8 * MIB), st.sampled_from([1, BLOCK, MIB, 6 * MIB]))
+READS = st.tuples(st.integers(0, 2048).map(lambda n: n * BLOCK), st.sampled_from([BLOCK, 2 * MIB]))
+
+
+@pytest.mark.parametrize("size_bytes", [16 * MIB, 10 << 40])
+@given(reads=st.lists(READS, min_size=2, max_size=3), before=SPANS, after=st.lists(SPANS))
+def test_a_narrow_watch_tells_the_same_as_a_wide_one(size_bytes, reads, before, after):
+    coverage = new_coverage(size_bytes)
+    wide = coverage.watch(0.0, [before])
+    watches = [coverage.narrow(coverage.watch(0.0, ()), *read) for read in reads]
+    coverage.release(watches[0])
+    for span in after[::2]:
+        coverage.on_change(*span)
+    coverage.on_changes(after[1::2])
+    for watch, read in zip(watches[1:], reads[1:], strict=True):
+        assert watch.untouched(*read) == wide.untouched(*read)
+
+
+def test_a_narrow_watch_keeps_nothing_of_other_extents():
+    coverage = new_coverage(1 << 40)
+    watch = coverage.narrow(coverage.watch(0.0, ()), MIB, MIB)
+    coverage.on_change(0, 1 << 30)
+    assert watch.touched.set_bytes == MIB
+
+
+def test_growing_uncovers_the_new_space_of_a_table_that_is_being_stored():
+    coverage = new_coverage(MIB // 2)
+    coverage.narrow(coverage.watch(0.0, ()), 0, BLOCK)
+    coverage.resize(SIZE_BYTES, 12)
+    assert uncovered(coverage) == [(MIB // 2, MIB // 2)]
+
+
+@given(st.sampled_from([12, 13, 16, 20]), st.lists(SPANS, max_size=4), READS)
+def test_the_mask_of_set_blocks_agrees_with_the_spans(shift, marked, read):
+    bitmap = Bitmap(16 * MIB, shift, page_bytes=7)
+    for span in marked:
+        bitmap.mark(*span)
+    assert set_blocks(bitmap, *read) == mask_of(read[0], spans_in(bitmap, *read, True))
 
 
 def test_a_large_block_is_covered_only_as_a_whole():
@@ -90,8 +135,8 @@ def test_uncovered_extents_are_listed_once_and_within_the_window():
     coverage = new_coverage()
     for span in ((0, 1), (2 * BLOCK, 1), (3 * MIB - 1, 2)):
         coverage.on_change(*span)
-    assert list(coverage.uncovered_extents(0, 4)) == [0, 2, 3]
-    assert list(coverage.uncovered_extents(1, 3)) == [2]
+    assert list(coverage.uncovered_extents(0, 4)) == [(0, 0b101), (2, 1 << 255), (3, 1)]
+    assert list(coverage.uncovered_extents(1, 3)) == [(2, 1 << 255)]
 
 
 QUARTERS = st.integers(0, 15)

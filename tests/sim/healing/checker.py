@@ -18,6 +18,7 @@ from repl.core.model.verify_jobs import Fetched, StoreDigests
 from repl.disk.replica.digests import stored_digests_of
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.healing.disk import TAG_AT, TAGS_MAX, Flaw, FlawedDisk, block_of
+from tests.sim.healing.under_intents import UnderIntents
 from tests.sim.healing.work import KEEPS, OLDER, DigestWork
 from tests.sim.verifying.damage import targets_of
 from tests.sim.violation import Rule, Violation
@@ -56,6 +57,7 @@ class Checker:
         self._world = world
         #: How often each situation has come about.
         self.reached: Counter[str] = Counter()
+        self._under_intents = UnderIntents(self.reached)
         #: By node: the blocks that have ever been wrong or unreadable there.
         self._spoiled: dict[str, set[int]] = {name: set() for name in world.every}
         #: By block: the digests that it has had with an exposed flaw.
@@ -205,6 +207,7 @@ class Checker:
     def _on_change(self, node: Node, place: int) -> None:
         if not (node.running and node.core.coverage.is_on) or work_of(node).is_repairing:
             return
+        self._under_intents.on_change(node, block_of(place))
         is_journaled = any(at <= place < at + length for at, length in node.journaled())
         if not (is_journaled or node.core.coverage.uncovered.any_in(place, SECTOR_BYTES)):
             raise Violation(Rule.STALE_DIGEST, f"{node.name} changes the covered byte {place}")
@@ -241,6 +244,7 @@ class Checker:
         self.reached["stored alone"] += not node.core.state.peers[node.peer].connected
         is_source = bool(targets_of(node))
         for entry in job.entries:
+            self._under_intents.on_storing(node, _blocks_of(entry.spans))
             for block in _blocks_of(entry.spans):
                 flaws = disk.in_range(block, BLOCK_BYTES).values()
                 at = (block - entry.offer.offset) // BLOCK_BYTES * STORED_BYTES
@@ -519,6 +523,7 @@ class Checker:
         is_new = before is None or before[:3] != whole
         if is_new or uncovered.count < before[3]:
             self.check_digests(node)
+            self._under_intents.look(node, is_new=is_new)
         self._expose_joined(node)
         for place, flaw in disk_of(node).flaws.items():
             is_kept = is_new and before is not None and before[1] and self._keeps_all(node)

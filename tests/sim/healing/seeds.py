@@ -13,7 +13,7 @@ from unittest import mock
 from repl.core import actions
 from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import VerifyOrder
-from repl.core.verify import background, checked_reads, digests, sweep
+from repl.core.verify import background, checked_reads, digests, hot_extents, sweep
 from tests.sim.actions import ACTIONS, action
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
@@ -108,6 +108,9 @@ def small_pauses(plan: Plan) -> Iterator[None]:
         (digests, "OFFER_KEPT_S", 3.0),
         (sweep, "REST_S_MAX", 0.05),
         (sweep, "UNIT_BYTES", choice.choice((256 << 10, 1 << 20))),
+        (hot_extents, "WAIT_S", choice.choice((0.0, 2.0))),
+        (hot_extents, "WAIT_S_MAX", 10.0),
+        (digests, "BUSY_WAIT_FACTOR", choice.choice((1, 2))),
         (os, "posix_fadvise", lambda *_: None),
     )
     with contextlib.ExitStack() as stack:
@@ -406,7 +409,7 @@ def _come_to_rest(scenario: Scenario) -> None:
 def _left_open(nodes: list[Node]) -> str:
     for node in nodes:
         writes, verification = node.core.parts.writes, node.core.verification
-        if node.core.coverage._watches:
+        if node.core.coverage.is_watched:
             return f"{node.name} keeps a watch"
         if writes.pending or any(verification._all_checks):
             return f"{node.name} keeps a reservation"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.sim.mutants import (
+    busy_digests,
     catching_up,
     checked_reads,
     clones,
@@ -1545,7 +1546,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "watch.touched.mark(offset, length)",
         "pass",
         *_STALE,
-        features="digests",
+        case="write_before_the_result_of_a_read",
+        cases="tests.sim.healing.busy_cases",
     ),
     mutant(
         "take-a-block-from-a-target-that-lacks-a-waiting-write",
@@ -1923,4 +1925,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *checked_reads.MUTANTS,
     *clones.MUTANTS,
     *corruption.MUTANTS,
+    *busy_digests.MUTANTS,
 )
