@@ -325,7 +325,7 @@ class VolumeSettings:
     )
     export: str = setting(
         kinds.choice("primary", "any"),
-        'With `"any"`, [either node serves](../operations/mounting.md#either-node-serves) NBD '
+        'With `"any"`, [either node serves](../operations/nbd-clients.md#either-node-serves) NBD '
         "clients, which stay connected when the primary changes. Set the same value on both nodes.",
         default="primary",
     )
