@@ -395,7 +395,7 @@ class VolumeSettings:
         'With `engine = "etcd"`: if a node has reached a majority of etcd but not its peer for '
         "this long, it serves the volume even though it may lack acknowledged writes. It acts "
         "as `--lose-data` does. See [One node after an outage]"
-        "(../operations/troubleshooting.md#only-one-node-is-back-after-an-outage).",
+        "(details/troubleshooting.md#serve-after-an-outage).",
         default=0.0,
         default_text="off",
     )
