@@ -246,7 +246,7 @@ class VolumeSettings:
         "How much a resync or a rebuild may slow clients down while a replica is not in sync. "
         "With `clients` it takes little of the time, with `balanced` up to half, and with "
         "`redundancy` all that it can use. The value on the resync's source applies. See "
-        "[Control a resync](../failover-and-resync.md#control-a-resync).",
+        "[Control a resync](../operations/resync.md).",
         default="balanced",
     )
     #: 0 for no limit.

@@ -27,6 +27,7 @@ FOLLOWED_WHOLE = {
     "docs/operations/failover.md",
     "docs/operations/install.md",
     "docs/operations/mounting.md",
+    "docs/operations/resync.md",
     "docs/operations/services.md",
     "docs/operations/snapshots.md",
 }

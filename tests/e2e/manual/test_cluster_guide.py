@@ -17,7 +17,7 @@ WITHOUT_ETCD = "docs/operations/without-etcd.md"
 HOW_TOS = {
     "daily": [
         (DAILY, "Read the status", "Switch the primary"),
-        ("docs/failover-and-resync.md", "Control a resync"),
+        ("docs/operations/resync.md",),
         ("docs/operations/security.md", "Let a group read the status", "TLS for NBD clients"),
         ("docs/operations/mounting.md",),
         ("docs/operations/services.md",),

@@ -45,7 +45,7 @@ def test_renaming_copies_nothing(small_pair: Pair) -> None:
     pair.start_in_sync(primary=pair.alpha)
     write(pair.alpha, 0, 8 * MIB)
     pair.alpha.ctl_ok("demote", "r0", "--drop-clients")
-    follow(steps_in("docs/operations/without-etcd.md", "Rename a node"), pair)
+    follow(steps_in("docs/reference/details/without-etcd.md", "Rename a node"), pair)
     for node in (pair.beta, pair.alpha):
         text = node.config_path.read_text()
         node.config_path.write_text(text.replace("[volumes.r0]", "[volumes.data]"))

@@ -18,6 +18,7 @@ from tests.support.daemon import wait_for
 
 slow = pytest.mark.slow
 PAIR_PAGE = "docs/operations/without-etcd.md"
+PAIR_DETAILS = "docs/reference/details/without-etcd.md"
 
 
 def problems(node):
@@ -168,7 +169,7 @@ def set_up_pair(site, folder):
 def test_manual_renews_and_changes_the_authority_of_a_pair(site):
     set_up_pair(site, site.folder / "pki")
     old = fingerprints(site)
-    for step in steps_in(PAIR_PAGE, "Renew a certificate", "Change the CA"):
+    for step in steps_in(PAIR_DETAILS, "Renew a certificate", "Change the CA"):
         run_without_a_disconnect(site, step)
     assert not old & fingerprints(site)
     for name in NODES:
@@ -178,7 +179,7 @@ def test_manual_renews_and_changes_the_authority_of_a_pair(site):
 @slow
 def test_manual_moves_a_node_to_a_new_address(site):
     set_up_pair(site, site.folder / "pki")
-    *reloads, last = steps_in(PAIR_PAGE, "Move a node to a new address")
+    *reloads, last = steps_in(PAIR_DETAILS, "Move a node to a new address")
     for step in reloads:
         run_without_a_disconnect(site, step)
     site.run(last.node, last.text)
