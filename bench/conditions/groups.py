@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from bench import lane_share
-from bench.conditions import replay
+from bench.conditions import checked, replay
 from bench.conditions.sampling import Row, Run, ratio, watch_lane
 from bench.contender import Contender, Served
 from bench.contenders import CONTENDERS
@@ -247,6 +247,15 @@ GROUPS = {
         (Row("disk-read-4k-32", required=0.9, aim=1), Row(WRITE_32, required=0.9, aim=1)),
     ),
     "trims": Group(trims, (Row(WRITE_32, required=0.8, aim=0.95),)),
+    "checked": Group(
+        checked.measure,
+        (
+            Row("disk-read-4k-1", required=0.9, aim=1),
+            Row("disk-read-4k-32", required=0.9, aim=1),
+            Row("disk-read-1m", required=0.85, aim=1),
+            *[Row(key, required=0.97, aim=1) for key in (WRITE_1, WRITE_32, COMMIT, STREAM)],
+        ),
+    ),
     "holder": Group(
         holder,
         (Row("disk-read-4k-1", required=0.55, aim=0.8), Row("disk-read-1m", required=0.6, aim=0.8)),

@@ -21,10 +21,10 @@ MUTANTS: tuple[Mutant, ...] = (
         cases=_CASES,
     ),
     mutant(
-        "lane-checks-a-partial-first-block",
+        "lane-skips-the-first-block",
         "rules_digests.c:find_blocks",
         "(header->offset + BLOCK_BYTES - 1)",
-        "header->offset",
+        "(header->offset + BLOCK_BYTES)",
         unit_tests=_RULES,
     ),
     mutant(
