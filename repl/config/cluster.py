@@ -84,7 +84,7 @@ class ClusterSettings:
     keep_deleted_s: float = setting(
         kinds.seconds(1, 365 * 86400, or_off=True),
         "How long this node keeps a deleted volume or a former replica in its "
-        "[wastebasket](../operations/disks.md#the-wastebasket). 0 keeps none.",
+        "[wastebasket](../operations/deleting.md#the-wastebasket). 0 keeps none.",
         name="keep_deleted",
         default=86400.0,
         default_text='`"1d"`',

@@ -9,7 +9,10 @@ from tests.support.daemon import ROOT, wait_for
 
 CLUSTER = "docs/operations/cluster.md"
 DAILY = "docs/operations/daily.md"
+DELETING = "docs/operations/deleting.md"
 DISKS = "docs/operations/disks.md"
+MOVING = "docs/operations/moving.md"
+RENAMING = "docs/operations/renaming.md"
 TROUBLESHOOTING = "docs/operations/troubleshooting.md"
 WITHOUT_ETCD = "docs/operations/without-etcd.md"
 #: Pages with the sections to follow, or alone for all of them. Each list runs on the README's
@@ -105,7 +108,7 @@ def test_manual_leads_through_the_life_of_a_volume():
         site.follow(page, "Create a volume", "Change its settings")
         site.follow(DAILY, "See the whole cluster")
         assert listed(site, "volumes")["db"]["settings"]["cache"] == "writeback"
-        site.follow(page, "Move a replica")
+        site.follow(MOVING, "Move a replica")
         assert listed(site, "volumes")["db"]["nodes"] == ["alpha", "witness"]
         site.follow(DAILY, "Reboot a machine")
         assert listed(site, "nodes")["alpha"]["primaries"] == 0
@@ -113,16 +116,17 @@ def test_manual_leads_through_the_life_of_a_volume():
 
         site.power_off("witness")
         wait_for(lambda: not listed(site, "nodes")["witness"]["up"], what="the witness is down")
-        site.follow(page, "When a node dies")
+        site.follow(MOVING, "When a node dies")
         volume = listed(site, "volumes")["db"]
         assert (volume["nodes"], volume["in_sync"]) == (["alpha", "beta"], True)
         site.run("alpha", "replctl wait db --for services --timeout 60; grep first /srv/db/file")
 
-        site.follow(page, "Rename a volume", "Delete a volume")
+        site.follow(RENAMING, "Rename a volume")
+        site.follow(DELETING, "Delete a volume")
         assert list(listed(site, "volumes")) == ["r0"]
         for name in NODES:
             site.run(name, "! mountpoint /srv/db")
-        site.follow(page, "Undo a deletion")
+        site.follow(DELETING, "Undo a deletion")
         site.run("alpha", "replctl delete db --purge --confirm db")
         site.run("alpha", "! ls /srv/repl/db.*")
 
@@ -171,7 +175,7 @@ def test_manual_renames_a_volume_of_the_files():
     with readme_site() as site:
         site.follow(WITHOUT_ETCD, "Add a volume")
         site.wait_ready()
-        site.follow(DISKS, "Rename a volume")
+        site.follow(RENAMING, "Rename a volume in configuration files")
         site.wait_as_in_readme()
 
 

@@ -89,7 +89,7 @@ def test_postgresql_that_is_deleted_by_mistake_is_back_with_one_command():
         cluster.follow("postgresql")
         commits = Commits(cluster).started()
         with riding_through("deletion", commits):
-            cluster.site.follow("docs/operations/volumes.md", "Delete a volume", "Undo a deletion")
+            cluster.site.follow("docs/operations/deleting.md", "Delete a volume", "Undo a deletion")
         fail_over(cluster, "db", commits)
 
 
