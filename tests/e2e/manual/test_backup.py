@@ -1,4 +1,4 @@
-"""The manual's page on backups, typed in on the README's cluster while a client writes."""
+"""The manual's pages on backups, typed in on the README's cluster while a client writes."""
 
 import pytest
 
@@ -7,6 +7,7 @@ from tests.e2e.site import readme_site
 from tests.support.daemon import wait_for
 
 PAGE = "docs/operations/backup.md"
+RESTORING = "docs/operations/restoring.md"
 #: Appends 1, 2, 3 and so on, each number synced before the next.
 START_WRITER = """
 echo "the only copy" > /srv/data/report
@@ -60,12 +61,12 @@ def test_files_of_a_busy_volume_come_back_from_the_mount_the_image_and_the_resto
         site.run("alpha", "replctl set r0 backup=")
         site.run("alpha", LOSE_FILES)
 
-        mount, unmount = steps_in(PAGE, "Get one file back")
+        mount, unmount = steps_in(RESTORING, "Get one file back")
         site.run(mount.node, mount.text)
         assert_files_are_in(site, "/srv/old")
         site.run(unmount.node, unmount.text)
 
-        site.follow(PAGE, "Restore")
+        site.follow(RESTORING, "Restore")
         site.run("beta", "mountpoint /srv/data")
         assert_files_are_in(site, "/srv/data")
         site.run("beta", "mount -o loop /srv/r0.img /srv/old")
