@@ -20,9 +20,11 @@ from tests.e2e.verify.test_damage import (
 from tests.e2e.verify.test_verify import UNSAMPLED, damage, verify
 from tests.support.daemon import MIB
 from tests.support.listing import DEADLINE_S, ctl, wait_healthy
-from tests.support.three_replicas import backings_of, running_nodes, wait_serving
+from tests.support.three_replicas import backings_of, create_three, running_nodes, wait_serving
 
 pytestmark = pytest.mark.slow
+
+CONTENT = DATA[: 4 * MIB]
 
 
 def causes(volume):
@@ -41,6 +43,19 @@ def wait_no_finding(node, cause):
 def run_last_step(node, finding):
     _replctl, *words = shlex.split(finding["next_steps"][-1]["command"])
     return node.ctl(*words, deadline_s=DEADLINE_S)
+
+
+def fill(client, node):
+    """Write `CONTENT`, and give it its digests."""
+    client.pwrite(CONTENT, 0)
+    client.flush()
+    ctl(node, "verify", "db")
+
+
+def corrupt_disk(nodes, node):
+    with backings_of(nodes, "db")[node.name].open("r+b", buffering=0) as backing:
+        os.pwrite(backing.fileno(), bytes(HEALED_BLOCKS_MAX * BLOCK), MIB)
+        os.fsync(backing.fileno())
 
 
 def test_the_status_counts_the_checked_bytes_and_the_heals(small_pair):
@@ -109,7 +124,6 @@ def test_the_advice_for_replicas_that_agree_lists_the_block(small_pair):
 
 @pytest.mark.timeout(600)
 def test_a_corrupting_disk_hands_over_once_when_no_client_prevents_it():
-    data = DATA[: 4 * MIB]
     with running_nodes() as cluster:
         nodes = cluster.all
         ctl(nodes[0], "create", "db", "4MiB", "--nodes=alpha,beta", "prefer=alpha")
@@ -117,16 +131,12 @@ def test_a_corrupting_disk_hands_over_once_when_no_client_prevents_it():
         bad = wait_serving(nodes[:2], "db")
         (good,) = (each for each in nodes[:2] if each is not bad)
         with connected(bad, "db") as client:
-            client.pwrite(data, 0)
-            client.flush()
-            ctl(bad, "verify", "db")
-            with backings_of(nodes, "db")[bad.name].open("r+b", buffering=0) as backing:
-                os.pwrite(backing.fileno(), bytes(HEALED_BLOCKS_MAX * BLOCK), MIB)
-                os.fsync(backing.fileno())
-            assert client.pread(len(data), 0) == data
+            fill(client, bad)
+            corrupt_disk(nodes, bad)
+            assert client.pread(len(CONTENT), 0) == CONTENT
             assert bad.name in wait_finding(good, "disk-corrupts", "db")["sentence"]
             bad.wait_volume(lambda v: v["fitness"]["leaves_disk"], "would switch", "db")
-            assert client.pread(len(data), 0) == data
+            assert client.pread(len(CONTENT), 0) == CONTENT
         good.wait_volume(lambda v: v["serving"], "has taken over", "db", DEADLINE_S)
 
         def is_ready(volume):
@@ -140,3 +150,21 @@ def test_a_corrupting_disk_hands_over_once_when_no_client_prevents_it():
         assert (fitness["corrupting_nodes"], fitness["leaves_disk"]) == ([bad.name], False)
         assert len(bad.events("SWITCH_STARTED")) == 1
         assert not bad.events("GAVE_WAY")
+
+
+@pytest.mark.timeout(600)
+def test_the_services_of_three_replicas_follow_the_switch_from_a_corrupting_disk(tmp_path):
+    program = tmp_path / "program"
+    program.write_text("#!/bin/sh\n")
+    program.chmod(0o755)
+    with running_nodes(cluster=(f'commands = "{tmp_path}"',)) as cluster:
+        bad, secondary, _follower = create_three(cluster.all, "db", f"start=command:{program}")
+        with connected(bad, "db") as client:
+            fill(client, bad)
+            corrupt_disk(cluster.all, bad)
+            assert client.pread(len(CONTENT), 0) == CONTENT
+
+        def runs_services(volume):
+            return volume["serving"] and volume["services"]["state"] == "running"
+
+        secondary.wait_volume(runs_services, "runs the services", "db", DEADLINE_S)

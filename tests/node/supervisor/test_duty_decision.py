@@ -12,7 +12,7 @@ from repl.cluster.catalogue.entries import (
     VolumeEntry,
 )
 from repl.cluster.catalogue.handovers import Switch
-from repl.node.supervisor.catalogue.duty_decision import Facts, State, state_of
+from repl.node.supervisor.catalogue.duty_decision import Facts, State, has_good_replica, state_of
 
 FIRST = PlacedReplica("a", 1, "/srv/r0.img")
 SECOND = PlacedReplica("b", 2, "/srv/r0.img")
@@ -111,3 +111,16 @@ def test_only_a_primary_that_is_in_sync_hands_over(status, state):
 def test_a_creation_ends_before_a_handover():
     facts = facts_of(creation=Creation())
     assert state_of(facts, status_of("primary"), Switch("b")) is State.CREATION_UNFINISHED
+
+
+@pytest.mark.parametrize(
+    ("status", "follows"),
+    [
+        ({}, True),
+        ({"fitness": {"corrupting_nodes": ["a"]}}, True),
+        ({"fitness": {"corrupting_nodes": ["b"]}}, False),
+        ({"replicas": {"in_sync": ["a", "c"]}}, False),
+    ],
+)
+def test_the_primary_follows_a_holder_only_to_a_good_replica(status, follows):
+    assert has_good_replica(status, "b") == follows

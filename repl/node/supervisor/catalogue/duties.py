@@ -28,7 +28,7 @@ from repl.api.jobs import (
 )
 from repl.api.schema import VolumeStatus
 from repl.api.standby import COPY_SNAPSHOT
-from repl.api.status import corrupting_nodes, failover_blockers, is_in_sync, is_verify_awaited
+from repl.api.status import failover_blockers, is_in_sync, is_verify_awaited
 from repl.attach.registry import Folder
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue.entries import Trouble, VolumeEntry
@@ -231,9 +231,7 @@ class Duties:
         holder = None if status.get("second_holder") else status.get("holder")
         if holder is not None and holder["node"] != self._node:
             is_chosen = bool(by) and not by.startswith(BY)
-            replicas = status.get("replicas")
-            has_data = not replicas or holder["node"] in replicas["in_sync"]
-            is_able = has_data and holder["node"] not in corrupting_nodes(status)
+            is_able = duty_decision.has_good_replica(status, holder["node"])
             is_ready = _is_sound(status) and is_able and may_take(view, entry, holder["node"])
             sight = Sight(
                 holder["node"],

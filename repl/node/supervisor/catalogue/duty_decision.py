@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from repl.api.replicas import is_outside_pair
 from repl.api.schema import VolumeStatus
-from repl.api.status import is_connected, is_in_charge, is_in_sync, problem_code
+from repl.api.status import corrupting_nodes, is_connected, is_in_charge, is_in_sync, problem_code
 from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.handovers import Handover
 
@@ -103,6 +103,13 @@ def state_of(facts: Facts | None, status: VolumeStatus, handover: Handover | Non
 def is_switch_pending(status: VolumeStatus, handover: Handover | None) -> bool:
     """Return whether a handover is still wanted, and no peer has become the primary."""
     return handover is not None and all(peer["role"] != "primary" for peer in status["peers"])
+
+
+def has_good_replica(status: VolumeStatus, node: str) -> bool:
+    """Return whether the primary may follow a holder to that node, if the pair is in sync."""
+    replicas = status.get("replicas")
+    has_data = not replicas or node in replicas["in_sync"]
+    return has_data and node not in corrupting_nodes(status)
 
 
 def is_relocated_from(entry: VolumeEntry, node: str) -> bool:
