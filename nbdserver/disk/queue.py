@@ -338,6 +338,7 @@ class DiskQueue:
         """Like `adopt`, for another change. Unless the ring completes it, a thread calls `work`."""
         io = Io(_CALL, offset, length, self._sector_bytes, done, context)
         io.changes = True
+        io.holds_sync = True
         io.blocking = partial(self._run, self._threads, io, work)
         return self._adopt(io)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.sim.mutants.mutant import Mutant, mutant
+from tests.sim.violation import Rule
 
 _DATA_PATH = "tests/node/worker/datapath/lane/test_trims.py"
 _LEAVING = "tests/lane/test_leaving.py"
@@ -128,6 +129,14 @@ MUTANTS: tuple[Mutant, ...] = (
         " or self.keeps_space",
         "",
         unit_tests=_DATA_PATH,
+    ),
+    mutant(
+        "sync-overtakes-a-recalled-trim",
+        "DiskQueue.adopt_call",
+        "io.holds_sync = True",
+        "pass",
+        Rule.PROTOCOL,
+        script="lane-recalled-trim-holds-the-sync",
     ),
     mutant(
         "failed-punch-of-the-lane-is-not-repeated",
