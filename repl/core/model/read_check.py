@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, auto
 
 #: The blocks that differ from their stored digests: by its offset, the digest that each one has.
 Mismatches = dict[int, bytes]
@@ -17,6 +17,15 @@ class ReadCheck(Enum):
     #: Like `HEAL`, but fail such a read.
     STRICT = "strict"
     OFF = "off"
+
+
+class Answer(Enum):
+    """What the engine does with a read that has met a mismatch."""
+
+    SERVE = auto()
+    FAIL = auto()
+    #: Drop the data. The core tells when to read again.
+    WAIT = auto()
 
 
 @dataclass(slots=True)

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
@@ -19,7 +18,7 @@ from repl.core.model.coverage import Cover
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span, overlapping
 from repl.core.model.outbox import Op
-from repl.core.model.read_check import Mismatches, ReadCheck
+from repl.core.model.read_check import Answer, Mismatches, ReadCheck
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import pieces
 from repl.core.verify.state import VerifyState
@@ -40,15 +39,6 @@ EVENT_GAP_S: Final = 60.0
 
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
-
-
-class Answer(Enum):
-    """What the engine does with the data of a read."""
-
-    SERVE = auto()
-    FAIL = auto()
-    #: Drop the data. The core tells when to read again.
-    WAIT = auto()
 
 
 @dataclass(slots=True)

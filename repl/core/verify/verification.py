@@ -535,7 +535,10 @@ class Verification(Feature):
             return
         self._end_sweep()
         self._on_new_run()
-        self._tell_damage()
+        # Reads can heal hundreds of blocks a second. `tick` then tells of them together.
+        has_only_healed = new.run == old.run and not new.ranges and not old.ranges
+        if not has_only_healed or self._volume.now - self._told_s >= KEEP_INTERVAL_S:
+            self._tell_damage()
         report.emit_changes(self._volume, old, new)
         if new.run == old.run and new.differences and not old.differences:
             report.emit_differences(self._volume, new)

@@ -9,10 +9,9 @@ import json
 import sys
 from collections.abc import Callable
 
-from repl.core.model.read_check import ReadCheck
+from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.verify import checked_reads
-from repl.core.verify.checked_reads import Answer
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, paired
@@ -181,6 +180,16 @@ def more_reads_than_the_peer_serves_at_once_are_all_healed(pair: Pair) -> None:
     ops = seeds.ask(pair.scenario, [(OpKind.READ, at, BLOCK_BYTES) for at in blocks] * 3, 60.0)
     expect(all(op.acked for op in ops), Rule.CONVERGENCE, "a read does not end")
     expect_healed(pair.primary)
+
+
+@case
+def many_heals_share_their_events(pair: Pair) -> None:
+    for offset in range(0, 20 * BLOCK_BYTES, BLOCK_BYTES):
+        pair.checker.plant(pair.primary, offset, 1)
+        read(pair.scenario, offset)
+    pair.scenario.run(10.0)
+    told = [line for line in pair.world.log if "DAMAGE_HEALED" in line]
+    expect(0 < len(told) < 10, Rule.CONVERGENCE, f"{len(told)} events tell of them")
 
 
 def play(name: str) -> None:

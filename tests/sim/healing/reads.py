@@ -5,9 +5,8 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from repl.core.model.read_check import Mismatches, ReadCheck
+from repl.core.model.read_check import Answer, Mismatches, ReadCheck
 from repl.core.model.verify_jobs import Fetched
-from repl.core.verify.checked_reads import Answer
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing.disk import Flaw, block_of
 from tests.sim.violation import Rule, Violation

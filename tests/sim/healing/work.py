@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, cast
 from repl.core.model.differences import Span
 from repl.core.model.findings import Findings
 from repl.core.model.outbox import CopyJob, SendJob
-from repl.core.model.read_check import ReadCheck
+from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched, StoreDigests
 from repl.core.replication.heals import Verdict
-from repl.core.verify.checked_reads import Answer
 from repl.core.wire import Type
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import DigestFile

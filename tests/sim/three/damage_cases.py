@@ -14,12 +14,11 @@ from typing import Any
 
 from repl.core import actions as commands
 from repl.core.model.findings import Findings, RunState
-from repl.core.model.read_check import ReadCheck
+from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import Fetched, VerifyOrder
 from repl.core.verify import checked_reads
-from repl.core.verify.checked_reads import Answer
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.features import plan_of
 from tests.sim.geometry import MIB, Geometry, applied

@@ -25,9 +25,9 @@ from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
 from nbdserver.requests import Extents, Request, Responder, StatusRequest
 from nbdserver.wire.replies import reply_read
 from repl.core.model.coverage import Cover
+from repl.core.model.read_check import Answer
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.model.verify_jobs import Fetched
-from repl.core.verify.checked_reads import Answer
 from repl.core.volume import Volume
 from repl.disk.replica.backing import Backing, is_bad_sector
 from repl.disk.replica.digests import Expected

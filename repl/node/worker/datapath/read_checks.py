@@ -14,7 +14,7 @@ from nbdserver.linux.transfers import Buffer
 from nbdserver.requests import Request
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import BLOCK_BYTES
-from repl.core.verify.checked_reads import Answer
+from repl.core.model.read_check import Answer
 from repl.core.volume import Volume
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import Expected
