@@ -97,6 +97,8 @@ def _delete(nodes: Nodes, *names: str) -> None:
 def _sync(nodes: Nodes) -> None:
     for node in nodes:
         subprocess.run(["sync", "--file-system", str(node.backings)], check=True)
+        # Otherwise each round would leave its copies in the loop device's file.
+        subprocess.run(["fstrim", str(node.disk_folder)], check=True)
 
 
 def _free_bytes(nodes: Nodes) -> int:
