@@ -119,7 +119,7 @@ def restore(source: Source, seed_fd: int, offset: int, end: int) -> int:
             _overwrite(seed_fd, data, start)
         left_bytes -= size
         if not left_bytes or count == STEP_RUNS:
-            _start_writeback(seed_fd, start + size)
+            _start_writeback(seed_fd, offset, start + size)
             return start + size
     return end
 
@@ -138,8 +138,12 @@ def _punch(seed_fd: int, offset: int, length: int) -> None:
         raise OSError(errno.EOPNOTSUPP, "the filesystem cannot punch a hole")
 
 
-def _start_writeback(seed_fd: int, end: int) -> None:
-    """Begin to write the last step to the disk, and free the cache of the steps before it."""
+def _start_writeback(seed_fd: int, start: int, end: int) -> None:
+    """Begin to write a step to the disk. Wait for the steps before it, and free their cache."""
+    if start:
+        # The source's writes queue behind all that is on its way to the disk.
+        with writing():
+            write_range_out(seed_fd, 0, start)
     os.posix_fadvise(seed_fd, 0, end, os.POSIX_FADV_DONTNEED)
 
 
@@ -169,5 +173,5 @@ def copy(source: Source, seed_fd: int, offset: int, checker: Checker) -> int:
         with writing():
             for start, stop in filled(data):
                 write_all(seed_fd, [memoryview(data)[start:stop]], at + start)
-    _start_writeback(seed_fd, end)
+    _start_writeback(seed_fd, offset, end)
     return end
