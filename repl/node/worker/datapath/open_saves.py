@@ -33,6 +33,9 @@ LINGER_S = 0.01
 #: An addition has at most this much data. The disk's queue reads a larger save, while the thread
 #: writes the one before.
 ADDITION_BYTES_MAX: Final = 256 << 10
+#: A batch is no larger either. So a stream of larger writes would need several syncs for each MiB,
+#: where ordinary saves share one.
+SMALL_WRITE_BYTES_MAX: Final = 32 << 10
 
 #: The blocks of a batch, their old content, those that need a careful read instead, and covers.
 Batch = tuple[list[Span], list[Piece], list[Span], list[Cover]]

@@ -31,6 +31,7 @@ from repl.disk.replica.snapshots.patience import Patience, describe
 from repl.disk.replica.snapshots.place import AreaDirectory
 from repl.node.worker.datapath.open_saves import (
     ADDITION_BYTES_MAX,
+    SMALL_WRITE_BYTES_MAX,
     Additions,
     AdditionsMaker,
     save_additions,
@@ -149,6 +150,8 @@ class SnapshotJobs:
             return has_news
         # A repair changes its block unsaved, and only the queue lets a read wait for that.
         if self._disk.order.changing:
+            return False
+        if max(map(_length_of, spans)) > SMALL_WRITE_BYTES_MAX:
             return False
         return self._add(spans) or self._add_to_new_save(spans)
 

@@ -14,7 +14,7 @@ from repl.core.model.record import Bitmaps
 from repl.core.snapshots.guard import SaveGuard
 from repl.core.snapshots.keeper import OPEN_S_MAX, Keeper
 from repl.disk.delta.format import BLOCK_BYTES
-from repl.node.worker.datapath.open_saves import ADDITION_BYTES_MAX
+from repl.node.worker.datapath.open_saves import ADDITION_BYTES_MAX, SMALL_WRITE_BYTES_MAX
 from repl.node.worker.datapath.snapshot_jobs import SnapshotJobs
 from tests.disk.replica.snapshots.model import AREA_ID, GROWN_BYTES, NO_LIMIT, SIZE_BYTES, Node
 from tests.sim.snapshots.work import Additions, AdditionsMaker
@@ -155,7 +155,13 @@ def test_a_save_is_read_through_the_queue_while_that_has_a_change(saving):
 
 
 def test_a_large_save_is_left_to_a_turn(saving):
-    assert not saving.jobs.serve_lane([(0, ADDITION_BYTES_MAX), THIRD])
+    starts = range(0, ADDITION_BYTES_MAX + 1, SMALL_WRITE_BYTES_MAX)
+    assert not saving.jobs.serve_lane([(at, SMALL_WRITE_BYTES_MAX) for at in starts])
+    assert not saving.gate.is_saving
+
+
+def test_the_save_of_a_large_write_is_left_to_a_turn(saving):
+    assert not saving.jobs.serve_lane([(0, SMALL_WRITE_BYTES_MAX + BLOCK_BYTES)])
     assert not saving.gate.is_saving
 
 
