@@ -257,6 +257,7 @@ class Moves(Feature):
         if guest.connected and not self.wants_guest:
             guest.drop("the move does not continue now")
         self._replace_unlisted_zeroes(guest)
+        self._replace_unproven_zeroes(guest)
         if self._procedure.is_running:
             if self._why_no_swap(guest) is not None:
                 self._call_off()
@@ -273,6 +274,15 @@ class Moves(Feature):
             # This marks the lost blocks dirty. The newcomer's snapshots may share the zeroes, and
             # it compares them on each new connection.
             newcomer.drop("a lost block is no longer damaged: the handshake begins anew")
+
+    def _replace_unproven_zeroes(self, newcomer: Peer) -> None:
+        """Keep the zeroes rule: before a swap, have a lost block without a digest copied again."""
+        # Only a replacement gives an unreadable block a digest, so a move that waits would
+        # reconnect without end.
+        if not self._verify.damaged or self._why_no_swap(newcomer) is not None:
+            return
+        if newcomer.source is not None and newcomer.source.has_lost_without_digest():
+            newcomer.drop("a lost block has no digest: the handshake begins anew")
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         """Tell the newcomer of a new generation, which all later frames carry."""

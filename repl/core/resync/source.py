@@ -519,6 +519,11 @@ class Source:
         """Return whether this resync has given up a block that none of these ranges has."""
         return any(not overlapping(ranges, offset, offset + 1) for offset in self._lost)
 
+    def has_lost_without_digest(self) -> bool:
+        """Return whether this resync has given up a block whose loss no stored digest proves."""
+        coverage = self._volume.coverage
+        return any(not coverage.is_on or coverage.uncovered.any_in(at, 1) for at in self._lost)
+
     def _send_parts(self, chunk: _Chunk, parts: list[tuple[int, bytes]]) -> None:
         if not parts:
             self._window_bytes -= chunk.length

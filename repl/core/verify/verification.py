@@ -79,6 +79,8 @@ class Verification(Feature):
         self._kept, self._kept_s = self.findings, volume.now
         #: Whether the volume has had three replicas in this process.
         self._has_had_three = False
+        #: Whether a newcomer has joined, and this replica's damage is yet to be compared with it.
+        self._has_new_peer = False
         #: The findings whose damage was last told in events, and when.
         self._told, self._told_s = self.findings, -KEEP_INTERVAL_S
         self._listed = self.findings.differences, self.findings.damage
@@ -310,6 +312,15 @@ class Verification(Feature):
         self._links.on_peer_changed(peer)
         if peer.connected and volume.third is None:
             self._change(self.findings.void(volume.wall_clock_s, volume.record.node_id))
+            self._has_new_peer = bool(self.state.damaged)
+
+    def _examine_zeroes(self) -> None:
+        """Keep the zeroes rule: have a newcomer list its zeroes, and store the right digests."""
+        pair = self._pair
+        if pair is not None and pair.peer.is_established and pair.check_term() and pair.is_leader:
+            self._has_new_peer = False
+            spans = [(start, end - start) for start, end, _ in self.state.damaged]
+            self.urgent.heal(spans, lambda _lost: None)
 
     def on_peer_in_sync(self, peer: Peer) -> None:
         """Report what a full resync has found, if one has just ended."""
@@ -332,6 +343,8 @@ class Verification(Feature):
                 checks.tick()
         self.urgent.tick()
         self.checked_reads.tick()
+        if self._has_new_peer:
+            self._examine_zeroes()
         self.digests.tick()
         self._forget_former_replicas()
         if volume.now - self._told_s >= KEEP_INTERVAL_S:

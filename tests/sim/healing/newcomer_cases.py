@@ -1,4 +1,4 @@
-"""A move's newcomer has zeroes for a lost block, which then leaves the list of damage.
+"""A move's newcomer has zeroes for a lost block, which then leaves the list or loses its digest.
 
 `python -m tests.sim.healing.newcomer_cases NAME` plays one case for the hunt of a mutant.
 """
@@ -18,13 +18,30 @@ from tests.sim.ledger import OpKind
 from tests.sim.violation import Rule, Violation
 
 
-class Zeroed:
-    """A move that waits, because both replicas have the same damage in the block at `AT`."""
+class Moving:
+    """The nodes of a move."""
 
     def __init__(self, pair: Pair) -> None:
         self.pair = pair
         self.staying = pair.primary
         self.newcomer = pair.world.mover.spare
+
+    def finish(self) -> None:
+        self.pair.until(lambda: self.staying.core.query(queries.move, "")["state"] == "done", 60.0)
+
+    def expect_equal_copy(self) -> None:
+        """The move ends, and the newcomer has the block as the staying node does."""
+        self.finish()
+        copy = disk_of(self.newcomer).shown(AT, BLOCK_BYTES)
+        if copy != disk_of(self.staying).shown(AT, BLOCK_BYTES):
+            raise Violation(Rule.SPREAD, f"{self.newcomer.name} has another block at {AT}")
+
+
+class Zeroed(Moving):
+    """A move that waits, because both replicas have the same damage in the block at `AT`."""
+
+    def __init__(self, pair: Pair) -> None:
+        super().__init__(pair)
         for node in (pair.primary, pair.secondary):
             pair.checker.plant(node, AT, 1)
         pair.world.mover.is_reconciling = False
@@ -36,13 +53,6 @@ class Zeroed:
         """Change the start of the block, and wait for the reply."""
         (op,) = seeds.ask(self.pair.scenario, [(kind, AT, length)], 30.0)
         self.pair.until(lambda: op.acked)
-
-    def expect_equal_copy(self) -> None:
-        """The move ends, and the newcomer has the block as the staying node does."""
-        self.pair.until(lambda: self.staying.core.query(queries.move, "")["state"] == "done", 60.0)
-        copy = disk_of(self.newcomer).shown(AT, BLOCK_BYTES)
-        if copy != disk_of(self.staying).shown(AT, BLOCK_BYTES):
-            raise Violation(Rule.SPREAD, f"{self.newcomer.name} has another block at {AT}")
 
 
 CASES: dict[str, Callable[[Zeroed], None]] = {}
@@ -97,10 +107,103 @@ def the_digests_are_lost_in_a_crash(move: Zeroed) -> None:
     move.expect_equal_copy()
 
 
+class Rebuild(Moving):
+    """A replacement of the secondary, which does not wait for the primary's damage."""
+
+    def __init__(self, pair: Pair) -> None:
+        super().__init__(pair)
+        pair.lose_secondary()
+
+    def send_zeroes(self) -> None:
+        """Begin, and wait until the newcomer has zeroes for the block at `AT`."""
+        mover = self.pair.world.mover
+        mover.is_reconciling = False
+        mover.begin(self.staying, is_replacement=True, is_zeroes=True)
+        self.pair.until(lambda: disk_of(self.newcomer).in_range(AT, BLOCK_BYTES))
+
+    def lose_digests(self) -> None:
+        assert not self.staying.core.record.moved_to, "the swap has come first"
+        self.pair.checker.on_file_fault(self.staying)
+        self.staying.turn(self.staying.core.verification.on_digest_file_lost)
+
+    def switch(self) -> None:
+        self.staying.demote(lambda _verdict: None)
+        self.pair.until(lambda: not self.staying.core.is_primary)
+        self.pair.scenario.run(1.0)
+        self.pair.world.promote(self.newcomer)
+        self.pair.until(lambda: self.newcomer.serving)
+        self.pair.primary = self.newcomer
+
+    def expect_failed_read(self) -> None:
+        if self.pair.fetch().lost != [(AT, BLOCK_BYTES)]:
+            raise Violation(Rule.READ_DAMAGE, f"a read of the lost byte {AT} does not fail")
+
+
+REBUILDS: dict[str, Callable[[Rebuild], None]] = {}
+
+
+def rebuild_case(play: Callable[[Rebuild], None]) -> Callable[[Rebuild], None]:
+    REBUILDS[play.__name__] = play
+    return play
+
+
+@rebuild_case
+def a_listed_block_loses_its_digest(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    rebuild.send_zeroes()
+    rebuild.lose_digests()
+    rebuild.expect_equal_copy()
+
+
+@rebuild_case
+def a_listed_block_loses_its_digest_while_clients_are_held(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    rebuild.send_zeroes()
+    rebuild.pair.until(lambda: rebuild.staying.core.state.is_changing_generation)
+    rebuild.lose_digests()
+    rebuild.expect_equal_copy()
+
+
+@rebuild_case
+def an_unreadable_block_loses_its_digest(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.spoil(rebuild.staying, AT)
+    rebuild.send_zeroes()
+    rebuild.lose_digests()
+    rebuild.finish()
+    rebuild.expect_failed_read()
+
+
+@rebuild_case
+def the_newcomer_becomes_primary_before_a_background_pass(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    with seeds.without_background_passes():
+        rebuild.send_zeroes()
+        rebuild.finish()
+        rebuild.pair.scenario.run(1.0)
+        rebuild.switch()
+        rebuild.expect_failed_read()
+
+
+@rebuild_case
+def the_newcomer_is_left_alone_before_a_background_pass(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    with seeds.without_background_passes():
+        rebuild.send_zeroes()
+        rebuild.finish()
+        rebuild.pair.scenario.run(4.0)
+        rebuild.switch()
+        rebuild.staying.stop()
+        rebuild.pair.until(lambda: rebuild.newcomer.core.record.alone)
+        rebuild.expect_failed_read()
+
+
 def play(name: str) -> None:
     """Play a case. Raises `Violation`."""
     with paired(features=("moves",)) as pair:
-        CASES[name](Zeroed(pair))
+        if name in REBUILDS:
+            REBUILDS[name](Rebuild(pair))
+        else:
+            CASES[name](Zeroed(pair))
 
 
 def main(name: str) -> int:

@@ -1800,6 +1800,24 @@ MUTANTS: tuple[Mutant, ...] = (
         case="the_digests_are_lost_in_a_crash",
         cases="tests.sim.healing.newcomer_cases",
     ),
+    mutant(
+        "swap-with-zeroes-for-a-block-without-a-digest",
+        "Moves.poll",
+        "self._replace_unproven_zeroes(guest)",
+        "pass",
+        Rule.SPREAD,
+        case="a_listed_block_loses_its_digest",
+        cases="tests.sim.healing.newcomer_cases",
+    ),
+    mutant(
+        "leave-the-zeroes-of-a-newcomer-unlisted",
+        "Verification.tick",
+        "self._examine_zeroes()",
+        "pass",
+        Rule.READ_DAMAGE,
+        case="the_newcomer_becomes_primary_before_a_background_pass",
+        cases="tests.sim.healing.newcomer_cases",
+    ),
     # Features beside each other.
     mutant(
         "lose-the-proof-of-damage-in-a-crash",
