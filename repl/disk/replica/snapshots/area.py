@@ -46,6 +46,8 @@ MERGE_BYTES = 1 << 20
 ROOMY_BYTES = 16 << 20
 #: Quick saves may then take this much, before an ordinary one measures the free space again.
 QUICK_BYTES: Final = 1 << 20
+#: A disk that has gone may come back. It then costs the blocks of one save, and not all snapshots.
+_UNREADABLE: Final = BAD_SECTOR | {errno.ENXIO, errno.ENODEV}
 #: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
 FETCH_SHARE: Final = 0.9
 
@@ -696,7 +698,7 @@ def read_readable(backing: Image, offset: int, length: int, unreadable: list[Spa
         try:
             return read_blocks(backing, start, size)
         except OSError as error:
-            if error.errno not in BAD_SECTOR:
+            if error.errno not in _UNREADABLE:
                 raise
             return None
 

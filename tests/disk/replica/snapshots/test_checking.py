@@ -1,5 +1,7 @@
 """Damage of the backing is no snapshot's good data, and a check finds each damaged saved block."""
 
+import errno
+
 import pytest
 
 from repl.core.model.coverage import Coverage
@@ -149,3 +151,18 @@ def test_a_zeroing_saves_a_hole_that_is_damage_as_spoiled(block):
     with pytest.raises(Damaged):
         reading.read(node.area, 1, block * BLOCK_BYTES, 512)
     assert reading.measure(node.area, 1) == len(good.blocks) * BLOCK_BYTES, "no true hole is saved"
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.ENXIO, errno.ENODEV])
+def test_a_save_that_cannot_read_the_backing_costs_only_its_blocks(monkeypatch, number):
+    node = Node()
+    node.backing.write(BLOCK_BYTES, b"kept")
+    node.cut()
+
+    def fail(_buffers, _offset):
+        raise OSError(number, "cannot be read")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node.backing, "preadv", fail)
+        node.area.save([], unread=[(0, BLOCK_BYTES)])
+    assert reading.read(node.area, 1, BLOCK_BYTES, 4) == b"kept"
