@@ -110,12 +110,24 @@ class AutomaticFailover(Failover):
     def _may_take_over(self) -> bool:
         if self.stands_back or not self._are_peers_silent():
             return False
+        if self._may_have_shut_primary_out:
+            return False
         if self._two_of_three.is_due:
             return True
         return self._needs_grant_to_serve() or self._outage.is_due(self.policy)
 
     def _are_peers_silent(self) -> bool:
         return all(self._is_silent(peer) for peer in self._volume.peers.values())
+
+    @property
+    def _may_have_shut_primary_out(self) -> bool:
+        """Whether the primary may be silent only because this full node has refused connections.
+
+        Over-committed disks fill up together, and a full primary makes no claim of its own.
+        """
+        volume = self._volume
+        wait_s = volume.timeouts.meeting_s + self.takeover_wait_s
+        return volume.now - volume.health.thin_full_s < wait_s
 
     # The claims of a node that need not be armed.
 

@@ -72,6 +72,8 @@ class Examination:
         """Take the last measurement of the backing's filesystem."""
         self._state.is_thin = is_thin
         self._state.has_free_space = has_free_space
+        if is_thin and self._volume.full:
+            self._state.thin_full_s = self._volume.now
 
     def on_supervisor(self, ailments: Sequence[Ailment]) -> None:
         """Take the ailments that the supervisor has found."""

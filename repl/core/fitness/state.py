@@ -18,6 +18,7 @@ class FitnessState:
         self.report = FitnessReport()
         self.disk_trouble = ""
         self.disk_proven_s = -math.inf
+        self.thin_full_s = -math.inf
         #: Whether the backing's disk may be over-committed, and `FitnessReport.has_free_space`.
         self.is_thin = False
         self.has_free_space: bool | None = None

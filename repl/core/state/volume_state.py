@@ -145,6 +145,10 @@ class Health(Protocol):
         """When the last probe that has succeeded began."""
 
     @property
+    def thin_full_s(self) -> float:
+        """When this node's disk was last seen to be over-committed and full."""
+
+    @property
     def disk_wait_s(self) -> float:
         """The age of the oldest operation on the disks."""
 

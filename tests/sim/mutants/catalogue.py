@@ -1358,6 +1358,14 @@ MUTANTS: tuple[Mutant, ...] = (
         script="fitness-thin-primary-fills",
     ),
     mutant(
+        "take-over-from-a-primary-that-was-shut-out",
+        "AutomaticFailover._may_take_over",
+        "self._may_have_shut_primary_out",
+        "False",
+        Rule.LIVENESS,
+        script="fitness-thin-pair-fills",
+    ),
+    mutant(
         "give-way-to-a-peer-without-free-space",
         "GivingWay.is_due",
         "self._is_only_full and not self._has_space_for_the_volume(theirs)",
