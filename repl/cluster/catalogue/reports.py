@@ -171,6 +171,8 @@ class ReplicaReport:
     is_resyncing: bool = False
     #: It has no snapshots, or they could keep all its data if a client trimmed that.
     can_keep_trimmed: bool = False
+    #: A write has found no space under its backing.
+    is_full: bool = False
 
     @property
     def advice(self) -> Advice:

@@ -102,9 +102,21 @@ def _move(view: ClusterView, node: str, volumes: list[VolumeEntry]) -> Iterator[
 
 def _is_movable(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
     is_busy = volume.move or volume.relocation or volume.creation or volume.revival
-    if is_busy or placement.stranded_by(view, volume, node):
+    if is_busy or _would_wait(view, volume, node) or placement.stranded_by(view, volume, node):
         return False
     return bool(placement.candidates_beside(view, volume, volume.nodes_without(node)))
+
+
+def _would_wait(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
+    """Return whether a move from the node would wait for a replica that stays.
+
+    It would free nothing meanwhile, and keep that replica's own node from moving the volume.
+    """
+    reports = {each.node: view.report_of(volume.name, each) for each in volume.replicas}
+    own = reports.pop(node, None)
+    if own is not None and own.is_serving and not own.is_in_sync:
+        return True
+    return any(each is None or each.is_unusable or each.is_full for each in reports.values())
 
 
 def _is_short(view: ClusterView, node: str) -> bool:

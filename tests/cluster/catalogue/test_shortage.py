@@ -74,6 +74,29 @@ def test_no_move_is_advised_that_the_other_node_would_refuse():
     assert commands(warning(scene(15, spare_gib=40))) == []
 
 
+def with_replica(view, node, **fields):
+    """Return the view with another state of the node's replica of `web`."""
+    replicas = view.reports[node].replicas
+    changed = replicas | {"web": replace(replicas["web"], **fields)}
+    report = replace(view.reports[node], replicas=changed)
+    return replace(view, reports={**view.reports, node: report})
+
+
+@pytest.mark.parametrize(
+    ("node", "fields", "moved"),
+    [
+        ("b", {"is_full": True}, "db"),
+        ("b", {"has_failed": True}, "db"),
+        ("a", {"is_serving": True, "is_in_sync": False}, "db"),
+        ("b", {"is_serving": True, "is_in_sync": False}, "web"),
+    ],
+    ids=["peer is full", "peer has failed", "peer is behind", "this node is behind"],
+)
+def test_a_move_is_advised_only_if_the_staying_replica_can_carry_it_out(node, fields, moved):
+    view = with_replica(scene(15), node, **fields)
+    assert commands(warning(view)) == [f"replctl move {moved} --from a"]
+
+
 def test_no_move_is_advised_that_would_free_nothing():
     loads = LOADS | {"web": Load(0)}
     assert commands(warning(scene(15, spare_gib=60), loads)) == []

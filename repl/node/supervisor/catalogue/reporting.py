@@ -186,6 +186,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         is_promotable=has_no_primary and status["promotable"]["ok"],
         promotion=status["promotable"]["code"] if has_no_primary else "",
         usage=_usage_of(status),
+        is_full=bool(status.get("disk_full")),
         can_keep_trimmed=_can_keep_trimmed(status),
         members=tuple(replicas["members"]) if replicas else (),
         follower=replicas["follower"] if replicas else "",
