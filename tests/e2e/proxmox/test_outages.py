@@ -1,5 +1,8 @@
 """The plugin while a node or etcd is away, and beside a daemon of an older release."""
 
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from tests.e2e.proxmox.scene import opened, read, refusal, running_site, write
@@ -112,6 +115,21 @@ def test_a_pair_makes_and_clones_a_template_while_one_node_is_down(site, alpha):
     write(alpha.activate(disk), b"on one replica")
     clone = alpha.clone(alpha.make_base(disk), site.new_guest())
     assert read(alpha.activate(clone)) == b"on one replica"
+
+
+def test_a_clone_whose_node_dies_fails_and_can_be_repeated(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    write(alpha.activate(disk), b"template")
+    base = alpha.make_base(disk)
+    guest = site.new_guest()
+    site.nodes["beta"].signal_worker(signal.SIGSTOP, disk)
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(refusal, alpha.clone, base, guest)
+        wait_for(lambda: alpha.sizes(guest))
+        site.nodes["beta"].kill()
+        assert task.result().code == "NODE_LAGS"
+    assert alpha.sizes(guest) == {}
+    assert read(alpha.activate(alpha.clone(base, guest))) == b"template"
 
 
 def test_a_daemon_of_release_0_4_is_named_as_too_old():

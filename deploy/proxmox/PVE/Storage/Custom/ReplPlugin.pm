@@ -316,7 +316,8 @@ sub begin_creation ($daemon, %request) {
     return $begun->{entry};
 }
 
-# Return when the volume admits clients. The daemon fails a creation that is stuck.
+# Return when the volume admits clients. The daemon fails a creation that is stuck, if it can ask
+# all its nodes. Otherwise it answers at once, and the node that is down may never return.
 sub await_creation ($daemon, $entry) {
     my %request = (
         identity($entry),
@@ -324,18 +325,33 @@ sub await_creation ($daemon, $entry) {
         only_wait => JSON::true,
         wait_s => $entry->{source} ? $PROGRESS_PERIOD_S : $CREATE_WAIT_S,
     );
-    my $wait = sub { $daemon->post('cluster/create', %request) };
-    my $result = patiently($SETTLE_WAIT_S, \@UNSETTLED, $wait);
+    my $wait = sub {
+        my $answer = $daemon->post('cluster/create', %request);
+        refuse_stuck($answer) if $entry->{source};
+        return $answer;
+    };
+    my @passing = (@UNSETTLED, 'NODE_LAGS');
+    my $result = patiently($SETTLE_WAIT_S, \@passing, $wait);
     while ($result->{entry}{is_creating}) {
-        my $why = join '; ', map { describe_lag($_) } $result->{waiting}->@*;
+        my $why = describe_lags($result);
         if (!$entry->{source}) {
             fail('TIMED_OUT', "$entry->{name} was not created in time.", $why, 'replctl list');
         }
         warn "repl: waiting for $entry->{name}: $why\n";
-        $result = patiently($SETTLE_WAIT_S, \@UNSETTLED, $wait);
+        $result = patiently($SETTLE_WAIT_S, \@passing, $wait);
     }
     warn "repl: $_\n" for $result->{notes}->@*;
     return;
+}
+
+sub refuse_stuck ($result) {
+    return if !$result->{entry}{is_creating} || !any { $_->{is_stuck} } $result->{waiting}->@*;
+    my $what = "The copy $result->{entry}{name} cannot be finished.";
+    return fail('NODE_LAGS', $what, describe_lags($result), 'repeat the task');
+}
+
+sub describe_lags ($result) {
+    return join '; ', map { describe_lag($_) } $result->{waiting}->@*;
 }
 
 sub describe_lag ($lag) {
@@ -373,11 +389,12 @@ sub delete_volume ($daemon, $volume, %purge) {
     return $daemon->post('cluster/delete', identity($volume), %purge, wait_s => $DELETE_WAIT_S);
 }
 
-# Wait for the copies of a volume that an operator or a killed task has begun.
+# Wait for the copies of a volume that an operator or a killed task has begun. If one is stuck, the
+# caller's next step says how to remove it.
 sub await_copies ($daemon, $volume) {
     my @creations = grep { $_->{is_creating} } current($daemon, 'cluster')->{volumes}->@*;
     for my $copy (grep { $_->{source} =~ /\A\Q$volume\E@/ } @creations) {
-        unless_code(['NO_SUCH_VOLUME'], sub { await_creation($daemon, $copy) });
+        unless_code(['NO_SUCH_VOLUME', 'NODE_LAGS'], sub { await_creation($daemon, $copy) });
     }
     return;
 }
