@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
+import struct
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +15,9 @@ from typing import Self
 from tests.support.daemon import MIB, STOP_DEADLINE_S
 
 BLOCK_BYTES = 4096
+#: FS_IOC_SHUTDOWN, and FS_SHUTDOWN_FLAGS_LOGFLUSH.
+_SHUTDOWN = 0x8004587D
+_AFTER_LOG_FLUSH = 1
 #: By kind: the command that makes it. XFS needs 300 MiB, and btrfs 110 MiB.
 MAKERS = {
     "ext4": ("mkfs.ext4", "-q", "-m0", f"-b{BLOCK_BYTES}"),
@@ -90,6 +95,15 @@ class OwnFilesystem:
         freezer, self._freezer = self._freezer, None
         if freezer is not None:
             freezer.communicate(timeout=STOP_DEADLINE_S)
+
+    def fail(self) -> None:
+        """Let every later call fail with EIO, as if the disk had died. Not for btrfs."""
+        assert os.path.ismount(self.mount)
+        fd = os.open(self.mount, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fcntl.ioctl(fd, _SHUTDOWN, struct.pack("I", _AFTER_LOG_FLUSH))
+        finally:
+            os.close(fd)
 
     def fill(self) -> None:
         """Take all free blocks, until `make_room`. The filesystem must not be frozen."""

@@ -2,7 +2,7 @@
 
 A step is a call by which a worker builds a seed or makes a replica of one, and each step that
 `stepping` knows in the supervisor. `stepping.arm` chooses the one after which its process stops.
-If `FOLDER/hangs` exists, the copy of a seed hangs instead, and is soon given up.
+If `FOLDER/hangs` has the name of a worker's step, that step hangs instead, and is soon given up.
 """
 
 import functools
@@ -30,10 +30,12 @@ def _run_worker(folder: Path) -> int:
     from repl.node.worker import seeds
     from repl.node.worker.main import main
 
+    hangs = folder / "hangs"
+
     def counted(call):
         @functools.wraps(call)
         def step(*arguments, **options):
-            if call.__name__ == "copy" and (folder / "hangs").exists():
+            if hangs.exists() and hangs.read_text() == call.__name__:
                 seeds.HANG_S = 1
                 threading.Event().wait()
             result = call(*arguments, **options)

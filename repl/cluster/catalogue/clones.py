@@ -1,4 +1,4 @@
-"""Where a copy of a snapshot is placed, so that each node can build it from its own snapshot."""
+"""Where a copy of a snapshot is placed, how long its request holds, and what stalls it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from repl.cluster.catalogue import placement
-from repl.cluster.catalogue.entries import CREATION_VALID_S, NodeState, VolumeEntry
+from repl.cluster.catalogue.entries import CREATION_VALID_S, NodeState, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import SEEDS_LEVEL, ClusterView
 from repl.messages.errors import Refused
 from repl.messages.steps import Advice, Step
@@ -54,6 +54,33 @@ def no_place_at_source(view: ClusterView, volume: VolumeEntry, holders: Sequence
         steps.append(Step("or first move the source to another node", move))
     what = f"Cannot create {volume.name}."
     return Refused(what, "\n".join(lines), Advice(*steps), code="NO_PLACE")
+
+
+def stalled_by(view: ClusterView, volume: VolumeEntry) -> tuple[str, Trouble] | None:
+    """Return the node whose failed replica keeps a copy from being finished, with that trouble.
+
+    No replica is rebuilt during a creation, and a command waits for a copy without a limit.
+    """
+    creation = volume.creation
+    if creation is None or not creation.source_id:
+        return None
+    reports = [view.report_of(volume.name, each) for each in volume.replicas]
+    first = reports[0]
+    needed = len(reports)
+    if volume.lacks_second:
+        needed = 1
+    elif creation.may_lack_third or not volume.has_three:
+        needed = 1 if first is not None and first.is_whole else 2
+    for node, report in zip(volume.nodes[:needed], reports, strict=False):
+        if report is not None and report.has_failed:
+            name = volume.name
+            why = f"the copy of {volume.source} cannot be finished: its disk on {node} has failed"
+            advice = Advice(
+                Step("delete the unfinished copy", f"replctl delete {name} --confirm {name}"),
+                "then make it again",
+            )
+            return node, Trouble("DISK_UNUSABLE", why, advice, is_final=True)
+    return None
 
 
 def renewed(view: ClusterView, volume: VolumeEntry, now_s: int) -> VolumeEntry | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from repl.cluster.catalogue import keys, leftovers, rebuilding, third_replica
+from repl.cluster.catalogue import clones, keys, leftovers, rebuilding, third_replica
 from repl.cluster.catalogue.entries import (
     Creation,
     Move,
@@ -149,6 +149,10 @@ def of_creation(
     One that starts on one replica does not wait for the second. With `allows_degraded`, one with
     three replicas does not wait for a third whose node is down.
     """
+    if (stall := clones.stalled_by(view, volume)) is not None:
+        node, trouble = stall
+        yield Lag(node, trouble.why, trouble)
+        return
     if volume.lacks_second:
         volume = replace(volume, replicas=volume.replicas[:1], move=None)
     elif allows_degraded and volume.has_three and not view.is_up(volume.nodes[2]):

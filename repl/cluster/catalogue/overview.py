@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from repl.cluster.catalogue import (
+    clones,
     forgetting,
     groups,
     imports,
@@ -208,6 +209,9 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         # Its nodes tell only of a restore, or of nothing. No data of a client is at risk.
         waiting = imports.trouble_of(entry)
         found |= {"level": "degraded", "why": waiting.why, **waiting.advice.to_json()}
+    if (stall := clones.stalled_by(view, entry)) is not None:
+        _node, failure = stall
+        found |= {"why": failure.why, **failure.advice.to_json()}
     if twins := [
         n for n, each in view.reports.items() if entry.name in each.files and view.is_up(n)
     ]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 from collections.abc import Callable
 from functools import partial
@@ -59,7 +60,7 @@ class Seeds:
         elif build.is_hanging:
             self._builds.pop(command.backing, None)
             build.give_up()
-            raise build.refusal(f"its disk has not answered for {HANG_S:g} s")
+            raise build.hang_refusal()
         return build
 
     async def cancel(self, backing: str) -> None:
@@ -91,11 +92,19 @@ class Build:
         self._is_given_up = False
         #: When the present step began to wait for its turn.
         self._step_began_s: float | None = None
+        self._has_file = False
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     @property
     def is_hanging(self) -> bool:
         return self._step_began_s is not None and volume_now_s() - self._step_began_s > HANG_S
+
+    def hang_refusal(self) -> Refused:
+        """Return the error for a step that hangs. The first one touches only the seed's disk."""
+        why = f"its disk has not answered for {HANG_S:g} s"
+        if self._has_file:
+            return self.refusal(why)
+        return self._unwritable(OSError(errno.ETIMEDOUT, why))
 
     def give_up(self) -> None:
         """End the work after the present step, whose thread may still use the seed's file."""
@@ -140,7 +149,10 @@ class Build:
     async def _build(self, source: Source) -> None:
         command = self._command
         begin = partial(seed.begin, self._state_dir, command.backing, command.size_bytes)
+        self._step_began_s = volume_now_s()
         new = await self._write(begin)
+        self._step_began_s = None
+        self._has_file = True
         try:
             self._require_sound()
             # Without them, a reflink would pass damage on as good data.

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import clones, orders
+from repl.cluster.catalogue import clones, effects, orders, overview
 from repl.cluster.catalogue.entries import CREATION_VALID_S, Creation
 from repl.cluster.catalogue.reports import SEEDS_LEVEL, DiskReport, ReplicaReport, Usage
 from repl.messages.errors import Refused
@@ -130,3 +130,34 @@ def test_a_request_is_renewed_only_while_it_holds(age_s, is_renewed):
     cluster = with_template(disk("/srv", 1, 100))
     cluster.write(entry := clone(cluster))
     assert bool(clones.renewed(cluster.view, entry, BEGAN_S + age_s)) == is_renewed
+
+
+def with_failure(failed, *changes, is_whole):
+    """Return a cluster with the unfinished clone `new`, whose replica on one node has failed."""
+    cluster = with_template(disk("/srv", 1, 100))
+    cluster.write(clone(cluster, "new", *changes))
+    entry = cluster.catalogue.named("new")
+    for replica in entry.replicas:
+        report = ReplicaReport("new", replica.id, entry.counter, is_whole=is_whole)
+        report = replace(report, has_failed=replica.node == failed)
+        cluster.change_report(replica.node, replicas={"new": report})
+    return cluster.view, entry
+
+
+@pytest.mark.parametrize(
+    ("failed", "changes", "is_whole", "is_stuck"),
+    [
+        ("a", (), False, True),
+        ("b", (), False, True),
+        ("a", (), True, True),
+        ("b", (), True, False),
+        ("c", ("replicas=3",), True, True),
+    ],
+)
+def test_no_command_waits_for_a_failed_replica_that_it_needs(failed, changes, is_whole, is_stuck):
+    (lag,) = effects.of_creation(*with_failure(failed, *changes, is_whole=is_whole))
+    assert bool(lag.trouble and lag.trouble.is_final) == is_stuck
+
+
+def test_the_listing_advises_to_delete_a_clone_that_cannot_be_finished():
+    assert "replctl delete new" in overview.of_volume(*with_failure("a", is_whole=False))["next"]

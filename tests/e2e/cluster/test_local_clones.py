@@ -278,10 +278,36 @@ def test_a_local_copy_does_not_take_a_damaged_hole_for_zeroes(tmp_path):
 def test_a_source_that_hangs_on_one_node_does_not_hold_the_clone_up(tmp_path):
     with cluster(tmp_path, "ext4", prepare=lambda nodes: seeding.let_halt(nodes["beta"])) as nodes:
         content = take(nodes)
-        (nodes["beta"].folder / "hangs").touch()
+        (nodes["beta"].folder / "hangs").write_text("copy")
         ctl(nodes["alpha"], "clone", "db@then", "new")
         assert_each_replica_has(nodes, "new", content)
         assert not seed_files(nodes)
+
+
+@slow
+def test_a_clone_onto_a_disk_that_hangs_is_undone(tmp_path):
+    with cluster(tmp_path, "ext4", prepare=lambda nodes: seeding.let_halt(nodes["beta"])) as nodes:
+        take(nodes)
+        (nodes["beta"].folder / "hangs").write_text("begin")
+        assert error_of(nodes["alpha"], "clone", "db@then", "new")["code"] == "DISK_UNUSABLE"
+        assert "new" not in listed(nodes["alpha"])
+
+
+@slow
+@pytest.mark.parametrize(("victim", "late"), [("alpha", "beta"), ("beta", "alpha")])
+def test_a_clone_whose_disk_fails_before_its_first_generation_is_undone(tmp_path, victim, late):
+    with cluster(tmp_path, "xfs", prepare=lambda nodes: seeding.let_halt(nodes[late])) as nodes:
+        take(nodes)
+        with ThreadPoolExecutor(1) as thread:
+            stepping.arm(nodes[late].folder, 2)
+            words = ("clone", "db@then", "new", "--nodes=alpha,beta")
+            refusal = thread.submit(error_of, nodes[victim], *words)
+            wait_for(lambda: stepping.halted_at(nodes[late].folder) == "begin")
+            nodes[victim].wait_open("new")
+            nodes[victim].disk.fail()
+            nodes[late].thaw()
+            assert refusal.result()["code"] == "DISK_UNUSABLE"
+        assert "new" not in listed(nodes[late])
 
 
 @slow

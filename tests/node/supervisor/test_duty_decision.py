@@ -108,6 +108,15 @@ def test_only_a_primary_that_is_in_sync_hands_over(status, state):
     assert state_of(None, status, Switch("b")) is state
 
 
+@pytest.mark.parametrize(("seed_id", "state"), [("1", State.CREATION_UNFINISHED), ("", State.IDLE)])
+def test_a_clone_is_finished_without_its_first_replica_only_from_a_seed(seed_id, state):
+    facts = facts_of(SECOND, Creation(source="r1@monday", source_id="1"))
+    gone = {"connection_state": "connecting", "replication_state": "off", "disk_state": "unknown"}
+    gone["member"] = False
+    status = status_of("primary") | {"peers": [gone], "seed_id": seed_id}
+    assert state_of(facts, status, None) is state
+
+
 def test_a_creation_ends_before_a_handover():
     facts = facts_of(creation=Creation())
     assert state_of(facts, status_of("primary"), Switch("b")) is State.CREATION_UNFINISHED

@@ -190,7 +190,8 @@ def _creation(facts: Facts, status: VolumeStatus) -> State | None:
         return State.CREATION_UNFINISHED
     if is_in_sync(status):
         return State.SOURCE_ELSEWHERE
-    return None
+    # The first replica may never return. It is needed only for a copy that is still to be made.
+    return State.CREATION_UNFINISHED if has_copy(entry, status) else None
 
 
 def _first_promotion(facts: Facts, status: VolumeStatus) -> State | None:

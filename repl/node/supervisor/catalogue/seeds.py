@@ -30,6 +30,7 @@ from repl.node.tasks import Tasks
 #: How long a source that starts, restarts or is busy is waited for.
 SOURCE_WAIT_S: Final = 20.0
 RETRY_PAUSE_S: Final = 0.2
+REMOVAL_TIMEOUT_S: Final = 30.0
 #: The refusals that no wait changes.
 _DEFINITE: Final = ("SNAPSHOT_FAILED", "SNAPSHOT_NOT_HELD")
 
@@ -121,7 +122,7 @@ class Seeds:
         except ReplError as error:
             self._fail(seeding, Trouble(error.code, error.why, error.advice, is_final=True))
         except OSError as error:
-            why = f"{replica.backing} cannot be made: {error.strerror}"
+            why = f"{replica.backing} cannot be made: {error.strerror or 'its disk hangs'}"
             self._fail(seeding, Trouble("DISK_UNUSABLE", why, "check that disk", is_final=True))
         else:
             seeding.state = State.READY
@@ -142,7 +143,8 @@ class Seeds:
             if error.code == "DISK_UNUSABLE":
                 raise
             await self._cancel(entry, replica)
-            await file_work.run(seed.remove, self._config().node.state_dir, replica.backing)
+            async with asyncio.timeout(REMOVAL_TIMEOUT_S):  # the source may hang on this very disk
+                await file_work.run(seed.remove, self._config().node.state_dir, replica.backing)
             text = f"{entry.name} is not cloned within this node: {error.why or error.what}"
             self._volumes.emit(entry.name, "CLONE_NOT_LOCAL", text, error=error.code)
 
