@@ -41,13 +41,6 @@ def local_clone_is_never_copied(_world):
     yield duty_decision, "has_copy", lambda entry, _status: entry.creation.is_local
 
 
-def seed_of_a_deleted_clone_stays(_world):
-    async def discard(_seeds, _entry, _replica):
-        pass
-
-    yield Seeds, "discard", discard
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutant", "rule"),
@@ -56,7 +49,6 @@ def seed_of_a_deleted_clone_stays(_world):
         (abandoned_import_stays, "removed"),
         (snapshot_goes_during_its_copy, "source"),
         (local_clone_is_never_copied, "whole"),
-        (seed_of_a_deleted_clone_stays, "removed"),
     ],
 )
 def test_a_rule_that_is_taken_out_is_noticed(mutant, rule):
@@ -69,12 +61,15 @@ class SlowClone(Scene, ImagesWorld):
 
     given = (("seed_times_s", (SLOW_SEED_S,)), ("is_calm", True))
 
-    async def script(self):
+    async def begin_clone(self):
         await self.create_and_write()
         await self.operator._run("n2", SnapshotCreate(name="then"), NAME)
         await self.operator._run(
             "n2", orders.ClusterCreate(name="new", source=f"{NAME}@then", wait_s=0)
         )
+
+    async def script(self):
+        await self.begin_clone()
         await asyncio.sleep(2 * SLOW_SEED_S)
         if not self.seen["client of a copy"]:
             self.checks.fail("finished", "the clone has no client")
@@ -87,3 +82,33 @@ def request_is_not_renewed(_world):
 def test_a_slow_clone_outlasts_the_time_of_its_request():
     assert simulate(1, kind=SlowClone).failure is None
     assert simulate(1, request_is_not_renewed, SlowClone).failure.rule == "finished"
+
+
+class DeletedClone(SlowClone):
+    """A clone is deleted while its seeds are being built."""
+
+    def seed_files(self):
+        disks = (disk for node in self.nodes.values() for disk in node.disks)
+        return [path for disk in disks for path in disk.glob(".*.seed")]
+
+    async def script(self):
+        await self.begin_clone()
+        await asyncio.sleep(SLOW_SEED_S / 4)
+        assert self.seed_files()
+        await self.operator._run("n2", orders.ClusterDelete(name="new", wait_s=0))
+        await asyncio.sleep(SLOW_SEED_S / 2)
+        if self.seed_files():
+            self.checks.fail("removed", "the seed of the deleted clone stays")
+
+
+def seed_of_a_deleted_clone_stays(_world):
+    async def discard(_seeds, _entry, _replica):
+        pass
+
+    yield Seeds, "discard", discard
+
+
+@pytest.mark.slow
+def test_the_deletion_of_a_clone_removes_its_seeds():
+    assert simulate(1, kind=DeletedClone).failure is None
+    assert simulate(1, seed_of_a_deleted_clone_stays, DeletedClone).failure.rule == "removed"
