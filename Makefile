@@ -61,7 +61,7 @@ REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 unexport PYTHONDONTWRITEBYTECODE
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
-.PHONY: help setup demo deb lint test test-guards test-all test-release test-sanitized durations bench-quick bench \
+.PHONY: help setup demo deb docs lint test test-guards test-all test-release test-sanitized durations bench-quick bench \
   bench-full bench-scale bench-failover bench-operations bench-micro sim sim-orders torture fuzz cases screenshot clean
 
 help: ## this list
@@ -77,6 +77,10 @@ demo: ## two nodes and etcd on this machine: kill the primary, watch the other t
 deb: ## the Debian package for this machine's release, in dist/ (docs/operations/install.md)
 	@deploy/setup/setup.sh deb
 	@deploy/debian/build.sh dist
+
+docs: ## the manual as a site with search: build/html/index.html
+	@deploy/setup/setup.sh docs
+	@deploy/site/build.sh .cache/site/bin/python . build
 
 # The agents have no extension, and one has the package's name. So they need a run of their own.
 TYPES := mypy && mypy --cache-dir=.mypy_cache/agents --scripts-are-modules \

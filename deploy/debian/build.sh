@@ -42,8 +42,10 @@ address=${DEBEMAIL:-$(git config user.email 2>/dev/null || echo "$(id -un)@$(una
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$work/repl" "$folder"
+# The manual links to CONTRIBUTING.md and into bench/ and tests/, and its site checks each link.
 tar --create --exclude=__pycache__ --exclude='*.so' \
-    CHANGELOG.md LICENSE README.md pyproject.toml setup.py deploy docs nbdserver repl |
+    CHANGELOG.md LICENSE README.md pyproject.toml setup.py deploy docs nbdserver repl \
+    CONTRIBUTING.md bench tests |
     tar --extract --no-same-owner --directory "$work/repl"
 cd "$work/repl"
 cp -r deploy/debian debian

@@ -1,6 +1,6 @@
 """Print the package's copyright file: the project's licence, and that of everything it bundles.
 
-    licences.py BUNDLED-SITE-PACKAGES
+    licences.py BUNDLED-SITE-PACKAGES TOOLS-SITE-PACKAGES
     licences.py --check
 
 It fails if a bundled library, or a part of one, has a licence whose text would be missing.
@@ -41,6 +41,12 @@ NOTICES = {
     "obstore": "Copyright Development Seed. Its metadata declares the MIT licence, whose terms are "
     "at the top of this file.",
 }
+#: The tools whose scripts and styles are in the manual's site.
+IN_THE_SITE = ("furo", "pygments", "snowballstemmer", "sphinx")
+SITE_INTRODUCTION = """\
+The scripts and styles in /usr/share/doc/repl/html come from the Python packages below. Those
+of furo contain Gumshoe, copyright Chris Ferdinandi, and normalize.css, copyright Nicolas Gallagher
+and Jonathan Neal. Both have the MIT licence, whose terms are at the top of this file."""
 
 
 def debian_notices(package: str) -> str:
@@ -109,7 +115,7 @@ def has_texts(expression: str) -> bool:
     return any({*choice.split()} - {"AND"} <= KNOWN for choice in text.split(" OR "))
 
 
-def main(bundled: str) -> None:
+def main(bundled: str, tools: str) -> None:
     libraries = [each for each in distributions(path=[bundled]) if each.name != OWN_NAME]
     libraries.sort(key=lambda library: library.name.lower())
     paragraphs = [Path("LICENSE").read_text().strip(), INTRODUCTION]
@@ -117,6 +123,10 @@ def main(bundled: str) -> None:
     for library in libraries:
         paragraphs += section(library)
     paragraphs += ["=" * 79, Path(__file__).with_name("Unicode-3.0.txt").read_text().strip()]
+    paragraphs += ["=" * 79, SITE_INTRODUCTION]
+    for name in IN_THE_SITE:
+        (tool,) = distributions(name=name, path=[tools])
+        paragraphs += section(tool)
     print("\n\n".join(paragraphs))
 
 

@@ -32,7 +32,7 @@ FILES = """
 | `/var/lib/repl/` | The metadata and the events, unless `state_dir` says otherwise. |
 | `/run/repl/repld.sock` | The control socket, unless `control` says otherwise. |
 | `/usr/share/repl/` | Example configurations, alert rules and a dashboard. |
-| `/usr/share/doc/repl/` | The manual. Begin with `README.md`. |
+| `/usr/share/doc/repl/` | The manual. Begin with `html/index.html` or `README.md`. |
 """
 SUMMARIES = {
     "replctl.8": "operate replicated block devices",

@@ -11,6 +11,8 @@ export PATH="$PATH:/usr/sbin:/sbin"
 
 readonly TOOLS=(build-essential debhelper python3-dev python3-venv libffi8 libuv1 libxxhash-dev libzstd1)
 readonly SOURCES=(CHANGELOG.md LICENSE README.md pyproject.toml setup.py deploy docs nbdserver repl)
+# The manual's site links to these. A change in them is not worth a new package.
+readonly LINKED=(CONTRIBUTING.md bench tests)
 
 say() { printf 'set-up: %s\n' "$*" >&2; }
 
@@ -57,13 +59,13 @@ table = tomllib.load(sys.stdin.buffer)
 print(*table["build-system"]["requires"], *table["project"]["dependencies"], sep="\n")' <pyproject.toml)
     "$python" -m pip download --quiet --disable-pip-version-check --only-binary=:all: \
         --python-version "$version" --dest "$builder/wheels" "${requirements[@]}" \
-        --requirement deploy/debian/requirements.txt
+        --requirement deploy/debian/requirements.txt --requirement deploy/site/requirements.txt
 }
 
 build() {
     rm -rf "$builder"/{source,packages}
     mkdir -p "$builder"/{source,packages/partial}
-    cp -a "${SOURCES[@]}" "$builder/source"
+    cp -a "${SOURCES[@]}" "${LINKED[@]}" "$builder/source"
     inside PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels REPL_COMPILE="${REPL_COMPILE:-yes}" \
         DEBEMAIL="The test's builder <builder@test.invalid>" /source/deploy/debian/build.sh /packages
     cp "$folder/root/var/lib/dpkg/status" "$builder/status-without-tools"

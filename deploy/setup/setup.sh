@@ -7,6 +7,7 @@
 #   setup.sh release also those, Chromium, buildah, and in .cache Kubernetes, libvirt and conda-forge's Python and etcd
 #   setup.sh bench   also the servers that the benchmarks compare with, and their plotting tools
 #   setup.sh deb     only the tools that build the Debian package
+#   setup.sh docs    only the generator of the manual's site, in .cache; release has it too
 #   setup.sh fuzz    also the coverage-guided fuzzer
 #
 # Missing Debian packages are installed through apt, as root or with a sudo that needs no password.
@@ -206,6 +207,22 @@ add_extra() {
     echo "$wanted" >"$stamp"
 }
 
+make_site_venv() {
+    local folder=.cache/site wanted python
+    wanted="$(sha256sum <deploy/site/requirements.txt) $PWD"
+    [[ -x $folder/bin/python && -f $folder/stamp && $(<"$folder/stamp") == "$wanted" ]] && return 0
+    python=$(choose_python)
+    say "installing the site's generator in $folder"
+    "$python" -m venv --clear "$folder"
+    "$folder/bin/python" -m pip install --quiet --disable-pip-version-check \
+        --requirement deploy/site/requirements.txt || fail "pip could not install it (above)"
+    echo "$wanted" >"$folder/stamp"
+}
+
+if [[ ${1-} == docs ]]; then
+    make_site_venv
+    exit
+fi
 if [[ ${1-} == deb ]]; then
     install_packages "$DEB_PACKAGES"
     exit
@@ -236,6 +253,7 @@ if [[ ${1-} == release ]]; then
     deploy/setup/fetch-conda.sh .cache/conda-etcd etcd etcd
     deploy/setup/fetch-kubernetes.sh .cache/kubernetes
     deploy/setup/fetch-services.sh .cache/libvirt libvirt-daemon-system libvirt-clients
+    make_site_venv
     add_extra browser || fail "pip could not install the browser tests' packages (above)"
 fi
 if [[ ${1-} == bench ]]; then

@@ -95,6 +95,7 @@ FOR_RELEASE = (
     "e2e/web/test_browser.py",
     "e2e/web/test_cluster_page.py",
     "deploy/test_pip.py",
+    "deploy/test_site.py",
 )
 #: The tests of each share an emulated machine or a package, which every part would build again.
 UNDIVIDED = (

@@ -135,6 +135,7 @@ def assert_complete(guest):
         ls man/man8/replctl.8.gz man/man8/repld.8.gz man/man5/repld.toml.5.gz
         ls zsh/vendor-completions/_replctl fish/vendor_completions.d/replctl.fish
         ls repl/monitoring/alerts.yml doc/repl/deploy/examples/alpha.toml
+        ls doc/repl/html/index.html doc/repl/html/searchindex.js
         ls perl5/PVE/Storage/Custom/ReplPlugin.pm perl5/PVE/Storage/Custom/Repl/Daemon.pm
         grep -q 'LESSER GENERAL' doc/repl/copyright
         for agent in repl mount; do /usr/lib/ocf/resource.d/repl/$agent meta-data; done

@@ -32,8 +32,11 @@ def chromium():
 
 
 @contextlib.contextmanager
-def opened(browser, url, **options):
-    """Yield a page. At the end, it must have had no script error and no request elsewhere."""
+def opened(browser, url, within=None, **options):
+    """Yield a page. At the end, it must have had no script error and no request elsewhere.
+
+    Every request's address must begin with `within`, or else with `url`.
+    """
     faults = []
 
     def on_console(message):
@@ -46,7 +49,7 @@ def opened(browser, url, **options):
         page.set_default_timeout(TIMEOUT_MS)
         page.on("console", on_console)
         page.on("pageerror", lambda error: faults.append(error))
-        site = url.partition("#")[0]
+        site = within or url.partition("#")[0]
         page.on("request", lambda request: request.url.startswith(site) or faults.append(request))
         page.goto(url)
         yield page
