@@ -1833,7 +1833,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "guards.stored_form(damaged)",
         "()",
         Rule.COVERED,
-        features="digests",
+        case="write_again_in_a_guarded_range_and_crash",
+        cases="tests.sim.healing.busy_cases",
     ),
     mutant(
         "write-to-a-guarded-block-at-once",
