@@ -53,6 +53,12 @@ def test_an_unhealed_block_is_critical_and_has_a_way_out(volume, last_command):
     assert commands(verdict)[-1] == last_command
 
 
+def test_an_unhealed_block_of_a_former_primary_is_only_damage():
+    verdict = health.judge_volume(with_reads(recorded.secondary(), unhealed_blocks=1))
+    assert (verdict.level, verdict.cause) == (Level.DEGRADED, "damaged")
+    assert commands(verdict) == ["replctl verify r1 --heal"]
+
+
 def test_a_mismatch_on_which_the_replicas_agree_is_a_warning():
     verdict = health.judge_volume(with_reads(recorded.volume(), agreed_blocks=2))
     assert (verdict.level, verdict.cause) == (Level.DEGRADED, "checksum-mismatch")

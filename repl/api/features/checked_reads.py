@@ -18,7 +18,13 @@ from repl.messages.steps import Advice, Step
 def _mismatches(volume: VolumeStatus) -> Findings:
     if (reads := volume.get("read_check")) is None:
         return
-    if count := reads["unhealed_blocks"]:
+    is_primary = volume["role"] == "primary"
+    if (count := reads["unhealed_blocks"]) and volume["peers"] and not is_primary:
+        # Reads have found them before this node gave up its role. Now nothing heals them by itself.
+        blocks = counted(count, "block fails its checksum", "blocks fail their checksums")
+        step = Step("heal the damage", f"replctl verify {volume['name']} --heal")
+        yield Finding(DEGRADED, "damaged", f"{blocks} on this node", step)
+    elif count:
         blocks = counted(count, "block fails its checksum", "blocks fail their checksums")
         cause = "no peer could heal that" if volume["peers"] else "there is no other replica"
         effect = "reads there fail" if reads["mode"] == "strict" else "clients get damaged data"
