@@ -73,7 +73,9 @@ class CheckedReads:
         self._is_starting = False
         #: The pieces in `_queue`, or being checked, for which no read waits.
         self._unawaited: set[Span] = set()
+        #: When the last round of such checks began, and how many blocks were remembered then.
         self._retried_s = volume.now
+        self._retried_of = 0
         self._told_s = volume.now - EVENT_GAP_S
         #: Listed damage is not healed before this time, because a heal has not lasted.
         self._heals_listed_s = volume.now
@@ -125,11 +127,22 @@ class CheckedReads:
         volume = self._volume
         if not self.is_on:
             self._forget([*self._agreed, *self._unhealed])
-        elif volume.now - self._retried_s >= RETRY_S and not self._unawaited:
+        elif not self._unawaited and self._is_retry_due:
             self._retried_s = volume.now
+            self._retried_of = self._remembered_count
             self._forget(filter(self._is_settled, [*self._agreed, *self._unhealed]))
             for blocks in (self._unhealed, self._agreed):
                 self._check_unawaited(list(islice(blocks, RETRIED_MAX)))
+
+    @property
+    def _remembered_count(self) -> int:
+        return len(self._agreed) + len(self._unhealed)
+
+    @property
+    def _is_retry_due(self) -> bool:
+        """Whether a round is due. One that has settled a block is followed by the next at once."""
+        has_settled_any = self._remembered_count < self._retried_of
+        return has_settled_any or self._volume.now - self._retried_s >= RETRY_S
 
     def _is_settled(self, offset: int) -> bool:
         """Return whether a block has lost its digest, or is listed."""

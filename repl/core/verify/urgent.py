@@ -38,9 +38,13 @@ class Urgent:
         self._on_seen = on_seen
         #: The checks that wait for a term, or for the peer.
         self._postponed: list[Callable[[], None]] = []
+        #: The peers for which a check has waited in vain, and that have not been back.
+        self._missed: set[Link] = set()
 
     def tick(self) -> None:
         """Try the postponed checks again."""
+        if self._missed:
+            self._missed &= {link for link in self._links.all if _is_missing(link)}
         postponed, self._postponed = self._postponed, []
         for resume in postponed:
             resume()
@@ -288,10 +292,12 @@ class Urgent:
             if link is not None and link.pair.check_term() and link.pair.is_leader:
                 self._on_started()
                 link.checks.check(span, aim, on_checked)
-            elif is_awaited and not volume.failed:
+            elif is_awaited and not volume.failed and not self._has_missed(link, aim):
                 # A member reconnects, a resync starts or ends, or this node is being promoted.
                 self._postponed.append(attempt)
             else:
+                if link is not None and _is_missing(link) and volume.now >= until_s:
+                    self._missed.add(link)
                 check_alone()
 
         def check_alone() -> None:
@@ -304,6 +310,19 @@ class Urgent:
                 then(PieceOutcome())
 
         attempt()
+
+    def _has_missed(self, link: Link | None, aim: Aim) -> bool:
+        """Return whether a mismatch need not wait for a peer, because an earlier check has.
+
+        Such a peer can stay away for days, and one read may need hundreds of checks.
+        """
+        return aim.on_concluded is not None and link in self._missed
+
+
+def _is_missing(link: Link) -> bool:
+    """Return whether a peer is neither in sync nor being resynced."""
+    peer = link.pair.peer
+    return not peer.is_established and peer.source is None
 
 
 def _is_supplied(outcome: PieceOutcome, aim: Aim) -> bool:

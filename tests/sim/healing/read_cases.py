@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable
+from unittest import mock
 
 from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.verify_jobs import VerifyOrder
@@ -118,6 +119,44 @@ def a_returning_peer_heals_a_served_mismatch(pair: Pair) -> None:
     pair.until(pair.world.established)
     pair.scenario.run(2 * checked_reads.RETRY_S)
     expect_healed(pair.primary)
+
+
+@case
+def a_returning_peer_heals_more_blocks_than_one_round_takes(pair: Pair) -> None:
+    blocks = range(0, 8 * BLOCK_BYTES, BLOCK_BYTES)
+    pair.lose_secondary()
+    for offset in blocks:
+        pair.checker.plant(pair.primary, offset, 1)
+    read(pair.scenario, 0, blocks.stop)
+    with mock.patch.object(checked_reads, "RETRIED_MAX", 1):
+        pair.secondary.start()
+        pair.until(pair.world.established)
+        pair.scenario.run(2 * checked_reads.RETRY_S)
+    expect_healed(pair.primary)
+
+
+@case
+def only_the_first_read_waits_for_a_crashed_peer(pair: Pair) -> None:
+    pair.secondary.crash()
+    pair.checker.plant(pair.primary, AT, 1)
+    read(pair.scenario)
+    wait_s = pair.world.timeouts.peer_timeout_s / 2
+    (op,) = seeds.ask(pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], wait_s)
+    expect(op.acked, Rule.CONVERGENCE, "the second read waits too")
+
+
+@case
+def a_read_waits_again_for_a_peer_that_has_been_back(pair: Pair) -> None:
+    pair.secondary.crash()
+    pair.checker.plant(pair.primary, 0, 1)
+    read(pair.scenario, 0)
+    pair.secondary.start()
+    pair.until(pair.world.established)
+    pair.scenario.run(2 * checked_reads.RETRY_S)
+    pair.secondary.crash()
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.world.clock.after(1.0, pair.secondary.start)
+    expect(read(pair.scenario) is Answer.WAIT, Rule.READ_DAMAGE, "it gets the damaged block")
 
 
 @case

@@ -58,8 +58,14 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "served-mismatch-is-never-healed",
         "a_returning_peer_heals_a_served_mismatch",
-        Edit("CheckedReads.tick", "volume.now - self._retried_s >= RETRY_S", "False"),
+        Edit("CheckedReads.tick", "self._is_retry_due", "False"),
         Rule.UNHEALED,
+    ),
+    _bug(
+        "missed-peer-is-never-awaited-again",
+        "a_read_waits_again_for_a_peer_that_has_been_back",
+        Edit("Urgent.tick", "if self._missed:", "if False:"),
+        Rule.READ_DAMAGE,
     ),
     _bug(
         "read-leaves-listed-damage",
