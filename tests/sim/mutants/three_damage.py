@@ -96,7 +96,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "give-a-block-up-before-both-targets-are-asked",
         "Urgent._check_in_turn",
-        "if aim.heals and len(links) == 2",
+        "if aim.gives_up and len(links) == 2",
         "if False and len(links) == 2",
         frozenset({Rule.ACCUSED}),
         case="a_target_is_not_accused_of_a_block_that_the_other_target_supplies",
