@@ -17,12 +17,13 @@ from typing import Any
 from repl.core.handshake.decision import Action
 from repl.core.handshake.hello import Hello
 from repl.core.model import findings as stored_form
-from repl.core.model.coverage import ChangeWatch
+from repl.core.model.coverage import ChangeWatch, Cover
 from repl.core.model.damage import Seen
 from repl.core.model.differences import blocks_of, overlapping, union
 from repl.core.model.findings import PAIR, Findings, VerifyRun, merge, merge_returned
+from repl.core.model.outbox import Op
 from repl.core.model.progress import Progress
-from repl.core.model.read_check import ReadCheck
+from repl.core.model.read_check import Answer, Mismatches, ReadCheck
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import Fetched, Keep, VerifyOrder, VerifyResult
@@ -171,6 +172,19 @@ class Verification(Feature):
         if cut:
             self.urgent.fetch([(start, stop - start) for start, stop in cut], on_fetched)
         return bool(cut)
+
+    def cover_of_read(self, offset: int, length: int) -> Cover | None:
+        """Return the blocks of a client's read to compare; see `CheckedReads.cover_of`."""
+        return self.checked_reads.cover_of(offset, length)
+
+    def judge_read(self, read: Op, mismatches: Mismatches, again: Callable[[], None]) -> Answer:
+        """Decide on a read that has met a mismatch; see `CheckedReads.judge`."""
+        return self.checked_reads.judge(read, mismatches, again)
+
+    def count_read(self, read_bytes: int, checked_bytes: int) -> None:
+        """Count a read that is served."""
+        self.state.reads.read_bytes += read_bytes
+        self.state.reads.checked_bytes += checked_bytes
 
     def may_rewrite(self, offset: int, length: int) -> bool:
         """Report a bad sector under a DIGEST. Return whether the range may count as different.

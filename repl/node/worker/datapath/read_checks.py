@@ -36,8 +36,7 @@ class ReadChecks:
         run_turn: Callable[[Callable[[], None]], None],
     ) -> None:
         self._volume = volume
-        self._checked_reads = volume.verification.checked_reads
-        self._counts = volume.verification.state.reads
+        self._verification = volume.verification
         self._backing = backing
         self._threads = threads
         self._host = host
@@ -45,7 +44,7 @@ class ReadChecks:
 
     def cover_of(self, request: Request) -> Cover | None:
         """Describe the blocks of a read that are to be compared. None if there are none."""
-        return self._checked_reads.cover_of(request.offset, request.length)
+        return self._verification.cover_of_read(request.offset, request.length)
 
     def expected_now(self, cover: Cover) -> Expected | None:
         """Return the digests, unless that would wait for the disk."""
@@ -62,8 +61,8 @@ class ReadChecks:
 
     def count(self, request: Request, checked_blocks: int = 0) -> None:
         """Count a read that is served. `checked_blocks` is a mask."""
-        self._counts.read_bytes += request.length
-        self._counts.checked_bytes += min(request.length, checked_blocks.bit_count() * BLOCK_BYTES)
+        checked_bytes = min(request.length, checked_blocks.bit_count() * BLOCK_BYTES)
+        self._verification.count_read(request.length, checked_bytes)
 
     def judge(self, request: Request, data: Buffer, expected: Expected) -> Answer:
         """Compare the data of a read. After `Answer.WAIT`, the core gets the request again."""
@@ -71,7 +70,9 @@ class ReadChecks:
         mismatches = expected.mismatches(memoryview(data)[start : start + expected.length])
         answer = Answer.SERVE
         if mismatches:
-            answer = self._checked_reads.judge(request, mismatches, partial(self._again, request))
+            answer = self._verification.judge_read(
+                request, mismatches, partial(self._again, request)
+            )
         if answer is Answer.SERVE:
             self.count(request, expected.valid)
         return answer
