@@ -10,6 +10,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from markdown_it import MarkdownIt
+from markdown_it.token import Token
 from sphinx.application import Sphinx
 from sphinx.config import Config
 
@@ -19,9 +20,11 @@ INDEX = f"{MANUAL}/README.md"
 
 @dataclass(frozen=True)
 class Link:
-    #: The second-level heading that the link stands under, or "".
+    #: The `##` or `###` heading that the link stands under, or "".
     section: str
     page: str
+    #: The first page that an earlier cell of the same table row links to, or "".
+    lead: str
 
 
 @dataclass(frozen=True)
@@ -36,17 +39,28 @@ def links_of(tree: Path, page: str) -> Iterator[Link]:
     """Yield a page's links to existing Markdown files of the tree, in their order."""
     tokens = MarkdownIt("commonmark").enable("table").parse((tree / page).read_text("utf-8"))
     section = ""
+    lead = ""
     for index, token in enumerate(tokens):
-        if token.type == "heading_open" and token.tag == "h2":
+        if token.type == "heading_open" and token.tag in ("h2", "h3"):
             section = tokens[index + 1].content.replace("`", "")
-        for child in token.children or ():
-            address = urlsplit(str(child.attrs.get("href", "")))
-            if address.scheme or address.netloc or not address.path.endswith(".md"):
-                continue
-            path = posixpath.join(posixpath.dirname(page), unquote(address.path))
-            target = posixpath.normpath(path)
-            if not target.startswith(("/", "../")) and (tree / target).is_file():
-                yield Link(section, target)
+        if token.type == "tr_close":
+            lead = ""
+        targets = list(targets_of(tree, page, token))
+        for target in targets:
+            yield Link(section, target, lead)
+        if targets and not lead and tokens[index - 1].type == "td_open":
+            lead = targets[0]
+
+
+def targets_of(tree: Path, page: str, token: Token) -> Iterator[str]:
+    for child in token.children or ():
+        address = urlsplit(str(child.attrs.get("href", "")))
+        if address.scheme or address.netloc or not address.path.endswith(".md"):
+            continue
+        path = posixpath.join(posixpath.dirname(page), unquote(address.path))
+        target = posixpath.normpath(path)
+        if not target.startswith(("/", "../")) and (tree / target).is_file():
+            yield target
 
 
 def manual_of(tree: Path) -> list[str]:
@@ -70,7 +84,8 @@ def places_of(tree: Path) -> dict[str, Place]:
     places: dict[str, Place] = {}
     for link in links_of(tree, INDEX):
         if link.section and link.page != INDEX:
-            places.setdefault(link.page, Place(INDEX, link.section))
+            place = Place(link.lead) if link.lead in places else Place(INDEX, link.section)
+            places.setdefault(link.page, place)
     pages = [page for page in manual_of(tree) if page != INDEX]
     for overview in filter(is_overview, pages):
         places.setdefault(overview, place_beside(overview, places))
@@ -85,11 +100,11 @@ def is_overview(page: str) -> bool:
 
 
 def place_beside(page: str, places: dict[str, Place]) -> Place:
-    """Return the place of the last page from the same folder, or else from a folder above."""
+    """Return the group of the last page from the same folder, or else from a folder above."""
     folder = posixpath.dirname(page)
     while folder:
         for other in reversed(places):
-            if posixpath.dirname(other) == folder:
+            if posixpath.dirname(other) == folder and places[other].parent == INDEX:
                 return places[other]
         folder = posixpath.dirname(folder)
     return Place(INDEX)

@@ -15,8 +15,13 @@ GENERATOR = ROOT / ".cache/site/bin/python"
 SAMPLE = {
     "docs/README.md": """# Manual
 ## Start: here
-[Zebra](zebra.md), [apple](apple.md), [recipes](recipes/README.md)
-## Look up
+| Page | Reference |
+|---|---|
+| [Zebra](zebra.md) | [Details](reference/details/stripes.md) |
+| [Apple](apple.md), [recipes](recipes/README.md) | |
+
+## Later
+### Look up
 [Keys](reference/keys.md), [zebra again](zebra.md), [changes](../CHANGELOG.md)
 """,
     "docs/zebra.md": """# Zebra
@@ -29,6 +34,7 @@ SAMPLE = {
     "docs/recipes/soup.md": "# Soup\n",
     "docs/reference/keys.md": "# Keys\n",
     "docs/reference/details/locks.md": "# Locks\n",
+    "docs/reference/details/stripes.md": "# Stripes\n",
     "CHANGELOG.md": "# Changes\n[Bench](bench/README.md)\n",
     "bench/README.md": "# Bench\n",
     "bench/unlinked.md": "# Unlinked\n",
@@ -102,9 +108,9 @@ def test_navigation_follows_the_index_and_the_folders(browser, sample):
     with visit(browser, sample, "docs/README.html") as page:
         entries = page.locator(".sidebar-tree :is(.caption, a)").all_text_contents()
         nested = page.locator(".sidebar-tree .toctree-l2 a").all_text_contents()
-    start = ["Start: here", "Zebra", "Apple", "Recipes", "Soup", "Bread"]
+    start = ["Start: here", "Zebra", "Stripes", "Apple", "Recipes", "Soup", "Bread"]
     assert entries == [*start, "Look up", "Keys", "Changes", "Locks"]
-    assert nested == ["Soup", "Bread"]
+    assert nested == ["Stripes", "Soup", "Bread"]
 
 
 def test_pages_outside_the_manual_are_built_if_links_lead_there(sample):
