@@ -172,6 +172,10 @@ PROOFS = {
     "repl/disk/replica/seed.py::_install_digests": _SEED_USED,
     "repl/disk/replica/seed.py::withdraw": _SEED_SPENT,
     "repl/disk/delta/delta.py::Delta.create": _CUTS,
+    "repl/disk/replica/snapshots/seeding.py::_start_writeback": (
+        "disk/replica/snapshots/test_seeding.py::"
+        "test_a_step_of_a_copy_waits_until_the_earlier_steps_are_on_the_disk"
+    ),
     "repl/disk/replica/snapshots/seeding.py::share": (
         "disk/replica/snapshots/test_seeding.py::"
         "test_dirty_pages_are_written_before_the_reflink_holds_the_writes"

@@ -80,6 +80,14 @@ def test_dirty_pages_are_written_before_the_reflink_holds_the_writes(monkeypatch
     assert files.calls == [("write out", 0, ALIGNMENT_BYTES), ("share", 0, ALIGNMENT_BYTES)]
 
 
+def test_a_step_of_a_copy_waits_until_the_earlier_steps_are_on_the_disk(monkeypatch):
+    files = Files(monkeypatch, [])
+    monkeypatch.setattr(seeding.reading, "read", lambda *_: bytearray(BLOCK))
+    monkeypatch.setattr(seeding.os, "posix_fadvise", lambda *_: None)
+    seeding.copy(files.source, 4, seeding.STEP_BYTES, checker=None)
+    assert files.calls == [("write out", 0, seeding.STEP_BYTES)]
+
+
 @pytest.mark.parametrize(
     ("offset", "number", "expected"),
     [
