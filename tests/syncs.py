@@ -174,7 +174,7 @@ PROOFS = {
     "repl/disk/delta/delta.py::Delta.create": _CUTS,
     "repl/disk/replica/snapshots/seeding.py::_start_writeback": (
         "disk/replica/snapshots/test_seeding.py::"
-        "test_a_step_of_a_copy_waits_until_the_earlier_steps_are_on_the_disk"
+        "test_a_copy_has_only_one_mib_on_its_way_to_the_disk"
     ),
     "repl/disk/replica/snapshots/seeding.py::share": (
         "disk/replica/snapshots/test_seeding.py::"

@@ -201,7 +201,8 @@ class Build:
                 offset = await self._step(partial(seeding.skip_holes, source, offset, limit))
             covers = coverage.covers_of_unsaved(offset, seeding.STEP_BYTES)
             checker = Checker(self._engine.verify_host.expected, covers)
-            offset = await self._step(partial(seeding.copy, source, seed_fd, offset, checker))
+            copy = partial(seeding.copy, source, seed_fd, offset, checker)
+            offset = await self._step(copy, rests=True)
             self._advance(source, offset)
 
     def _advance(self, source: Source, offset: int) -> None:

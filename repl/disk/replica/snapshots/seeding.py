@@ -139,7 +139,7 @@ def _punch(seed_fd: int, offset: int, length: int) -> None:
 
 
 def _start_writeback(seed_fd: int, start: int, end: int) -> None:
-    """Begin to write a step to the disk. Wait for the steps before it, and free their cache."""
+    """Begin to write a range to the disk. Wait for all before it, and free their cache."""
     if start:
         # The source's writes queue behind all that is on its way to the disk.
         with writing():
@@ -173,5 +173,5 @@ def copy(source: Source, seed_fd: int, offset: int, checker: Checker) -> int:
         with writing():
             for start, stop in filled(data):
                 write_all(seed_fd, [memoryview(data)[start:stop]], at + start)
-    _start_writeback(seed_fd, offset, end)
+        _start_writeback(seed_fd, at, at + length)
     return end

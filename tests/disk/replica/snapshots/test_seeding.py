@@ -9,6 +9,7 @@ from repl.disk.replica.snapshots import seeding
 from repl.disk.replica.snapshots.seeding import ALIGNMENT_BYTES, PIECE_BYTES, PIECE_EXTENTS
 from repl.system.extents import Extent
 
+MIB = 1 << 20
 GIB = 1 << 30
 BLOCK = 4096
 
@@ -80,12 +81,12 @@ def test_dirty_pages_are_written_before_the_reflink_holds_the_writes(monkeypatch
     assert files.calls == [("write out", 0, ALIGNMENT_BYTES), ("share", 0, ALIGNMENT_BYTES)]
 
 
-def test_a_step_of_a_copy_waits_until_the_earlier_steps_are_on_the_disk(monkeypatch):
+def test_a_copy_has_only_one_mib_on_its_way_to_the_disk(monkeypatch):
     files = Files(monkeypatch, [])
     monkeypatch.setattr(seeding.reading, "read", lambda *_: bytearray(BLOCK))
     monkeypatch.setattr(seeding.os, "posix_fadvise", lambda *_: None)
-    seeding.copy(files.source, 4, seeding.STEP_BYTES, checker=None)
-    assert files.calls == [("write out", 0, seeding.STEP_BYTES)]
+    end = seeding.copy(files.source, 4, 0, checker=None)
+    assert files.calls == [("write out", 0, at) for at in range(MIB, end, MIB)]
 
 
 @pytest.mark.parametrize(
