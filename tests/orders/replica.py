@@ -432,6 +432,9 @@ class Replica:
         if isinstance(command, commands.SnapshotList):
             summary, volume_id = {"used_bytes": 0}, f"{self.record.volume_id:016x}"
             return {"volume_id": volume_id, "snapshots": self._snapshots(), "summary": summary}
+        if isinstance(command, commands.SnapshotSeed):
+            # `ImageReplica` builds seeds. Elsewhere, a clone is copied.
+            raise Refused("It gives no seed.", code="SNAPSHOT_FAILED")
         assert isinstance(command, commands.Promote), command
         if not self.is_primary and (command.peer_dead or command.lose_data):
             self._force(command)
