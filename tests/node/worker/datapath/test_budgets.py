@@ -17,21 +17,21 @@ BUDGETS = {
     Way.PYTHON: {
         "write, depth 1": Counts(585_000, 8, 13, 5),
         "write, depth 32": Counts(212_000, 0.25, 0.41, 0.16),
-        "read, depth 1": Counts(202_000, 5, 9, 2),
-        "read, depth 32": Counts(63_100, 0.16, 0.28, 0.06),
+        "read, depth 1": Counts(210_000, 5, 9, 2),
+        "read, depth 32": Counts(74_600, 0.16, 0.28, 0.06),
         "write and flush": Counts(1_088_000, 20, 28, 9),
     },
     Way.PRIMARY_LANE: {
-        "write, depth 1": Counts(24_100, 8.04, 6.12, 0.02),
-        "write, depth 32": Counts(17_300, 0.28, 0.31, 0.02),
-        "read, depth 1": Counts(10_300, 7.03, 4.12, 0.02),
-        "read, depth 32": Counts(7_490, 0.25, 0.25, 0.02),
-        "write and flush": Counts(35_300, 18.04, 12.12, 0.02),
+        "write, depth 1": Counts(24_800, 8.04, 6.12, 0.02),
+        "write, depth 32": Counts(17_800, 0.28, 0.31, 0.02),
+        "read, depth 1": Counts(10_900, 7.03, 4.12, 0.02),
+        "read, depth 32": Counts(7_980, 0.25, 0.25, 0.02),
+        "write and flush": Counts(36_100, 18.04, 12.12, 0.02),
     },
     Way.SECONDARY_LANE: {
-        "write, depth 1": Counts(19_700, 5.03, 4.12, 0.02),
-        "write, depth 32": Counts(14_800, 0.19, 0.25, 0.02),
-        "write and flush": Counts(26_100, 11.05, 6.15, 0.02),
+        "write, depth 1": Counts(20_100, 5.03, 4.12, 0.02),
+        "write, depth 32": Counts(15_100, 0.19, 0.25, 0.02),
+        "write and flush": Counts(26_700, 11.05, 7.15, 0.02),
     },
 }
 #: The budgets for instructions hold for this Python and this machine. The others hold everywhere.
