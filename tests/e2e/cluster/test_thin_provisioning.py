@@ -216,7 +216,8 @@ def test_a_full_primary_is_switched_only_to_a_peer_with_free_space():
         finally:
             disks["alpha"].make_room()
             alpha.ctl("detach", "db", "--force")
-        assert alpha.events("SWITCH_STARTED") and listed(beta, "db")["primary"] == "beta"
+        assert alpha.events("SWITCH_STARTED")
+        wait_listed(beta, "db", lambda volume: volume["primary"] == "beta")
         assert read_all(beta.uri("db")).startswith(data)
 
 

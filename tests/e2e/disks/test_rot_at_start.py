@@ -63,7 +63,8 @@ def test_both_nodes_open_with_a_flipped_bit_each_and_heal_each_other(small_pair,
         assert node.events("DAMAGE_FOUND")
     wait_serving(alpha)
     assert read(alpha, 0, SMALL_BYTES) == CONTENT
-    assert verify(beta, "--heal")["run"]["repaired_bytes"] == 2 * BLOCK
+    wait_listed(beta, {MIB + BLOCK: "beta"})  # the read has healed alpha's block
+    assert verify(beta, "--heal")["run"]["repaired_bytes"] == BLOCK
     assert [node.backing().read_bytes() == CONTENT for node in pair.nodes] == [True, True]
     assert [alpha.stop(), beta.stop()] == [0, 0]
     pair.start()

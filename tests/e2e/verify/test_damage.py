@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -163,7 +164,8 @@ def test_a_heal_undoes_no_write_to_the_damaged_blocks(small_pair):
 
 @slow
 def test_clients_of_both_nodes_read_around_known_damage():
-    with Pair.make((ANY,)) as pair:
+    unchecked = replace(ANY, options=(*ANY.options, 'read_check = "off"'))
+    with Pair.make((unchecked,)) as pair:
         start_covered(pair)
         blocks = [
             0,
