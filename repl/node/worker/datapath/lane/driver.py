@@ -517,7 +517,10 @@ class LaneDriver:
             if self.share.reason is Decline.DIGEST and not _native.HAS_XXHASH:
                 self.share.reason = Decline.NO_XXHASH
         for _stream, number in outcome.declines:
-            self.share.reason = REASONS[number] or permit.refusal or Decline.CONTROL_FRAME
+            reason = REASONS[number] or permit.refusal or Decline.CONTROL_FRAME
+            # On a primary, a peer's frame takes no client's request out of the lane.
+            if reason is not Decline.CONTROL_FRAME or not self._volume.is_primary:
+                self.share.reason = reason
             if self.share.reason is Decline.LINK:
                 self.share.reason = self._host.pacer.why_no_credit
         self.share.reason = why or self.share.reason

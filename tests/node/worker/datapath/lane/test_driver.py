@@ -249,9 +249,7 @@ def test_requests_behind_unread_replies_are_put_down_to_that(
         before = pair.alpha.share.declined.copy()
 
         def declined():
-            since = pair.alpha.share.declined - before
-            del since[Decline.CONTROL_FRAME]  # the peer may send one at any time
-            return since
+            return pair.alpha.share.declined - before
 
         client.ask(read(0), cuts=False)
         await pair.until(declined, "Python takes the read")
