@@ -22,6 +22,7 @@ from tests.support.web import fences_of
 ALERTS = ROOT / "deploy/monitoring/alerts.yml"
 DASHBOARD = json.loads((ROOT / "deploy/monitoring/dashboard.json").read_text())
 PAGE = "docs/operations/monitoring.md"
+DETAILS = "docs/reference/details/monitoring.md"
 QUERIES = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
 MINUTES = 20
 
@@ -253,7 +254,7 @@ def test_each_command_that_an_alert_advises_is_complete():
 def test_every_alert_has_a_case_and_a_row_in_the_manual():
     rules = dict(re.findall(r"alert: (\w+).*?severity: (\w+)", ALERTS.read_text(), re.S))
     assert set(rules) == {alert for alerts, _ in TROUBLES.values() for alert in alerts}
-    assert rules == dict(re.findall(r"\| `(Repl\w+)` \| (\w+) ", (ROOT / PAGE).read_text()))
+    assert rules == dict(re.findall(r"\| `(Repl\w+)` \| (\w+) ", (ROOT / DETAILS).read_text()))
 
 
 @pytest.mark.slow
