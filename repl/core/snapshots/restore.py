@@ -1,7 +1,7 @@
 """Restoring a backup onto a volume, as one change that is either whole or undone.
 
-The restore rule: a restore writes only while a stored generation names a snapshot to roll back to.
-Only its end removes that mark. So whatever interrupts it, the rollback rule brings the old data
+The restore-mark rule: a restore writes only while a stored generation names a snapshot to roll back
+to. Only its end removes that mark. So whatever interrupts it, the rollback rule brings the old data
 back before a client is served.
 
 The standby rule: while the current generation has `standby`, no client is served from the backing,
@@ -139,7 +139,7 @@ class Restore:
         if restore_id != self.id or not self._may_write or not self._is_leading():
             volume.outbox.forget.append(op)
             return
-        assert volume.commits.stored.generation.rollback_to, "restore rule: no mark is stored"
+        assert volume.commits.stored.generation.rollback_to, "restore-mark rule: none is stored"
         self._writes.write(op, kind, offset, length, False)
 
     def finish(self, number: int, restore_id: int, name: str, standby: str) -> None:
