@@ -222,7 +222,7 @@ class FenceArbiter:
 
         volume.commits.request(stored)
 
-    # The arming rule.
+    # The mutual-arming rule.
 
     def _send_probe(self, peer: Peer, view: PacemakerView) -> None:
         """Ping the peer. Its reply shows that it has outlived the stops that `view` counts."""
