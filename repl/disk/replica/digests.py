@@ -171,6 +171,23 @@ class DigestFile:
         except OSError:
             return None
 
+    def confirms(self, cover: Cover, data: Data) -> bool:
+        """Return True if `data` is all of a range in one extent, and equals the stored digests.
+
+        This is much quicker than `expected`. False is no evidence of damage.
+        """
+        if len(data) != cover.length:
+            return False
+        found = stored_digests_of(data)
+        if not cover.tabled:
+            return found == stored_digests_of_zeroes(cover.length)
+        try:
+            raw = self._read_raw(cover.offset >> EXTENT_SHIFT)
+        except OSError:
+            return False
+        # The table's checksum does not matter here, because a damaged table accuses no block.
+        return raw.startswith(found, cover.offset % EXTENT_BYTES // BLOCK_BYTES * STORED_BYTES)
+
     def _expected(self, cover: Cover, read: Callable[[int, int], _Table]) -> Expected:
         digests, present, wholes = bytearray(), 0, {}
         for extent, start, length in _by_extent(cover.offset, cover.length):

@@ -103,6 +103,23 @@ def test_covered_block_without_a_table_must_be_zeroes(replica):
     assert replica.damaged(flipped(bytes(SIZE_BYTES), MIB)) == [(MIB, BLOCK)]
 
 
+@pytest.mark.parametrize("offset", [0, BLOCK, MIB + 3 * BLOCK])
+def test_only_the_stored_content_of_a_range_is_confirmed(replica, offset):
+    replica.store()
+    cover = replica.coverage.cover(offset, 2 * BLOCK)
+    data = DATA[offset : offset + 2 * BLOCK]
+    assert replica.file.confirms(cover, data)
+    for wrong in (flipped(data, 0), flipped(data, BLOCK), data[:BLOCK], b""):
+        assert not replica.file.confirms(cover, wrong)
+
+
+def test_only_zeroes_are_confirmed_without_a_table(replica):
+    replica.coverage.uncovered.clear(0, SIZE_BYTES)
+    cover = replica.coverage.cover(MIB, BLOCK)
+    assert replica.file.confirms(cover, bytes(BLOCK))
+    assert not replica.file.confirms(cover, flipped(bytes(BLOCK), 9))
+
+
 SECOND, THIRD = TABLES_OFFSET + TABLE_BYTES, TABLES_OFFSET + 2 * TABLE_BYTES
 SPOILT_TABLES = {
     "a digest": lambda raw: flipped(raw, SECOND),

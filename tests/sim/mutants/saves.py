@@ -183,15 +183,22 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "quick-save-skips-the-digests",
         "save_additions",
-        "if covers or failed",
+        "if is_suspect or failed",
         "if failed",
         unit_tests=_JOBS,
     ),
     mutant(
+        "quick-save-confirms-a-part-of-a-range",
+        "DigestFile.confirms",
+        "if len(data) != cover.length:",
+        "if False:",
+        unit_tests="tests/disk/replica/test_digests.py",
+    ),
+    mutant(
         "quick-save-skips-a-failed-read",
         "save_additions",
-        "covers or failed or",
-        "covers or",
+        "is_suspect or failed or",
+        "is_suspect or",
         unit_tests=_JOBS,
     ),
     mutant(

@@ -133,12 +133,15 @@ class SnapshotWork:
         parts = self.place, Backing(node), node.work.disk, threads, self.request, _at_once
         additions = AdditionsMaker(Backing(node), threads[0].signal)
         self.jobs = SnapshotJobs(
-            self, *parts, self.expected, pause=lambda _pause_s: None, additions=additions
+            self, *parts, self, pause=lambda _pause_s: None, additions=additions
         )
         node.core.snapshots.configure(self.bytes_max)
 
     def expected(self, cover):
         return self._node.digests.digests.expected(cover)
+
+    def confirms(self, cover, data):
+        return self._node.digests.digests.confirms(cover, data)
 
     def carry_out(self, new_jobs: list[SnapshotJob]) -> None:
         for job in new_jobs:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from typing import Protocol
 
 from nbdserver.linux.transfers import Buffer
 from repl.core.model.coverage import EXTENT_SHIFT, Cover
@@ -13,6 +14,13 @@ from repl.disk.replica.digests import Expected
 
 #: (offset, data) of whole blocks. The volume's last block may be short.
 Patch = tuple[int, bytes]
+
+
+class StoredDigests(Protocol):
+    """The methods of `DigestFile` that a save needs."""
+
+    def expected(self, cover: Cover) -> Expected: ...
+    def confirms(self, cover: Cover, data: Buffer) -> bool: ...
 
 
 class Contradicted(OSError):

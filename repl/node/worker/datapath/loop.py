@@ -142,7 +142,7 @@ class DataPath:
             (threads.snapshots, threads.snapshot_reads),
             OwnWrites().request,
             turns.run_turn,
-            self.verify_host.expected,
+            self.verify_host,
             unchanged=UnchangedBlocks(backing),
             additions=NativeAdditions(backing, threads.snapshots),
         )

@@ -7,17 +7,16 @@ at any time.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from nbdserver.disk.threads import PolledThread
 from repl.core.model.coverage import Cover
-from repl.core.model.differences import Span
+from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.disk.delta.delta import Piece
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.checks import QuickChecker
 from repl.disk.replica.snapshots.area import Area
-from repl.disk.replica.snapshots.checking import Checker
+from repl.disk.replica.snapshots.checking import Checker, StoredDigests
 from repl.disk.replica.snapshots.reading import Gone
 
 if TYPE_CHECKING:
@@ -91,9 +90,7 @@ class NativeAdditions:
         self._reader = None
 
 
-def save_additions(
-    area: Area, additions: Additions, checker_for: Callable[[Iterable[Cover]], Checker | None]
-) -> None:
+def save_additions(area: Area, additions: Additions, digests: StoredDigests) -> None:
     """In the area's thread: save batches until none comes, or the core must hear of more."""
     view = area.view
     saves_quickly = None
@@ -102,9 +99,22 @@ def save_additions(
         if area.is_void:  # the backing's descriptor may have been closed during the read
             raise Gone
         blocks, pieces, failed, covers = batch
-        if covers or failed or saves_quickly is None or not saves_quickly(pieces):
-            area.save(pieces, checker_for(covers) if covers else None, failed)
+        is_suspect = bool(covers) and not _are_confirmed(pieces, covers, digests)
+        if is_suspect or failed or saves_quickly is None or not saves_quickly(pieces):
+            area.save(pieces, Checker(digests.expected, covers) if covers else None, failed)
             if area.view is not view or area.has_damage:
                 return
             saves_quickly = area.quick_save()
         saved = blocks
+
+
+def _are_confirmed(pieces: list[Piece], covers: list[Cover], digests: StoredDigests) -> bool:
+    """Return True if each cover describes exactly one piece, and that piece matches its digests."""
+    data_of = dict(pieces)
+    if len(data_of) < len(pieces):  # two reads of a block may differ
+        return False
+    for cover in covers:
+        data = data_of.get(cover.offset // BLOCK_BYTES, b"")
+        if not digests.confirms(cover, data):
+            return False
+    return True

@@ -23,10 +23,9 @@ from repl.core.model.coverage import Cover
 from repl.core.model.snapshot_jobs import Addition, SnapshotJob, SnapshotResult, Span
 from repl.disk.delta.delta import Piece
 from repl.disk.delta.format import BLOCK_BYTES
-from repl.disk.replica.digests import Expected
 from repl.disk.replica.snapshots import reading
 from repl.disk.replica.snapshots.area import Area, Declined, Image
-from repl.disk.replica.snapshots.checking import Checker, Contradicted
+from repl.disk.replica.snapshots.checking import Checker, Contradicted, StoredDigests
 from repl.disk.replica.snapshots.patience import Patience, describe
 from repl.disk.replica.snapshots.place import AreaDirectory
 from repl.node.worker.datapath.open_saves import (
@@ -74,7 +73,6 @@ class _Waiting:
 class SnapshotJobs:
     """An executor of `Outbox.snapshots`. `run_turn` runs a turn that starts with its argument.
 
-    `expected` reads the stored digests. Without it, no block of the backing is checked.
     `pause` lets a thread sleep during a shortage. `unchanged` is for `Area`. `serve_lane` needs
     `additions`.
     """
@@ -88,7 +86,7 @@ class SnapshotJobs:
         threads: tuple[PolledThread, IoThreads],
         make_request: MakeRequest,
         run_turn: Callable[[Callable[[], None]], None],
-        expected: Callable[[Cover], Expected] | None = None,
+        digests: StoredDigests,
         pause: Callable[[float], None] = time.sleep,
         unchanged: Image | None = None,
         additions: AdditionsMaker | None = None,
@@ -96,7 +94,7 @@ class SnapshotJobs:
         self._additions = additions
         self._unchanged = unchanged
         self._pause = pause
-        self._expected = expected
+        self._digests = digests
         self._core = core
         self._place = place
         self._backing = backing
@@ -267,7 +265,7 @@ class SnapshotJobs:
             is_save = isinstance(job.work, jobs.Save)
             try:
                 if last.additions is not None:
-                    save_additions(area, last.additions, self._checker)
+                    save_additions(area, last.additions, self._digests)
                 elif is_save:
                     self._save(area, batch)
                 else:
@@ -298,8 +296,8 @@ class SnapshotJobs:
             failed += area.next_step(last.zeroings, checker)
         area.save(pieces, checker, failed)
 
-    def _checker(self, covers: Iterable[Cover]) -> Checker | None:
-        return None if self._expected is None else Checker(self._expected, covers)
+    def _checker(self, covers: Iterable[Cover]) -> Checker:
+        return Checker(self._digests.expected, covers)
 
     def _on_worked(self, result: SnapshotResult | None, bug: Exception | None) -> None:
         if bug is not None:
@@ -341,14 +339,11 @@ class SnapshotJobs:
                 place = work.snapshot_id, work.base_id, work.cursor
                 checker = self._checker(work.covers)
                 payload, cursor = reading.send(area, *place, work.payload_bytes_max, checker)
-                unsaved = tuple(checker.seen) if checker else ()
-                return SnapshotResult(payload=payload, cursor=cursor, unsaved=unsaved)
+                return SnapshotResult(payload=payload, cursor=cursor, unsaved=tuple(checker.seen))
             if isinstance(work, jobs.Lend):
                 checker = self._checker(work.covers)
                 lent = reading.read(area, work.snapshot_id, work.offset, work.length, checker)
-                return SnapshotResult(
-                    payload=bytes(lent), unsaved=tuple(checker.seen) if checker else ()
-                )
+                return SnapshotResult(payload=bytes(lent), unsaved=tuple(checker.seen))
             if isinstance(work, jobs.Sum):
                 return reading.sum_up(area, work.snapshot_id, work.base_id, work.cursor)
             if isinstance(work, jobs.Check):

@@ -17,7 +17,7 @@ from repl.core.model.verify_jobs import READS_MAX, VerifyResult
 from repl.core.volume import Volume
 from repl.disk.delta.files import File
 from repl.disk.replica import digests
-from repl.disk.replica.digests import DigestFile, Expected
+from repl.disk.replica.digests import Data, DigestFile, Expected
 from repl.disk.replica.findings_file import FindingsFile
 from repl.disk.replica.open import ReplicaFiles
 from repl.disk.replica.snapshots.patience import Patience
@@ -80,6 +80,10 @@ class VerifyHost:
     def expected(self, cover: Cover) -> Expected:
         """Return the stored digests of a range. Blocks."""
         return self.digests.expected(cover)
+
+    def confirms(self, cover: Cover, data: Data) -> bool:
+        """Return True if the data equals its stored digests. Blocks."""
+        return self.digests.confirms(cover, data)
 
     def release_memory(self) -> None:
         """Free the buffers of the threads that read."""

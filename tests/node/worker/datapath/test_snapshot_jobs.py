@@ -73,12 +73,15 @@ class Saving:
         threads = (self.thread, None)
         parts = node.place, node.backing, self.disk, threads, None, lambda feed: feed()
         additions = AdditionsMaker(node.backing, lambda: None)
-        self.jobs = SnapshotJobs(core, *parts, self.expected, additions=additions)
+        self.jobs = SnapshotJobs(core, *parts, self, additions=additions)
         self.jobs.area = node.area
 
     def expected(self, cover):
         """Return digests that no content matches."""
         return mock.Mock(damaged=lambda _data: [(cover.offset, cover.length)])
+
+    def confirms(self, _cover, _data):
+        return False
 
     def turn(self):
         self.keeper.start_save()
@@ -259,6 +262,18 @@ def test_a_flawed_block_is_not_saved_the_quick_way(saving, flaw):
     saving.jobs.serve_lane([SECOND])
     assert not saving.lets_pass_in_the_run(SECOND)
     assert saving.thread.result.damaged
+
+
+def test_a_block_that_matches_its_digest_is_saved_the_quick_way(saving):
+    quickly = mock.Mock(return_value=True)
+    saving.node.area.quick_save = lambda: quickly
+    saving.confirms = lambda cover, data: len(data) == cover.length
+    saving.jobs.serve_lane([FIRST])
+    saving.volume.coverage.is_on = True
+    saving.volume.coverage.track_outgoing(True)
+    saving.jobs.serve_lane([SECOND])
+    assert saving.lets_pass_in_the_run(SECOND)
+    quickly.assert_called_once()
 
 
 def test_what_the_quick_way_refuses_is_saved_the_ordinary_way(saving):
