@@ -36,6 +36,8 @@ SYNCS = "limit-periodic-sync"
 TRIMS = "limit-trims"
 #: The C baseline with the costs of all our rules.
 RULES = "limit-rules"
+#: The same with the pauses in which our core decides.
+TURNS = "limit-core"
 #: The C baseline with our rules' costs and TLS.
 ENCRYPTED = "limit-tls"
 #: The sparse volume of the scattered writes is this many times as large as the others.
@@ -80,7 +82,7 @@ def _require_snapshots(served: Served, count: int) -> None:
 def cold(run: Run, rows: Sequence[Row]) -> list[Figure]:
     """Measure writes that begin without any write intent, beside the C baseline."""
     (row,) = rows
-    baselines = {key: CONTENDERS[key] for key in (BASELINE, SYNCS, RULES)}
+    baselines = {key: CONTENDERS[key] for key in (BASELINE, SYNCS, RULES, TURNS)}
     with run.filled({OURS: run.pair(), **baselines}) as up:
 
         def cool(key: str) -> None:
@@ -96,6 +98,7 @@ def cold(run: Run, rows: Sequence[Row]) -> list[Figure]:
             ratio("Ours ÷ the C baseline with `--periodic-sync`", taken, OURS, SYNCS),
             ratio("The C baseline with all our rules' costs ÷ without", taken, RULES, BASELINE),
             ratio("Ours ÷ the C baseline with those costs", taken, OURS, RULES),
+            ratio("Ours ÷ the same with our core's turns", taken, OURS, TURNS),
         ]
 
 
