@@ -353,7 +353,7 @@ class VolumeSettings:
     #: None if the key is absent.
     wide_intents: bool | None = setting(
         kinds.FLAG,
-        "Widen the [write intents](../internals/replication.md#scattered-writes) (the "
+        "Widen the [write intents](../internals/write-intents.md#scattered-writes) (the "
         "counterpart of DRBD's activity log) while writes are scattered, which makes such writes "
         "faster. The price comes after a crash of both nodes: up to the whole volume must then "
         "be compared, and it has no redundancy meanwhile. `false` on either node keeps at most "

@@ -2,7 +2,7 @@
 
 Rest grants nothing. The read lease lapses, and a promise still counts from the last frame or later.
 It only excuses the peer's silence, and so delays a claim. The supervisor's hint takes that delay
-back. See "Rest" in `docs/internals/failover.md`.
+back. See `docs/internals/idle-volumes.md`.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The data path calls methods to report what happened, and takes one `Outbox` of effects per turn. The
 core is pure: `turn` supplies the time, the constructor supplies randomness, and no payload is ever
-inspected. `docs/internals/replication.md` describes this contract.
+inspected. `docs/internals/core-contract.md` describes this contract.
 
 `Volume` is a facade. The state is in `VolumeState`, and `Parts` lists the parts that work on it.
 """

@@ -1,6 +1,6 @@
 """Which of a peer's addresses to use, by the results of their probes. This module does no I/O.
 
-A path is the way to one address of a peer. docs/internals/peer-protocol.md has the rules.
+A path is the way to one address of a peer. docs/internals/connections.md has the rules.
 """
 
 from __future__ import annotations

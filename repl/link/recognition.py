@@ -5,7 +5,7 @@ configured address is the node. The source address of a connection cannot decide
 NAT and routing change it. So in doubt this node asks the configured address who runs there. If no
 answer comes, it goes by where it has seen the peer before.
 
-This is no authentication, which TLS does afterwards. docs/internals/peer-protocol.md has the rules.
+This is no authentication, which TLS does afterwards. docs/internals/connections.md has the rules.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -80,6 +81,25 @@ def test_every_page_of_the_manual_can_be_reached_from_the_readme():
             reached.add(path)
             pending += [target for target, _ in links_of(path)]
     assert not set(ROOT.glob("docs/**/*.md")) - reached
+
+
+def headings_of_rules():
+    """Return the file and the anchor of each heading that names a rule."""
+    return [
+        (path, anchor)
+        for path in sorted(ROOT.glob("docs/internals/*.md"))
+        for anchor in anchors_of(path)
+        if re.fullmatch(r"the-.+-rule", anchor)
+    ]
+
+
+def test_no_two_pages_define_a_rule_of_the_same_name():
+    counts = Counter(anchor for _, anchor in headings_of_rules())
+    assert not [anchor for anchor, count in counts.items() if count > 1]
+
+
+def test_the_index_of_rules_lists_every_rule():
+    assert not set(headings_of_rules()) - set(links_of("docs/internals/rules.md"))
 
 
 def test_readme_shows_how_to_run_and_test():

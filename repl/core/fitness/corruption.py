@@ -1,4 +1,4 @@
-"""A disk that keeps corrupting data. `docs/internals/failover.md` has the rule.
+"""A disk that keeps corrupting data. `docs/internals/fitness.md` has the rule.
 
 That is no ailment. Such a node still serves correct data where it has digests, so it stays a full
 member, never withdraws, and can take over. Its supervisor only tries an ordinary switch.

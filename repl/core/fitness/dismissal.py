@@ -1,6 +1,6 @@
 """Refusing a peer's connection with GOODBYE, and the promotion grant that a GOODBYE can carry.
 
-Nothing here waits for this node's disks. The rules are in `docs/internals/failover.md`.
+Nothing here waits for this node's disks. The rules are in `docs/internals/fitness.md`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A node's ailments: finding them, and telling the peer. See `docs/internals/failover.md`.
+"""A node's ailments: finding them, and telling the peer. See `docs/internals/fitness.md`.
 
 `Examination` takes the samples of the disks and the supervisor's word, and orders the probes. It
 decides nothing about roles. With a `disk_timeout_s` of 0 it watches nothing.

@@ -1,4 +1,4 @@
-"""An unfit primary gives way to a fit peer. `docs/internals/failover.md` has the rules.
+"""An unfit primary gives way to a fit peer. `docs/internals/fitness.md` has the rules.
 
 A primary whose disks work demotes as usual. Otherwise it withdraws: it steps down in memory, and
 refuses each connection with a GOODBYE that carries a promotion grant. A full disk that is

@@ -1,4 +1,4 @@
-"""A primary leaves a slow secondary behind. `docs/internals/failover.md` has the rule.
+"""A primary leaves a slow secondary behind. `docs/internals/fitness.md` has the rule.
 
 It only refuses the peer's connections for a while. To the rest of the core that is a broken link,
 so the usual permit or claim is needed, and the peer rejoins by the usual resync.

@@ -255,7 +255,7 @@ class Gateway:
 
     def _start(self, entry: GatewayEntry) -> None:
         """Give a request, which has its claim, to the primary."""
-        assert not entry.started and entry.claimed == entry.writes, "claim rule: no claim"
+        assert not entry.started and entry.claimed == entry.writes, "range-claim rule: no claim"
         entry.started = True
         client = entry.client
         if client is None:
@@ -378,7 +378,7 @@ class Gateway:
         for entry in self._kept.values():
             if entry.in_doubt:
                 is_claimed = self._order.seize(entry)
-                assert is_claimed, "claim rule: two writes in doubt overlap"
+                assert is_claimed, "range-claim rule: two writes in doubt overlap"
 
     def _kept_among(self, numbers: tuple[int, ...]) -> list[GatewayEntry]:
         return [self._kept[number] for number in numbers if number in self._kept]

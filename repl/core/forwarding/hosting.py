@@ -129,6 +129,6 @@ class Hosting:
 
     def release_claims(self) -> None:
         """Stop guarding the replays of a session that has ended."""
-        assert not self.is_open, "claim rule: the guest may still replay"
+        assert not self.is_open, "range-claim rule: the guest may still replay"
         for entry in self.writes.values():
             self._order.release(entry)

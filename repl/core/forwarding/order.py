@@ -1,4 +1,4 @@
-"""The claim rule: each byte has at most one write that may still be replayed.
+"""The range-claim rule: each byte has at most one write that may still be replayed.
 
 A write claims its range before it starts, and keeps it until its own node has the reply. An
 overlapping write waits that long, in arrival order. A replay therefore only repeats the newest

@@ -4,7 +4,7 @@ Each change is a procedure of a few steps. `Roles.poll` runs once per turn and r
 is waiting. Only one procedure runs at a time, and a forced step-down aborts it.
 
 A handover sends the LEAVE frame, by which the peer gets a promotion grant (`holds_release` in its
-record). See `docs/internals/replication.md` for the conditions of a promotion.
+record). See `docs/internals/promotion.md` for the conditions of a promotion.
 """
 
 from __future__ import annotations

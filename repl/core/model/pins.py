@@ -5,7 +5,7 @@ flight. A write to a pinned block waits until a commit has removed the pin. So n
 right disk fail the check, and a blank, foreign or older one fails it.
 
 The core chooses the blocks and holds writes back. The engine reads the blocks and keeps their
-checksums. See "Pins" in `docs/internals/metadata-format.md`.
+checksums. See "Pins" in `docs/internals/backing-identity.md`.
 """
 
 from __future__ import annotations

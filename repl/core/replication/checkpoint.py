@@ -1,7 +1,7 @@
 """Clearing of write intents on a primary: at checkpoints, and when intent slots run short.
 
 An intent may be cleared only when its writes are durable on every member, and are marked in the
-dirty bitmap of every other peer. See "Write intents" in `docs/internals/replication.md`.
+dirty bitmap of every other peer. See `docs/internals/write-intents.md`.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A receipt costs a frame and a wake-up. While little is under write intents, comparing all of that
 after a crash is cheap, so the primary does without receipts. **It writes eagerly only while its
 stored record says so, and the record says so until each such write is known to the member or has
-stored dirty bits.** See "Exact recovery" in `docs/internals/replication.md`.
+stored dirty bits.** See "The receipt rule" in `docs/internals/resync.md`.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A round begins with a sync of the backing, and ends with a commit that pins some of the last writes.
 Only then does the peer get a report (PINNED), and forget those writes. So a backing that is put
 back to an older state either fails the check at the next start, or lacks only writes that the peer
-remembers. See "Exact recovery" in `docs/internals/replication.md`.
+remembers. See "Exact recovery" in `docs/internals/resync.md`.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A node that has not crashed since the replicas were in sync knows every block in which they can
 differ. The write intents of both nodes then do not count. Otherwise they do, and they may cover the
 whole volume. This module has no side effects. See "Exact recovery" and "Long recoveries" in
-`docs/internals/replication.md`.
+`docs/internals/resync.md`.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ the replicas can differ is marked in one of these places:
 - the target's resync bitmap, or its write intents after a crash.
 
 A node that can no longer promise its part clears the flag, and the next connection compares the
-whole volume. See "Resuming a copy" in `docs/internals/replication.md`.
+whole volume. See "Resuming a copy" in `docs/internals/resync.md`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The decision whether a backing still holds what this node wrote. This module does no I/O.
 
 `repl/disk/replica/open.py` reads the samples and the pins, and carries out the `Decision`. The
-rules are in docs/internals/metadata-format.md, "Samples".
+rules are in docs/internals/backing-identity.md, "Samples".
 """
 
 from __future__ import annotations

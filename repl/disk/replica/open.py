@@ -1,7 +1,7 @@
 """Opening, creating and adopting a replica's files: its metadata file and its backing.
 
 This module decides what happens when either one is missing or the two do not match (see
-docs/internals/metadata-format.md). The main rule: a backing is created only if the volume has no
+docs/internals/opening.md). The main rule: a backing is created only if the volume has no
 metadata, or if its creation was interrupted. Otherwise an empty file on the mount point of an
 unmounted filesystem would pass for a valid replica. Nothing is retried or overwritten, and every
 refusal names the command to run.

@@ -7,7 +7,7 @@ shows. So a block that differs counts as damage only if an older image does not 
 - Or it is *flipped*: it differs in a single bit.
 
 One block may be only one of the two. All others must be both. This module does no I/O. See "Damage
-at a start" in docs/internals/metadata-format.md.
+at a start" in docs/internals/backing-identity.md.
 """
 
 from __future__ import annotations

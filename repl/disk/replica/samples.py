@@ -1,7 +1,7 @@
 """Checksums of a few pieces of the backing, used to verify its content at the next start.
 
 A tag or a serial number does not show that a backing was restored from an older image, and many
-virtual disks have no serial number. docs/internals/metadata-format.md, "Samples", gives the rules
+virtual disks have no serial number. docs/internals/backing-identity.md, "Samples", gives the rules
 and explains why a crash cannot make the right disk fail the check.
 
 Invariant: a stored sample outside the stored write intents matches the durable content of its

@@ -7,7 +7,7 @@ never replace each other, and a chooser of an older release, which closes every 
 disturbed.
 
 An incoming connection that finds an established one waits until `repl.link.challenge` has decided
-between the two. docs/internals/peer-protocol.md has the rules.
+between the two. docs/internals/connections.md has the rules.
 """
 
 from __future__ import annotations

@@ -20,11 +20,11 @@ from repl.core.model.states import (
     check_transition,
 )
 
-PAGE = Path(__file__).parents[3] / "docs" / "internals" / "replication.md"
+PAGE = Path(__file__).parents[3] / "docs" / "internals" / "handshake.md"
 
 
 def diagram() -> str:
-    """Return the table as a Mermaid state diagram, as `docs/internals/replication.md` shows it."""
+    """Return the table as a Mermaid state diagram, as `docs/internals/handshake.md` shows it."""
     lines = ["stateDiagram-v2", "    [*] --> down"]
     for old, news in PHASE_TRANSITIONS.items():
         lines += [
@@ -115,6 +115,6 @@ def test_the_diagram_shows_every_step_of_the_table() -> None:
     assert shown == table
 
 
-def test_the_replication_page_shows_the_diagram_of_the_table() -> None:
+def test_the_handshake_page_shows_the_diagram_of_the_table() -> None:
     fences = re.findall(r"```mermaid\n(.*?)\n```", PAGE.read_text(), re.DOTALL)
     assert diagram() in fences
