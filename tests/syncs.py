@@ -83,8 +83,8 @@ PROOFS = {
         "disk/replica/test_probe.py::test_probe_of_the_backing"
     ),
     "repl/node/worker/datapath/syncs.py::Syncer.start": RECORDED,
-    "repl/node/supervisor/state_dir.py::_make_durably": (
-        "node/supervisor/test_sockets.py::test_state_dir_and_what_is_made_above_it_outlive_a_loss_of_power"
+    "repl/node/supervisor/process/state_dir.py::_make_durably": (
+        "node/supervisor/listeners/test_sockets.py::test_state_dir_and_what_is_made_above_it_outlive_a_loss_of_power"
     ),
     "repl/disk/replica/backing.py::Backing.sync": RECORDED,
     "nbdserver/linux/zeroing.py::Zeroer._fallocate": (

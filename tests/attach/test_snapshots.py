@@ -13,7 +13,7 @@ from repl.attach.snapshots import LocalSnapshot
 from repl.config.constants import SNAPSHOT_NAME_PATTERN
 from repl.core.model.snapshot_index import NAME
 from repl.messages.errors import Refused
-from repl.node.supervisor.holder_listener import TICKET_BYTES_MAX
+from repl.node.supervisor.listeners.holder_listener import TICKET_BYTES_MAX
 from tests.attach.errors import raises_code
 
 TICKET = SnapshotTicket("old", "00000000000000aa")

@@ -72,7 +72,7 @@ ENDINGS = {
     "serve-instead",
     "serve-on-peer",
     "third-promoted",
-    "repl/node/supervisor/waiting_clients.py:with_waiting_clients",
+    "repl/node/supervisor/listeners/waiting_clients.py:with_waiting_clients",
 }
 #: Functions and templates that are a bare command. The strings that use them are checked.
 BUILDERS = {

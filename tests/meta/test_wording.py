@@ -115,7 +115,9 @@ EXCUSED = {
     "repl/cli/commands/role.py:_held_by_device": "It adds a path that an older daemon leaves out.",
     "repl/link/causes.py:_of_tls_error": "The reason is a constant of OpenSSL.",
     "repl/system/tls/files.py:problem_of": "The reason is a constant of OpenSSL.",
-    "repl/node/supervisor/remote_nodes.py:_call": "Release 0.4 calls an unknown argument USAGE.",
+    "repl/node/supervisor/remote/remote_nodes.py:_call": (
+        "Release 0.4 calls an unknown argument USAGE."
+    ),
 }
 
 

@@ -27,7 +27,7 @@ from repl.config.settings import (
 )
 from repl.node.ipc import Message
 from repl.node.supervisor.supervisor import Supervisor
-from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
+from repl.node.supervisor.workers.worker_process import WorkerProcess, WorkerTimes
 from tests.support.daemon import PORTS
 from tests.support.patience import PATIENCE
 

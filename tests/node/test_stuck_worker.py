@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 
 
 @pytest.mark.parametrize(

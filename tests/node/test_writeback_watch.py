@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from nbdserver.linux.writeback import LostWrites
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
 from repl.node.writeback_watch import WritebackWatch

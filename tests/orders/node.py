@@ -16,9 +16,9 @@ from repl.node.supervisor import commands, removed_volumes
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands.call import Call
-from repl.node.supervisor.follower_links import FollowerLinks
+from repl.node.supervisor.meters.usage_meter import UsageMeter
 from repl.node.supervisor.reload.reloader import Reloader
-from repl.node.supervisor.usage_meter import UsageMeter
+from repl.node.supervisor.remote.follower_links import FollowerLinks
 from tests.orders.runtime import ORDER, Process, require_alive, step_done
 
 CONFIGURATION = """

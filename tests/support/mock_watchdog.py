@@ -2,7 +2,7 @@
 
 import os
 
-from repl.node.supervisor.watchdog_device import FEED, MAGIC
+from repl.node.supervisor.fencing.watchdog_device import FEED, MAGIC
 
 
 class MockWatchdog:

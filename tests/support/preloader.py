@@ -94,7 +94,7 @@ class _FirstForker:
 
     def __init__(self) -> None:
         from repl.node import signals
-        from repl.node.supervisor import launcher
+        from repl.node.supervisor.workers import launcher
 
         self._sock, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._status: int | None = None

@@ -56,7 +56,7 @@ def _run_worker(folder: Path) -> int:
 
 
 def _run_daemon(folder: str, arguments: list[str]) -> int:
-    from repl.node.supervisor import launcher
+    from repl.node.supervisor.workers import launcher
 
     os.environ[_FOLDER] = folder
     launcher.WORKER_COMMAND = own_program("tests.support.seeding")

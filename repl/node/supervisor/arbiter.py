@@ -29,7 +29,7 @@ from repl.messages.steps import Steps
 from repl.node.supervisor import file_work
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.reload_steps import Commit
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
 
 #: Less than the time for which the core waits for a result.

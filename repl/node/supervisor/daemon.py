@@ -21,13 +21,13 @@ from repl.messages.errors import ReplError, UsageError
 from repl.messages.plurals import counted
 from repl.node import logs, signals
 from repl.node.event_loop import new_event_loop
-from repl.node.supervisor import systemd
 from repl.node.supervisor.admission import gate
 from repl.node.supervisor.admission.examiner import Examiner
-from repl.node.supervisor.failures import FailureWatch
-from repl.node.supervisor.launcher import WORKER_COMMAND
+from repl.node.supervisor.process import systemd
+from repl.node.supervisor.process.failures import FailureWatch
 from repl.node.supervisor.reload.hangups import Hangups
 from repl.node.supervisor.supervisor import Supervisor
+from repl.node.supervisor.workers.launcher import WORKER_COMMAND
 from repl.node.tasks import Tasks
 from repl.system import log_stream
 from repl.system.background import spawn

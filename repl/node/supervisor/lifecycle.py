@@ -20,7 +20,7 @@ from repl.messages import errors
 from repl.messages.errors import Refused, ReplError, TimedOut
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.services.volume_services import VolumeServices
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 
 #: After this time, a stop goes on without the demotion. The worker's own stop is bounded too.
 DEMOTE_TIMEOUT_S: Final = 10.0

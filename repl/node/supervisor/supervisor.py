@@ -54,38 +54,38 @@ from repl.node.supervisor.backups.covered import CoveredVolumes
 from repl.node.supervisor.catalogue import advising
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
-from repl.node.supervisor.certificates import CertificateWatch
 from repl.node.supervisor.commands.call import Call
 from repl.node.supervisor.commands.catalogue import read_cluster
-from repl.node.supervisor.event_log import EventFile
-from repl.node.supervisor.holder_listener import HolderListener
-from repl.node.supervisor.launcher import WORKER_COMMAND
+from repl.node.supervisor.fencing.watchdog import Holding, Watchdog
+from repl.node.supervisor.listeners.holder_listener import HolderListener
+from repl.node.supervisor.listeners.nbd_listener import NbdListener, mkfs_socket_path
+from repl.node.supervisor.listeners.peer_listener import PeerListener
+from repl.node.supervisor.listeners.sockets import listen_unix
+from repl.node.supervisor.listeners.status_group import OWNER_MODE, StatusGroup
+from repl.node.supervisor.listeners.tcp_listener import Serve
+from repl.node.supervisor.listeners.waiting_clients import with_waiting_clients
+from repl.node.supervisor.monitoring.certificates import CertificateWatch
+from repl.node.supervisor.monitoring.event_log import EventFile
 from repl.node.supervisor.monitoring.hook import Hook
 from repl.node.supervisor.monitoring.log_losses import dropped_lines, reporting_losses
 from repl.node.supervisor.monitoring.page import Page
 from repl.node.supervisor.monitoring.page_replicas import PageReplicas
-from repl.node.supervisor.nbd_listener import NbdListener, mkfs_socket_path
 from repl.node.supervisor.network_paths import NetworkPaths
 from repl.node.supervisor.pacemaker.link import PacemakerLink
-from repl.node.supervisor.peer_listener import PeerListener
 from repl.node.supervisor.pending_releases import ReleaseCompleter
-from repl.node.supervisor.present_holds import node_with_present_holds, with_present_holds
-from repl.node.supervisor.relay import Relay
+from repl.node.supervisor.process.state_dir import StateDirLock
+from repl.node.supervisor.recognition.strangers import Strangers
 from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.reloader import Reloader
-from repl.node.supervisor.remote_callers import CallTls, RemoteCallers
-from repl.node.supervisor.remote_nodes import RemoteNodes
+from repl.node.supervisor.remote.present_holds import node_with_present_holds, with_present_holds
+from repl.node.supervisor.remote.relay import Relay
+from repl.node.supervisor.remote.remote_callers import CallTls, RemoteCallers
+from repl.node.supervisor.remote.remote_nodes import RemoteNodes
 from repl.node.supervisor.services.group import Cluster
 from repl.node.supervisor.snapshots import temporaries
-from repl.node.supervisor.sockets import listen_unix
-from repl.node.supervisor.state_dir import StateDirLock
-from repl.node.supervisor.status_group import OWNER_MODE, StatusGroup
-from repl.node.supervisor.strangers import Strangers
-from repl.node.supervisor.tcp_listener import Serve
 from repl.node.supervisor.volumes import SupervisedVolumes
-from repl.node.supervisor.waiting_clients import with_waiting_clients
-from repl.node.supervisor.watchdog import Holding, Watchdog
-from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
+from repl.node.supervisor.workers.launcher import WORKER_COMMAND
+from repl.node.supervisor.workers.worker_process import WorkerProcess, WorkerTimes
 from repl.system import build
 from repl.system.background import spawn
 

@@ -18,27 +18,28 @@ from repl.config.settings import Config, VolumeSettings
 from repl.messages.errors import ReplError
 from repl.messages.events import event
 from repl.node.ipc import Message
-from repl.node.supervisor import file_work, removed_volumes, sampling
+from repl.node.supervisor import file_work, removed_volumes
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.backups.backups import SCHEDULED_MAX, Backups
 from repl.node.supervisor.backups.standbys import Standbys
 from repl.node.supervisor.fencing.device_syncs import DeviceSyncs
-from repl.node.supervisor.follower_links import FollowerLinks
-from repl.node.supervisor.launcher import Launcher
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
+from repl.node.supervisor.meters.usage_meter import UsageMeter
 from repl.node.supervisor.monitoring.dropouts import Dropouts
 from repl.node.supervisor.monitoring.redundancy import RedundancyEvents
 from repl.node.supervisor.pacemaker.link import PacemakerLink
-from repl.node.supervisor.peer_calls import PeerHandlers
-from repl.node.supervisor.sentinels import Sentinels
+from repl.node.supervisor.remote.follower_links import FollowerLinks
+from repl.node.supervisor.remote.peer_calls import PeerHandlers
 from repl.node.supervisor.services.group import Cluster, Group
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots.holder_freezes import HolderFreezes, RunOn
 from repl.node.supervisor.snapshots.snapshots import NodeSnapshots
 from repl.node.supervisor.snapshots.taking import Subject
-from repl.node.supervisor.usage_meter import UsageMeter
-from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
+from repl.node.supervisor.workers import sampling
+from repl.node.supervisor.workers.launcher import Launcher
+from repl.node.supervisor.workers.sentinels import Sentinels
+from repl.node.supervisor.workers.worker_process import WorkerProcess, WorkerTimes
 from repl.node.worker_settings import WorkerSettings
 
 #: How long a reload waits for the volumes that it has started to open.

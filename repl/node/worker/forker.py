@@ -1,7 +1,7 @@
 """The forker: a process that has imported the worker, and forks one for each request.
 
 It has no thread and no event loop, so that a fork is safe. It decides nothing, and no worker needs
-it after its start. `repl/node/supervisor/launcher.py` is its client.
+it after its start. `repl/node/supervisor/workers/launcher.py` is its client.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from repl.attach.client.connect import NoConnection
 from repl.attach.client.handshake import Offer
 from repl.attach.drivers import kernel_reconnect
 from repl.attach.drivers.kernel_reconnect import AttachPlan, DeviceGone, KernelSocket, Reconnector
-from repl.node.supervisor.nbd_listener import WORKER_WAIT_S
+from repl.node.supervisor.listeners.nbd_listener import WORKER_WAIT_S
 from tests.attach.fake_kernel import FakeKernel, fill
 from tests.support.daemon import wait_for
 

@@ -12,7 +12,7 @@ from repl.api.status import clients_that_hold, read_volume
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.cli.render.status import render_status
 from repl.messages.errors import ReplError
-from repl.node.supervisor.waiting_clients import with_waiting_clients
+from repl.node.supervisor.listeners.waiting_clients import with_waiting_clients
 from tests.cli import recorded
 
 TOO_OLD = {"code": "PEER_TOO_OLD", "why": "beta runs 0.1.0", "next": "upgrade beta"}

@@ -59,12 +59,16 @@ def test_workers_are_started_and_replaced_without_pidfd_open(start_with, fault):
 @pytest.mark.parametrize(
     ("module", "name"),
     [
-        ("repl.node.supervisor.worker_process", "WorkerProcess._watch"),
+        ("repl.node.supervisor.workers.worker_process", "WorkerProcess._watch"),
         pytest.param(
-            "repl.node.supervisor.peer_listener", "PeerListener._admit", marks=pytest.mark.slow
+            "repl.node.supervisor.listeners.peer_listener",
+            "PeerListener._admit",
+            marks=pytest.mark.slow,
         ),
         pytest.param("nbdserver.server", "Server._accept", marks=pytest.mark.slow),
-        pytest.param("repl.node.supervisor.event_log", "EventFile._store", marks=pytest.mark.slow),
+        pytest.param(
+            "repl.node.supervisor.monitoring.event_log", "EventFile._store", marks=pytest.mark.slow
+        ),
     ],
 )
 def test_supervisor_exits_naming_the_task_that_it_cannot_do_without(start_with, module, name):
@@ -89,7 +93,7 @@ def test_supervisor_exits_naming_the_task_that_it_cannot_do_without(start_with, 
     [
         (WORKER, "repl.link.dialer", "Dialer._connect"),
         (WORKER, "nbdserver.disk.threads", "IoThreads._work"),
-        (SUPERVISOR, "repl.node.supervisor.event_log", "EventFile._write"),
+        (SUPERVISOR, "repl.node.supervisor.monitoring.event_log", "EventFile._write"),
         (SUPERVISOR, "repl.node.writeback_watch", "WritebackWatch.take"),
     ],
 )

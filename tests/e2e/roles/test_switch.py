@@ -10,7 +10,7 @@ import pytest
 from repl.api.client import Client
 from repl.api.commands import COMMANDS, Demote, Disconnect, Stop, Switch
 from repl.messages.errors import ReplError
-from repl.node.supervisor.worker_process import STATUS_TIMEOUT_S
+from repl.node.supervisor.workers.worker_process import STATUS_TIMEOUT_S
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import wait_for
 from tests.support.etcd import Voters

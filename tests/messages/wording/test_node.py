@@ -13,7 +13,7 @@ from nbdserver.admission import Credentials
 from repl.cluster.etcd import client as etcd_client
 from repl.link.preamble import PreambleError, decode, encode
 from repl.messages.wording.link import KINDS
-from repl.node.supervisor.nbd_listener import NbdListener
+from repl.node.supervisor.listeners.nbd_listener import NbdListener
 from tests.link.test_preamble import GOOD
 from tests.node.daemon_parts import configuration
 from tests.node.worker.test_client_tally import Told

@@ -17,7 +17,7 @@ import uvloop
 from repl.node.http import events as streams
 from repl.node.http.event_ring import EventRing
 from repl.node.http.server import ControlServer
-from repl.node.supervisor.sockets import listen_unix
+from repl.node.supervisor.listeners.sockets import listen_unix
 from tests.node.http.test_server import RecordingBackend
 from tests.support.patience import PATIENCE
 

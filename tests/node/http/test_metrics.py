@@ -25,7 +25,7 @@ from repl.node.http.metrics import (
     MetricsServer,
     VolumeCollector,
 )
-from repl.node.supervisor.sockets import listen_tcp
+from repl.node.supervisor.listeners.sockets import listen_tcp
 from tests.cli import recorded
 from tests.node.http import healthy
 from tests.node.http.test_server import RecordingBackend, run

@@ -26,7 +26,7 @@ from repl.messages.errors import NoSuchThing, Refused, TimedOut
 from repl.node.http.event_ring import EventRing
 from repl.node.http.events import EventStreams
 from repl.node.http.server import BODY_BYTES_MAX, ControlServer
-from repl.node.supervisor.sockets import listen_unix
+from repl.node.supervisor.listeners.sockets import listen_unix
 from repl.node.worker.main import Caller
 from repl.system import build
 from tests.support.patience import PATIENCE

@@ -8,7 +8,7 @@ import pytest
 from repl.core.model.failover import LogPosition, RegisterResult
 from repl.core.model.fitness import Ailment
 from repl.messages.steps import Advice, Step
-from repl.node.supervisor.worker_process import WorkerProcess, _send_result
+from repl.node.supervisor.workers.worker_process import WorkerProcess, _send_result
 from repl.node.worker.failover_link import FailoverLink, ailments_in
 
 REMEDY = Advice(Step("restart the voter", "systemctl restart repl-voter", node="gamma"))

@@ -10,7 +10,7 @@ from repl.messages.errors import Refused
 from repl.node.supervisor.backups.backups import SCHEDULED_MAX, Backups
 from repl.node.supervisor.backups.standbys import Standbys
 from repl.node.supervisor.catalogue import advising
-from repl.node.supervisor.relay import Relay
+from repl.node.supervisor.remote.relay import Relay
 from repl.node.supervisor.snapshots.taking import Subject
 from tests.orders.node import Node
 

@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 
 from repl.cluster.setup.standing import Standing
-from repl.node.supervisor import systemd
 from repl.node.supervisor.admission.examiner import Examiner
 from repl.node.supervisor.admission.held_daemon import HeldDaemon
+from repl.node.supervisor.process import systemd
+from repl.node.supervisor.process.state_dir import StateDirLock
 from repl.node.supervisor.reload.hangups import Hangups
-from repl.node.supervisor.state_dir import StateDirLock
 from repl.node.tasks import Tasks
 
 

@@ -39,10 +39,10 @@ from repl.node.supervisor import file_work
 from repl.node.supervisor.admission import calls
 from repl.node.supervisor.admission.examiner import Examiner
 from repl.node.supervisor.catalogue import stored
-from repl.node.supervisor.event_log import EventFile
-from repl.node.supervisor.sockets import listen_unix
-from repl.node.supervisor.status_group import OWNER_MODE, StatusGroup
-from repl.node.supervisor.tcp_listener import TcpListener
+from repl.node.supervisor.listeners.sockets import listen_unix
+from repl.node.supervisor.listeners.status_group import OWNER_MODE, StatusGroup
+from repl.node.supervisor.listeners.tcp_listener import TcpListener
+from repl.node.supervisor.monitoring.event_log import EventFile
 from repl.node.tasks import Tasks, set_within
 from repl.system import build
 

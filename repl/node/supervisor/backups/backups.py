@@ -44,7 +44,7 @@ from repl.node.supervisor.backups.keep_log import KeepLog
 from repl.node.supervisor.backups.memory import WAIT_S, Memory
 from repl.node.supervisor.backups.reports import SILENCE, BackupReport, Findings
 from repl.node.supervisor.backups.tracker import Tracker
-from repl.node.supervisor.peer_calls import PeerHandlers, shortened
+from repl.node.supervisor.remote.peer_calls import PeerHandlers, shortened
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.group import WAITING
 from repl.node.supervisor.snapshots.taking import Subject

@@ -21,7 +21,7 @@ from repl.api.schema import ProblemStatus, StandbyStatus, VolumeStatus
 from repl.api.standby import EVERY_S
 from repl.messages.errors import ReplError
 from repl.node.supervisor.backups import child
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
 
 LOOK_S: Final = 1.0

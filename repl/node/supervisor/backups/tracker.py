@@ -14,7 +14,7 @@ from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.backups import reports
 from repl.node.supervisor.backups.reports import SILENCE, BackupReport, Findings, ProofReport
-from repl.node.supervisor.peer_calls import shortened
+from repl.node.supervisor.remote.peer_calls import shortened
 
 #: A running backup tells its progress every second. After this long without, it counts as killed.
 SILENT_S: Final = 10.0

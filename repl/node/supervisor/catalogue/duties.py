@@ -43,7 +43,7 @@ from repl.node.supervisor.catalogue.duty_decision import Facts, State
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
 from repl.node.supervisor.catalogue.relocation import relocate
-from repl.node.supervisor.nbd_listener import mkfs_socket_path
+from repl.node.supervisor.listeners.nbd_listener import mkfs_socket_path
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.services import host_jobs
 from repl.node.supervisor.services.site import Site

@@ -18,7 +18,7 @@ from repl.cluster.catalogue.kept_copies import Inventories, Inventory
 from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import ReplError
 from repl.node.supervisor.catalogue import reporting
-from repl.node.supervisor.remote_nodes import RemoteNodes
+from repl.node.supervisor.remote.remote_nodes import RemoteNodes
 
 ANSWER_TIMEOUT_S: Final = 4.0
 #: A node measures its snapshots before it lists them.

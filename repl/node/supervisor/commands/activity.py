@@ -14,9 +14,9 @@ from repl.api.status import is_connected, read_node
 from repl.cluster.catalogue.entries import NodeState
 from repl.messages.errors import ReplError
 from repl.messages.steps import Step
-from repl.node.supervisor import sampling
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.volumes import SupervisedVolume
+from repl.node.supervisor.workers import sampling
 
 #: How long another node may take. It waits up to 1 s for a worker that hangs.
 ANSWER_TIMEOUT_S: Final = 2.0

@@ -20,9 +20,9 @@ from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.network_paths import NetworkPaths
 from repl.node.supervisor.reload.reloader import Reloader
-from repl.node.supervisor.remote_nodes import RemoteNodes
+from repl.node.supervisor.remote.remote_nodes import RemoteNodes
 from repl.node.supervisor.volumes import SupervisedVolumes
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 
 
 @dataclass(frozen=True, slots=True)

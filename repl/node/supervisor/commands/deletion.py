@@ -35,7 +35,7 @@ from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
-from repl.node.supervisor.relay import SERVICES_TIMEOUT_S
+from repl.node.supervisor.remote.relay import SERVICES_TIMEOUT_S
 
 #: How long a worker may take to notice that a client has left.
 CLIENT_LEAVES_S: Final = 3.0

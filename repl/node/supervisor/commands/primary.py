@@ -18,7 +18,7 @@ from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected
 from repl.messages.errors import NoSuchThing, ReplError
 from repl.node.supervisor.commands.call import Call, handles
-from repl.node.supervisor.relay import run_on
+from repl.node.supervisor.remote.relay import run_on
 
 _FOR_THE_PRIMARY: Final = (
     commands.FailoverPause,

@@ -23,7 +23,7 @@ from repl.node.supervisor.catalogue import removal
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands import ordering
 from repl.node.supervisor.commands.call import Call, handles
-from repl.node.supervisor.relay import SERVICES_TIMEOUT_S
+from repl.node.supervisor.remote.relay import SERVICES_TIMEOUT_S
 
 #: The refusals that may only come from a client that has just left, or from a late report.
 _PASSING: Final = ("VOLUME_IN_USE", "VOLUME_BUSY", "PEER_NOT_IN_SYNC")

@@ -1,1 +1,1 @@
-"""The supervisor's parts for monitoring: the hook and the web page."""
+"""What the supervisor watches and reports: events, the hook, certificates and the web page."""

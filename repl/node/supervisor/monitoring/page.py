@@ -15,8 +15,8 @@ from repl.node.http.web.feed import Feed
 from repl.node.http.web.server import WebServer, read_files
 from repl.node.http.web.watch import Replicas
 from repl.node.supervisor import file_work
+from repl.node.supervisor.listeners.tcp_listener import Serve
 from repl.node.supervisor.reload_steps import Commit
-from repl.node.supervisor.tcp_listener import Serve
 
 
 class Page:

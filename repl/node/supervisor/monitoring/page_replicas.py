@@ -11,7 +11,7 @@ from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected, is_forwarding, read_volume
 from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import NoSuchThing
-from repl.node.supervisor.remote_nodes import RemoteNodes
+from repl.node.supervisor.remote.remote_nodes import RemoteNodes
 
 
 @dataclass(frozen=True, slots=True)

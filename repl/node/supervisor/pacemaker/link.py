@@ -24,7 +24,7 @@ from repl.node.supervisor.pacemaker.notes import Notes
 from repl.node.supervisor.pacemaker.output import PacemakerError, Summary
 from repl.node.supervisor.pacemaker.resource import Resource
 from repl.node.supervisor.pacemaker.stops import FencingCount
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
 
 #: The time between two readings of the summary: while it shows no blocker, and while it does.

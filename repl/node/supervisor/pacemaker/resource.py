@@ -26,7 +26,7 @@ from repl.node.supervisor.pacemaker import tools
 from repl.node.supervisor.pacemaker.output import PacemakerError
 from repl.node.supervisor.pacemaker.score import Score
 from repl.node.supervisor.pacemaker.stops import StopCount
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
 
 BY: Final = "Pacemaker"

@@ -14,8 +14,8 @@ from repl.api.schema import ListenerStatus
 from repl.config.addresses import Address
 from repl.config.settings import Config
 from repl.messages.errors import ConfigInvalid, ReplError
+from repl.node.supervisor.listeners.tcp_listener import Serve, TcpListener
 from repl.node.supervisor.reload_steps import Commit
-from repl.node.supervisor.tcp_listener import Serve, TcpListener
 
 
 @dataclass(slots=True, eq=False)

@@ -21,7 +21,7 @@ from repl.messages.sanitize import escaped_strings
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
-from repl.node.supervisor.peer_calls import shortened
+from repl.node.supervisor.remote.peer_calls import shortened
 from repl.node.supervisor.services.group import WAITING
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.runner import BLAMELESS_CODES, Duty, Runner, State, StopReason

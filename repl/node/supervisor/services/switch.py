@@ -39,13 +39,13 @@ from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
-from repl.node.supervisor.peer_calls import PeerCalls, PeerHandlers
+from repl.node.supervisor.remote.peer_calls import PeerCalls, PeerHandlers
 from repl.node.supervisor.services.group import WAITING
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.local_device import sync_device
 from repl.node.supervisor.services.runner import Runner, State, StopReason
 from repl.node.supervisor.services.site import Site
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
 
 #: How long the worker may take to notice that the client of a stopped service has gone.

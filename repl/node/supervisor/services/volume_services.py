@@ -27,7 +27,7 @@ from repl.messages.settings import change_setting
 from repl.messages.steps import Advice, Step
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
-from repl.node.supervisor.peer_calls import PeerCalls, PeerHandlers
+from repl.node.supervisor.remote.peer_calls import PeerCalls, PeerHandlers
 from repl.node.supervisor.services import local_device, reports
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.corrupting_disk import CorruptingDisk
@@ -38,7 +38,7 @@ from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.switch import Switch
 from repl.node.supervisor.services.tenure import Tenure
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 
 #: A status confirms the role for this long. The worker sends one every 0.5 s.
 CONFIRMED_S: Final = 0.8

@@ -32,7 +32,7 @@ from repl.messages.wording.reasons import reason
 from repl.node.ipc import Message
 from repl.node.supervisor import file_work, grace
 from repl.node.supervisor.attachment_status import attachment_of
-from repl.node.supervisor.peer_calls import PeerHandlers, shortened
+from repl.node.supervisor.remote.peer_calls import PeerHandlers, shortened
 from repl.node.supervisor.services import local_device
 from repl.node.supervisor.snapshots import freezing, joint, schedule, taking
 from repl.node.supervisor.snapshots.holder_freezes import RunOn

@@ -26,7 +26,7 @@ from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots import freezing
 from repl.node.supervisor.snapshots.freezing import FREEZE_S, FreezeOutcome
 from repl.node.supervisor.snapshots.holder_freezes import RunOn, frozen_on_all
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 
 #: How long each of the two programs may run.
 PROGRAM_S: Final = 60.0

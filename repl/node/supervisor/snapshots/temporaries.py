@@ -15,7 +15,7 @@ from repl.api.replicas import is_follower
 from repl.api.schema import VolumeStatus
 from repl.cluster.catalogue.entries import Catalogue
 from repl.messages.errors import ReplError
-from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 
 LOOK_S = 10.0
 #: The time that a command has to begin reading its snapshot. `snapshot_after` may take a minute.

@@ -29,7 +29,7 @@ from repl.disk.replica import spare_room
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.messages.units import format_size
 from repl.node.supervisor import file_work, grace
-from repl.node.supervisor.sharing_meter import SharingMeter
+from repl.node.supervisor.meters.sharing_meter import SharingMeter
 from repl.node.supervisor.wastebasket import door, files
 from repl.node.supervisor.wastebasket.files import Item
 from repl.node.tasks import set_within

@@ -20,7 +20,7 @@ from repl.node.http.web import connections, server
 from repl.node.http.web.access import Access
 from repl.node.http.web.feed import Feed
 from repl.node.http.web.server import WebServer, read_files
-from repl.node.supervisor.sockets import listen_tcp
+from repl.node.supervisor.listeners.sockets import listen_tcp
 from tests.cli import recorded
 from tests.node.http.web.replicas import RecordedReplicas
 from tests.support.certificates import make_certificates

@@ -1,0 +1,1 @@
+"""The daemon as a process: its state directory, systemd, and uncaught exceptions."""

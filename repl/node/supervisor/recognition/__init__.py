@@ -1,0 +1,1 @@
+"""What this node has seen of the machines that dial it, to tell a peer from a copy of it."""

@@ -1,0 +1,111 @@
+"""Requests about a volume of which this node has no replica. They go to a node that has one.
+
+The callee answers for its own replica, or asks its primary. So no request goes round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeVar
+
+from repl.api.commands import (
+    Acquire,
+    Fence,
+    JsonObject,
+    MakeFollower,
+    Release,
+    ServicesStart,
+    Switch,
+    VerifyRun,
+    no_replica_here,
+)
+from repl.api.declaration import Command
+from repl.api.problems import relayed_from
+from repl.api.schema import NodeStatus, VolumeStatus
+from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.node.supervisor.remote.remote_nodes import NOT_RUN, RemoteNodes
+
+#: Services have time limits of their own, which only their nodes know.
+SERVICES_TIMEOUT_S: Final = 3600.0
+
+_T = TypeVar("_T")
+
+
+def _timeout_of(command: Command) -> float | None:
+    """Return how long to wait for another node to run a command; None for the command's time."""
+    waits_for_services = isinstance(command, Switch | MakeFollower | ServicesStart)
+    return SERVICES_TIMEOUT_S if waits_for_services else None
+
+
+async def run_on(
+    remote: RemoteNodes, node: str, command: Command, name: str, caller_fd: int | None
+) -> JsonObject:
+    """Run a command about a volume on another node, for a reader here. Raises ReplError."""
+    running = remote.run(node, command, name, _timeout_of(command), caller_fd)
+    # The advice about a hold is for the node that asks for it.
+    if isinstance(command, Acquire | Release | Fence):
+        return await running
+    try:
+        return relayed_from(node, await running)
+    except ReplError as error:
+        if error.code not in NOT_RUN:
+            error.advice = error.advice.commands_on(node)
+        raise
+
+
+class Relay:
+    """One request about the volume `name`, whose replicas are on `nodes`. Raises ReplError."""
+
+    def __init__(self, remote: RemoteNodes, name: str, nodes: Sequence[str]) -> None:
+        self._remote = remote
+        self._name = name
+        self._nodes = nodes
+
+    async def status(self) -> NodeStatus:
+        """Return the status of a node that has the volume."""
+
+        async def ask(node: str) -> NodeStatus:
+            status = await self._remote.status(node)
+            if all(each["name"] != self._name for each in status["volumes"]):
+                raise NoSuchThing(f"there is no volume {self._name} on {node}")
+            for each in status["volumes"]:
+                each["answered_by"] = node
+            return relayed_from(node, status)
+
+        return await self._first(ask, is_query=True)
+
+    async def volume(self) -> VolumeStatus:
+        async def ask(node: str) -> VolumeStatus:
+            volume = await self._remote.volume(node, self._name)
+            return relayed_from(node, volume) | {"answered_by": node}
+
+        return await self._first(ask, is_query=True)
+
+    async def run(self, command: Command, caller_fd: int | None) -> JsonObject:
+        if command.is_local or (isinstance(command, VerifyRun) and command.alone):
+            raise no_replica_here(self._name, self._nodes)
+        return await self._first(
+            lambda node: run_on(self._remote, node, command, self._name, caller_fd),
+            is_query=command.route.startswith("GET"),
+        )
+
+    async def _first(self, ask: Callable[[str], Awaitable[_T]], *, is_query: bool) -> _T:
+        """Ask the nodes in turn. A command that one of them may have run goes to no other."""
+        failures: list[ReplError] = []
+        for node in self._nodes:
+            try:
+                return await ask(node)
+            except ReplError as error:
+                is_absent = error.code in NOT_RUN or (is_query and error.code == "NODE_SILENT")
+                # A node lacks the volume until it has followed the catalogue.
+                if not is_absent and error.code != "NO_SUCH_VOLUME":
+                    raise
+                failures.append(error)
+        if wrong := [each for each in failures if each.code == "NO_SUCH_PEER"]:
+            raise wrong[0]
+        raise Refused(
+            f"No node that has {self._name} answers.",
+            "\n".join(f"{each.what.rstrip('.')}: {each.why}".rstrip(": ") for each in failures),
+            failures[0].advice or "replctl list",
+            code="NODE_UNREACHABLE",
+        )
