@@ -1,1 +1,1 @@
-"""What the daemon and its clients share: commands, the status schema and its health verdict."""
+"""What the daemon and its clients share: commands, jobs, and the schema of the status."""

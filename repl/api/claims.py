@@ -1,14 +1,20 @@
-"""Choose the volumes that may be bound to their claims in Kubernetes again."""
+"""A volume's claim in Kubernetes, and which volumes may be bound to their claims again."""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Mapping
+from typing import Any
 
-from repl.api.cluster_view import claim_of
 from repl.api.orders import Reply
 from repl.messages.errors import NoSuchThing, Refused
 
 _WHAT = "No PersistentVolume is printed."
+
+
+def claim_of(subject: Mapping[str, Any]) -> str:
+    """Return NAMESPACE/NAME for a volume, a kept replica or a backup; "" if it has no claim."""
+    return f"{pvc['namespace']}/{pvc['name']}" if (pvc := subject.get("pvc")) else ""
 
 
 def claimed_volumes(cluster: Reply, names: tuple[str, ...]) -> list[Reply]:

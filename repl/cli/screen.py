@@ -15,9 +15,9 @@ import tty
 from collections.abc import Callable, Iterator
 from typing import Any, Self
 
-from repl.api.remarks import ago, moment
 from repl.cli.output import write_data
 from repl.cli.render.page import RED, Page
+from repl.health.remarks import ago, moment
 from repl.messages.errors import DaemonUnreachable, ReplError
 
 Reading = dict[str, Any]

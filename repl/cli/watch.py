@@ -15,11 +15,11 @@ from typing import Any
 
 from repl.api.activity import Activity, Latency, between
 from repl.api.status import read_node
-from repl.api.summaries import Line
 from repl.cli import screen
 from repl.cli.output import check_reader, write_data
 from repl.cli.render.page import is_terminal
 from repl.cli.render.status import render_status
+from repl.health.summaries import Line
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, PermissionRefused, ReplError
 

@@ -22,8 +22,6 @@ import click
 from repl.api.codes import Use, all_uses
 from repl.api.commands import COMMANDS
 from repl.api.declaration import Argument, Command, arguments_of
-from repl.api.finding import CAUSES
-from repl.api.lane import REASONS
 from repl.api.samples import ClusterSample
 from repl.api.schema import ClusterStatus, NodeStatus, ProgressStatus, ReloadResult, SnapshotEntry
 from repl.api.volume_settings import SettingsResult
@@ -31,6 +29,8 @@ from repl.cli.main import cli
 from repl.config.key_index import describe_default, keys_of
 from repl.config.schema import Kind, NamedTables, Table
 from repl.config.settings import SCHEMA
+from repl.health.finding import CAUSES
+from repl.health.lane import REASONS
 from repl.messages import errors
 from repl.messages.events import SEVERITIES
 from repl.messages.wording import NOTHING

@@ -50,7 +50,7 @@ def test_every_counter_of_nbdserver_is_in_the_schema(schema, counters):
     ("modules", "forbidden"),
     [
         (
-            "repl.api.client, repl.api.commands, repl.api.health, repl.api.placeholders",
+            "repl.api.client, repl.api.commands, repl.health.health, repl.api.placeholders",
             ("repl.node.", "repl.cli.", "repl.core.", "repl.node.http.", "pydantic.", "asyncio."),
         ),
         ("repl.node.supervisor.daemon", ("repl.node.worker.",)),

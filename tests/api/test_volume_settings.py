@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.api.cluster_view import settings_lines
 from repl.api.volume_settings import describe_settings
 from repl.cluster.catalogue import keys
 from repl.config.files import FileContents
 from repl.config.key_index import settable_keys
+from repl.health.cluster_view import settings_lines
 from repl.messages.errors import UsageError
 from repl.messages.settings import value_text
 

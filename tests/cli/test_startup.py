@@ -25,7 +25,14 @@ print(status, *sys.modules.keys() - before)
 #: What may be imported of the standard library, beyond what the program above imports itself.
 CHEAP = {"__future__", "gc", "shlex", "string", "_string", "zlib", "difflib", "heapq", "_heapq"}
 #: The modules of ours that may be imported, by the beginnings of their names.
-LIGHT = ("repl.api.", "repl.cli.", "repl.messages.", "repl.system.", "repl.config.constants.")
+LIGHT = (
+    "repl.api.",
+    "repl.cli.",
+    "repl.health.",
+    "repl.messages.",
+    "repl.system.",
+    "repl.config.constants.",
+)
 PACKAGES = {"repl", "repl.config"}
 EMPTY_CLUSTER = {"node": "alpha", "stale": "", "nodes": [], "volumes": [], "deleted": []}
 NO_SNAPSHOTS = {"volume": "r0", "node": "alpha", "summary": {}, "snapshots": []}

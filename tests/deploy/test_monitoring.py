@@ -10,8 +10,8 @@ import click
 import pytest
 from prometheus_client import generate_latest
 
-from repl.api.finding import CAUSES
 from repl.cli.main import cli
+from repl.health.finding import CAUSES
 from repl.node.http.metrics import VolumeCollector
 from tests.api import three
 from tests.node.http import healthy

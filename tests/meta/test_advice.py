@@ -119,7 +119,7 @@ EXCUSED = {
     ),
     **dict.fromkeys(
         (
-            "repl/api/features/integrity.py:_integrity",
+            "repl/health/features/integrity.py:_integrity",
             "repl/disk/replica/growth.py:check_no_data_is_cut",
         ),
         "The harmless step comes first, from a variable.",

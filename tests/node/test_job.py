@@ -20,7 +20,7 @@ from repl.system.spawn import own_environment, own_program
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("package", ["node", "attach", "backup", "api"])
+@pytest.mark.parametrize("package", ["node", "attach", "backup", "api", "health"])
 def test_neither_the_daemon_nor_a_job_names_a_program_of_the_cli(package):
     files = list((ROOT / "repl" / package).rglob("*.py"))
     named = re.compile(r'repl\.cli\b|"replctl"' if package == "node" else r"repl\.cli\b")

@@ -221,8 +221,8 @@ _TITLES = ("ID", "VOLUME", "NODE", "TAKEN", "SIZE", "ADDED", "LINE")
 @pass_session
 def list_(session: Session, /, **where: Any) -> None:
     """List the backups, oldest first. ADDED is what a backup sent to the store."""
-    from repl.api.cluster_view import with_labels
     from repl.backup import upkeep
+    from repl.health.cluster_view import with_labels
 
     found, damaged, warnings = upkeep.list_backups(stores.resolve(session, **where).open())
     unreadable = [each.key.partition("/")[2] for each in damaged]

@@ -10,13 +10,13 @@ import click
 from repl.api.blockers import blockers_of
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import FailoverPause, FailoverResume, FailoverShow
-from repl.api.explanations import for_any_volume
-from repl.api.features.failover import takes_part
-from repl.api.finding import Level
 from repl.api.placeholders import error_status, unknown_volume
 from repl.api.schema import VolumeStatus
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
+from repl.health.explanations import for_any_volume
+from repl.health.features.failover import takes_part
+from repl.health.finding import Level
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError
 from repl.messages.sanitize import one_line
 from repl.messages.steps import Advice

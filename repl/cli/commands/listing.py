@@ -7,13 +7,13 @@ from typing import Any
 
 import click
 
-from repl.api import cluster_view, disk_view, folding, health, usage_view
 from repl.api.cluster_commands import ClusterList
 from repl.api.orders import request
 from repl.api.schema import ClusterMessage, ClusterStatus, conform
 from repl.cli import parameters
 from repl.cli.commands.status import print_verdict
 from repl.cli.output import Session, pass_session
+from repl.health import cluster_view, disk_view, folding, health, usage_view
 from repl.messages.errors import NoSuchThing
 from repl.messages.plurals import counted
 from repl.messages.sanitize import one_line

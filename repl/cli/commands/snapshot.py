@@ -13,11 +13,11 @@ import click
 
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
-from repl.api.features.snapshots import describe_rollback, describe_space
 from repl.api.images import looks_temporary
 from repl.api.snapshots import doubt_of, export_description, find_snapshot
 from repl.cli import parameters, previews
 from repl.cli.output import Session, format_time, pass_session, write_words
+from repl.health.features.snapshots import describe_rollback, describe_space
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.sanitize import one_line
 from repl.messages.units import format_size

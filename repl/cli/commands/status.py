@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from repl.api import headline, health
-from repl.api.finding import Finding, Level
 from repl.api.schema import NodeStatus
 from repl.api.status import read_node
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.render.status import render_status, render_witness
 from repl.cli.witness import no_daemon_on, witness_at
+from repl.health import headline, health
+from repl.health.finding import Finding, Level
 from repl.messages.errors import NoSuchThing
 from repl.messages.sanitize import one_line
 

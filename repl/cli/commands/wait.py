@@ -12,9 +12,8 @@ from dataclasses import dataclass
 
 import click
 
-from repl.api import copies, health, progress
+from repl.api import copies, progress
 from repl.api.client import NODES_AWAY, READ_TIMEOUT_S, require_here
-from repl.api.features.services import trouble
 from repl.api.replicas import are_all_in_sync
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected, is_resuming, read_volume
@@ -22,6 +21,8 @@ from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.progress_line import ProgressLine
 from repl.cli.witness import witness_at
+from repl.health import health
+from repl.health.features.services import trouble
 from repl.messages import units
 from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, TimedOut
 from repl.messages.steps import Advice, Steps

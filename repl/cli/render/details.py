@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from repl.api import copies, lane, usage_view
-from repl.api.remarks import moment
+from repl.api import copies
 from repl.api.schema import NodeStatus, VolumeStatus
-from repl.api.summaries import Line
+from repl.health import lane, usage_view
+from repl.health.remarks import moment
+from repl.health.summaries import Line
 
 
 def of_node(node: NodeStatus) -> Iterator[Line]:

@@ -9,9 +9,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TextIO
 
-from repl.api import copies, explanations, headline, health, network_paths, progress, summaries
-from repl.api.features import replication, serving
-from repl.api.finding import Finding, Level
+from repl.api import copies, progress
 from repl.api.schema import NodeStatus, PeerStatus, VolumeStatus
 from repl.api.status import (
     is_connected,
@@ -21,10 +19,13 @@ from repl.api.status import (
     read_node,
     unfinished_verify,
 )
-from repl.api.summaries import Line
 from repl.cli.render import details
 from repl.cli.render.page import BOLD, COLUMNS, GREEN, RED, YELLOW, Page
 from repl.cli.render.progress import bar
+from repl.health import explanations, headline, health, network_paths, summaries
+from repl.health.features import replication, serving
+from repl.health.finding import Finding, Level
+from repl.health.summaries import Line
 from repl.messages import units
 from repl.messages.sanitize import one_line
 

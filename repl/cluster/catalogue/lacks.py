@@ -1,6 +1,6 @@
 """Which machine, disk or voter a volume lacks, and whether anything else is wrong with it.
 
-`repl.api.folding` needs these facts to tell an outage once, and not again for each volume.
+`repl.health.folding` needs these facts to tell an outage once, and not again for each volume.
 """
 
 from __future__ import annotations

@@ -30,8 +30,6 @@ from prometheus_client.utils import floatToGoString
 from repl.api import copies
 from repl.api.activity import Kind
 from repl.api.blockers import blockers_of
-from repl.api.features.failover import takes_part
-from repl.api.lane import REASONS
 from repl.api.replicas import is_follower
 from repl.api.schema import (
     BackupStatus,
@@ -65,6 +63,8 @@ from repl.api.schema import (
     conform,
 )
 from repl.api.status import corrupting_nodes
+from repl.health.features.failover import takes_part
+from repl.health.lane import REASONS
 from repl.node.http.server import Backend, http_logger
 from repl.node.http.web.access import is_loopback_host
 from repl.node.http.web.connections import HttpServer

@@ -25,12 +25,9 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import repl
-from repl.api import health
 from repl.api.client import holder_socket_path
 from repl.api.commands import Acquire
 from repl.api.declaration import Command
-from repl.api.finding import Level
-from repl.api.headline import judge_node
 from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
 from repl.cluster.catalogue.entries import NodeState, Trouble
@@ -40,6 +37,9 @@ from repl.config.addresses import Address
 from repl.config.backing_checks import LOOKUP_TIMEOUT_S
 from repl.config.kinds import ADDRESSES_PER_PEER_MAX
 from repl.config.settings import Config
+from repl.health import health
+from repl.health.finding import Level
+from repl.health.headline import judge_node
 from repl.messages.errors import NoSuchThing, ReplError
 from repl.messages.events import ERROR, INFO, WARNING, event
 from repl.node.http.event_ring import EVENTS_MAX, EventRing

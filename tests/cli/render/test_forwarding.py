@@ -4,13 +4,13 @@ import io
 
 import pytest
 
-from repl.api.finding import Level
-from repl.api.health import judge_volume
 from repl.api.placeholders import unanswered_volume
 from repl.api.schema import VolumeStatus
 from repl.api.status import clients_that_hold, read_volume
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.cli.render.status import render_status
+from repl.health.finding import Level
+from repl.health.health import judge_volume
 from repl.messages.errors import ReplError
 from repl.node.supervisor.listeners.waiting_clients import with_waiting_clients
 from tests.cli import recorded

@@ -2,8 +2,8 @@
 
 import pytest
 
-from repl.api.lane import REASONS, lines
 from repl.api.schema import LaneStatus, conform
+from repl.health.lane import REASONS, lines
 from tests.cli import recorded
 from tests.cli.conftest import labelled
 

@@ -4,11 +4,11 @@ import io
 
 import pytest
 
-from repl.api.finding import Level
-from repl.api.health import judge_volume
 from repl.api.status import read_volume
 from repl.cli.commands.wait import judge
 from repl.cli.render.status import render_status
+from repl.health.finding import Level
+from repl.health.health import judge_volume
 from repl.messages.errors import Refused
 from tests.cli import recorded
 

@@ -6,8 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from repl.api import cluster_view
-from repl.api.finding import Level
 from repl.api.schema import ClusterStatus, conform
 from repl.cluster.catalogue import effects, orders, overview, placement, rebuilding
 from repl.cluster.catalogue.entries import DrainedDisk, NodeState, PlacedReplica, Retired, Revival
@@ -18,6 +16,8 @@ from repl.cluster.catalogue.reports import (
     ReplicaReport,
     UsedPath,
 )
+from repl.health import cluster_view
+from repl.health.finding import Level
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.test_disks import OTHER, OWN
 from tests.cluster.catalogue.test_unusable import BROKEN, Scene

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from repl.api import cluster_view
 from repl.api.schema import ClusterStatus, conform
 from repl.cluster.catalogue import overview
 from repl.cluster.catalogue.entries import Move, PlacedReplica
+from repl.health import cluster_view
 from tests.cluster.catalogue.three import Cluster
 
 

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from repl.api import cluster_view, usage_view
 from repl.api.schema import ClusterStatus, conform
 from repl.cluster.catalogue import encoding, overview, usage
 from repl.cluster.catalogue.reports import NodeReport, ReplicaReport, Usage
+from repl.health import cluster_view, usage_view
 from tests.cluster.catalogue.three import GIB, Cluster
 
 MIB = 1 << 20

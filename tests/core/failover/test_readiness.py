@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from repl.api.finding import Level
-from repl.api.health import judge_volume
 from repl.api.status import read_volume
+from repl.health.finding import Level
+from repl.health.health import judge_volume
 from repl.messages.wording.reasons import reason
 from tests.sim.failover import blockers
 from tests.sim.script import Script

@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import nbd
 import pytest
 
-from repl.api.headline import judge_node
 from repl.api.status import read_node
+from repl.health.headline import judge_node
 from tests.support.attached import BY_FUSE, attaching_pair, mount_point, traces_of
 from tests.support.daemon import PORTS, wait_for
 from tests.support.failing_disk import FailingDisk

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.api.features.snapshots import trouble
+from repl.health.features.snapshots import trouble
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, assert_on_both, create, holders, read, write
 from tests.support import libnbd

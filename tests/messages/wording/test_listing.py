@@ -4,14 +4,23 @@ from types import SimpleNamespace
 
 import pytest
 
-from repl.api import cluster_view
 from repl.api.schema import ClusterStatus, conform
-from tests.api.outages import HOSTS, NOW_S, PROBLEM, Scene, blocked, in_sync, voter, without_alpha
+from repl.health import cluster_view
+from tests.health.outages import (
+    HOSTS,
+    NOW_S,
+    PROBLEM,
+    Scene,
+    blocked,
+    in_sync,
+    voter,
+    without_alpha,
+)
 
 
 @pytest.fixture(autouse=True)
 def _today(monkeypatch):
-    monkeypatch.setattr("repl.api.remarks.time", SimpleNamespace(time=lambda: NOW_S))
+    monkeypatch.setattr("repl.health.remarks.time", SimpleNamespace(time=lambda: NOW_S))
 
 
 @pytest.fixture

@@ -443,7 +443,7 @@ TEXTS = {
 
 @pytest.mark.parametrize("case", TEXTS)
 def test_wording(case, monkeypatch):
-    monkeypatch.setattr("repl.api.remarks.time", SimpleNamespace(time=lambda: NOW_S))
+    monkeypatch.setattr("repl.health.remarks.time", SimpleNamespace(time=lambda: NOW_S))
     monkeypatch.delenv("COLUMNS", raising=False)
     fields, expected = TEXTS[case]
     text = render_status(fields, io.StringIO())

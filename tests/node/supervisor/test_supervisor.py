@@ -15,11 +15,11 @@ import pytest
 from structlog.testing import capture_logs
 
 from repl.api.commands import Connect, Promote, ResyncFull, ResyncPause
-from repl.api.headline import judge_node
 from repl.api.schema import NodeStatus, conform
 from repl.api.status import read_node
 from repl.config.addresses import Address
 from repl.config.settings import Config, NbdSettings
+from repl.health.headline import judge_node
 from repl.messages.errors import ConfigInvalid, NoSuchThing, PermissionRefused, Refused, ReplError
 from repl.node.http.event_ring import BURST_MAX
 from repl.node.supervisor.supervisor import Supervisor

@@ -11,7 +11,6 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from repl.api import cluster_view, disk_view, folding
 from repl.api.commands import JsonObject
 from repl.api.schema import (
     ClusterMessage,
@@ -21,7 +20,8 @@ from repl.api.schema import (
     VoterStatus,
     conform,
 )
-from repl.api.summaries import Line
+from repl.health import cluster_view, disk_view, folding
+from repl.health.summaries import Line
 from repl.node.http.web.tables import row, table
 from repl.node.http.web.texts import presentable
 from repl.system.background import spawn

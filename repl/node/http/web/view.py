@@ -11,13 +11,14 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from repl.api import copies, explanations, headline, health, network_paths, progress, usage_view
-from repl.api.cluster_view import VOLUME_HEADS
+from repl.api import copies, progress
 from repl.api.commands import JsonObject
-from repl.api.features import replication
-from repl.api.finding import Finding, Level
 from repl.api.schema import NodeStatus, PathStatus, PeerStatus, VolumeStatus, VoterStatus
 from repl.api.status import is_connected, is_split_brain
+from repl.health import explanations, headline, health, network_paths, usage_view
+from repl.health.cluster_view import VOLUME_HEADS
+from repl.health.features import replication
+from repl.health.finding import Finding, Level
 from repl.messages import units
 from repl.node.http.web.tables import row, table
 from repl.node.http.web.texts import presentable, services_of

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from repl.api import copies, explanations, health, progress, summaries, usage_view
+from repl.api import copies, progress
 from repl.api.commands import JsonObject
-from repl.api.features import replication, serving
 from repl.api.schema import (
     UNKNOWN,
     ErrorStatus,
@@ -27,7 +26,9 @@ from repl.api.status import (
     is_split_brain,
     unfinished_verify,
 )
-from repl.api.summaries import Line
+from repl.health import explanations, health, summaries, usage_view
+from repl.health.features import replication, serving
+from repl.health.summaries import Line
 from repl.messages import units
 from repl.messages.sanitize import one_line
 from repl.node.http.web.tables import Cell, row, table

@@ -16,10 +16,8 @@ from functools import partial
 from typing import Any, Final
 
 import repl
-from repl.api import health
 from repl.api.commands import JsonObject, Reload
 from repl.api.declaration import Command
-from repl.api.headline import judge_node
 from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeStatus, ReloadResult, VolumeStatus, conform
 from repl.cluster.catalogue.encoding import Unreadable
@@ -27,6 +25,8 @@ from repl.cluster.setup import home as homes
 from repl.cluster.setup.standing import Standing
 from repl.config.addresses import Address, parse_address
 from repl.config.settings import load_config
+from repl.health import health
+from repl.health.headline import judge_node
 from repl.messages.errors import Refused
 from repl.messages.events import event
 from repl.messages.steps import Advice, Step

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 import repl
-from repl.api import copies, health, progress
+from repl.api import copies, progress
 from repl.api.problems import with_advice
 from repl.api.schema import FindingStatus, HolderStatus, UsageStatus, VolumeStatus, conform
 from repl.api.status import (
@@ -40,6 +40,7 @@ from repl.config import backing_checks
 from repl.config.settings import Config
 from repl.disk.replica.snapshots import directories
 from repl.disk.replica.snapshots.place import snapshot_dir_of
+from repl.health import health
 from repl.messages.fences import describe_hold
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.lifecycle import is_opening

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Final, cast
 
 from repl.api import cluster_commands as commands
-from repl.api import folding
 from repl.api.commands import Grow, JsonObject, SnapshotList
 from repl.api.schema import ClusterStatus, SnapshotEntry
 from repl.api.snapshots import is_only_suspect, suspect_refusal
@@ -39,6 +38,7 @@ from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.etcd.voters import leaving_notes
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
+from repl.health import folding
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.steps import Advice, Step
 from repl.messages.units import format_size

@@ -14,12 +14,12 @@ from typing import Final, TypeVar
 
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject
-from repl.api.remarks import listed
 from repl.cluster.catalogue import orders, overview
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
 from repl.config.constants import NAME_PATTERN, NAME_RULE
+from repl.health.remarks import listed
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.catalogue.member import Member

@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from repl.api.problems import problem_status
-from repl.api.remarks import listed
 from repl.api.schema import ProblemStatus
 from repl.config.constants import NAME_PATTERN
+from repl.health.remarks import listed
 from repl.messages.steps import Advice, Step
 
 #: A refused peer dials again every few seconds.

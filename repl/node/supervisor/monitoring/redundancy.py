@@ -8,8 +8,8 @@ from typing import Final
 
 from repl.api import copies
 from repl.api.copies import Copies
-from repl.api.features import three
 from repl.api.schema import VolumeStatus
+from repl.health.features import three
 
 #: A switch or a takeover leaves a replica out for a moment. A loss is reported if it lasts longer.
 SETTLE_S: Final = 10.0

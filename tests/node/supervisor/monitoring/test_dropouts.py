@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from repl.api import health
 from repl.api.status import read_volume
 from repl.cluster.catalogue.entries import Catalogue, NodeEntry, NodeState
 from repl.config.addresses import Address
+from repl.health import health
 from repl.link.paths import PeerPaths
 from repl.node.supervisor.monitoring.dropouts import Dropouts
 from tests.cli import recorded
