@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bench.operations.cluster import timed_s
 from bench.operations.figure import Figure
-from repl.cluster.catalogue.forgetting import TOMBSTONES_KEPT
+from repl.cluster.catalogue.model.forgetting import TOMBSTONES_KEPT
 from tests.support.deletions import add_deletions, count_deletions
 from tests.support.listing import wait_all_up
 from tests.support.nodes import Nodes

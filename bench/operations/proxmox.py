@@ -16,8 +16,8 @@ from pathlib import Path
 
 from bench import rounds
 from bench.operations.figure import Figure
-from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.entries import PlacedReplica, VolumeEntry
 from tests.support.daemon import MIB, wait_for
 from tests.support.deletions import ENTRIES, publish
 from tests.support.listing import wait_all_up

@@ -2,7 +2,8 @@
 
 A volume is in use while it has services or clients, while a client or a backup reads one of its
 snapshots, and while a rollback or a restore writes it. This module reads that from one node's
-status. `repl.cluster.catalogue.answers.use_on` applies it to the nodes of a cluster's volume.
+status. `repl.cluster.catalogue.requests.answers.use_on` applies it to the nodes of a cluster's
+volume.
 """
 
 from __future__ import annotations

@@ -11,9 +11,9 @@ from repl.api.groups import overwrite_warnings
 from repl.api.status import read_volume
 from repl.api.usage import SNAPSHOT_READ
 from repl.cli.output import Session
-from repl.cluster.catalogue import consequences
-from repl.cluster.catalogue.consequences import Overwrite, Seen
-from repl.cluster.catalogue.preview import Preview, describe
+from repl.cluster.catalogue.requests import consequences
+from repl.cluster.catalogue.requests.consequences import Overwrite, Seen
+from repl.cluster.catalogue.requests.preview import Preview, describe
 from repl.messages.errors import DaemonUnreachable, ReplError
 
 

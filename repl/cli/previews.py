@@ -18,7 +18,7 @@ DRY_RUN: Final = click.option(
 def show(session: Session, reply: dict[str, Any]) -> None:
     """Print the result of a dry run."""
     # `replctl snapshot list` loads this module, and has no time for the catalogue's.
-    from repl.cluster.catalogue.preview import Preview, describe
+    from repl.cluster.catalogue.requests.preview import Preview, describe
 
     session.object(reply)
     session.data(describe(Preview.from_json(reply["preview"]), rows_max=None))

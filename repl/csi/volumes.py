@@ -11,7 +11,7 @@ from grpc import StatusCode
 
 from repl.api.cluster_commands import ClusterCreate, ClusterDelete
 from repl.api.commands import Grow, SnapshotCreate, SnapshotDelete
-from repl.cluster.catalogue import keys
+from repl.cluster.catalogue.model import keys
 from repl.csi import arguments, capacity
 from repl.csi.calls import PENDING, CallFailed, Turns, failure_of, invalid, unless
 from repl.csi.cluster import ANYWHERE, NODE_KEY, Cluster, Listed, condition_of, replica_count

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from repl.api.volume_settings import describe_settings
-from repl.cluster.catalogue import keys
+from repl.cluster.catalogue.model import keys
 from repl.config.files import FileContents
 from repl.config.key_index import settable_keys
 from repl.health.cluster_view import settings_lines

@@ -4,7 +4,7 @@ import asyncio
 import os
 from types import SimpleNamespace
 
-from repl.cluster.catalogue.entries import Catalogue, Deletion, VolumeEntry
+from repl.cluster.catalogue.model.entries import Catalogue, Deletion, VolumeEntry
 from repl.config.backups import StoreSettings
 from repl.node.supervisor.backups import deletion_marks
 

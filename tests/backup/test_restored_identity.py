@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import orders
-from repl.cluster.catalogue.entries import Catalogue, Deletion, VolumeEntry
-from repl.cluster.catalogue.fates import fates_in
+from repl.cluster.catalogue.model.entries import Catalogue, Deletion, VolumeEntry
+from repl.cluster.catalogue.model.fates import fates_in
+from repl.cluster.catalogue.requests import orders
 from repl.messages.fates import FormerName
 from tests.backup.scene import Memory, new_store
 from tests.backup.test_renames import LATER_S, back_up, record, running

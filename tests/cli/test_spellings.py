@@ -10,7 +10,7 @@ import pytest
 from repl.cli import guesses, outline
 from repl.cli.main import cli, main
 from repl.cli.verbs import SPELLINGS, TASKS
-from repl.cluster.catalogue import keys
+from repl.cluster.catalogue.model import keys
 
 
 def test_the_overview_has_each_verb_once_and_fits_a_screen(capsys, monkeypatch):

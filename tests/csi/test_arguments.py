@@ -2,8 +2,8 @@
 
 import pytest
 
-from repl.cluster.catalogue import keys
-from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.model import keys
+from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.config.constants import NAME_PATTERN
 from repl.csi import arguments, protocol
 from repl.csi.calls import CallFailed

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 from repl.api.schema import ClusterStatus, conform
 from repl.api.status import read_volume
-from repl.cluster.catalogue import overview
-from repl.cluster.catalogue.entries import Catalogue, NodeEntry, PlacedReplica, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView, NodeReport
+from repl.cluster.catalogue.model.entries import Catalogue, NodeEntry, PlacedReplica, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport
+from repl.cluster.catalogue.views import overview
 from repl.health import health
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.catalogue import reporting

@@ -4,9 +4,15 @@ import pytest
 
 from repl.api.schema import ClusterStatus, conform
 from repl.api.status import read_node, read_volume
-from repl.cluster.catalogue import overview
-from repl.cluster.catalogue.entries import Catalogue, NodeEntry, PlacedReplica, Trouble, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport
+from repl.cluster.catalogue.model.entries import (
+    Catalogue,
+    NodeEntry,
+    PlacedReplica,
+    Trouble,
+    VolumeEntry,
+)
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport
+from repl.cluster.catalogue.views import overview
 from repl.health import cluster_view, folding, health
 from repl.health.finding import Level
 from repl.messages.steps import Advice

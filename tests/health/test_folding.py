@@ -4,8 +4,8 @@ import pytest
 
 from repl.api.schema import ClusterStatus
 from repl.api.status import read_node, read_volume
-from repl.cluster.catalogue.entries import Trouble
-from repl.cluster.catalogue.reports import DiskReport
+from repl.cluster.catalogue.model.entries import Trouble
+from repl.cluster.catalogue.model.reports import DiskReport
 from repl.health import explanations, folding, headline, health
 from repl.health.finding import CRITICAL, DEGRADED, Finding
 from tests.cli import recorded

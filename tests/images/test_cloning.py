@@ -5,7 +5,7 @@ import pytest
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import SnapshotDelete
 from repl.api.images import temporary_name
-from repl.cluster.catalogue import keys
+from repl.cluster.catalogue.model import keys
 from repl.images.cloning import clone, inherited_settings
 from repl.messages.errors import Refused
 

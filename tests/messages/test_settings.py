@@ -6,7 +6,7 @@ import tomllib
 
 import pytest
 
-from repl.cluster.catalogue.keys import edited
+from repl.cluster.catalogue.model.keys import edited
 from repl.config.diff import EFFECTS, Effect
 from repl.messages.settings import READ_AT_START, change_setting
 

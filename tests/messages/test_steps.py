@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.entries import Trouble
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.entries import Trouble
 from repl.core.model.failover import Blocker
 from repl.core.wire import Fields
 from repl.messages import errors

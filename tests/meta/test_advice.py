@@ -81,7 +81,7 @@ BUILDERS = {
     "adopt-anew",
     "lose-data",
     "lose-data-half-copied",
-    "repl/cluster/catalogue/answers.py:_discard",
+    "repl/cluster/catalogue/requests/answers.py:_discard",
     "repl/disk/replica/errors.py:_discard",
 }
 #: Other places with such a command → why it needs no warning there.
@@ -111,9 +111,9 @@ EXCUSED = {
     ),
     **dict.fromkeys(
         (
-            "repl/cluster/catalogue/recovery.py:_accept_half_copied",
-            "repl/cluster/catalogue/recovery.py:_discard",
-            "repl/cluster/catalogue/recovery.py:_undelete",
+            "repl/cluster/catalogue/recovery/recovery.py:_accept_half_copied",
+            "repl/cluster/catalogue/recovery/recovery.py:_discard",
+            "repl/cluster/catalogue/recovery/recovery.py:_undelete",
         ),
         "A `Step` joins it to its words. `tests/cluster/catalogue/test_recovery.py` checks those.",
     ),

@@ -9,7 +9,7 @@ import time
 
 from repl.api import cluster_commands as orders
 from repl.api.commands import Adopt, Promote
-from repl.cluster.catalogue.entries import NodeState
+from repl.cluster.catalogue.model.entries import NodeState
 from repl.messages.errors import ReplError
 from tests.orders.checks import Order
 from tests.orders.replica import TYPO

@@ -7,9 +7,16 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from repl.api import cluster_commands as orders
-from repl.cluster.catalogue import encoding, placement
-from repl.cluster.catalogue.entries import Catalogue, Horizon, NodeEntry, NodeState, VolumeEntry
-from repl.cluster.catalogue.wastebasket import file_suffix
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.entries import (
+    Catalogue,
+    Horizon,
+    NodeEntry,
+    NodeState,
+    VolumeEntry,
+)
+from repl.cluster.catalogue.model.wastebasket import file_suffix
+from repl.cluster.catalogue.placement import placement
 from repl.core.status import is_solitary
 from repl.node.supervisor.catalogue import stored
 from tests.orders.runtime import ORDER, PROCESS

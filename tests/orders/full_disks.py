@@ -13,7 +13,7 @@ from collections import defaultdict
 from dataclasses import replace
 
 from repl.api import cluster_commands as orders
-from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.cluster.setup import separation
 from repl.config import disk_marks
 from repl.disk.replica import reserve

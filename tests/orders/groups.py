@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from repl.api import cluster_commands as orders
 from repl.api.commands import ServicesStart, ServicesStop
 from repl.api.placeholders import error_status
-from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.config.services import other_mounts
 from repl.core.model.lineage import Origin
 from repl.messages.errors import ReplError

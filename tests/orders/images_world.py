@@ -12,7 +12,7 @@ from repl.api import cluster_commands as orders
 from repl.api import commands
 from repl.api.images import with_check_value
 from repl.api.jobs import CopySnapshot
-from repl.cluster.catalogue import clones
+from repl.cluster.catalogue.placement import clones
 from repl.core.handshake import decision
 from repl.disk.replica import seed
 from repl.messages.errors import NoSuchThing, Refused, ReplError

@@ -7,23 +7,12 @@ import contextlib
 from dataclasses import replace
 
 from repl.backup.restore_all import ClusterRestore
-from repl.cluster.catalogue import (
-    answers,
-    chronology,
-    degraded,
-    effects,
-    forgetting,
-    handovers,
-    kept_copies,
-    keys,
-    orders,
-    rebuilding,
-    recovery,
-    standbys,
-    third_replica,
-)
-from repl.cluster.catalogue.entries import Catalogue, Trouble
-from repl.cluster.catalogue.wastebasket import HealthProof, Worth
+from repl.cluster.catalogue.model import chronology, forgetting, keys, standbys
+from repl.cluster.catalogue.model.entries import Catalogue, Trouble
+from repl.cluster.catalogue.model.wastebasket import HealthProof, Worth
+from repl.cluster.catalogue.placement import degraded, handovers, rebuilding, third_replica
+from repl.cluster.catalogue.recovery import kept_copies, recovery
+from repl.cluster.catalogue.requests import answers, effects, orders
 from repl.config import retention
 from repl.core.model.lineage import FIRST_LINE
 from repl.core.model.placement import Placement

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from repl.api import cluster_commands as orders
 from repl.api.commands import ServicesStart, ServicesStop
-from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.messages.errors import ReplError
 from tests.orders.actors import NAMES, SIZE_BYTES, Operator
 from tests.orders.checks import Checks

@@ -1,8 +1,8 @@
 """What must hold once the faults have ended: all is redundant, or the status says why not."""
 
 from repl.api import cluster_commands as orders
-from repl.cluster.catalogue.entries import NodeState
-from repl.cluster.catalogue.rebuilding import SETBACKS_MAX
+from repl.cluster.catalogue.model.entries import NodeState
+from repl.cluster.catalogue.placement.rebuilding import SETBACKS_MAX
 from repl.node.supervisor.catalogue import stored
 
 

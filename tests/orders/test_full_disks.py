@@ -2,8 +2,8 @@
 
 import pytest
 
-from repl.cluster.catalogue import shortage
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.views import shortage
 from repl.node.supervisor.catalogue import disks
 from tests.orders.checks import Violation
 from tests.orders.full_disks import FullDisksWorld

@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.cluster.catalogue import group_requests, group_start
+from repl.cluster.catalogue.requests import group_requests, group_start
 from tests.orders.checks import Violation
 from tests.orders.groups import GroupsWorld
 from tests.orders.world import simulate

@@ -6,8 +6,8 @@ import pytest
 
 from repl.api import cluster_commands as orders
 from repl.api.commands import SnapshotCreate
-from repl.cluster.catalogue import clones
-from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.model.entries import VolumeEntry
+from repl.cluster.catalogue.placement import clones
 from repl.node.supervisor.catalogue import duty_decision, imports
 from repl.node.supervisor.catalogue.seeds import Seeds
 from repl.node.supervisor.snapshots import temporaries

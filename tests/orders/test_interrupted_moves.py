@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.cluster.catalogue import third_replica
+from repl.cluster.catalogue.placement import third_replica
 from tests.orders.interrupted_move import InterruptedMove
 from tests.orders.world import simulate
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from repl.cluster.catalogue import survivors, undeleting
+from repl.cluster.catalogue.recovery import survivors
+from repl.cluster.catalogue.requests import undeleting
 from repl.core.status import is_forced
 from tests.orders import replica
 from tests.orders.checks import Violation

@@ -4,7 +4,7 @@ import math
 import time
 
 from repl.api import cluster_commands as orders
-from repl.cluster.catalogue.entries import NodeState
+from repl.cluster.catalogue.model.entries import NodeState
 from tests.orders import rest
 from tests.orders.checks import Checks
 

@@ -9,7 +9,7 @@ from collections import Counter
 from pathlib import Path
 from unittest import mock
 
-from repl.cluster.catalogue import forgetting
+from repl.cluster.catalogue.model import forgetting
 from repl.disk.replica import other_users, sharing, spare_room
 from repl.node.supervisor import file_work
 from repl.node.supervisor.backups import child

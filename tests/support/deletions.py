@@ -4,8 +4,8 @@ import asyncio
 import secrets
 from dataclasses import replace
 
-from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.entries import Deletion, PlacedReplica, VolumeEntry
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.entries import Deletion, PlacedReplica, VolumeEntry
 from repl.cluster.etcd.catalogue import WRITES_MAX
 from repl.cluster.etcd.client import EtcdClient
 

@@ -22,7 +22,7 @@ from repl.cli import parameters, stores
 from repl.cli.commands import restore, standby
 from repl.cli.output import Session, format_time, pass_session
 from repl.cli.terminal import Terminal
-from repl.cluster.catalogue.preview import LostBackup, Preview, describe
+from repl.cluster.catalogue.requests.preview import LostBackup, Preview, describe
 from repl.config import kinds
 from repl.config.backups import READ_BACK_PERCENT
 from repl.messages.errors import UsageError
@@ -409,7 +409,7 @@ def prune(
 def _preview_prune(store: Store, unwanted: set[str]) -> Preview:
     """Return what a prune would delete. Raises its refusal."""
     from repl.backup.prune import require_prunable
-    from repl.cluster.catalogue import consequences
+    from repl.cluster.catalogue.requests import consequences
 
     require_prunable(store, unwanted)
     # A backup whose manifest is damaged is known only by its id.

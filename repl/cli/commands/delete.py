@@ -18,7 +18,7 @@ from repl.cli.commands.catalogue import (
     where,
 )
 from repl.cli.output import Session, pass_session, write_words
-from repl.cluster.catalogue.preview import Preview, describe
+from repl.cluster.catalogue.requests.preview import Preview, describe
 from repl.messages import units
 from repl.messages.errors import ReplError
 from repl.messages.refusals import live_volume_refusal

@@ -11,7 +11,7 @@ from repl.api.orders import TIMEOUT_S, Reply, request
 from repl.cli import parameters
 from repl.cli.commands.catalogue import finish, order, waiting_options, where
 from repl.cli.output import Session, pass_session
-from repl.cluster.catalogue.reports import RENAME_LEVEL
+from repl.cluster.catalogue.model.reports import RENAME_LEVEL
 from repl.messages.errors import Refused
 
 

@@ -20,13 +20,13 @@ from repl.cli.output import Session, pass_session
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
 from repl.cli.targets import same_volume
 from repl.cli.terminal import Terminal
-from repl.cluster.catalogue.preview import Overwritten, Preview
+from repl.cluster.catalogue.requests.preview import Overwritten, Preview
 from repl.messages.errors import ReplError, UsageError
 
 if TYPE_CHECKING:
     from repl.backup.manifest import Manifest
     from repl.backup.store import Store
-    from repl.cluster.catalogue.consequences import Overwrite
+    from repl.cluster.catalogue.requests.consequences import Overwrite
 
 #: It has the daemon refuse as it would refuse a restore onto a volume.
 _CHECK: Final = RestoreBegin(dry_run=True)
@@ -182,7 +182,7 @@ def _preview_onto(session: Session, manifest: Manifest, volume: str) -> dict[str
 
 
 def _overwrite(session: Session, manifest: Manifest, volume: str) -> Overwrite:
-    from repl.cluster.catalogue.consequences import Overwrite
+    from repl.cluster.catalogue.requests.consequences import Overwrite
 
     source = f"the backup {manifest.id} of {manifest.volume}"
     listed = session.client.run(SnapshotList(), volume)["snapshots"]

@@ -16,7 +16,7 @@ from repl.cli import previews
 from repl.cli.output import Session, format_time, report, write
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
 from repl.cli.terminal import Terminal
-from repl.cluster.catalogue.preview import Preview
+from repl.cluster.catalogue.requests.preview import Preview
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError
 from repl.messages.steps import Advice
 from repl.messages.units import format_size

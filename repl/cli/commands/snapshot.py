@@ -312,7 +312,7 @@ def rollback(
     from repl.cli.commands.grow import size_hint
     from repl.cli.progress_line import ProgressLine
     from repl.cli.targets import same_volume, unchanged
-    from repl.cluster.catalogue.consequences import rollback_to
+    from repl.cluster.catalogue.requests.consequences import rollback_to
 
     if abandon == (name is not None):
         why = "it needs either the name of a snapshot or --abandon"

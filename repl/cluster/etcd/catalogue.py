@@ -17,10 +17,10 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.encoding import Unreadable
-from repl.cluster.catalogue.entries import Entry, Horizon, VolumeEntry
-from repl.cluster.catalogue.reports import DOWN_AFTER_S, NodeReport
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.encoding import Unreadable
+from repl.cluster.catalogue.model.entries import Entry, Horizon, VolumeEntry
+from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, NodeReport
 from repl.cluster.etcd.client import EtcdClient
 
 #: etcd takes at most 128 operations in a transaction.

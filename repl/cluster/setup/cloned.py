@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from repl.attach.host.host import Host
-from repl.cluster.catalogue import encoding
+from repl.cluster.catalogue.model import encoding
 from repl.cluster.setup import description, files, host, standing
 from repl.cluster.setup import home as homes
 from repl.cluster.setup.bundle import Bundle

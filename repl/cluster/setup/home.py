@@ -7,7 +7,7 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from repl.cluster.catalogue import encoding
+from repl.cluster.catalogue.model import encoding
 from repl.cluster.setup import description, files
 from repl.cluster.setup.description import Machine
 from repl.cluster.setup.standing import Facts, Home

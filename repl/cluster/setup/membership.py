@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
-from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.cluster.etcd import moved_votes
 from repl.cluster.etcd.catalogue import EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError

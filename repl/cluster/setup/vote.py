@@ -18,8 +18,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from repl.cluster.catalogue.entries import Catalogue
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.entries import Catalogue
+from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.etcd import moved_votes
 from repl.cluster.etcd.catalogue import EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError

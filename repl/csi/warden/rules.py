@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from repl.cluster.catalogue.rebuilding import DOWN_SHARE_MAX
+from repl.cluster.catalogue.placement.rebuilding import DOWN_SHARE_MAX
 from repl.messages.fences import fence_of
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from repl.cluster.catalogue.wastebasket import time_left_s
+from repl.cluster.catalogue.model.wastebasket import time_left_s
 from repl.config.retention import GRACE_S
 from repl.node.clock import volume_now_s
 from repl.system.boot import boot_id

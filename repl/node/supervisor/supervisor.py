@@ -30,7 +30,7 @@ from repl.api.commands import Acquire
 from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
-from repl.cluster.catalogue.entries import NodeState, Trouble
+from repl.cluster.catalogue.model.entries import NodeState, Trouble
 from repl.cluster.etcd import moved_votes
 from repl.cluster.setup import separation
 from repl.config.addresses import Address

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import keys
-from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.model import keys
+from repl.cluster.catalogue.model.entries import VolumeEntry
 
 
 @pytest.mark.parametrize(

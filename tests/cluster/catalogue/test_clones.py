@@ -4,9 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import clones, effects, orders, overview
-from repl.cluster.catalogue.entries import CREATION_VALID_S, Creation
-from repl.cluster.catalogue.reports import SEEDS_LEVEL, DiskReport, ReplicaReport, Usage
+from repl.cluster.catalogue.model.entries import CREATION_VALID_S, Creation
+from repl.cluster.catalogue.model.reports import SEEDS_LEVEL, DiskReport, ReplicaReport, Usage
+from repl.cluster.catalogue.placement import clones
+from repl.cluster.catalogue.requests import effects, orders
+from repl.cluster.catalogue.views import overview
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.three import GIB, Cluster
 

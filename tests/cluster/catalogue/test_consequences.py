@@ -7,11 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import consequences, orders
-from repl.cluster.catalogue.answers import Answer
-from repl.cluster.catalogue.consequences import ChangeSettings, Delete, MoveReplica, Seen
-from repl.cluster.catalogue.entries import Deletion, DrainedDisk
-from repl.cluster.catalogue.preview import (
+from repl.cluster.catalogue.model.entries import Deletion, DrainedDisk
+from repl.cluster.catalogue.model.reports import KeptReport, ReplicaReport
+from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.requests import consequences, orders
+from repl.cluster.catalogue.requests.answers import Answer
+from repl.cluster.catalogue.requests.consequences import ChangeSettings, Delete, MoveReplica, Seen
+from repl.cluster.catalogue.requests.preview import (
     BRIEF_ROWS,
     LostBackup,
     Preview,
@@ -19,8 +21,6 @@ from repl.cluster.catalogue.preview import (
     Use,
     describe,
 )
-from repl.cluster.catalogue.reports import KeptReport, ReplicaReport
-from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
 from repl.messages.errors import NotConfirmed
 from tests.cluster.catalogue.test_disks import OTHER, OWN, Pair
 from tests.cluster.catalogue.test_unusable import Scene

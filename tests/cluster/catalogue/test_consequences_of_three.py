@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from repl.cluster.catalogue import answers, consequences
-from repl.cluster.catalogue.answers import Answer
-from repl.cluster.catalogue.consequences import ChangeSettings, Delete, MoveReplica, Seen
-from repl.cluster.catalogue.preview import describe
+from repl.cluster.catalogue.requests import answers, consequences
+from repl.cluster.catalogue.requests.answers import Answer
+from repl.cluster.catalogue.requests.consequences import ChangeSettings, Delete, MoveReplica, Seen
+from repl.cluster.catalogue.requests.preview import describe
 from tests.cluster.catalogue.test_consequences import listing, lost, snapshot
 from tests.cluster.catalogue.three import Cluster
 

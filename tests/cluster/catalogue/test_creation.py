@@ -2,8 +2,8 @@
 
 import pytest
 
-from repl.cluster.catalogue import orders
-from repl.cluster.catalogue.entries import Creation
+from repl.cluster.catalogue.model.entries import Creation
+from repl.cluster.catalogue.requests import orders
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.three import GIB, Cluster
 

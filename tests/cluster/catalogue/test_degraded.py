@@ -4,10 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import orders, rebuilding
-from repl.cluster.catalogue.entries import Creation, NodeState
-from repl.cluster.catalogue.reports import ReplicaReport
-from repl.cluster.catalogue.stalls import Stall
+from repl.cluster.catalogue.model.entries import Creation, NodeState
+from repl.cluster.catalogue.model.reports import ReplicaReport
+from repl.cluster.catalogue.placement import rebuilding
+from repl.cluster.catalogue.placement.stalls import Stall
+from repl.cluster.catalogue.requests import orders
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.test_rebuilding import GIB, Cluster
 

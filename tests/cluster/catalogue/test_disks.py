@@ -6,10 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import encoding, orders, placement, rebuilding
-from repl.cluster.catalogue.entries import DrainedDisk, Trouble
-from repl.cluster.catalogue.reports import ClusterView, DiskReport
-from repl.cluster.catalogue.stalls import Stall
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.entries import DrainedDisk, Trouble
+from repl.cluster.catalogue.model.reports import ClusterView, DiskReport
+from repl.cluster.catalogue.placement import placement, rebuilding
+from repl.cluster.catalogue.placement.stalls import Stall
+from repl.cluster.catalogue.requests import orders
 from repl.messages.errors import Refused
 from repl.node.supervisor.catalogue.reporting import with_one_disk
 from tests.cluster.catalogue.test_unusable import BROKEN, Scene

@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.cluster.catalogue import rebuilding, third_replica
-from repl.cluster.catalogue.dropouts import (
+from repl.cluster.catalogue.model.entries import NodeState, Setback
+from repl.cluster.catalogue.placement import rebuilding, third_replica
+from repl.cluster.catalogue.placement.dropouts import (
     MEMORY_S,
     RECOVERED_S,
     SAME_DROPOUT_S,
@@ -18,9 +19,8 @@ from repl.cluster.catalogue.dropouts import (
     Presence,
     Series,
 )
-from repl.cluster.catalogue.entries import NodeState, Setback
-from repl.cluster.catalogue.rebuilding import Primary
-from repl.cluster.catalogue.stalls import Stall
+from repl.cluster.catalogue.placement.rebuilding import Primary
+from repl.cluster.catalogue.placement.stalls import Stall
 from tests.cluster.catalogue.three import Cluster
 
 AFTER_S = 1800

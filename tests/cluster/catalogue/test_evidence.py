@@ -7,15 +7,23 @@ from dataclasses import replace
 import pytest
 
 from repl.api.schema import ClusterStatus, conform
-from repl.cluster.catalogue import effects, orders, overview, placement, rebuilding
-from repl.cluster.catalogue.entries import DrainedDisk, NodeState, PlacedReplica, Retired, Revival
-from repl.cluster.catalogue.reports import (
+from repl.cluster.catalogue.model.entries import (
+    DrainedDisk,
+    NodeState,
+    PlacedReplica,
+    Retired,
+    Revival,
+)
+from repl.cluster.catalogue.model.reports import (
     LATE_AFTER_S,
     DiskReport,
     FileVolume,
     ReplicaReport,
     UsedPath,
 )
+from repl.cluster.catalogue.placement import placement, rebuilding
+from repl.cluster.catalogue.requests import effects, orders
+from repl.cluster.catalogue.views import overview
 from repl.health import cluster_view
 from repl.health.finding import Level
 from repl.messages.errors import Refused

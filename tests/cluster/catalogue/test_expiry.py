@@ -4,10 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import consequences, expiry, keys, orders, placement
-from repl.cluster.catalogue.consequences import ChangeSettings, Seen
-from repl.cluster.catalogue.preview import LostBackup
-from repl.cluster.catalogue.reports import FEATURE_LEVEL, RENAME_LEVEL, ReplicaReport
+from repl.cluster.catalogue.model import keys
+from repl.cluster.catalogue.model.reports import FEATURE_LEVEL, RENAME_LEVEL, ReplicaReport
+from repl.cluster.catalogue.placement import placement
+from repl.cluster.catalogue.requests import consequences, expiry, orders
+from repl.cluster.catalogue.requests.consequences import ChangeSettings, Seen
+from repl.cluster.catalogue.requests.preview import LostBackup
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.test_unusable import Scene
 

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from repl.cluster.catalogue.entries import Catalogue, Deletion, VolumeEntry
-from repl.cluster.catalogue.fates import fates_in
-from repl.cluster.catalogue.orders import tombstone
+from repl.cluster.catalogue.model.entries import Catalogue, Deletion, VolumeEntry
+from repl.cluster.catalogue.model.fates import fates_in
+from repl.cluster.catalogue.requests.orders import tombstone
 from repl.messages.fates import Fate
 
 LIVE = VolumeEntry(1, "db", 4096, (), volume_id=0xA, born_s=100)

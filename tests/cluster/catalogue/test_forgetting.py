@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import encoding, forgetting, undeleting
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model import encoding, forgetting
+from repl.cluster.catalogue.model.entries import (
     Catalogue,
     Deletion,
     Horizon,
@@ -14,9 +14,10 @@ from repl.cluster.catalogue.entries import (
     PlacedReplica,
     VolumeEntry,
 )
-from repl.cluster.catalogue.forgetting import TOMBSTONES_KEPT
-from repl.cluster.catalogue.reports import ClusterView, KeptReport, NodeReport, ReplicaReport
-from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.model.forgetting import TOMBSTONES_KEPT
+from repl.cluster.catalogue.model.reports import ClusterView, KeptReport, NodeReport, ReplicaReport
+from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.requests import undeleting
 from repl.messages.errors import Refused
 
 NODES = ("alpha", "beta", "gamma")

@@ -6,8 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import orders
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model.entries import (
     Catalogue,
     Deletion,
     Horizon,
@@ -16,7 +15,8 @@ from repl.cluster.catalogue.entries import (
     Retired,
     VolumeEntry,
 )
-from repl.cluster.catalogue.reports import ClusterView, DiskReport, NodeReport, ReplicaReport
+from repl.cluster.catalogue.model.reports import ClusterView, DiskReport, NodeReport, ReplicaReport
+from repl.cluster.catalogue.requests import orders
 from repl.config.settings import load_config
 from repl.node.supervisor.catalogue import disks
 from repl.node.supervisor.catalogue.reporting import with_one_disk

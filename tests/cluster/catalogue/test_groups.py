@@ -5,11 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import encoding, group_requests, group_start, groups, orders, placement
-from repl.cluster.catalogue.answers import Answer
-from repl.cluster.catalogue.entries import Creation, Deletion, Standby
-from repl.cluster.catalogue.group_start import Cause
-from repl.cluster.catalogue.reports import RENAME_LEVEL, FileVolume, ReplicaReport
+from repl.cluster.catalogue.model import encoding, groups
+from repl.cluster.catalogue.model.entries import Creation, Deletion, Standby
+from repl.cluster.catalogue.model.reports import RENAME_LEVEL, FileVolume, ReplicaReport
+from repl.cluster.catalogue.placement import placement
+from repl.cluster.catalogue.requests import group_requests, group_start, orders
+from repl.cluster.catalogue.requests.answers import Answer
+from repl.cluster.catalogue.requests.group_start import Cause
 from repl.config.redaction import without_secrets
 from repl.messages.errors import ReplError
 from tests.cluster.catalogue.three import GIB, Cluster

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import handovers
-from repl.cluster.catalogue.entries import Creation, NodeState
+from repl.cluster.catalogue.model.entries import Creation, NodeState
+from repl.cluster.catalogue.placement import handovers
 from tests.cluster.catalogue.three import Cluster
 
 

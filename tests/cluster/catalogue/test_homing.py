@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue.entries import NodeState
-from repl.cluster.catalogue.homing import FORGET_S, STEADY_MAX_S, Homing, Sight, may_take
+from repl.cluster.catalogue.model.entries import NodeState
+from repl.cluster.catalogue.placement.homing import FORGET_S, STEADY_MAX_S, Homing, Sight, may_take
 from tests.cluster.catalogue.test_rebuilding import Cluster
 
 HOME = Sight("alpha", 1, is_primary=False, is_chosen=False, is_ready=True)

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import forgetting, undeleting, wastebasket
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model import forgetting, wastebasket
+from repl.cluster.catalogue.model.entries import (
     Catalogue,
     Deletion,
     NodeEntry,
@@ -15,16 +15,21 @@ from repl.cluster.catalogue.entries import (
     Provenance,
     VolumeEntry,
 )
-from repl.cluster.catalogue.kept_copies import Inventory, KeptFacts, nodes_with_other_copies
-from repl.cluster.catalogue.reports import (
+from repl.cluster.catalogue.model.reports import (
     FEATURE_LEVEL,
     ClusterView,
     DiskReport,
     KeptReport,
     NodeReport,
 )
-from repl.cluster.catalogue.undeleting import Undelete
-from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.recovery.kept_copies import (
+    Inventory,
+    KeptFacts,
+    nodes_with_other_copies,
+)
+from repl.cluster.catalogue.requests import undeleting
+from repl.cluster.catalogue.requests.undeleting import Undelete
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord
 from repl.messages.errors import ReplError

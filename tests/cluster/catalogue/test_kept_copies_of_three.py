@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from repl.cluster.catalogue.entries import NodeEntry, NodeState, PlacedReplica
-from repl.cluster.catalogue.kept_copies import KeptFacts
-from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, worth_of
+from repl.cluster.catalogue.model.entries import NodeEntry, NodeState, PlacedReplica
+from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth, worth_of
+from repl.cluster.catalogue.recovery.kept_copies import KeptFacts
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord
 from repl.core.model.retirement import whole_generations

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import fates, forgetting, orders, undeleting
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model import fates, forgetting
+from repl.cluster.catalogue.model.entries import (
     Catalogue,
     Creation,
     Deletion,
@@ -13,9 +13,10 @@ from repl.cluster.catalogue.entries import (
     Provenance,
     VolumeEntry,
 )
-from repl.cluster.catalogue.reports import FileVolume
-from repl.cluster.catalogue.undeleting import Undelete
-from repl.cluster.catalogue.wastebasket import DiscardCause, Worth
+from repl.cluster.catalogue.model.reports import FileVolume
+from repl.cluster.catalogue.model.wastebasket import DiscardCause, Worth
+from repl.cluster.catalogue.requests import orders, undeleting
+from repl.cluster.catalogue.requests.undeleting import Undelete
 from repl.messages.errors import ReplError
 from repl.messages.fates import FormerName
 from tests.cluster.catalogue import three

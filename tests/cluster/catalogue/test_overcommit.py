@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import keys, orders, overview, placement, restoring
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model import keys
+from repl.cluster.catalogue.model.entries import (
     Catalogue,
     Creation,
     Move,
@@ -13,7 +13,7 @@ from repl.cluster.catalogue.entries import (
     PlacedReplica,
     VolumeEntry,
 )
-from repl.cluster.catalogue.reports import (
+from repl.cluster.catalogue.model.reports import (
     FEATURE_LEVEL,
     ClusterView,
     DiskReport,
@@ -21,6 +21,10 @@ from repl.cluster.catalogue.reports import (
     ReplicaReport,
     Usage,
 )
+from repl.cluster.catalogue.placement import placement
+from repl.cluster.catalogue.recovery import restoring
+from repl.cluster.catalogue.requests import orders
+from repl.cluster.catalogue.views import overview
 from repl.messages.errors import Refused
 
 GIB = 1 << 30

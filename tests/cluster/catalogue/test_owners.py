@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import encoding, owners
-from repl.cluster.catalogue.entries import FORMAT_VERSION, Catalogue, VolumeEntry
+from repl.cluster.catalogue.model import encoding, owners
+from repl.cluster.catalogue.model.entries import FORMAT_VERSION, Catalogue, VolumeEntry
 from repl.messages.errors import Refused, UsageError
 
 VOLUME = VolumeEntry(1, "v", 1 << 20, ())

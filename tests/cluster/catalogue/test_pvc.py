@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue.entries import Catalogue, VolumeEntry
-from repl.cluster.catalogue.orders import with_pvc
+from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
+from repl.cluster.catalogue.requests.orders import with_pvc
 from repl.messages.errors import UsageError
 
 VOLUME = VolumeEntry(1, "v", 1 << 20, ())

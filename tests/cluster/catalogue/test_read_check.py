@@ -2,8 +2,8 @@
 
 import pytest
 
-from repl.cluster.catalogue import keys
-from repl.cluster.catalogue.reports import READ_CHECK_LEVEL
+from repl.cluster.catalogue.model import keys
+from repl.cluster.catalogue.model.reports import READ_CHECK_LEVEL
 from repl.messages.errors import UsageError
 from tests.cluster.catalogue.three import Cluster
 

@@ -9,11 +9,12 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import orders, rebuilding
-from repl.cluster.catalogue.entries import Catalogue, Creation, NodeEntry, NodeState, Trouble
-from repl.cluster.catalogue.rebuilding import Primary
-from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport
-from repl.cluster.catalogue.stalls import Stall
+from repl.cluster.catalogue.model.entries import Catalogue, Creation, NodeEntry, NodeState, Trouble
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport
+from repl.cluster.catalogue.placement import rebuilding
+from repl.cluster.catalogue.placement.rebuilding import Primary
+from repl.cluster.catalogue.placement.stalls import Stall
+from repl.cluster.catalogue.requests import orders
 from repl.messages.errors import Refused
 
 GIB = 1 << 30

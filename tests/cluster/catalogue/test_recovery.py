@@ -7,9 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import answers, keys, orders, overview, recovery, restoring, standbys
-from repl.cluster.catalogue.answers import Answer
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model import keys, standbys
+from repl.cluster.catalogue.model.entries import (
     Catalogue,
     Move,
     NodeEntry,
@@ -21,8 +20,7 @@ from repl.cluster.catalogue.entries import (
     Trouble,
     VolumeEntry,
 )
-from repl.cluster.catalogue.recovery import State
-from repl.cluster.catalogue.reports import (
+from repl.cluster.catalogue.model.reports import (
     FEATURE_LEVEL,
     RENAME_LEVEL,
     ClusterView,
@@ -31,7 +29,12 @@ from repl.cluster.catalogue.reports import (
     NodeReport,
     ReplicaReport,
 )
-from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.recovery import recovery, restoring
+from repl.cluster.catalogue.recovery.recovery import State
+from repl.cluster.catalogue.requests import answers, orders
+from repl.cluster.catalogue.requests.answers import Answer
+from repl.cluster.catalogue.views import overview
 from repl.messages.errors import Refused
 from repl.messages.fates import FormerName
 from repl.messages.steps import Step

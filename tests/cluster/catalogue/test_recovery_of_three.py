@@ -7,23 +7,24 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import answers, recovery, restoring
-from repl.cluster.catalogue.answers import Answer
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model.entries import (
     Catalogue,
     NodeEntry,
     NodeState,
     PlacedReplica,
     VolumeEntry,
 )
-from repl.cluster.catalogue.recovery import State
-from repl.cluster.catalogue.reports import (
+from repl.cluster.catalogue.model.reports import (
     FEATURE_LEVEL,
     ClusterView,
     DiskReport,
     NodeReport,
     ReplicaReport,
 )
+from repl.cluster.catalogue.recovery import recovery, restoring
+from repl.cluster.catalogue.recovery.recovery import State
+from repl.cluster.catalogue.requests import answers
+from repl.cluster.catalogue.requests.answers import Answer
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord
 from repl.core.status import is_forced

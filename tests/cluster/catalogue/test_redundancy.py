@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from repl.api.schema import ClusterStatus, conform
-from repl.cluster.catalogue import overview
-from repl.cluster.catalogue.entries import Move, PlacedReplica
+from repl.cluster.catalogue.model.entries import Move, PlacedReplica
+from repl.cluster.catalogue.views import overview
 from repl.health import cluster_view
 from tests.cluster.catalogue.three import Cluster
 

@@ -5,13 +5,15 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import effects, encoding, orders, placement, renaming, reports
-from repl.cluster.catalogue.answers import Answer
-from repl.cluster.catalogue.entries import Catalogue, Creation, Deletion, Move, NodeState
-from repl.cluster.catalogue.fates import fates_in
-from repl.cluster.catalogue.renaming import Rename
-from repl.cluster.catalogue.reports import FileVolume, KeptReport, ReplicaReport
-from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.model import encoding, reports
+from repl.cluster.catalogue.model.entries import Catalogue, Creation, Deletion, Move, NodeState
+from repl.cluster.catalogue.model.fates import fates_in
+from repl.cluster.catalogue.model.reports import FileVolume, KeptReport, ReplicaReport
+from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.placement import placement
+from repl.cluster.catalogue.requests import effects, orders, renaming
+from repl.cluster.catalogue.requests.answers import Answer
+from repl.cluster.catalogue.requests.renaming import Rename
 from repl.messages.errors import ReplError
 from tests.cluster.catalogue.three import GIB, Cluster
 

@@ -10,8 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from repl.api.cluster_commands import ClusterCreate, ClusterSet
-from repl.cluster.catalogue import effects, encoding, keys, orders, replica_count
-from repl.cluster.catalogue.entries import NodeState
+from repl.cluster.catalogue.model import encoding, keys
+from repl.cluster.catalogue.model.entries import NodeState
+from repl.cluster.catalogue.placement import replica_count
+from repl.cluster.catalogue.requests import effects, orders
 from repl.messages.errors import Refused, UsageError
 from repl.node.supervisor.catalogue import stored
 from repl.node.supervisor.commands import catalogue as handlers

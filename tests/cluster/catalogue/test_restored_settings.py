@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue.entries import Catalogue
-from repl.cluster.catalogue.restored_settings import after_set
+from repl.cluster.catalogue.model.entries import Catalogue
+from repl.cluster.catalogue.recovery.restored_settings import after_set
 from tests.cluster.catalogue.test_unusable import Scene
 
 SETTINGS = {"iops_limit": 100, "start": ["mount:/a"]}

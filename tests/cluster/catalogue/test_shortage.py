@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import shortage
-from repl.cluster.catalogue.shortage import Load
+from repl.cluster.catalogue.views import shortage
+from repl.cluster.catalogue.views.shortage import Load
 from tests.cluster.catalogue.test_overcommit import GIB, cluster, disk, usage, volume
 
 VOLUMES = [volume("db", 80), volume("web", 80)]

@@ -6,11 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import effects, handovers, keys, orders, third_replica
-from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
-from repl.cluster.catalogue.handovers import Exchange, Switch
-from repl.cluster.catalogue.rebuilding import Primary
-from repl.cluster.catalogue.stalls import Stall
+from repl.cluster.catalogue.model import keys
+from repl.cluster.catalogue.model.entries import NodeState, Trouble, VolumeEntry
+from repl.cluster.catalogue.placement import handovers, third_replica
+from repl.cluster.catalogue.placement.handovers import Exchange, Switch
+from repl.cluster.catalogue.placement.rebuilding import Primary
+from repl.cluster.catalogue.placement.stalls import Stall
+from repl.cluster.catalogue.requests import effects, orders
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.three import Cluster
 

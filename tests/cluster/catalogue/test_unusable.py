@@ -7,9 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import answers, orders, rebuilding
-from repl.cluster.catalogue.answers import Answer
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model.entries import (
     Catalogue,
     NodeEntry,
     NodeState,
@@ -17,9 +15,12 @@ from repl.cluster.catalogue.entries import (
     Trouble,
     VolumeEntry,
 )
-from repl.cluster.catalogue.rebuilding import Primary
-from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport
-from repl.cluster.catalogue.stalls import Stall
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport
+from repl.cluster.catalogue.placement import rebuilding
+from repl.cluster.catalogue.placement.rebuilding import Primary
+from repl.cluster.catalogue.placement.stalls import Stall
+from repl.cluster.catalogue.requests import answers, orders
+from repl.cluster.catalogue.requests.answers import Answer
 from repl.core.model.lineage import LINEAGE_KEPT, Generation, Origin, extend
 from repl.core.model.record import VolumeRecord
 from repl.core.status import is_forced

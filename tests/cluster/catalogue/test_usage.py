@@ -6,8 +6,9 @@ from dataclasses import replace
 import pytest
 
 from repl.api.schema import ClusterStatus, conform
-from repl.cluster.catalogue import encoding, overview, usage
-from repl.cluster.catalogue.reports import NodeReport, ReplicaReport, Usage
+from repl.cluster.catalogue.model import encoding, usage
+from repl.cluster.catalogue.model.reports import NodeReport, ReplicaReport, Usage
+from repl.cluster.catalogue.views import overview
 from repl.health import cluster_view, usage_view
 from tests.cluster.catalogue.three import GIB, Cluster
 

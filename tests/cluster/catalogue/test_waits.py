@@ -6,10 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import effects, orders, rebuilding
-from repl.cluster.catalogue.entries import NodeState
-from repl.cluster.catalogue.reports import DOWN_AFTER_S
-from repl.cluster.catalogue.stalls import Stall
+from repl.cluster.catalogue.model.entries import NodeState
+from repl.cluster.catalogue.model.reports import DOWN_AFTER_S
+from repl.cluster.catalogue.placement import rebuilding
+from repl.cluster.catalogue.placement.stalls import Stall
+from repl.cluster.catalogue.requests import effects, orders
 from tests.cluster.catalogue.test_unusable import Scene
 
 PRIMARY = {"is_serving": True, "is_in_sync": True, "is_whole": True, "peer": "b"}

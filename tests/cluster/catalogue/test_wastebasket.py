@@ -4,9 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import wastebasket
-from repl.cluster.catalogue.entries import Catalogue, Deletion, PlacedReplica, VolumeEntry, newer
-from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.model import wastebasket
+from repl.cluster.catalogue.model.entries import (
+    Catalogue,
+    Deletion,
+    PlacedReplica,
+    VolumeEntry,
+    newer,
+)
+from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
 
 ENTRY = VolumeEntry(1, "db", 1 << 20, (PlacedReplica("a", 2, "/a"), PlacedReplica("b", 3, "/b")))
 DELETED = replace(ENTRY, is_deleted=True, deletion=Deletion())

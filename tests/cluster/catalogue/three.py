@@ -5,9 +5,14 @@ from __future__ import annotations
 import itertools
 from dataclasses import replace
 
-from repl.cluster.catalogue import orders
-from repl.cluster.catalogue.entries import Catalogue, Creation, NodeEntry
-from repl.cluster.catalogue.reports import FEATURE_LEVEL, ClusterView, NodeReport, ReplicaReport
+from repl.cluster.catalogue.model.entries import Catalogue, Creation, NodeEntry
+from repl.cluster.catalogue.model.reports import (
+    FEATURE_LEVEL,
+    ClusterView,
+    NodeReport,
+    ReplicaReport,
+)
+from repl.cluster.catalogue.requests import orders
 
 GIB = 1 << 30
 

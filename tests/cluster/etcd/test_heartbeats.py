@@ -3,7 +3,7 @@
 import asyncio
 import time
 
-from repl.cluster.catalogue.reports import DOWN_AFTER_S, NodeReport
+from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, NodeReport
 from repl.cluster.etcd.catalogue import EtcdCatalogue
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from repl.cluster.catalogue.reports import NodeReport
+from repl.cluster.catalogue.model.reports import NodeReport
 from repl.cluster.etcd.catalogue import EtcdCatalogue
 from repl.cluster.setup import arrival, host
 from repl.cluster.setup.description import Machine, new_id

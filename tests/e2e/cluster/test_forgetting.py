@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 
-from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.forgetting import TOMBSTONES_KEPT
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.forgetting import TOMBSTONES_KEPT
 from repl.cluster.etcd.client import PAGE_KEYS_MAX
 from repl.node.supervisor.catalogue import stored
 from tests.e2e.cluster.test_commands import DATA, start, transfer

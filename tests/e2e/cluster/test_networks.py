@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from repl.cluster.catalogue.dropouts import DROPOUTS_MIN, SAME_DROPOUT_S
+from repl.cluster.catalogue.placement.dropouts import DROPOUTS_MIN, SAME_DROPOUT_S
 from tests.e2e.cluster.test_clones import clone_of
 from tests.e2e.holder.scene import DeviceWriter
 from tests.e2e.judging import assert_no_error_reached

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from repl.cluster.catalogue.dropouts import DROPOUTS_MIN, SAME_DROPOUT_S
+from repl.cluster.catalogue.placement.dropouts import DROPOUTS_MIN, SAME_DROPOUT_S
 from tests.support.daemon import wait_for
 from tests.support.lab_cluster import ClusterLab, InstalledNode
 from tests.support.listing import (

@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from repl.api.cluster_commands import NodeDrain
-from repl.cluster.catalogue.reports import NodeReport
+from repl.cluster.catalogue.model.reports import NodeReport
 from repl.cluster.etcd.catalogue import EtcdCatalogue
 from repl.cluster.etcd.client import EtcdClient
 from repl.cluster.setup import files, host, membership, vote, witness

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import effects
-from repl.cluster.catalogue.entries import Creation, Trial
+from repl.cluster.catalogue.model.entries import Creation, Trial
+from repl.cluster.catalogue.requests import effects
 from tests.cluster.catalogue.test_waits import in_sync
 
 START = ["unit:old", "unit:app", {"service": "mount:/srv/v"}]

@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model.entries import (
     BACKUP_SOURCE,
     IMAGE_SOURCE,
     Creation,
     PlacedReplica,
     VolumeEntry,
 )
-from repl.cluster.catalogue.handovers import Switch
+from repl.cluster.catalogue.placement.handovers import Switch
 from repl.node.supervisor.catalogue.duty_decision import Facts, State, has_good_replica, state_of
 
 FIRST = PlacedReplica("a", 1, "/srv/r0.img")

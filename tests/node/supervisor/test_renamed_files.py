@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.core.model.outbox import Commit
 from repl.disk.replica.digests import digests_path
 from repl.disk.replica.open import open_replica

@@ -20,7 +20,7 @@ from repl.api.commands import JsonObject, Reload
 from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeStatus, ReloadResult, VolumeStatus, conform
-from repl.cluster.catalogue.encoding import Unreadable
+from repl.cluster.catalogue.model.encoding import Unreadable
 from repl.cluster.setup import home as homes
 from repl.cluster.setup.standing import Standing
 from repl.config.addresses import Address, parse_address

@@ -29,7 +29,7 @@ from repl.api.problems import problem_status
 from repl.api.replicas import is_follower
 from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
 from repl.api.status import is_connected, is_in_sync, is_resuming
-from repl.cluster.catalogue.group_start import Cause, Hindrance
+from repl.cluster.catalogue.requests.group_start import Cause, Hindrance
 from repl.config.backups import S3_URL, BackupSettings, StoreSettings
 from repl.config.retention import Keep, adds_backups
 from repl.config.services import other_mounts

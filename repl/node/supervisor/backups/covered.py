@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from repl.cluster.catalogue import groups, keys
-from repl.cluster.catalogue.entries import Catalogue
+from repl.cluster.catalogue.model import groups, keys
+from repl.cluster.catalogue.model.entries import Catalogue
 from repl.node.supervisor.snapshots.temporaries import CatalogueCopy
 
 

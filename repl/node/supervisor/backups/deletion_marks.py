@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from repl.api.jobs import MarkDeletions
-from repl.cluster.catalogue import fates
-from repl.cluster.catalogue.entries import VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model import fates
+from repl.cluster.catalogue.model.entries import VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
 from repl.config.backups import StoreSettings
 from repl.config.settings import Config
 from repl.messages.errors import ReplError

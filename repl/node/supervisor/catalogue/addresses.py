@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from repl.cluster.catalogue.entries import Catalogue, NodeEntry, NodeState, Trouble
+from repl.cluster.catalogue.model.entries import Catalogue, NodeEntry, NodeState, Trouble
 from repl.config.addresses import Address, parse_address
 from repl.config.settings import Config, PeerSettings
 from repl.link.origin import is_own_host

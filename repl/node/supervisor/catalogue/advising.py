@@ -9,7 +9,7 @@ from typing import Final, cast
 
 from repl.api.problems import with_advice
 from repl.api.schema import RecoveryStatus, VolumeStatus
-from repl.cluster.catalogue.recovery import Recovery
+from repl.cluster.catalogue.recovery.recovery import Recovery
 from repl.messages.errors import ReplError
 from repl.messages.steps import Advice
 

@@ -12,9 +12,9 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Final, TypeVar
 
-from repl.cluster.catalogue import encoding, forgetting
-from repl.cluster.catalogue.entries import Catalogue, Horizon, NodeEntry, VolumeEntry, newer
-from repl.cluster.catalogue.reports import DOWN_AFTER_S, ClusterView, NodeReport
+from repl.cluster.catalogue.model import encoding, forgetting
+from repl.cluster.catalogue.model.entries import Catalogue, Horizon, NodeEntry, VolumeEntry, newer
+from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView, NodeReport
 from repl.cluster.etcd.catalogue import WRITES_MAX, EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
 from repl.messages.errors import Refused, TimedOut, UsageError

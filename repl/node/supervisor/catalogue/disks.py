@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from repl.cluster.catalogue.entries import PlacedReplica, Trouble
-from repl.cluster.catalogue.reports import FREE_SHARE_MIN, UNLISTED, DiskReport
+from repl.cluster.catalogue.model.entries import PlacedReplica, Trouble
+from repl.cluster.catalogue.model.reports import FREE_SHARE_MIN, UNLISTED, DiskReport
 from repl.cluster.setup import separation
 from repl.config import disk_marks
 from repl.config.settings import Config

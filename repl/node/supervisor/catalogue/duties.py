@@ -30,11 +30,11 @@ from repl.api.schema import VolumeStatus
 from repl.api.standby import COPY_SNAPSHOT
 from repl.api.status import failover_blockers, is_in_sync, is_verify_awaited
 from repl.attach.registry import Folder
-from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue.entries import Trouble, VolumeEntry
-from repl.cluster.catalogue.handovers import Exchange, Handover
-from repl.cluster.catalogue.homing import Homing, Sight, may_take
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.entries import Trouble, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.placement.handovers import Exchange, Handover
+from repl.cluster.catalogue.placement.homing import Homing, Sight, may_take
+from repl.cluster.catalogue.requests import answers as live
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor import file_work

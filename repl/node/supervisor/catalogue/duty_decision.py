@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from repl.api.replicas import is_outside_pair
 from repl.api.schema import VolumeStatus
 from repl.api.status import corrupting_nodes, is_connected, is_in_charge, is_in_sync, problem_code
-from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
-from repl.cluster.catalogue.handovers import Handover
+from repl.cluster.catalogue.model.entries import PlacedReplica, VolumeEntry
+from repl.cluster.catalogue.placement.handovers import Handover
 
 
 class State(enum.Enum):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 
 from repl.api.schema import VolumeStatus
-from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import orders
-from repl.cluster.catalogue.entries import Deletion, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.entries import Deletion, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.requests import answers as live
+from repl.cluster.catalogue.requests import orders
 from repl.messages.errors import Refused
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.catalogue.copy import Copy

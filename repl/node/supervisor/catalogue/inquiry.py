@@ -11,11 +11,11 @@ from repl.api.cluster_commands import KeptInventory
 from repl.api.commands import JsonObject, SnapshotList
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
-from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.answers import Answer, Answers
-from repl.cluster.catalogue.entries import VolumeEntry
-from repl.cluster.catalogue.kept_copies import Inventories, Inventory
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.entries import VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.recovery.kept_copies import Inventories, Inventory
+from repl.cluster.catalogue.requests.answers import Answer, Answers
 from repl.messages.errors import ReplError
 from repl.node.supervisor.catalogue import reporting
 from repl.node.supervisor.remote.remote_nodes import RemoteNodes

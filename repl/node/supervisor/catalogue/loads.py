@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from repl.cluster.catalogue.shortage import Load
+from repl.cluster.catalogue.views.shortage import Load
 from repl.disk.replica.footprint import Footprint
 from repl.disk.replica.sharing import Share
 

@@ -29,24 +29,9 @@ from repl.api.schema import (
     conform,
 )
 from repl.api.status import problem_code
-from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import (
-    degraded,
-    forgetting,
-    groups,
-    handovers,
-    orders,
-    overview,
-    rebuilding,
-    recovery,
-    redundancy,
-    standbys,
-    third_replica,
-    usage,
-)
-from repl.cluster.catalogue.entries import NodeEntry, PlacedReplica, Trouble, VolumeEntry
-from repl.cluster.catalogue.rebuilding import Primary
-from repl.cluster.catalogue.reports import (
+from repl.cluster.catalogue.model import forgetting, groups, standbys, usage
+from repl.cluster.catalogue.model.entries import NodeEntry, PlacedReplica, Trouble, VolumeEntry
+from repl.cluster.catalogue.model.reports import (
     ClusterView,
     DiskReport,
     FileVolume,
@@ -54,7 +39,13 @@ from repl.cluster.catalogue.reports import (
     ReplicaReport,
     UsedPath,
 )
-from repl.cluster.catalogue.wastebasket import HealthProof, is_purged
+from repl.cluster.catalogue.model.wastebasket import HealthProof, is_purged
+from repl.cluster.catalogue.placement import degraded, handovers, rebuilding, third_replica
+from repl.cluster.catalogue.placement.rebuilding import Primary
+from repl.cluster.catalogue.recovery import recovery
+from repl.cluster.catalogue.requests import answers as live
+from repl.cluster.catalogue.requests import orders
+from repl.cluster.catalogue.views import overview, redundancy
 from repl.cluster.etcd.catalogue import EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
 from repl.cluster.etcd.client import EtcdClient

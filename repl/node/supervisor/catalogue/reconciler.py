@@ -17,15 +17,17 @@ from dataclasses import replace
 from typing import Any, Final
 
 from nbdserver.linux.shortage import is_shortage, retrying
-from repl.cluster.catalogue import degraded, forgetting, keys, renaming
-from repl.cluster.catalogue.encoding import Unreadable
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model import forgetting, keys
+from repl.cluster.catalogue.model.encoding import Unreadable
+from repl.cluster.catalogue.model.entries import (
     CREATION_VALID_S,
     Catalogue,
     PlacedReplica,
     Trouble,
     VolumeEntry,
 )
+from repl.cluster.catalogue.placement import degraded
+from repl.cluster.catalogue.requests import renaming
 from repl.config.settings import PeerSettings, VolumeSettings
 from repl.messages.errors import ReplError
 from repl.node.supervisor import file_work

@@ -13,11 +13,12 @@ import time
 from dataclasses import replace
 from typing import Final
 
-from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import consequences, rebuilding
-from repl.cluster.catalogue.consequences import Listing, Seen
-from repl.cluster.catalogue.entries import VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.entries import VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.placement import rebuilding
+from repl.cluster.catalogue.requests import answers as live
+from repl.cluster.catalogue.requests import consequences
+from repl.cluster.catalogue.requests.consequences import Listing, Seen
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler

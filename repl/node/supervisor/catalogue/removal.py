@@ -10,7 +10,7 @@ from typing import Final
 
 from repl.api.status import holders_of, is_connected
 from repl.api.usage import local_use
-from repl.cluster.catalogue.entries import Trouble
+from repl.cluster.catalogue.model.entries import Trouble
 from repl.messages.errors import Refused, ReplError
 from repl.messages.fences import describe_hold
 from repl.messages.steps import Step, Steps

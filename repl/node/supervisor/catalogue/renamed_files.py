@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 
-from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.config.settings import NodeSettings
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.metadata.commit import read_body

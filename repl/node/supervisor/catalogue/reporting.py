@@ -24,10 +24,9 @@ from repl.api.status import (
     is_stopped,
 )
 from repl.api.usage import activity_of
-from repl.cluster.catalogue.answers import Answer
-from repl.cluster.catalogue.entries import Catalogue, Trouble, VolumeEntry
-from repl.cluster.catalogue.keys import of_table
-from repl.cluster.catalogue.reports import (
+from repl.cluster.catalogue.model.entries import Catalogue, Trouble, VolumeEntry
+from repl.cluster.catalogue.model.keys import of_table
+from repl.cluster.catalogue.model.reports import (
     FEATURE_LEVEL,
     ClusterView,
     FileVolume,
@@ -36,6 +35,7 @@ from repl.cluster.catalogue.reports import (
     Usage,
     UsedPath,
 )
+from repl.cluster.catalogue.requests.answers import Answer
 from repl.config import backing_checks
 from repl.config.settings import Config
 from repl.disk.replica.snapshots import directories

@@ -16,8 +16,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.api.commands import JsonObject, SnapshotSeed
-from repl.cluster.catalogue import clones, keys
-from repl.cluster.catalogue.entries import PlacedReplica, Trouble, VolumeEntry
+from repl.cluster.catalogue.model import keys
+from repl.cluster.catalogue.model.entries import PlacedReplica, Trouble, VolumeEntry
+from repl.cluster.catalogue.placement import clones
 from repl.config.settings import Config
 from repl.disk.replica import seed
 from repl.disk.replica.metadata.file import metadata_path

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.entries import (
     FORMAT_VERSION,
     Horizon,
     NodeEntry,

@@ -9,10 +9,10 @@ from collections.abc import Collection
 
 from repl.api.commands import BackupForecast
 from repl.api.schema import conform
-from repl.cluster.catalogue.consequences import Listing, Seen, uses_in
-from repl.cluster.catalogue.entries import VolumeEntry
-from repl.cluster.catalogue.expiry import Forecast, weaker_schedule, without_grace
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.entries import VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.requests.consequences import Listing, Seen, uses_in
+from repl.cluster.catalogue.requests.expiry import Forecast, weaker_schedule, without_grace
 from repl.messages.errors import ReplError
 from repl.messages.expiry import ExpiryStatus
 from repl.node.supervisor.catalogue.inquiry import Inquiry

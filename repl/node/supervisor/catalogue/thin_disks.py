@@ -10,9 +10,9 @@ from typing import Final
 
 from repl.api.problems import with_advice
 from repl.api.schema import VolumeStatus
-from repl.cluster.catalogue import shortage
-from repl.cluster.catalogue.entries import PlacedReplica
-from repl.cluster.catalogue.reports import ClusterView, DiskReport
+from repl.cluster.catalogue.model.entries import PlacedReplica
+from repl.cluster.catalogue.model.reports import ClusterView, DiskReport
+from repl.cluster.catalogue.views import shortage
 from repl.cluster.setup import separation
 from repl.config.settings import Config
 from repl.disk.replica import reserve

@@ -7,8 +7,8 @@ from typing import Final
 
 from repl.api.problems import problem_status
 from repl.api.schema import VolumeStatus
-from repl.cluster.catalogue.entries import Trouble, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.entries import Trouble, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
 from repl.messages.steps import Advice, Step
 
 #: The refusals of a switch that last until an operator acts.

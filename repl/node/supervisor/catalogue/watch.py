@@ -8,10 +8,10 @@ from typing import Final
 from repl.api.replicas import other_replicas
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_in_sync
-from repl.cluster.catalogue.entries import PlacedReplica, Trouble, VolumeEntry
-from repl.cluster.catalogue.homing import Homing
-from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
-from repl.cluster.catalogue.stalls import Stall
+from repl.cluster.catalogue.model.entries import PlacedReplica, Trouble, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView, ReplicaReport
+from repl.cluster.catalogue.placement.homing import Homing
+from repl.cluster.catalogue.placement.stalls import Stall
 
 #: A move goes on if one of its figures has changed within this time. Reports are that old at most.
 MOVING_S: Final = 5.0

@@ -11,7 +11,7 @@ from repl.api.problems import problem_status
 from repl.api.samples import ClusterSample, ReplicaSample, VolumeSample
 from repl.api.schema import ProblemStatus, conform
 from repl.api.status import is_connected, read_node
-from repl.cluster.catalogue.entries import NodeState
+from repl.cluster.catalogue.model.entries import NodeState
 from repl.messages.errors import ReplError
 from repl.messages.steps import Step
 from repl.node.supervisor.commands.call import Call, handles

@@ -15,26 +15,23 @@ from repl.api.commands import Grow, JsonObject, SnapshotList
 from repl.api.schema import ClusterStatus, SnapshotEntry
 from repl.api.snapshots import is_only_suspect, suspect_refusal
 from repl.attach.mount.filesystems import MAKERS
-from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import (
+from repl.cluster.catalogue.model import groups, keys, owners
+from repl.cluster.catalogue.model.entries import Creation, Deletion, NodeState, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.placement import placement
+from repl.cluster.catalogue.recovery import restored_settings
+from repl.cluster.catalogue.requests import answers as live
+from repl.cluster.catalogue.requests import (
     consequences,
-    cut_off,
     effects,
     expiry,
     group_requests,
-    groups,
     imports,
-    keys,
     orders,
-    overview,
-    owners,
-    placement,
-    restored_settings,
 )
-from repl.cluster.catalogue.consequences import ChangeSettings, Seen
-from repl.cluster.catalogue.effects import Lag
-from repl.cluster.catalogue.entries import Creation, Deletion, NodeState, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.requests.consequences import ChangeSettings, Seen
+from repl.cluster.catalogue.requests.effects import Lag
+from repl.cluster.catalogue.views import cut_off, overview
 from repl.cluster.etcd.voters import leaving_notes
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN

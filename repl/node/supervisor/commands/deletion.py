@@ -12,22 +12,17 @@ from typing import Final
 
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject, ServicesStart, ServicesStop, caller_gone
-from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import (
-    effects,
-    encoding,
-    group_requests,
-    kept_copies,
-    orders,
-    placement,
-    undeleting,
-)
-from repl.cluster.catalogue.answers import Answer, Answers
-from repl.cluster.catalogue.consequences import Delete
-from repl.cluster.catalogue.effects import Lag
-from repl.cluster.catalogue.entries import Deletion, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView
-from repl.cluster.catalogue.wastebasket import Kept
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.entries import Deletion, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.model.wastebasket import Kept
+from repl.cluster.catalogue.placement import placement
+from repl.cluster.catalogue.recovery import kept_copies
+from repl.cluster.catalogue.requests import answers as live
+from repl.cluster.catalogue.requests import effects, group_requests, orders, undeleting
+from repl.cluster.catalogue.requests.answers import Answer, Answers
+from repl.cluster.catalogue.requests.consequences import Delete
+from repl.cluster.catalogue.requests.effects import Lag
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.catalogue import removal

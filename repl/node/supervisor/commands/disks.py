@@ -8,8 +8,9 @@ from typing import Final
 
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject
-from repl.cluster.catalogue import effects, orders, placement
-from repl.cluster.catalogue.entries import DrainedDisk
+from repl.cluster.catalogue.model.entries import DrainedDisk
+from repl.cluster.catalogue.placement import placement
+from repl.cluster.catalogue.requests import effects, orders
 from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
 

@@ -18,7 +18,7 @@ from repl.api.commands import (
 from repl.api.schema import HolderStatus, VolumeStatus
 from repl.api.status import holders_of
 from repl.attach.registry import failed_devices, failed_uses
-from repl.cluster.catalogue.entries import NodeState
+from repl.cluster.catalogue.model.entries import NodeState
 from repl.config.addresses import Address
 from repl.config.settings import Config, PeerSettings
 from repl.libvirt.departures import STATUS_FOLDER, departing_guests

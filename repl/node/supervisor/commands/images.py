@@ -20,11 +20,11 @@ from repl.api.commands import (
     SnapshotDelete,
 )
 from repl.api.standby import COPY_ID
-from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import effects, imports, orders
-from repl.cluster.catalogue.effects import Lag
-from repl.cluster.catalogue.entries import VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.entries import VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.requests import answers as live
+from repl.cluster.catalogue.requests import effects, imports, orders
+from repl.cluster.catalogue.requests.effects import Lag
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.node.supervisor.catalogue import imports as unfinished
 from repl.node.supervisor.catalogue.member import Member

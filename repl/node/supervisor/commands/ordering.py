@@ -14,10 +14,11 @@ from typing import Final, TypeVar
 
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject
-from repl.cluster.catalogue import orders, overview
-from repl.cluster.catalogue.effects import Lag
-from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.entries import NodeEntry, Trouble, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.requests import orders
+from repl.cluster.catalogue.requests.effects import Lag
+from repl.cluster.catalogue.views import overview
 from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.health.remarks import listed
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError

@@ -9,8 +9,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
 
-from repl.cluster.catalogue import consequences
-from repl.cluster.catalogue.consequences import (
+from repl.cluster.catalogue.model.entries import NodeEntry, NodeState, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.requests import consequences
+from repl.cluster.catalogue.requests.consequences import (
     CancelMove,
     ChangeSettings,
     Delete,
@@ -19,9 +21,7 @@ from repl.cluster.catalogue.consequences import (
     Seen,
     Untouched,
 )
-from repl.cluster.catalogue.entries import NodeEntry, NodeState, VolumeEntry
-from repl.cluster.catalogue.preview import Preview
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.requests.preview import Preview
 from repl.node.supervisor.catalogue.copy import require_fitting
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.catalogue.survey import survey

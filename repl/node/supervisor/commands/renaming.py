@@ -10,13 +10,13 @@ from typing import Final
 
 from repl.api.cluster_commands import ClusterRename
 from repl.api.commands import JsonObject, caller_gone
-from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import effects, orders, renaming
-from repl.cluster.catalogue.answers import Answers
-from repl.cluster.catalogue.effects import Lag
-from repl.cluster.catalogue.entries import VolumeEntry
-from repl.cluster.catalogue.renaming import Rename
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.entries import VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.requests import answers as live
+from repl.cluster.catalogue.requests import effects, orders, renaming
+from repl.cluster.catalogue.requests.answers import Answers
+from repl.cluster.catalogue.requests.effects import Lag
+from repl.cluster.catalogue.requests.renaming import Rename
 from repl.messages.errors import NoSuchThing, Refused, TimedOut
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.catalogue import removal

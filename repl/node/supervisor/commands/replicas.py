@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from repl.api.commands import Adopt, JsonObject, Promote
 from repl.api.status import is_connected
-from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import recovery
-from repl.cluster.catalogue.answers import Answers
-from repl.cluster.catalogue.entries import NodeState, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.entries import NodeState, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.recovery import recovery
+from repl.cluster.catalogue.requests import answers as live
+from repl.cluster.catalogue.requests.answers import Answers
 from repl.messages.errors import NoSuchThing
 from repl.node.supervisor.commands.call import Call, handles
 

@@ -11,11 +11,13 @@ from typing import Final
 from repl.api import cluster_commands as commands
 from repl.api.commands import Adopt, JsonObject, SnapshotList
 from repl.api.standby import SALVAGED_STEM, snapshot_name
-from repl.cluster.catalogue import consequences, effects, encoding, orders, recovery, restoring
-from repl.cluster.catalogue.consequences import RestoreLost, Seen
-from repl.cluster.catalogue.effects import Lag
-from repl.cluster.catalogue.entries import VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView, NodeReport
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.entries import VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport
+from repl.cluster.catalogue.recovery import recovery, restoring
+from repl.cluster.catalogue.requests import consequences, effects, orders
+from repl.cluster.catalogue.requests.consequences import RestoreLost, Seen
+from repl.cluster.catalogue.requests.effects import Lag
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
 from repl.messages.errors import Refused, ReplError, UsageError

@@ -21,7 +21,7 @@ from repl.api.commands import (
 from repl.api.replicas import is_outside_pair, third_of
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected
-from repl.cluster.catalogue import groups
+from repl.cluster.catalogue.model import groups
 from repl.messages.errors import Refused, ReplError
 from repl.messages.pacemaker import move_advice
 from repl.messages.steps import Advice, Step

@@ -9,7 +9,7 @@ from repl.api.commands import JsonObject
 from repl.api.declaration import Command
 from repl.api.replicas import third_of
 from repl.api.volume_settings import SettingsResult, describe_replicas, describe_settings
-from repl.cluster.catalogue import orders
+from repl.cluster.catalogue.requests import orders
 from repl.messages.errors import UsageError
 from repl.messages.steps import Step
 from repl.node.supervisor import file_work

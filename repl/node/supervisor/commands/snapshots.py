@@ -23,9 +23,9 @@ from repl.api.commands import (
 from repl.api.groups import overwrite_warnings
 from repl.api.jobs import DetachVolume
 from repl.attach.registry import folders
-from repl.cluster.catalogue import consequences
-from repl.cluster.catalogue.consequences import Overwrite, Seen
-from repl.cluster.catalogue.preview import Overwritten, Preview
+from repl.cluster.catalogue.requests import consequences
+from repl.cluster.catalogue.requests.consequences import Overwrite, Seen
+from repl.cluster.catalogue.requests.preview import Overwritten, Preview
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor import file_work

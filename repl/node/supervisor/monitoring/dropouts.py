@@ -15,8 +15,8 @@ from repl.api import copies
 from repl.api.replicas import other_replicas
 from repl.api.schema import DropoutStatus, PeerStatus, VolumeStatus
 from repl.api.status import has_diverged, is_connected, is_in_charge, is_peer_in_sync
-from repl.cluster.catalogue.dropouts import History, Presence
-from repl.cluster.catalogue.entries import Catalogue, NodeState
+from repl.cluster.catalogue.model.entries import Catalogue, NodeState
+from repl.cluster.catalogue.placement.dropouts import History, Presence
 from repl.link.paths import Path
 
 #: A replica without a connection is lost after this much silence, if the primary has continued

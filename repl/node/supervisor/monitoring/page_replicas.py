@@ -9,7 +9,7 @@ from repl.api.commands import JsonObject
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected, is_forwarding, read_volume
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.model.reports import ClusterView
 from repl.messages.errors import NoSuchThing
 from repl.node.supervisor.remote.remote_nodes import RemoteNodes
 

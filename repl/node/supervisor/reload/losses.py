@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.api.commands import SnapshotList
-from repl.cluster.catalogue.wastebasket import DiscardCause
+from repl.cluster.catalogue.model.wastebasket import DiscardCause
 from repl.config import snapshots
 from repl.config.retention import GRACE_S
 from repl.config.settings import Config, VolumeSettings

@@ -13,11 +13,13 @@ from repl.api.commands import JsonObject, Release
 from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, VolumeStatus
-from repl.cluster.catalogue import group_requests, group_start, groups, handovers
-from repl.cluster.catalogue.answers import Answer, Answers
-from repl.cluster.catalogue.entries import VolumeEntry
-from repl.cluster.catalogue.group_start import Cause, Hindrance, primary_in
-from repl.cluster.catalogue.reports import DOWN_AFTER_S, ClusterView
+from repl.cluster.catalogue.model import groups
+from repl.cluster.catalogue.model.entries import VolumeEntry
+from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView
+from repl.cluster.catalogue.placement import handovers
+from repl.cluster.catalogue.requests import group_requests, group_start
+from repl.cluster.catalogue.requests.answers import Answer, Answers
+from repl.cluster.catalogue.requests.group_start import Cause, Hindrance, primary_in
 from repl.messages.errors import Refused
 from repl.node.tasks import Tasks, set_within
 

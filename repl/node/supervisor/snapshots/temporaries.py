@@ -13,7 +13,7 @@ from repl.api.commands import SnapshotDelete, SnapshotList
 from repl.api.images import is_temporary
 from repl.api.replicas import is_follower
 from repl.api.schema import VolumeStatus
-from repl.cluster.catalogue.entries import Catalogue
+from repl.cluster.catalogue.model.entries import Catalogue
 from repl.messages.errors import ReplError
 from repl.node.supervisor.workers.worker_process import WorkerProcess
 

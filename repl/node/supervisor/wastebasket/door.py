@@ -14,7 +14,7 @@ import os
 import shutil
 from pathlib import Path
 
-from repl.cluster.catalogue.wastebasket import (
+from repl.cluster.catalogue.model.wastebasket import (
     DiscardCause,
     HealthProof,
     Kept,

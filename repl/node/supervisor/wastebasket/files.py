@@ -24,11 +24,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from nbdserver.linux.shortage import is_shortage, retrying
-from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.encoding import Unreadable
-from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
-from repl.cluster.catalogue.kept_copies import History, KeptFacts
-from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, worth_of
+from repl.cluster.catalogue.model import encoding
+from repl.cluster.catalogue.model.encoding import Unreadable
+from repl.cluster.catalogue.model.entries import PlacedReplica, VolumeEntry
+from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth, worth_of
+from repl.cluster.catalogue.recovery.kept_copies import History, KeptFacts
 from repl.config import disk_marks, kinds
 from repl.config.constants import NAME_PATTERN
 from repl.core.model.outbox import Commit

@@ -11,11 +11,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from repl.cluster.catalogue import wastebasket as rules
-from repl.cluster.catalogue.entries import Catalogue, PlacedReplica, Trouble, VolumeEntry
-from repl.cluster.catalogue.kept_copies import Inventory
-from repl.cluster.catalogue.reports import KeptReport
-from repl.cluster.catalogue.wastebasket import (
+from repl.cluster.catalogue.model import wastebasket as rules
+from repl.cluster.catalogue.model.entries import Catalogue, PlacedReplica, Trouble, VolumeEntry
+from repl.cluster.catalogue.model.reports import KeptReport
+from repl.cluster.catalogue.model.wastebasket import (
     DiscardCause,
     HealthProof,
     Kept,
@@ -23,6 +22,7 @@ from repl.cluster.catalogue.wastebasket import (
     Warrant,
     Worth,
 )
+from repl.cluster.catalogue.recovery.kept_copies import Inventory
 from repl.config.settings import Config
 from repl.core.model.retirement import renewed_ancestry
 from repl.disk.replica import spare_room

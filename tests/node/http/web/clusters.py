@@ -1,8 +1,8 @@
 """A cluster of four nodes and 200 volumes, as `GET /v1/cluster` gives it."""
 
-from repl.cluster.catalogue import overview
-from repl.cluster.catalogue.entries import Catalogue, NodeEntry, PlacedReplica, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport, Usage
+from repl.cluster.catalogue.model.entries import Catalogue, NodeEntry, PlacedReplica, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport, Usage
+from repl.cluster.catalogue.views import overview
 from tests.node.http.web.replicas import MIB, usage
 
 NODES = ("alpha", "beta", "gamma", "delta")

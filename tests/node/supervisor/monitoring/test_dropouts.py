@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from repl.api.status import read_volume
-from repl.cluster.catalogue.entries import Catalogue, NodeEntry, NodeState
+from repl.cluster.catalogue.model.entries import Catalogue, NodeEntry, NodeState
 from repl.config.addresses import Address
 from repl.health import health
 from repl.link.paths import PeerPaths

@@ -3,8 +3,8 @@
 import pytest
 
 from repl.api.status import read_volume
-from repl.cluster.catalogue.entries import Catalogue, NodeEntry
-from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport
+from repl.cluster.catalogue.model.entries import Catalogue, NodeEntry
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport
 from repl.node.supervisor.monitoring.page_replicas import PageReplicas
 from tests.cli import recorded
 

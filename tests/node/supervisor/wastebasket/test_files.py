@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from repl.cluster.catalogue import orders
-from repl.cluster.catalogue.entries import (
+from repl.cluster.catalogue.model.entries import (
     BACKUP_SOURCE,
     IMAGE_SOURCE,
     Creation,
@@ -20,7 +19,8 @@ from repl.cluster.catalogue.entries import (
     Revival,
     VolumeEntry,
 )
-from repl.cluster.catalogue.wastebasket import HealthProof, PurgeOrder, Worth
+from repl.cluster.catalogue.model.wastebasket import HealthProof, PurgeOrder, Worth
+from repl.cluster.catalogue.requests import orders
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit
 from repl.disk.replica.open import open_replica

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from repl.api.jobs import AttachVolume, DetachVolume, MountVolume
 from repl.attach.host.host import Host
-from repl.cluster.catalogue.group_start import Cause
+from repl.cluster.catalogue.requests.group_start import Cause
 from repl.config.services import ServiceSettings
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Step

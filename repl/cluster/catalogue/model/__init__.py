@@ -1,0 +1,1 @@
+"""The catalogue's entries, the nodes' reports, and the facts that follow from them directly."""

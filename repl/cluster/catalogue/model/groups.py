@@ -1,0 +1,79 @@
+"""Which volumes belong to one service. See docs/internals/groups.md.
+
+A volume whose `start` list mounts other volumes is their leader, and together they are a group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from repl.cluster.catalogue.model import keys
+from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
+from repl.config.services import other_mounts
+
+#: By the id of a volume's entry: the id of a fork of its data.
+Forks = Mapping[int, str]
+
+
+def mounts_of(volume: VolumeEntry) -> dict[str, str]:
+    """Return the mount point of each other volume that this one mounts, by name, in order."""
+    if not any(isinstance(each, dict) and "volume" in each for each in keys.services_of(volume)):
+        return {}  # most volumes end here, without the cost of parsing
+    return other_mounts(keys.parsed(volume).start)
+
+
+def leader_of(catalogue: Catalogue, name: str) -> VolumeEntry | None:
+    """Return the volume that mounts the one with this name, if any."""
+    return next((each for each in catalogue.live if name in mounts_of(each)), None)
+
+
+def claimants(catalogue: Catalogue, entry_id: int) -> list[VolumeEntry]:
+    """Return the leaders that mount this very volume, or would again after a failed trial.
+
+    There are two only if etcd has lost the first one's entry for a while.
+    """
+    return catalogue.leaders.get(entry_id, [])
+
+
+def rightful_leader(catalogue: Catalogue, volume: VolumeEntry) -> VolumeEntry | None:
+    """Return the leader of the volume's group, which may be the volume itself.
+
+    If claims contradict each other, none counts.
+    """
+    if volume.mounted:
+        return volume
+    found = claimants(catalogue, volume.id)
+    has_other_user = keys.services_of(volume) or volume.owner or volume.pvc
+    return found[0] if len(found) == 1 and not has_other_user else None
+
+
+def to_json(catalogue: Catalogue, volume: VolumeEntry) -> dict[str, object] | None:
+    """Return `group` of a volume's status and listing."""
+    if (leader := rightful_leader(catalogue, volume)) is None:
+        return None
+    mounted = [each.name for each in leader.mounted]
+    return {"leader": leader.name, "leader_id": f"{leader.id:016x}", "mounted": mounted}
+
+
+def without_unmounted(leader: VolumeEntry) -> VolumeEntry:
+    """Return the entry without its claims to the volumes that it no longer needs."""
+    needed = set(mounts_of(leader))
+    if leader.trial is not None:
+        needed |= set(mounts_of(keys.with_services(leader, leader.trial.former)))
+    mounted = tuple(each for each in leader.mounted if each.name in needed)
+    return replace(leader, mounted=mounted, fork=leader.fork if mounted else "")
+
+
+def forks_of(leader: VolumeEntry) -> Forks:
+    """Return the forks on which the group's services may start, as far as they are recorded."""
+    forks = {leader.id: leader.fork} | {each.id: each.fork for each in leader.mounted}
+    return {entry_id: fork for entry_id, fork in forks.items() if fork}
+
+
+def with_forks(leader: VolumeEntry, forks: Forks) -> VolumeEntry:
+    """Return the entry with those of these forks that concern its group."""
+    if not leader.mounted:
+        return leader
+    mounted = tuple(replace(each, fork=forks.get(each.id, each.fork)) for each in leader.mounted)
+    return replace(leader, mounted=mounted, fork=forks.get(leader.id, leader.fork))

@@ -1,0 +1,349 @@
+"""What a serving primary changes in the entry of a volume with three replicas.
+
+A member is never replaced. A replica leaves in three steps: `handovers` makes it the follower, the
+entry's `excluded` has the others stop replicating with it, and the entry retires it. The primary
+takes each step on its own current report, and takes `excluded` back if that node is a member again,
+or if a member is lost. docs/internals/moves.md gives the reasons.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from repl.cluster.catalogue.model.entries import (
+    Move,
+    NodeState,
+    PlacedReplica,
+    Trouble,
+    VolumeEntry,
+)
+from repl.cluster.catalogue.model.reports import ClusterView, ReplicaReport
+from repl.cluster.catalogue.placement import placement, rebuilding
+from repl.cluster.catalogue.placement.placement import RandomId
+from repl.cluster.catalogue.placement.rebuilding import Primary
+from repl.cluster.catalogue.placement.stalls import Stall
+from repl.messages.steps import Advice, Step
+
+#: The next entry, or what holds a change up, or None if nothing is due.
+Decision = VolumeEntry | Trouble | None
+
+
+def decide(
+    view: ClusterView, volume: VolumeEntry, primary: Primary, random_id: RandomId
+) -> Decision:
+    """Like `rebuilding.decide`, for a volume with three replicas."""
+    report = primary.report
+    if not rebuilding.may_decide(view, volume, primary):
+        return None
+    if primary.node not in report.members or not all(report.members):
+        return None  # its worker does not know of three replicas yet, or of a member's name
+    if (updated := rebuilding.with_facts(volume, primary)) is not None:
+        return updated
+    if volume.is_growing and volume.nodes[-1] in report.in_sync:
+        return replace(volume, is_growing=False)
+    if volume.move is not None:
+        return _go_on(view, volume, volume.move, primary)
+    if volume.relocation is not None:
+        return _watch_relocation(view, volume, volume.relocation, primary)
+    if not volume.is_shrinking:
+        return _maintain(view, volume, primary, random_id)
+    decided = _shrink(view, volume, primary)
+    if isinstance(decided, Trouble) and len(report.in_sync) < 2:
+        # Two replicas are lost, so one must be rebuilt first.
+        rebuilt = _maintain(view, volume, primary, random_id)
+        return rebuilt if isinstance(rebuilt, VolumeEntry) else decided
+    return decided
+
+
+def has_work(volume: VolumeEntry, report: ReplicaReport) -> bool:
+    """Return whether `decide` may have work for a reason that a pair does not have."""
+    is_changing = volume.is_growing or volume.is_shrinking
+    return volume.has_three and (is_changing or len(report.in_sync) < 3)
+
+
+def _toward(primary: Primary, node: str) -> Primary:
+    """Return what the primary knows as if `node` were its only peer, for the rules of a pair."""
+    report = primary.report
+    is_disconnected = report.is_disconnected and node == report.peer
+    return replace(
+        primary,
+        report=replace(report, is_in_sync=node in report.in_sync, is_disconnected=is_disconnected),
+        peer=primary.absences.get(node) or Stall(),
+        is_degraded=node not in report.named,
+    )
+
+
+def _is_lost(
+    view: ClusterView, volume: VolumeEntry, replica: PlacedReplica, primary: Primary
+) -> bool:
+    return rebuilding.is_lost(view, volume, replica, _toward(primary, replica.node))
+
+
+def _replica_on(volume: VolumeEntry, node: str) -> PlacedReplica:
+    replica = volume.replica_on(node)
+    assert replica is not None
+    return replica
+
+
+def _besides(volume: VolumeEntry, node: str) -> list[PlacedReplica]:
+    return [each for each in volume.replicas if each.node != node]
+
+
+def _maintain(
+    view: ClusterView, volume: VolumeEntry, primary: Primary, random_id: RandomId
+) -> Decision:
+    """Begin to rebuild a lost replica, or to move one that is unwanted or unstable."""
+    others = _besides(volume, primary.node)
+    is_unreachable = not any(view.is_up(each.node) or view.is_unwanted(each) for each in others)
+    if volume.lacks_second and is_unreachable:
+        return rebuilding.find_second(view, volume, others[0], primary, random_id)
+    rebuilds = [
+        rebuilding.replace_lost(view, volume, each, primary, random_id)
+        for each in others
+        if _is_lost(view, volume, each, primary)
+    ]
+    if rebuilds:
+        return next((each for each in rebuilds if isinstance(each, VolumeEntry)), rebuilds[0])
+    in_sync = primary.report.in_sync
+    setbacks = tuple(s for s in volume.setbacks if not (s.is_replacement and s.leaving in in_sync))
+    if setbacks != volume.setbacks:
+        return replace(volume, setbacks=setbacks)
+    leaving = [each.node for each in volume.replicas if view.is_unwanted(each)]
+    for node in leaving:
+        if may_leave(volume, node, primary.report):
+            return rebuilding.begin_move(view, volume, node, random_id, is_replacement=False)
+    if leaving:
+        return _awaits_staying(view, volume, leaving[0], primary)
+    return rebuilding.move_unstable(view, volume, primary, random_id) if len(in_sync) == 3 else None
+
+
+# Leaving.
+
+
+def may_leave(volume: VolumeEntry, node: str, report: ReplicaReport) -> bool:
+    """Return whether the primary's report shows both replicas besides that on `node` in sync."""
+    return all(each in report.in_sync for each in volume.nodes_without(node))
+
+
+def is_copying_snapshots(view: ClusterView, volume: VolumeEntry, leaving: str) -> bool:
+    """Return whether a replica that stays has yet to get snapshots, which `leaving` may hold."""
+    reports = (view.report_of(volume.name, each) for each in _besides(volume, leaving))
+    return any(each is not None and each.awaits_snapshots for each in reports)
+
+
+def is_released(node: str, report: ReplicaReport) -> bool:
+    """Return whether the primary has continued without a node, and no longer connects to it."""
+    return node not in report.named and node != report.third
+
+
+def _awaits_staying(
+    view: ClusterView, volume: VolumeEntry, leaving: str, primary: Primary
+) -> Trouble | None:
+    """Return what keeps a replica that is to stay from being in sync, unless it catches up."""
+    for replica in _besides(volume, leaving):
+        toward = _toward(primary, replica.node)
+        if trouble := rebuilding.awaits_peer(view, volume, replica, toward):
+            return trouble
+    return None
+
+
+def why_needed(
+    view: ClusterView, volume: VolumeEntry, leaving: str, primary: Primary
+) -> Trouble | None:
+    """Return why the replica on `leaving` may have data of which no other has a good copy."""
+    name = volume.name
+    replica = _replica_on(volume, leaving)
+    own = view.report_of(name, replica)
+    if primary.report.has_diverged or (own is not None and own.has_diverged):
+        return rebuilding.left_alone(view, volume, replica, primary.report)
+    if leaving not in primary.report.in_sync:
+        return None
+    reports = {each.node: view.report_of(name, each) for each in _besides(volume, leaving)}
+    if primary.node in reports:
+        reports[primary.node] = primary.report
+    if any(each is not None and not each.has_damage for each in reports.values()):
+        return None
+    why = f"the other replicas of {name} are damaged, so {leaving} may have the only good copy"
+    return Trouble("MOVE_BLOCKED", why, f"repair the damage first:  replctl status {name}")
+
+
+# Moves.
+
+
+def _go_on(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary) -> Decision:
+    report = primary.report
+    leaving = _replica_on(volume, move.leaving)
+    if primary.node == move.newcomer.node and rebuilding.has_not_joined(view, move, primary):
+        return rebuilding.adopted_data_trouble(move)
+    if volume.excluded and leaving.node in report.members:
+        return replace(volume, excluded="")
+    if move.newcomer.node in report.named:
+        return _finish(view, volume, move, primary)
+    if move.is_cancelled:
+        return _call_off(volume, move, primary)
+    is_wanted = move.is_ordered or view.is_unwanted(leaving)
+    is_wanted = is_wanted or leaving.node in rebuilding.too_unstable(view, volume, primary)
+    is_back = move.is_replacement and leaving.node in report.in_sync and not is_wanted
+    if is_back or view.is_unwanted(move.newcomer):
+        return replace(volume, move=replace(move, is_cancelled=True))
+    if why := rebuilding.why_given_up(view, volume, move, primary):
+        return rebuilding.set_back(volume, why)
+    if not volume.excluded:
+        return _exclude(view, volume, move, primary)
+    if _is_needed_back(view, volume, move, report):
+        return replace(volume, excluded="")
+    return rebuilding.why_blocked(volume, move, primary)
+
+
+def _is_needed_back(
+    view: ClusterView, volume: VolumeEntry, move: Move, report: ReplicaReport
+) -> bool:
+    """Return whether one copy is left, and the excluded replica lacks only the recent changes.
+
+    If it then fails to catch up, the move becomes a rebuild, which does not try that again.
+    """
+    if len(report.members) > 1 or move.is_replacement:
+        return False
+    own = view.report_of(volume.name, _replica_on(volume, move.leaving))
+    if own is None or not own.is_whole:
+        return False
+    return not (own.is_unusable or own.is_held_back or own.has_diverged)
+
+
+def _exclude(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary) -> Decision:
+    """Give the leaving replica's place to the newcomer, as soon as that costs no needed copy."""
+    report = primary.report
+    leaving = _replica_on(volume, move.leaving)
+    if not move.is_replacement and _is_lost(view, volume, leaving, primary):
+        return replace(volume, move=replace(move, is_replacement=True))
+    is_dead = move.is_replacement and leaving.node not in report.named
+    if not (is_dead or may_leave(volume, leaving.node, report)):
+        if any(_is_lost(view, volume, each, primary) for each in _besides(volume, leaving.node)):
+            # That rebuild comes first, and a volume has one move at a time.
+            return replace(volume, move=replace(move, is_cancelled=True))
+        return _awaits_staying(view, volume, leaving.node, primary)
+    if trouble := why_needed(view, volume, leaving.node, primary):
+        return trouble
+    if not is_dead and is_copying_snapshots(view, volume, leaving.node):
+        return None
+    newcomer = view.report_of(volume.name, move.newcomer)
+    is_ready = newcomer is not None and newcomer.counter > 0 and newcomer.trouble is None
+    if leaving.node in report.members or not is_ready:
+        return rebuilding.why_blocked(volume, move, primary)
+    return replace(volume, excluded=leaving.node)
+
+
+def _finish(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary) -> Decision:
+    """End a move whose newcomer has joined. A cancellation has then come too late."""
+    report = primary.report
+    leaving = _replica_on(volume, move.leaving)
+    if leaving.node in report.members:
+        return None
+    if not volume.excluded:
+        return replace(volume, excluded=leaving.node)
+    is_redundant = move.newcomer.node in report.in_sync and len(report.in_sync) >= 2
+    is_gone = view.state_of(leaving.node) is NodeState.REMOVED and not view.is_up(leaving.node)
+    is_succeeded = is_redundant or (is_gone and primary.node == move.newcomer.node)
+    if not (is_succeeded and is_released(leaving.node, report)):
+        return _awaits_staying(view, volume, leaving.node, primary)
+    # The newest replica comes last, so that a wait knows which one it must hear from.
+    replicas = (*_besides(volume, leaving.node), move.newcomer)
+    moved = replace(volume, replicas=replicas, excluded="", is_growing=False, setbacks=())
+    return rebuilding.retire(moved, leaving, primary)
+
+
+def _call_off(volume: VolumeEntry, move: Move, primary: Primary) -> Decision:
+    """Give the leaving replica its place back, and then retire the newcomer."""
+    if volume.excluded:
+        return replace(volume, excluded="")
+    if not is_released(move.newcomer.node, primary.report):
+        return None
+    return rebuilding.retire(volume, move.newcomer, primary)
+
+
+def _watch_relocation(
+    view: ClusterView, volume: VolumeEntry, relocation: Move, primary: Primary
+) -> Decision:
+    """Call off a relocation that has lost its purpose or its place. Its own node carries it out."""
+    node = relocation.leaving
+    is_broken = relocation.is_replacement and node not in primary.report.in_sync
+    if not rebuilding.is_relocation_due(view, volume, relocation, is_broken=is_broken):
+        return replace(volume, relocation=None)
+    if is_broken:
+        return None
+    if any(_is_lost(view, volume, each, primary) for each in _besides(volume, node)):
+        return replace(volume, relocation=None)
+    return _awaits_staying(view, volume, node, primary)
+
+
+# From three replicas to two.
+
+
+def surplus(view: ClusterView, volume: VolumeEntry, report: ReplicaReport | None = None) -> str:
+    """Return the node whose replica a change to two replicas removes; "" if no node serves.
+
+    report: the primary's, if the caller has a newer one than the view.
+    """
+    if volume.excluded and volume.move is None:
+        return volume.excluded
+    if report is None:
+        report = next(iter(view.serving_reports(volume).values()), None)
+    if report is None or not report.members:
+        return ""
+    primary = report
+
+    def rank(replica: PlacedReplica) -> tuple[bool, ...]:
+        node = replica.node
+        own = primary if node == primary.members[0] else view.report_of(volume.name, replica)
+        is_behind = node not in primary.in_sync
+        is_dead = is_behind and (own is None or own.is_unusable or own.is_held_back)
+        return (
+            is_dead,
+            is_behind and not (own and own.is_whole),
+            bool(own and own.has_damage),
+            view.is_unwanted(replica),
+            not placement.shares_zone(view, *volume.nodes_without(node)),
+            is_behind,
+            view.state_of(node) is not NodeState.ACTIVE,
+            node not in (*primary.holders, volume.settings.get("prefer")),
+            node not in primary.members,
+            node != primary.members[0],
+        )
+
+    return max(volume.replicas, key=rank).node
+
+
+def _shrink(view: ClusterView, volume: VolumeEntry, primary: Primary) -> Decision:
+    report = primary.report
+    node = surplus(view, volume, report)
+    is_spare = node not in report.members and may_leave(volume, node, report)
+    if volume.excluded and not is_spare:
+        return replace(volume, excluded="")
+    if not may_leave(volume, node, report):
+        return _lacks_pair(volume, node, primary)
+    if trouble := why_needed(view, volume, node, primary):
+        return replace(volume, excluded="") if volume.excluded else trouble
+    if not is_spare:
+        return None  # an exchange is due
+    if not volume.excluded:
+        return None if is_copying_snapshots(view, volume, node) else replace(volume, excluded=node)
+    if not is_released(node, report):
+        return None
+    replicas = tuple(_besides(volume, node))
+    pair = replace(volume, replicas=replicas, is_shrinking=False, excluded="", setbacks=())
+    return rebuilding.retire(pair, _replica_on(volume, node), primary)
+
+
+def _lacks_pair(volume: VolumeEntry, leaving: str, primary: Primary) -> Trouble | None:
+    """Return which replica holds a shrink up, unless that catches up."""
+    name = volume.name
+    for node in volume.nodes_without(leaving):
+        if node not in primary.report.in_sync and _toward(primary, node).peer.still_s:
+            why = f"{name} keeps three replicas until two are in sync, and that on {node} is not"
+            advice = Advice(
+                Step("bring that back", node=node),
+                Step("or rebuild it", f"replctl move {name} --from {node}"),
+                Step("or take the request back", f"replctl set {name} replicas=3"),
+            )
+            return Trouble("MOVE_BLOCKED", why, advice)
+    return None
