@@ -11,12 +11,12 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from repl.backup.check import check
-from repl.backup.create import Ranges, create
-from repl.backup.manifest import Manifest, new_id
-from repl.backup.prune import prune
-from repl.backup.restore import restore
-from repl.backup.store import BACKUPS, Store
+from repl.backup.restoring.restore import restore
+from repl.backup.store.manifest import Manifest, new_id
+from repl.backup.store.store import BACKUPS, Store
+from repl.backup.taking.create import Ranges, create
+from repl.backup.upkeep.check import check
+from repl.backup.upkeep.prune import prune
 
 STEPS = ("create", "restore", "check", "prune")
 CHUNK_BYTES = 8

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from bench.operations.figure import Figure
-from repl.backup.proof import DAY_S
+from repl.backup.history.proof import DAY_S
 from tests.backup.scene import Memory, Scheduled, new_store, watched
 
 VOLUMES = (10, 100)

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
 import os
 import shlex
-import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -17,13 +15,12 @@ from repl.api.client import Client
 from repl.api.cluster_commands import FateList
 from repl.api.commands import StoreList
 from repl.api.paths import absolute
-from repl.backup import choosing, instants, renames
-from repl.backup.backend import Backend
-from repl.backup.keys import make_key, read_key
-from repl.backup.manifest import Manifest
-from repl.backup.store import Store, backend_at, read_config, require_empty
+from repl.backup.history import renames
+from repl.backup.store.backend import Backend
+from repl.backup.store.keys import make_key, read_key
+from repl.backup.store.store import Store, backend_at, require_empty
 from repl.config.constants import CONFIG_DEFAULT, NAME_PATTERN
-from repl.messages.errors import NoSuchThing, ReplError, UsageError, from_json
+from repl.messages.errors import NoSuchThing, ReplError, UsageError
 from repl.messages.fates import Fate
 from repl.system.typed_json import JsonReader
 
@@ -127,39 +124,3 @@ def _configured(client: Client) -> dict[str, dict[str, Any]]:
     with contextlib.suppress(ReplError):
         return {name: asdict(each) for name, each in load_config(CONFIG_DEFAULT).stores.items()}
     return {}
-
-
-def open_in_child(
-    backend: Backend, key: bytes | None, backup_id: str, fates: Sequence[Fate] = ()
-) -> tuple[Store, Manifest, list[str]]:
-    """Open a backup without a request from this process, whose fork could then make none.
-
-    Also return the warnings about its set.
-    """
-    context = multiprocessing.get_context("fork")
-    receiver, sender = context.Pipe(duplex=False)
-
-    def fetch() -> None:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-        try:
-            config = read_config(backend, key)
-            store = Store(backend, config, key)
-            renames.assume(store, fates)
-            backup = choosing.named(store, backup_id)
-            sender.send((config, backup, instants.warnings_for_one(store, backup, backup_id)))
-        except ReplError as error:
-            sender.send(error.to_json())
-
-    child = context.Process(target=fetch, daemon=True)
-    with receiver:
-        with sender:
-            child.start()
-        try:
-            answer = receiver.recv()
-        except EOFError as error:
-            what, why = f"Backup {backup_id} cannot be opened.", "the process that read it has died"
-            raise ReplError(what, why, "see whether it was killed:  dmesg | tail") from error
-    child.join()
-    if isinstance(answer, dict):
-        raise from_json(answer)
-    return Store(backend, answer[0], key), answer[1], answer[2]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from repl.api.client import Client
-from repl.backup.lost import dependent_peers, has_lost_data
+from repl.backup.restoring.lost import dependent_peers, has_lost_data
 from repl.cli.output import write_words
 from repl.messages.errors import ReplError
 from repl.messages.sanitize import one_line

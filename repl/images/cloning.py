@@ -10,7 +10,7 @@ from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import BackupTable
 from repl.api.images import is_temporary
-from repl.backup import carried
+from repl.backup.history import carried
 from repl.backup.observer import Observer
 from repl.images import temporary
 from repl.messages.errors import NoSuchThing, Refused, ReplError

@@ -17,8 +17,8 @@ from repl.api.cluster_commands import ClusterCreate, ImageAbandon, ImageFinish, 
 from repl.api.images import writer_ticket
 from repl.attach.client.connect import NoConnection
 from repl.attach.links import linked
-from repl.backup.apply import Writer
 from repl.backup.observer import Observer
+from repl.backup.restoring.apply import Writer
 from repl.config.kinds import BLOCK_BYTES, SIZE_BYTES_MIN
 from repl.images.sink import Sink
 from repl.images.source import SourceImage

@@ -10,7 +10,7 @@ from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList
 from repl.api.images import temporary_name
 from repl.api.snapshots import doubt_of
 from repl.backup.observer import Observer
-from repl.backup.snapshot import POLL_PAUSE_S, SETTLE_S
+from repl.backup.taking.snapshot import POLL_PAUSE_S, SETTLE_S
 from repl.messages.errors import Refused, ReplError
 
 

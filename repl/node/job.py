@@ -65,38 +65,38 @@ def perform(client: Client, job: jobs.Job) -> dict[str, Any]:
 
             return {"files": remove_table(client, job.volume)}
         case jobs.CopySnapshot():
-            from repl.backup.apply import Target
-            from repl.backup.clone import clone
+            from repl.backup.restoring.apply import Target
+            from repl.backup.restoring.clone import clone
 
             clone(Target.of(client, job.volume), job.source, job.snapshot_id)
             return {"source": job.source}
         case jobs.MakeBackup():
-            from repl.backup.run import back_up_for_daemon
+            from repl.backup.taking.run import back_up_for_daemon
 
             return back_up_for_daemon(client, job)
         case jobs.ListBackups():
             from repl.backup.access import resolve
-            from repl.backup.upkeep import newest_backups
+            from repl.backup.upkeep.upkeep import newest_backups
 
             store = resolve(client, job.url, job.key_file, job.credentials_file).open(job.volume)
             return newest_backups(store, job.volume)
         case jobs.ForecastExpiry():
-            from repl.backup.run import forecast_expiry
+            from repl.backup.taking.run import forecast_expiry
 
             return {"expiring": forecast_expiry(client, job)}
         case jobs.UpdateStandby():
-            from repl.backup.following import update
             from repl.backup.observer import Observer
+            from repl.backup.restoring.following import update
 
             return update(client, job.volume, Observer())
         case jobs.MarkDeletions():
             from repl.backup.access import resolve
-            from repl.backup.run import mark_fates
+            from repl.backup.taking.run import mark_fates
 
             mark_fates(client, resolve(client, job.url, job.key_file, job.credentials_file).open())
             return {}
         case jobs.MarkActivation():
-            from repl.backup.following import mark
+            from repl.backup.restoring.following import mark
 
             return {"changed": mark(client, job.volume)}
     raise AssertionError(f"{job} has no case")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.backup.directory import Directory
+from repl.backup.store.directory import Directory
 from tests.backup.scene import new_store
 
 

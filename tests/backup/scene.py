@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from repl.backup import names
-from repl.backup.create import create
-from repl.backup.create_set import create_set
-from repl.backup.manifest import Manifest, new_id
-from repl.backup.restore import BackupImage
-from repl.backup.schedule import Rules, take_turn
-from repl.backup.store import CHUNKS, Store
+from repl.backup.restoring.restore import BackupImage
+from repl.backup.store import names
+from repl.backup.store.manifest import Manifest, new_id
+from repl.backup.store.store import CHUNKS, Store
+from repl.backup.taking.create import create
+from repl.backup.taking.create_set import create_set
+from repl.backup.taking.schedule import Rules, take_turn
 from repl.config.retention import Uptime
 from repl.messages.errors import ReplError
 

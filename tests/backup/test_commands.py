@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from repl.backup import carried
-from repl.backup.directory import Directory
-from repl.backup.keys import read_key
-from repl.backup.store import Store
+from repl.backup.history import carried
+from repl.backup.store.directory import Directory
+from repl.backup.store.keys import read_key
+from repl.backup.store.store import Store
 from repl.cli.main import main
 from tests.backup.scene import back_up, content, file_of, published
 

@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from repl.backup import activations, choosing, upkeep
-from repl.backup.backend import failed
-from repl.backup.directory import Directory
-from repl.backup.keys import make_key, read_key
-from repl.backup.store import Store
+from repl.backup.history import activations, choosing
+from repl.backup.store.backend import failed
+from repl.backup.store.directory import Directory
+from repl.backup.store.keys import make_key, read_key
+from repl.backup.store.store import Store
+from repl.backup.upkeep import upkeep
 from repl.messages.errors import ReplError
 from tests.backup.scene import (
     KEY,

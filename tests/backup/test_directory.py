@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from repl.backup import directory, filesystem
-from repl.backup.directory import Directory
+from repl.backup.store import directory, filesystem
+from repl.backup.store.directory import Directory
 from repl.messages.errors import ReplError
 from tests.backup.scene import back_up, code_of, new_store, published, watched
 from tests.support.failing_disk import FailingDisk

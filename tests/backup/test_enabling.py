@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.backup.enabling import Obstacle, lacking, usable
+from repl.backup.restoring.enabling import Obstacle, lacking, usable
 
 MOUNT = "mount:/srv/data"
 UNIT = "unit:postgresql"

@@ -9,7 +9,7 @@ import pytest
 import zstandard
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from repl.backup.store import Store
+from repl.backup.store.store import Store
 from tests.backup.scene import KEY, Memory, back_up, code_of, content, new_store, published
 
 #: The objects of two stores with the backup "ab..a". Never write it again: users have such stores.

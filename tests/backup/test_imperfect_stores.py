@@ -9,15 +9,18 @@ from pathlib import Path
 import pytest
 
 from repl.api.schema import StandbyStatus, conform
-from repl.backup import activations, choosing, names, schedule, standby
-from repl.backup.backend import failed, full
-from repl.backup.check import check
-from repl.backup.create import create
-from repl.backup.directory import Directory
-from repl.backup.proof import DAY_S, SLICES
-from repl.backup.prune import prune
-from repl.backup.restore import Salvaging, restore
-from repl.backup.store import Store
+from repl.backup.history import activations, choosing
+from repl.backup.history.proof import DAY_S, SLICES
+from repl.backup.restoring import standby
+from repl.backup.restoring.restore import Salvaging, restore
+from repl.backup.store import names
+from repl.backup.store.backend import failed, full
+from repl.backup.store.directory import Directory
+from repl.backup.store.store import Store
+from repl.backup.taking import schedule
+from repl.backup.taking.create import create
+from repl.backup.upkeep.check import check
+from repl.backup.upkeep.prune import prune
 from repl.messages.errors import ReplError
 from tests.backup.scene import (
     CHUNK_BYTES,

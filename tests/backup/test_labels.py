@@ -2,9 +2,9 @@
 
 import pytest
 
-from repl.backup.inventory import Census
-from repl.backup.labels import rivals
-from repl.backup.manifest import Manifest
+from repl.backup.history.inventory import Census
+from repl.backup.restoring.labels import rivals
+from repl.backup.store.manifest import Manifest
 
 
 def backup(name, made_at_s, owner="label"):

@@ -4,10 +4,10 @@ import dataclasses
 
 import pytest
 
-from repl.backup import activations, choosing, deletions, descent
-from repl.backup.activations import Activation
-from repl.backup.create import create
-from repl.backup.inventory import Inventory
+from repl.backup.history import activations, choosing, deletions, descent
+from repl.backup.history.activations import Activation
+from repl.backup.history.inventory import Inventory
+from repl.backup.taking.create import create
 from repl.messages.errors import ReplError
 from repl.messages.fates import Fate
 from tests.backup.scene import Image, Memory, code_of, new_store

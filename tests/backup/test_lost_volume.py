@@ -4,8 +4,9 @@ from unittest import mock
 
 import pytest
 
-from repl.backup import activations, deletions, descent, lost_volume, onto_volume
-from repl.backup.activations import Activation
+from repl.backup.history import activations, deletions, descent
+from repl.backup.history.activations import Activation
+from repl.backup.restoring import lost_volume, onto_volume
 from repl.messages.errors import Refused
 from repl.messages.fates import Fate
 from tests.backup.scene import Memory, new_store

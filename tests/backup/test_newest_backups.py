@@ -1,6 +1,6 @@
 """The listing of one volume's backups, which the web page shows."""
 
-from repl.backup import upkeep
+from repl.backup.upkeep import upkeep
 from tests.backup.test_latest import back_up, damage
 
 

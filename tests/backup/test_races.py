@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from repl.backup import names
-from repl.backup.check import check
-from repl.backup.directory import Directory
-from repl.backup.prune import prune
-from repl.backup.store import Store
+from repl.backup.store import names
+from repl.backup.store.directory import Directory
+from repl.backup.store.store import Store
+from repl.backup.upkeep.check import check
+from repl.backup.upkeep.prune import prune
 from tests.backup.scene import KEY, Memory, back_up, new_store, published, watched
 
 FOREVER = 10_000

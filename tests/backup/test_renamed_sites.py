@@ -2,8 +2,8 @@
 
 import pytest
 
-from repl.backup import activations, choosing
-from repl.backup.activations import Activation
+from repl.backup.history import activations, choosing
+from repl.backup.history.activations import Activation
 from repl.messages.errors import ReplError
 from tests.backup.scene import Memory, Scheduled, code_of, new_store
 from tests.backup.test_renames import LATER_S, back_up, fate, record, reopened
@@ -32,7 +32,7 @@ def is_stopped(store, name, line="home"):
 
 @pytest.fixture(autouse=True)
 def no_backups(monkeypatch):
-    monkeypatch.setattr("repl.backup.schedule._Turn._back_up", lambda *_, **__: None)
+    monkeypatch.setattr("repl.backup.taking.schedule._Turn._back_up", lambda *_, **__: None)
 
 
 def test_a_rename_at_home_does_not_restart_the_schedule(store):

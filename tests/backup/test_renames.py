@@ -4,11 +4,13 @@ import dataclasses
 
 import pytest
 
-from repl.backup import choosing, deletions, proof, renames, standby, upkeep
-from repl.backup.create import create
-from repl.backup.inventory import Inventory
-from repl.backup.rename_marks import RENAMES
-from repl.backup.store import Store
+from repl.backup.history import choosing, deletions, proof, renames
+from repl.backup.history.inventory import Inventory
+from repl.backup.restoring import standby
+from repl.backup.store.rename_marks import RENAMES
+from repl.backup.store.store import Store
+from repl.backup.taking.create import create
+from repl.backup.upkeep import upkeep
 from repl.messages.errors import ReplError
 from repl.messages.fates import Fate, FormerName
 from tests.backup.scene import KEY, Image, Memory, Scheduled, new_store, published, watched

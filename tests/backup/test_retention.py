@@ -6,8 +6,8 @@ import json
 import pytest
 
 from repl.api.commands import BackupChecked, BackupFound
-from repl.backup import retention, upkeep
-from repl.backup.backend import full
+from repl.backup.store.backend import full
+from repl.backup.upkeep import retention, upkeep
 from repl.config.backups import EVERY_S_MAX, KEEP_RULES, BackupSettings
 from repl.config.retention import GRACE_S, KeepHistory, Uptime, advanced, is_weaker, keep_text
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX

@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from repl.backup import s3
-from repl.backup.check import check
-from repl.backup.prune import prune
-from repl.backup.store import Store, backend_at
+from repl.backup.store import s3
+from repl.backup.store.store import Store, backend_at
+from repl.backup.upkeep.check import check
+from repl.backup.upkeep.prune import prune
 from repl.messages.errors import ReplError
 from tests.backup.scene import KEY, back_up, code_of, new_store, published
 from tests.support import minio, mock_s3, seaweedfs

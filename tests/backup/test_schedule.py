@@ -13,7 +13,7 @@ from repl.api.jobs import (
     MakeBackup,
 )
 from repl.api.status import read_volume
-from repl.backup.schedule import is_of_period, require_no_blank_rival
+from repl.backup.taking.schedule import is_of_period, require_no_blank_rival
 from repl.config.backups import BackupSettings
 from repl.messages.errors import ReplError
 from repl.node.supervisor.backups import child, tracker

@@ -3,10 +3,13 @@
 import pytest
 
 from repl.api.schema import StandbyStatus, conform
-from repl.backup import choosing, instants, names, retention, standby, upkeep
-from repl.backup.check import check
-from repl.backup.inventory import Inventory
-from repl.backup.restore_all import volumes_to_restore
+from repl.backup.history import choosing
+from repl.backup.history.inventory import Inventory
+from repl.backup.restoring import instants, standby
+from repl.backup.restoring.restore_all import volumes_to_restore
+from repl.backup.store import names
+from repl.backup.upkeep import retention, upkeep
+from repl.backup.upkeep.check import check
 from repl.config.retention import KeepHistory, Uptime
 from repl.messages.errors import ReplError
 from tests.backup.model.imperfect import failure

@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from repl.backup import create as creating
-from repl.backup import names
-from repl.backup.check import check
-from repl.backup.create import create
-from repl.backup.directory import Directory
-from repl.backup.lines import expired
-from repl.backup.manifest import Manifest
-from repl.backup.prune import prune
-from repl.backup.restore import differences, restore
-from repl.backup.store import Store
+from repl.backup.history.lines import expired
+from repl.backup.restoring.restore import differences, restore
+from repl.backup.store import names
+from repl.backup.store.directory import Directory
+from repl.backup.store.manifest import Manifest
+from repl.backup.store.store import Store
+from repl.backup.taking import create as creating
+from repl.backup.taking.create import create
+from repl.backup.upkeep.check import check
+from repl.backup.upkeep.prune import prune
 from tests.backup.scene import (
     CHUNK_BYTES,
     KEY,

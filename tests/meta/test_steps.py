@@ -24,7 +24,7 @@ _MACHINE = re.compile(
 )
 _EXAMPLE = re.compile(r"\b(?:alpha|beta|gamma|r0|eth0|10\.0\.\d|192\.0\.2|192\.168\.|fd00:)")
 #: These are parts of a note that a command prints.
-_NOTES = {"repl/backup/lost.py", "repl/cluster/etcd/voters.py"}
+_NOTES = {"repl/backup/restoring/lost.py", "repl/cluster/etcd/voters.py"}
 
 
 def _text_of(node):

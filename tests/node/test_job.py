@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from repl.api import jobs
-from repl.backup.directory import Directory
-from repl.backup.store import Store
+from repl.backup.store.directory import Directory
+from repl.backup.store.store import Store
 from repl.messages.errors import ReplError
 from repl.node import job as program
 from repl.node.supervisor.backups import child

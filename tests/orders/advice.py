@@ -5,8 +5,8 @@ import re
 
 from repl.api import cluster_commands as orders
 from repl.api.commands import Adopt, Promote
-from repl.backup import choosing
-from repl.backup.manifest import ID_PATTERN
+from repl.backup.history import choosing
+from repl.backup.store.manifest import ID_PATTERN
 from repl.messages.errors import ReplError
 from tests.orders.actors import SIZE_BYTES, Operator
 from tests.orders.backups import STORE

@@ -4,9 +4,10 @@ import contextlib
 import secrets
 import time
 
-from repl.backup import choosing, schedule
-from repl.backup.create import create
-from repl.backup.manifest import Manifest, new_id
+from repl.backup.history import choosing
+from repl.backup.store.manifest import Manifest, new_id
+from repl.backup.taking import schedule
+from repl.backup.taking.create import create
 from repl.config.retention import Uptime
 from repl.messages.errors import ReplError
 from tests.backup import scene

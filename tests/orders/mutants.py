@@ -6,7 +6,7 @@ Each mutant yields (owner, name, value), and names the rules of which one must b
 import contextlib
 from dataclasses import replace
 
-from repl.backup.restore_all import ClusterRestore
+from repl.backup.restoring.restore_all import ClusterRestore
 from repl.cluster.catalogue.model import chronology, forgetting, keys, standbys
 from repl.cluster.catalogue.model.entries import Catalogue, Trouble
 from repl.cluster.catalogue.model.wastebasket import HealthProof, Worth

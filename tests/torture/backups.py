@@ -17,12 +17,12 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Final
 
-from repl.backup.check import check
-from repl.backup.directory import UNFINISHED, Directory
-from repl.backup.keys import make_key, read_key
-from repl.backup.prune import prune
-from repl.backup.restore import restore
-from repl.backup.store import BACKUPS, Store
+from repl.backup.restoring.restore import restore
+from repl.backup.store.directory import UNFINISHED, Directory
+from repl.backup.store.keys import make_key, read_key
+from repl.backup.store.store import BACKUPS, Store
+from repl.backup.upkeep.check import check
+from repl.backup.upkeep.prune import prune
 from tests.e2e.snapshots import steps
 from tests.support.daemon import Json, Node
 from tests.support.ledger import LedgerViolated

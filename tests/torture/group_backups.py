@@ -10,10 +10,10 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from repl.backup import lines
-from repl.backup.directory import Directory
-from repl.backup.restore import restore
-from repl.backup.store import Store
+from repl.backup.history import lines
+from repl.backup.restoring.restore import restore
+from repl.backup.store.directory import Directory
+from repl.backup.store.store import Store
 from tests.support.nodes import ClusterNode, Nodes
 from tests.torture.database import ROW_BYTES
 from tests.torture.group import TABLE

@@ -7,10 +7,10 @@ import json
 import shutil
 import time
 
-from repl.backup.create import create
-from repl.backup.directory import Directory
-from repl.backup.manifest import Manifest, new_id
-from repl.backup.store import Store
+from repl.backup.store.directory import Directory
+from repl.backup.store.manifest import Manifest, new_id
+from repl.backup.store.store import Store
+from repl.backup.taking.create import create
 from tests.e2e.snapshots import steps
 from tests.support.daemon import Node, wait_for
 from tests.torture.backups import CHUNK_BYTES, PAGE_NAMES

@@ -29,7 +29,7 @@ from repl.messages.errors import UsageError
 from repl.messages.units import format_size, parse_size
 
 if TYPE_CHECKING:
-    from repl.backup.store import Store
+    from repl.backup.store.store import Store
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 CHUNK_SIZES_BYTES = [64 << 10 << shift for shift in range(7)]
@@ -165,7 +165,7 @@ def create(
     If you name several volumes, or VOL mounts others, their backups form a set of one instant. This
     node then does the work, and reads from another node what it has no replica of.
     """
-    from repl.backup.run import back_up
+    from repl.backup.taking.run import back_up
 
     names = [parameters.VOLUME.convert(each, None, None) for each in volumes.split(",")]
     access = stores.resolve(session, **where)
@@ -207,7 +207,7 @@ def create(
 def run_for_daemon(session: Session, /, keep: tuple[str, ...], **fields: Any) -> None:
     """Do the job `MakeBackup` for a daemon of 0.3."""
     from repl.api.jobs import MakeBackup
-    from repl.backup.run import back_up_for_daemon
+    from repl.backup.taking.run import back_up_for_daemon
 
     counts = {rule: int(count) for rule, _, count in (each.partition("=") for each in keep)}
     session.object(back_up_for_daemon(session.client, MakeBackup(keep=counts, **fields)))
@@ -221,7 +221,7 @@ _TITLES = ("ID", "VOLUME", "NODE", "TAKEN", "SIZE", "ADDED", "LINE")
 @pass_session
 def list_(session: Session, /, **where: Any) -> None:
     """List the backups, oldest first. ADDED is what a backup sent to the store."""
-    from repl.backup import upkeep
+    from repl.backup.upkeep import upkeep
     from repl.health.cluster_view import with_labels
 
     found, damaged, warnings = upkeep.list_backups(stores.resolve(session, **where).open())
@@ -282,8 +282,8 @@ def mount(
     Run it as root. It needs FUSE and loop devices, and no daemon. A background process serves the
     mount until `umount DIR`. If a prune deletes the backup meanwhile, reads fail.
     """
-    from repl.backup.access import open_in_child
-    from repl.backup.restore import BackupImage
+    from repl.backup.restoring.forked import open_in_child
+    from repl.backup.restoring.restore import BackupImage
 
     access = stores.resolve(session, location, key_file, credentials_file)
     store, manifest, warnings = open_in_child(
@@ -313,7 +313,7 @@ def check(session: Session, /, read_data: bool, **where: Any) -> None:
     A damaged chunk is recorded as damaged. If the volume still has that data, the next backup
     uploads it again, which also repairs the older backups. A schedule does all this by itself.
     """
-    from repl.backup import upkeep
+    from repl.backup.upkeep import upkeep
 
     store = stores.resolve(session, **where).open()
     found = upkeep.check_store(session.client, store, Terminal(session, str), read_data=read_data)
@@ -380,7 +380,7 @@ def prune(
     The backups of one set are kept or deleted together, by the rules for its first volume. An
     incomplete set does not count, and the newest complete one always stays.
     """
-    from repl.backup import upkeep
+    from repl.backup.upkeep import upkeep
 
     store = stores.resolve(session, location, key_file, credentials_file).open()
     keep = {rule.removeprefix("keep_"): count for rule, count in counts.items() if count}
@@ -408,7 +408,7 @@ def prune(
 
 def _preview_prune(store: Store, unwanted: set[str]) -> Preview:
     """Return what a prune would delete. Raises its refusal."""
-    from repl.backup.prune import require_prunable
+    from repl.backup.upkeep.prune import require_prunable
     from repl.cluster.catalogue.requests import consequences
 
     require_prunable(store, unwanted)

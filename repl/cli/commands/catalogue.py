@@ -307,8 +307,8 @@ def _import_image(
 
 def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
     """Do the job `CopySnapshot` for a daemon of 0.3. The imports would slow other commands."""
-    from repl.backup.apply import Target
-    from repl.backup.clone import clone
+    from repl.backup.restoring.apply import Target
+    from repl.backup.restoring.clone import clone
 
     clone(Target.of(session.client, name), source, snapshot_id)
     session.object({"source": source})

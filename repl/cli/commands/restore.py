@@ -24,8 +24,8 @@ from repl.cluster.catalogue.requests.preview import Overwritten, Preview
 from repl.messages.errors import ReplError, UsageError
 
 if TYPE_CHECKING:
-    from repl.backup.manifest import Manifest
-    from repl.backup.store import Store
+    from repl.backup.store.manifest import Manifest
+    from repl.backup.store.store import Store
     from repl.cluster.catalogue.requests.consequences import Overwrite
 
 #: It has the daemon refuse as it would refuse a restore onto a volume.
@@ -88,9 +88,10 @@ def restore(
 
     With --salvage, the exit status is 10 if any data could not be restored.
     """
-    from repl.backup import choosing, instants, lost_volume
-    from repl.backup.restore import Salvaging, lost_ranges
-    from repl.backup.store import Damaged
+    from repl.backup.history import choosing
+    from repl.backup.restoring import instants, lost_volume
+    from repl.backup.restoring.restore import Salvaging, lost_ranges
+    from repl.backup.store.store import Damaged
     from repl.cli.commands.restore_all import preview_all, restore_all
 
     if is_all and (volume or confirm):
@@ -152,7 +153,7 @@ def _usage(why: str) -> ReplError:
 
 
 def _preview_into(manifest: Manifest, file: Path) -> dict[str, Any]:
-    from repl.backup.restore import require_writable
+    from repl.backup.restoring.restore import require_writable
 
     require_writable(manifest, file)
     note = f"Backup {manifest.id} of {manifest.volume} would be written to the new file {file}."
@@ -173,7 +174,7 @@ def _preview_onto_lost(
 
 
 def _preview_onto(session: Session, manifest: Manifest, volume: str) -> dict[str, Any]:
-    from repl.backup.onto_volume import require_room
+    from repl.backup.restoring.onto_volume import require_room
     from repl.cli import overwrites
 
     require_room(session.client, volume, manifest)
@@ -193,7 +194,7 @@ def _overwrite(session: Session, manifest: Manifest, volume: str) -> Overwrite:
 def _into(
     session: Session, store: Store, manifest: Manifest, file: Path
 ) -> tuple[dict[str, Any], list[str]]:
-    from repl.backup.restore import restore
+    from repl.backup.restoring.restore import restore
 
     with Terminal(session).running(manifest.volume) as progress:
         written_bytes = restore(store, manifest, file, progress)
@@ -205,8 +206,8 @@ def _into(
 def _onto_lost(
     session: Session, store: Store, where: dict[str, Any], manifest: Manifest, volume: str
 ) -> tuple[dict[str, Any], list[str]]:
-    from repl.backup import following, lost_volume
-    from repl.backup.onto_volume import reply_of
+    from repl.backup.restoring import following, lost_volume
+    from repl.backup.restoring.onto_volume import reply_of
 
     client = session.client
     is_standby = following.listed_standby(client, volume) is not None
@@ -231,8 +232,8 @@ def _onto_lost(
 def _onto(
     session: Session, store: Store, manifest: Manifest, volume: str, confirm: str | None
 ) -> tuple[dict[str, Any], list[str]]:
-    from repl.backup.apply import Target
-    from repl.backup.onto_volume import apply_onto, reply_of, require_room
+    from repl.backup.restoring.apply import Target
+    from repl.backup.restoring.onto_volume import apply_onto, reply_of, require_room
     from repl.cli import overwrites
 
     def describe_stake() -> str:

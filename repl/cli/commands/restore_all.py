@@ -6,12 +6,12 @@ import sys
 from functools import partial
 from typing import Any
 
-from repl.backup import instants
-from repl.backup.manifest import Manifest
-from repl.backup.restore_all import ClusterRestore, command_for, volumes_to_restore
-from repl.backup.store import Damaged, Store
-from repl.backup.upkeep import config_warnings
-from repl.backup.volume_restore import VolumeRestore
+from repl.backup.restoring import instants
+from repl.backup.restoring.restore_all import ClusterRestore, command_for, volumes_to_restore
+from repl.backup.restoring.volume_restore import VolumeRestore
+from repl.backup.store.manifest import Manifest
+from repl.backup.store.store import Damaged, Store
+from repl.backup.upkeep.upkeep import config_warnings
 from repl.cli import previews
 from repl.cli.output import Session, format_time, report, write
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost

@@ -19,7 +19,7 @@ from repl.cli.terminal import Terminal
 from repl.messages.units import format_size, parse_duration
 
 if TYPE_CHECKING:
-    from repl.backup.manifest import Manifest
+    from repl.backup.store.manifest import Manifest
 
 EVERY_S_MAX: Final = 86400
 CONFIRM: Final = click.option(
@@ -82,7 +82,7 @@ def follow(
     first, and a snapshot keeps its data. If the backups of SOURCE have forked, as after a forced
     promotion, the standby follows one fork. Repeat the command to change what it follows.
     """
-    from repl.backup import following
+    from repl.backup.restoring import following
 
     manifest, reply = following.follow(
         session.client,
@@ -107,7 +107,7 @@ def follow(
 @pass_session
 def update(session: Session, volume: str) -> None:
     """Apply the newest backup to the standby VOL now. The daemon also does that by itself."""
-    from repl.backup import following
+    from repl.backup.restoring import following
 
     reply = following.update(session.client, volume, Terminal(session))
     written = format_size(reply["written_bytes"])
@@ -125,7 +125,7 @@ def activate(session: Session, volume: str, as_is: bool) -> None:
     does not fence it. The volume's further backups begin a new fork. The activation is recorded in
     the store, which stops the source's backup schedule if that site returns.
     """
-    from repl.backup import following
+    from repl.backup.restoring import following
 
     is_sure, reply = following.activate(session.client, volume, Terminal(session), as_is=as_is)
     session.done(
@@ -145,7 +145,7 @@ def mark(session: Session, volume: str, give_up: bool) -> None:
     That record stops the backup schedule of the original site. You need this command only if
     `backup activate` could not reach the store. The daemon also keeps trying by itself.
     """
-    from repl.backup import following
+    from repl.backup.restoring import following
 
     sentence = f"{volume} has no activation that still has to be recorded."
     if changed := following.mark(session.client, volume, gives_up=give_up):

@@ -17,7 +17,7 @@ from repl.api.progress import percent
 from repl.api.replicas import other_replicas, third_of
 from repl.api.schema import DifferenceStatus, VerifyRunStatus, VerifyStatus, conform
 from repl.api.status import is_connected, read_volume
-from repl.backup import lost
+from repl.backup.restoring import lost
 from repl.cli import parameters
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.commands.wait import DURATION, UNREACHABLE_GRACE_S

@@ -1,6 +1,6 @@
 """A store that fails, lies, caches and loses objects, and remembers what it should have."""
 
-from repl.backup.backend import full
+from repl.backup.store.backend import full
 from repl.messages.errors import ReplError
 from tests.backup.scene import Memory
 

@@ -7,8 +7,9 @@ import copy
 import random
 from collections import Counter
 
-from repl.backup import forecast, retention
-from repl.backup.store import Store
+from repl.backup.store.store import Store
+from repl.backup.taking import forecast
+from repl.backup.upkeep import retention
 from repl.config.retention import GRACE_S, advanced
 from tests.backup.scene import KEY, Memory, Scheduled, new_store
 

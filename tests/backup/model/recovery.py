@@ -9,10 +9,10 @@ import random
 from collections import Counter
 from dataclasses import dataclass, field
 
-from repl.backup import activations, deletions, descent
-from repl.backup.create import create
-from repl.backup.inventory import Inventory
-from repl.backup.store import Store
+from repl.backup.history import activations, deletions, descent
+from repl.backup.history.inventory import Inventory
+from repl.backup.store.store import Store
+from repl.backup.taking.create import create
 from repl.messages.errors import ReplError
 from repl.messages.fates import Fate
 from tests.backup.scene import KEY, Image, Memory, new_store

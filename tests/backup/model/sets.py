@@ -7,11 +7,14 @@ import contextlib
 import random
 from collections import Counter
 
-from repl.backup import choosing, instants, schedule, upkeep
-from repl.backup.proof import DAY_S
-from repl.backup.prune import prune
-from repl.backup.restore import BackupImage
-from repl.backup.store import Store
+from repl.backup.history import choosing
+from repl.backup.history.proof import DAY_S
+from repl.backup.restoring import instants
+from repl.backup.restoring.restore import BackupImage
+from repl.backup.store.store import Store
+from repl.backup.taking import schedule
+from repl.backup.upkeep import upkeep
+from repl.backup.upkeep.prune import prune
 from repl.messages.errors import ReplError
 from tests.backup.model.imperfect import HONEST, Imperfect, Killed
 from tests.backup.model.sites import CHUNKS, Site

@@ -4,10 +4,10 @@ import copy
 from dataclasses import dataclass, field
 
 from repl.api.schema import StandbyStatus, conform
-from repl.backup import standby
-from repl.backup.apply import RestorePlan
-from repl.backup.create import create
-from repl.backup.manifest import Manifest, new_id
+from repl.backup.restoring import standby
+from repl.backup.restoring.apply import RestorePlan
+from repl.backup.store.manifest import Manifest, new_id
+from repl.backup.taking.create import create
 from repl.config import retention
 from tests.backup.scene import CHUNK_BYTES, content
 

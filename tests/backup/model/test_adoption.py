@@ -2,8 +2,10 @@
 
 import pytest
 
-from repl.backup import choosing, schedule, standby
-from repl.backup.proof import DAY_S
+from repl.backup.history import choosing
+from repl.backup.history.proof import DAY_S
+from repl.backup.restoring import standby
+from repl.backup.taking import schedule
 from repl.core.model.lineage import FIRST_LINE, Generation, Origin
 from repl.core.model.placement import Placement
 from repl.core.model.record import VolumeRecord

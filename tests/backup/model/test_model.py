@@ -6,8 +6,10 @@ from collections import Counter
 
 import pytest
 
-from repl.backup import activations, check, lines, prune, retention, schedule
-from repl.backup.store import Store
+from repl.backup.history import activations, lines
+from repl.backup.store.store import Store
+from repl.backup.taking import schedule
+from repl.backup.upkeep import check, prune, retention
 from repl.config.retention import KeepHistory, Uptime, advanced
 from tests.backup.model.sites import Site
 from tests.backup.model.world import World

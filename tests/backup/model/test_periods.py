@@ -4,7 +4,8 @@ from collections import Counter
 
 import pytest
 
-from repl.backup import forecast, retention
+from repl.backup.taking import forecast
+from repl.backup.upkeep import retention
 from repl.config import retention as rule
 from tests.backup.model.periods import play
 

@@ -6,7 +6,8 @@ from collections import Counter
 
 import pytest
 
-from repl.backup import choosing, deletions, descent, store
+from repl.backup.history import choosing, deletions, descent
+from repl.backup.store import store
 from tests.backup.model.recovery import Recovery
 
 

@@ -6,7 +6,9 @@ from collections import Counter
 
 import pytest
 
-from repl.backup import instants, lines, retention, sets
+from repl.backup.history import lines
+from repl.backup.restoring import instants
+from repl.backup.upkeep import retention, sets
 from tests.backup.model.sets import SetWorld
 
 

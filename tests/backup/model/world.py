@@ -6,12 +6,15 @@ import random
 from collections import Counter
 from dataclasses import dataclass
 
-from repl.backup import choosing, lines, names, schedule, standby
-from repl.backup.check import check
-from repl.backup.proof import DAY_S
-from repl.backup.prune import prune
-from repl.backup.restore import differences
-from repl.backup.store import Store
+from repl.backup.history import choosing, lines
+from repl.backup.history.proof import DAY_S
+from repl.backup.restoring import standby
+from repl.backup.restoring.restore import differences
+from repl.backup.store import names
+from repl.backup.store.store import Store
+from repl.backup.taking import schedule
+from repl.backup.upkeep.check import check, record_check
+from repl.backup.upkeep.prune import prune
 from repl.messages.errors import ReplError
 from tests.backup.model.imperfect import HONEST, LIES, Imperfect, Killed
 from tests.backup.model.sites import CHUNKS, Site
@@ -260,7 +263,7 @@ class World:
     def _check(self, site, _is_calm):
         began_s = site.clock()
         found = check(self.store, read_data=(has_read := self.dice.random() < 0.6))
-        schedule.record_check(self.store, found, began_s, has_read=has_read)
+        record_check(self.store, found, began_s, has_read=has_read)
 
     def _mark(self, site, _is_calm):
         root = site.unmarked["root_line"]

@@ -43,9 +43,9 @@ def answer(daemon, replctl, monkeypatch):
     monkeypatch.setattr("repl.cli.overwrites.describe_stake", mock.Mock(return_value=""))
     monkeypatch.setattr("repl.cli.commands.restore._overwrite", mock.Mock())
     monkeypatch.setattr("repl.cli.stores.resolve", mock.Mock())
-    monkeypatch.setattr("repl.backup.instants.warnings_for_one", lambda *_: [])
-    monkeypatch.setattr("repl.backup.choosing.named", lambda *_: mock.Mock(size_bytes=1))
-    monkeypatch.setattr("repl.backup.apply.Target.of", mock.Mock(side_effect=Started))
+    monkeypatch.setattr("repl.backup.restoring.instants.warnings_for_one", lambda *_: [])
+    monkeypatch.setattr("repl.backup.history.choosing.named", lambda *_: mock.Mock(size_bytes=1))
+    monkeypatch.setattr("repl.backup.restoring.apply.Target.of", mock.Mock(side_effect=Started))
     monkeypatch.setattr("repl.attach.operations.attach", mock.Mock(side_effect=Started))
 
     def run(words, before, after):

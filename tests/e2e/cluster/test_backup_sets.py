@@ -8,8 +8,8 @@ import threading
 import pytest
 
 from repl.api.client import Client
-from repl.backup.primary_client import PrimaryClient
-from repl.backup.snapshot import snapshots_of
+from repl.backup.taking.primary_client import PrimaryClient
+from repl.backup.taking.snapshot import snapshots_of
 from tests.compat.test_stored_backups import backup_by_release
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.snapshots import steps

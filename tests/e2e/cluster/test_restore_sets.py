@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.backup.directory import Directory
+from repl.backup.store.directory import Directory
 from tests.backup.scene import back_up_together, content, file_of, name_of, new_store
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.snapshots import steps

@@ -7,7 +7,7 @@ import pytest
 
 from repl.api.client import Client
 from repl.attach.daemon_volumes import DaemonVolumes
-from repl.backup.apply import Writer
+from repl.backup.restoring.apply import Writer
 from tests.e2e.cluster.test_restore_all import by_name, cluster, fill, read
 from tests.e2e.snapshots import steps
 from tests.support.attached import own_mounts

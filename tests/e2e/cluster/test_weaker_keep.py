@@ -4,8 +4,8 @@ import contextlib
 
 import pytest
 
-from repl.backup.directory import Directory
-from repl.backup.store import Store
+from repl.backup.store.directory import Directory
+from repl.backup.store.store import Store
 from tests.e2e.snapshots.test_scheduled_backups import children, ids, is_done
 from tests.support.daemon import wait_for
 from tests.support.listing import code_of, ctl, error_of, listed, wait_all_up, wait_healthy

@@ -8,10 +8,10 @@ import time
 import pytest
 
 from repl.api.commands import BackupDue, RestoreBegin, RestoreWrite
-from repl.backup.directory import Directory
-from repl.backup.keys import read_key
-from repl.backup.manifest import new_id
-from repl.backup.store import Store
+from repl.backup.store.directory import Directory
+from repl.backup.store.keys import read_key
+from repl.backup.store.manifest import new_id
+from repl.backup.store.store import Store
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, read, write
 from tests.e2e.snapshots.test_scheduled_backups import RARELY, configure, ids, is_done, shown

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from repl.api.commands import Disconnect, Reload
-from repl.backup import retention
-from repl.backup.directory import Directory
-from repl.backup.keys import make_key, read_key
-from repl.backup.store import Store
+from repl.backup.store.directory import Directory
+from repl.backup.store.keys import make_key, read_key
+from repl.backup.store.store import Store
+from repl.backup.upkeep import retention
 from repl.config.retention import KeepHistory
 from tests.backup.scene import back_up
 from tests.e2e.snapshots import steps

@@ -3,7 +3,7 @@
 import pytest
 
 from repl.api.commands import Reload
-from repl.backup import retention
+from repl.backup.upkeep import retention
 from repl.config.retention import EarlierKeep, KeepHistory
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.test_backups import backup

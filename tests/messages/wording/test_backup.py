@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.backup.run import describe_fallback
+from repl.backup.taking.run import describe_fallback
 from repl.messages.errors import Refused
 
 

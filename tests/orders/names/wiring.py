@@ -14,8 +14,10 @@ from repl.api.client import Client
 from repl.attach.client import extents
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage
-from repl.backup import access, run, store
-from repl.backup.apply import Writer
+from repl.backup import access
+from repl.backup.restoring.apply import Writer
+from repl.backup.store import store
+from repl.backup.taking import run
 from repl.messages.errors import DaemonUnreachable, ReplError, from_json
 from repl.node.supervisor.backups import backups, keep_log, tracker
 from tests.backup.scene import CHUNK_BYTES, Memory

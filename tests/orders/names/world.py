@@ -12,7 +12,7 @@ from pathlib import Path
 from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
 from repl.api.jobs import Job
-from repl.backup.store import Store
+from repl.backup.store.store import Store
 from repl.cli.main import main
 from repl.messages.errors import ReplError, from_json
 from repl.node import job as jobs

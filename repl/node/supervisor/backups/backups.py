@@ -1,8 +1,8 @@
 """One volume's backups: its schedule, and the backups that one node runs for the other.
 
 One node leads the schedule, by its own clock. Once in each period, and at least daily, it has a
-child take a turn in the store (`repl.backup.schedule`). Of three replicas, only the two members
-take part.
+child take a turn in the store (`repl.backup.taking.schedule`). Of three replicas, only the two
+members take part.
 """
 
 from __future__ import annotations

@@ -1,0 +1,57 @@
+"""The store's record of the backup that was restored onto a volume.
+
+The volume's bookmark tells the same, but a replica that is built later lacks it. The record is
+kept under the id of the volume's fork. Whatever may lose the restored data, such as a forced
+promotion or the adoption of a blank disk, begins another fork and so inherits no record.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Final
+
+from repl.backup.store.manifest import ID_PATTERN
+from repl.backup.store.store import Store
+from repl.messages.errors import ReplError
+
+RESTORES: Final = "restores"
+#: The backup that `restore --all` has finished with. A salvaged one has a prefix.
+_HELD: Final = "held"
+#: The backup that any restore has last written whole.
+_RESTORED: Final = "restored"
+
+
+def _key(store: Store, line: str) -> str:
+    return f"{RESTORES}/{store.tag(line)}"
+
+
+def _set(store: Store, line: str, field: str, value: str) -> None:
+    if not line:  # the record would count for every volume without an id
+        return
+    with contextlib.suppress(ReplError):  # a restore needs only the right to read
+        note = store.note(_key(store, line))
+        if note.get(field) != value:
+            store.write_note(_key(store, line), note | {field: value})
+
+
+def note_restored(store: Store, line: str, backup_id: str) -> None:
+    """Record that the fork continues this backup, if the store takes that."""
+    _set(store, line, _RESTORED, backup_id)
+
+
+def note_held(store: Store, line: str, held: str) -> None:
+    """Record that `restore --all` has given the fork its data, if the store takes that."""
+    _set(store, line, _HELD, held)
+
+
+def held(store: Store, line: str) -> str | None:
+    """Return what `note_held` has recorded."""
+    found = store.note(_key(store, line)).get(_HELD)
+    return found if isinstance(found, str) else None
+
+
+def restored_ids(store: Store, line: str) -> list[str]:
+    """Return the ids of the backups that the fork is recorded to continue."""
+    note = store.note(_key(store, line))
+    found = {str(note.get(field)) for field in (_HELD, _RESTORED)}
+    return sorted(filter(ID_PATTERN.fullmatch, found))

@@ -1,0 +1,317 @@
+"""Give a volume the data of a backup, by writing only the chunks that differ.
+
+The daemon keeps clients out meanwhile, and undoes all writes if this process ends early.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from nbdserver.protocol import (
+    NBD_CMD_TRIM,
+    NBD_CMD_WRITE,
+    NBD_REQUEST_MAGIC,
+    NBD_SIMPLE_REPLY_MAGIC,
+    REQUEST,
+    SIMPLE_REPLY,
+)
+from repl.api import standby as standby_text
+from repl.api.client import Client
+from repl.api.commands import (
+    RestoreBegin,
+    RestoreFinish,
+    RestoreWrite,
+    SnapshotDelete,
+    SnapshotList,
+)
+from repl.api.schema import StandbyStatus
+from repl.attach.client.connect import Connect, NoConnection, dial, exactly
+from repl.attach.daemon_volumes import DaemonVolumes
+from repl.backup.restoring.restore import Salvaging
+from repl.backup.store.manifest import Manifest
+from repl.backup.store.names import DIGEST_BYTES, ZEROES
+from repl.backup.store.store import Damaged, Progress, Store, no_progress
+from repl.backup.taking.create import Ranges, Source
+from repl.backup.taking.snapshot import connect, listed_damage
+from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step
+from repl.system.images import filled
+
+#: The most bytes that are sent and not yet acknowledged.
+WINDOW_BYTES: Final = 8 << 20
+WINDOW_REQUESTS: Final = 32
+#: A write may wait for a lost peer, a full disk or an operator's permit.
+REPLY_S: Final = 600.0
+HANDSHAKE_S: Final = 10.0
+#: What a chunk needs: nothing, a write over zeroes, or a write over other data.
+_EQUAL, _BLANK, _OTHER = range(3)
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A volume that is primary on this node. `address` is this node's NBD server."""
+
+    client: Client
+    address: str
+    volume: str
+
+    @classmethod
+    def of(cls, client: Client, volume: str) -> Target:
+        """Ask the daemon for its address. Raises ReplError."""
+        return cls(client, DaemonVolumes(client).address(volume), volume)
+
+
+@dataclass(frozen=True, slots=True)
+class Applied:
+    #: The snapshot of the former data.
+    undo: str
+    read_bytes: int
+    written_bytes: int
+
+
+def apply(
+    store: Store,
+    manifest: Manifest,
+    target: Target,
+    before: StandbyStatus | None = None,
+    after: StandbyStatus | None = None,
+    comparing: Progress = no_progress,
+    writing: Progress = no_progress,
+    *,
+    keeps_undo: bool = False,
+    only_blank: bool = False,
+) -> Applied:
+    """Restore a backup that is no larger than the volume. The rest is zeroed. Raises ReplError.
+
+    `before` is what the volume follows now, and `after` what it follows afterwards.
+    keeps_undo: a standby's later updates leave the snapshot of its present data.
+    only_blank: refuse to change a volume that has anything but zeroes.
+    """
+    client, volume = target.client, target.volume
+    lasting: dict[str, Any] = {"keeps_undo": True} if keeps_undo and before else {}
+    damage = [(each["offset"], each["length"]) for each in listed_damage(client, volume)]
+    begun = client.run(RestoreBegin(standby=standby_text.encode(before), **lasting), volume)
+    ticket, undo, is_marked = begun["ticket"], begun["undo"], False
+    try:
+        with contextlib.closing(Writer(target.address, begun["export"])) as writer:
+            if (old := connect(client, target.address, volume, undo)) is None:
+                raise NoConnection(f"the snapshot {undo} is gone")
+            with contextlib.closing(old):
+                plan = RestorePlan(store, manifest, old, _held(store, before), damage, comparing)
+            replaced_bytes = plan.needs.count(_OTHER) * store.chunk_bytes
+            # Beside other data, zeroes are data too.
+            if only_blank and (replaced_bytes or (plan.meets_data and any(plan.needs))):
+                raise has_data(store, volume)
+            is_marked = True
+            client.run(RestoreWrite(ticket=ticket, replaced_bytes=replaced_bytes), volume)
+            plan.carry_out(writer, writing)
+            name = manifest.id
+            if isinstance(store, Salvaging) and store.lost_ranges(manifest):
+                name = standby_text.SALVAGED_STEM + name  # so it is the base of no backup
+            if before is not None and before["backup"] == name:
+                _drop_if_outdated(target, standby_text.snapshot_name(name), writer.written_bytes)
+            text = standby_text.encode(after)
+            client.run(RestoreFinish(ticket=ticket, backup=name, standby=text), volume)
+    except (NoConnection, OSError) as error:
+        raise Refused(
+            f"Backup {manifest.id} is not restored onto {volume}.",
+            f"the daemon has stopped taking its writes ({error}). The volume keeps its former data",
+            f"see the cause:  replctl status {volume}" + ("" if before else "; then repeat it"),
+            code="RESTORE_INTERRUPTED",
+        ) from error
+    except Damaged:
+        store.require_backup(manifest.id)  # a prune may have deleted it meanwhile
+        raise
+    finally:
+        if not is_marked:
+            with contextlib.suppress(ReplError):
+                client.run(SnapshotDelete(name=undo), volume)
+    return Applied(undo, plan.read_bytes, writer.written_bytes)
+
+
+def has_data(store: Store, volume: str) -> Refused:
+    return Refused(
+        f"{volume} is not restored.",
+        "the cluster has a volume of that name, with other data",
+        Advice(
+            "if that is the data to keep, there is nothing to do",
+            Step(
+                "only to replace it",
+                f"replctl backup restore {store.backend.words} ID --volume {volume}",
+                where="its primary",
+                loses="its present data",
+            ),
+        ),
+        code="VOLUME_EXISTS",
+    )
+
+
+def _drop_if_outdated(target: Target, name: str, written_bytes: int) -> None:
+    """Delete the snapshot that a standby serves if it has the damage that is now overwritten."""
+    listed = target.client.run(SnapshotList(), target.volume)["snapshots"]
+    if any(each["name"] == name and (written_bytes or each["damaged"]) for each in listed):
+        with contextlib.suppress(ReplError):  # a client reads it
+            target.client.run(SnapshotDelete(name=name), target.volume)
+
+
+def _held(store: Store, standby: StandbyStatus | None) -> Manifest | None:
+    """Return the backup that a standby holds, if the store still has it.
+
+    Any other restore compares all data, so that it also replaces what has rotted.
+    """
+    if standby is not None:
+        with contextlib.suppress(ReplError):
+            return store.manifest(standby["backup"])
+    return None
+
+
+class Sink(Protocol):
+    """What a plan writes to. `Writer` explains the methods."""
+
+    def send(self, offset: int, length: int, data: memoryview | None) -> None: ...
+
+    def drain(self) -> None: ...
+
+
+class RestorePlan:
+    """What each chunk of the volume needs in order to equal the backup.
+
+    `damage` is written in any case, because one replica may read well while the other does not.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        manifest: Manifest,
+        old: Source,
+        base: Manifest | None,
+        damage: Ranges = (),
+        progress: Progress = no_progress,
+    ) -> None:
+        self._store = store
+        self._manifest = manifest
+        self._old = old
+        self._size_bytes = size_bytes = old.describe().size_bytes
+        assert manifest.size_bytes <= size_bytes
+        self._data = store.flags(size_bytes, old.data())
+        changes = None if base is None else old.changes_since(base)
+        self._changed = store.flags(size_bytes, [(0, size_bytes)] if changes is None else changes)
+        self.needs = bytearray(len(self._data))
+        self.read_bytes = 0
+        #: Whether a compared chunk of the volume has anything but zeroes.
+        self.meets_data = False
+        for number in range(store.count_pages(size_bytes)):
+            self._compare_page(number, ZEROES if base is None else base.page(number))
+            done_bytes = (number + 1) * store.page_names * store.chunk_bytes
+            if self.read_bytes:
+                progress(min(done_bytes, size_bytes), size_bytes)
+        for start, length in damage:
+            first, end = start // store.chunk_bytes, store.count_chunks(start + length)
+            self.needs[first:end] = bytes([_OTHER]) * len(self.needs[first:end])
+
+    def _compare_page(self, number: int, base_name: bytes) -> None:
+        store, name = self._store, self._manifest.page(number)
+        first = number * store.page_names
+        end = min(first + store.page_names, len(self.needs))
+        is_blank = name == ZEROES and 1 not in self._data[first:end]
+        if is_blank or (name == base_name and 1 not in self._changed[first:end]):
+            return
+        try:
+            held = store.page(base_name)
+        except Damaged:
+            held, self._changed[first:end] = store.page(ZEROES), b"\1" * (end - first)
+        wanted = store.page(name)
+        unknown = [at for at in range(first, end) if self._changed[at] and self._data[at]]
+        digests = dict(zip(unknown, store.map(self._digest, self._read(unknown)), strict=True))
+        for at in range(first, end):
+            found = digests.get(at, held[at - first]) if self._data[at] else ZEROES
+            self.meets_data |= found != ZEROES
+            if found[:DIGEST_BYTES] != wanted[at - first][:DIGEST_BYTES]:
+                self.needs[at] = _BLANK if found == ZEROES else _OTHER
+
+    def _read(self, numbers: list[int]) -> Iterator[bytes | None]:
+        chunk_bytes = self._store.chunk_bytes
+        for number in numbers:
+            length = min(chunk_bytes, self._size_bytes - number * chunk_bytes)
+            self.read_bytes += length
+            try:
+                yield self._old.read(number * chunk_bytes, length).ljust(chunk_bytes, b"\0")
+            except ReplError:
+                yield None  # such as a bad sector, which the write replaces
+
+    def _digest(self, data: bytes | None) -> bytes:
+        if data is None:
+            return b""
+        return ZEROES if data.count(0) == len(data) else self._store.keys.digest(data)
+
+    def carry_out(self, writer: Sink, progress: Progress = no_progress) -> None:
+        """Fetch and write the chunks that differ, and wait for the replies."""
+        store, total = self._store, len(self.needs) - self.needs.count(_EQUAL)
+
+        def fetch(place: tuple[int, bytes]) -> tuple[int, bytes | None]:
+            return place[0], None if place[1] == ZEROES else store.chunk(place[1])
+
+        for done, (number, data) in enumerate(store.map(fetch, self._differing()), 1):
+            offset = number * store.chunk_bytes
+            length = min(store.chunk_bytes, self._size_bytes - offset)
+            if data is None:
+                writer.send(offset, length, None)
+            elif self.needs[number] == _OTHER:
+                writer.send(offset, length, memoryview(data)[:length])
+            else:
+                for start, end in filled(data[:length]):
+                    part = memoryview(data)[start : min(end, length)]
+                    writer.send(offset + start, len(part), part)
+            progress(done * store.chunk_bytes, total * store.chunk_bytes)
+        writer.drain()
+
+    def _differing(self) -> Iterator[tuple[int, bytes]]:
+        store = self._store
+        for number in range(store.count_pages(self._size_bytes)):
+            first = number * store.page_names
+            needs = self.needs[first : first + store.page_names]
+            if any(needs):
+                page = store.page(self._manifest.page(number))
+                yield from ((first + at, page[at]) for at, need in enumerate(needs) if need)
+
+
+class Writer:
+    """The NBD connection of a restore. Every method raises NoConnection and OSError."""
+
+    def __init__(self, address: str, export: str, connect: Connect | None = None) -> None:
+        self._server, _ = dial(address, export, HANDSHAKE_S, connect)
+        self._server.settimeout(REPLY_S)
+        self._requests = self._waiting_bytes = 0
+        self.written_bytes = 0
+
+    def send(self, offset: int, length: int, data: memoryview | None) -> None:
+        """Write `data`, or zeroes without it."""
+        while self._requests >= WINDOW_REQUESTS or self._waiting_bytes >= WINDOW_BYTES:
+            self._receive()
+        command, size_bytes = (NBD_CMD_TRIM, 0) if data is None else (NBD_CMD_WRITE, length)
+        cookie = size_bytes.to_bytes(8)
+        self._server.sendall(REQUEST.pack(NBD_REQUEST_MAGIC, 0, command, cookie, offset, length))
+        if data is not None:
+            self._server.sendall(data)
+        self._requests += 1
+        self._waiting_bytes += size_bytes
+        self.written_bytes += length
+
+    def drain(self) -> None:
+        while self._requests:
+            self._receive()
+
+    def _receive(self) -> None:
+        reply = exactly(self._server, SIMPLE_REPLY.size, time.monotonic() + REPLY_S)
+        magic, error, cookie = SIMPLE_REPLY.unpack(reply)
+        if magic != NBD_SIMPLE_REPLY_MAGIC or error:
+            raise NoConnection(f"a write has failed with the NBD error {error}")
+        self._requests -= 1
+        self._waiting_bytes -= int.from_bytes(cookie)
+
+    def close(self) -> None:
+        self._server.close()

@@ -1,0 +1,87 @@
+"""Fill a new volume with a snapshot of another one, as a restore that keeps clients out."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from repl.api.client import Client
+from repl.api.commands import (
+    RestoreBegin,
+    RestoreFinish,
+    RestoreWrite,
+    SnapshotDelete,
+    SnapshotList,
+)
+from repl.api.progress_file import ProgressFile
+from repl.api.snapshots import suspect_refusal
+from repl.api.standby import COPY_ID
+from repl.attach.client.connect import NoConnection
+from repl.attach.client.export_image import ExportImage, Unreadable
+from repl.backup.restoring.apply import Target, Writer
+from repl.messages.errors import Refused
+from repl.system.images import filled
+
+
+def clone(target: Target, export: str, snapshot_id: str) -> None:
+    """Copy VOL@SNAPSHOT onto a blank volume, unless that is done. Raises ReplError."""
+    # Each attempt takes a snapshot to roll back to. Only one that has succeeded deletes them.
+    if _named(target, "rollback") or not _named(target, "restored"):
+        _copy(target, export, snapshot_id)
+    for name in _named(target, "rollback"):
+        target.client.run(SnapshotDelete(name=name), target.volume)
+
+
+def _named(target: Target, kind: str) -> list[str]:
+    listed = target.client.run(SnapshotList(), target.volume)["snapshots"]
+    return [each["name"] for each in listed if each["kind"] == kind]
+
+
+def _require_usable(client: Client, what: str, source: str, snapshot_id: str) -> None:
+    """Raise Refused if the snapshot is gone, or if this node's copy of it is suspect."""
+    listing = client.run(SnapshotList(), source)
+    found = next((each for each in listing["snapshots"] if each["id"] == snapshot_id), None)
+    if found is None:
+        advice = f"replctl snapshot list {source}"
+        raise Refused(what, "it was deleted meanwhile", advice, code="SNAPSHOT_FAILED")
+    if listing["node"] in found.get("suspect_on", ()):
+        raise suspect_refusal(what, source, found["name"], listing["node"])
+
+
+def _copy(target: Target, export: str, snapshot_id: str) -> None:
+    client, volume, (source, _, _) = target.client, target.volume, export.partition("@")
+    what = f"{export} is not copied."
+    _require_usable(client, what, source, snapshot_id)
+    try:
+        with contextlib.ExitStack() as stack:
+            image = ExportImage(target.address, export, f"snapshot {snapshot_id}")
+            stack.callback(image.close)
+            begun = client.run(RestoreBegin(), volume)
+            writer = Writer(target.address, begun["export"])
+            stack.callback(writer.close)
+            client.run(RestoreWrite(ticket=begun["ticket"]), volume)
+            progress = ProgressFile(Path(client.socket_path).parent, volume)
+            stack.callback(progress.remove)
+            total_bytes = image.count_data_bytes()
+            done_bytes = 0
+            for offset, data in image.pieces():
+                progress.write(done_bytes, total_bytes)
+                done_bytes += len(data)
+                for start, end in filled(data):
+                    part = memoryview(data)[start:end]
+                    writer.send(offset + start, len(part), part)
+            writer.drain()
+            # The holes are asked for on other connections, which a suspect copy would answer.
+            _require_usable(client, what, source, snapshot_id)
+            client.run(RestoreFinish(ticket=begun["ticket"], backup=COPY_ID), volume)
+    except Unreadable as error:
+        raise Refused(
+            f"The snapshot of {source} is not copied.",
+            f"byte {error.offset} cannot be read: it is damaged, or the snapshot was deleted to "
+            "free space",
+            f"replctl verify {source} --heal",
+            code="SNAPSHOT_FAILED",
+        ) from error
+    except (NoConnection, OSError) as error:
+        advice = "replctl status"
+        raise Refused(what, str(error), advice, code="RESTORE_INTERRUPTED") from error

@@ -1,0 +1,350 @@
+"""Make each volume of a store again, in the cluster's catalogue.
+
+A volume's snapshots tell how far an earlier run has come:
+
+- It is blank, or has a blank `before-restore` snapshot: the restore has not been seen to end.
+- It has the bookmark of a restore, and no such snapshot: the data is there.
+
+A replica that has moved lacks that bookmark. So the store keeps a record too (`descent.py`).
+
+A run adds settings only to a volume that has not been in service since it got its data. The
+volume's change map tells of writes, and its entry of an operator's `set` (`settings_from`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from repl.api import cluster_commands as commands
+from repl.api import orders
+from repl.api.client import Client
+from repl.api.commands import SnapshotDelete, SnapshotList
+from repl.api.standby import RESTORED_STEM, SALVAGED_STEM
+from repl.attach.client.extents import data_extents
+from repl.backup.history import carried, choosing, descent
+from repl.backup.history.inventory import Inventory
+from repl.backup.observer import Observer
+from repl.backup.restoring import instants, lost_volume, onto_volume
+from repl.backup.restoring.apply import Target, has_data
+from repl.backup.restoring.restore import lost_ranges
+from repl.backup.restoring.restore_settings import SettingsRestore, leave_alone
+from repl.backup.restoring.standby import make_room
+from repl.backup.restoring.volume_restore import VolumeRestore
+from repl.backup.store.manifest import ID_PATTERN, Manifest
+from repl.backup.store.store import Damaged, Store
+from repl.backup.taking.snapshot import line_of
+from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.steps import Advice, Step
+
+#: Who may connect. It applies before the data is there.
+_GUARD: Final = "clients"
+_UNDO_STEM: Final = "before-restore-"
+#: The `feature_level` in the listing from which a node takes the setting `replicas`.
+_THREE_REPLICAS_LEVEL: Final = 2
+#: The one from which it records `settings_from`.
+_SETTINGS_FROM_LEVEL: Final = 4
+#: The codes with which a cluster refuses a new volume's settings.
+_SETTINGS_CODES: Final = ("USAGE", "SETTING_REFUSED", "VOLUME_EXISTS")
+
+
+def volumes_to_restore(
+    store: Store, inventory: Inventory, words: tuple[str, ...]
+) -> list[VolumeRestore]:
+    """Return the volumes that were running, and those that `words` name. Raises ReplError.
+
+    A word is a backup's id, which takes the place of its volume's latest, or a volume's name.
+    """
+    running = inventory.census.running
+    volumes = {name: VolumeRestore(name, candidates=heads) for name, heads in running.items()}
+    for word in words:
+        if word in running:
+            continue
+        is_name = not (ID_PATTERN.fullmatch(word) or choosing.is_latest(word))
+        backup = choosing.named(store, f"{word}@{choosing.LATEST}" if is_name else word)
+        name = backup.volume if is_name else inventory.name_for(backup)
+        volume = volumes.setdefault(name, VolumeRestore(name))
+        if volume.backup is not None:
+            why = "two of the backups are of one volume"
+            step = f"replctl backup list {store.backend.words}"
+            raise UsageError("Nothing is restored.", why, step)
+        volume.backup = backup
+        volume.is_named = word == backup.id
+    if not volumes and inventory.is_empty:
+        raise next(iter(inventory.nameless), choosing.no_backup(store, "any volume"))
+    # A volume comes after the one that mounts it, whose backup decides its instant.
+    backups = (it for each in volumes.values() for it in (each.backup, *each.candidates) if it)
+    mounted = {name for each in backups for name in carried.mounted(each.settings)}
+    return [volumes[name] for name in sorted(volumes, key=lambda name: (name in mounted, name))]
+
+
+def command_for(store: Store, backup: Manifest) -> str:
+    """Return the command that restores all volumes, and this backup in place of the latest."""
+    return f"replctl backup restore --all {store.backend.words} {backup.id}"
+
+
+class ClusterRestore:
+    """One run on this node. `announce` takes each backup before it is written."""
+
+    def __init__(
+        self, client: Client, store: Store, observer: Observer, announce: Callable[[Manifest], None]
+    ) -> None:
+        self._client = client
+        self._store = store
+        self._observer = observer
+        self._announce = announce
+        try:
+            listing = orders.request(client, commands.ClusterList())
+        except ReplError as error:
+            if error.code == "NO_CATALOGUE":
+                error.advice = Advice(
+                    Step(
+                        "define each volume in the files, then",
+                        f"replctl backup restore {store.backend.words} VOL@latest --volume VOL",
+                        where="its primary",
+                    )
+                )
+            raise
+        self._node: str = listing["node"]
+        levels = {each["name"]: each.get("feature_level", 0) for each in listing["nodes"]}
+        level = levels.get(self._node, 0)
+        #: Whether this node's daemon knows the setting `replicas`.
+        self._takes_replicas = level >= _THREE_REPLICAS_LEVEL
+        can_mark = level >= _SETTINGS_FROM_LEVEL
+        self.settings = SettingsRestore(client, store, observer, can_mark=can_mark)
+        #: The restored volumes that are not in service yet, which may move to free space.
+        self._movable: list[str] = []
+        self.inventory = Inventory(store)
+
+    def _order(
+        self, kind: type[commands.OrderCommand], name: str, timeout_s: float | None, **more: Any
+    ) -> None:
+        with self._observer.waiting(name) as show:
+            orders.order(self._client, kind, name, timeout_s, False, show, name=name, **more)
+
+    def _entry(self, name: str) -> dict[str, Any] | None:
+        listed = orders.request(self._client, commands.ClusterList())["volumes"]
+        return next((each for each in listed if each["name"] == name), None)
+
+    def bring_back(self, volume: VolumeRestore, volumes: list[VolumeRestore]) -> None:
+        """Give one of `volumes` its data and its plain settings. Raises ReplError."""
+        with self._advising():
+            self._bring_back(volume, volumes)
+
+    def rehearse(self, volume: VolumeRestore, volumes: list[VolumeRestore]) -> bool:
+        """Choose the backup as `bring_back` would, and return whether it would be written.
+
+        Changes nothing. Raises ReplError.
+        """
+        name = volume.name
+        with self._advising():
+            entry = self._entry(name)
+            lost_volume.require_not_lost(entry)
+            if entry is None or entry.get("is_creating"):
+                volume.backup = self._choose(volume, volumes)
+                return True
+            line = line_of(self._client, name)["id"]
+            if (held := descent.held(self._store, line) or self._held(name)) is not None:
+                self._take_up(volume, held)
+                return False
+            if volume.backup is None and self._is_source(name, line):
+                return False
+            volume.backup = self._choose(volume, volumes, without_line=line)
+            self._require_blank(name)
+            return True
+
+    @contextlib.contextmanager
+    def _advising(self) -> Iterator[None]:
+        try:
+            yield
+        except choosing.NoLatest as error:
+            steps = [f"to take {it.id}:  {command_for(self._store, it)}" for it in error.choices]
+            error.advice = error.advice_to_take(*steps)
+            raise
+        except Damaged as error:
+            error.advice += "repeat this command with --salvage, or with an older backup's id"
+            raise
+
+    def _choose(
+        self, volume: VolumeRestore, volumes: list[VolumeRestore], without_line: str | None = None
+    ) -> Manifest:
+        """Return the backup that a volume is to get. Raises ReplError."""
+        if volume.backup is not None:
+            return volume.backup
+        found = instants.implied_backup(self._store, volume, volumes)
+        return found or self.inventory.latest(volume.name, without_line)
+
+    def _bring_back(self, volume: VolumeRestore, volumes: list[VolumeRestore]) -> None:
+        name = volume.name
+        entry = self._entry(name)
+        lost_volume.require_not_lost(entry)
+        if entry is None or entry.get("is_creating"):
+            volume.backup = self._choose(volume, volumes)
+            self._create(name, volume.backup)
+        # The volume's id proves nothing, because it outlasts the adoption of a blank disk.
+        line = line_of(self._client, name)["id"]
+        held = descent.held(self._store, line) or self._held(name)
+        is_own = False
+        if held is not None:
+            self._take_up(volume, held)
+        elif volume.backup is None and self._is_source(name, line):
+            volume.notes.append("it is left as it is, because the latest backup is its own.")
+            return
+        else:
+            # A schedule may have backed the blank volume up already.
+            volume.backup = self._choose(volume, volumes, without_line=line)
+            is_own = self._fill(volume, volume.backup)
+            held = SALVAGED_STEM + volume.backup.id if volume.is_salvaged else volume.backup.id
+        descent.note_held(self._store, line, held)
+        entry = self._entry(name) or {}
+        if is_own or (not volume.is_restored_now and self._is_untouched(name, entry, held)):
+            self._movable.append(name)
+            self.settings.settle(volume, entry, self.inventory.census)
+        else:
+            leave_alone(volume, entry)
+
+    def _is_untouched(self, name: str, entry: dict[str, Any], held: str) -> bool:
+        """Return whether neither a write nor an operator's `set` has followed that restore."""
+        if entry.get("settings_from") != held.removeprefix(SALVAGED_STEM):
+            return False
+        listing = self._client.run(SnapshotList(), name)
+        return listing.get("unwritten_since") == RESTORED_STEM + held
+
+    def _take_up(self, volume: VolumeRestore, held: str) -> None:
+        """Go on with a volume to which an earlier run has given its data."""
+        held_id = held.removeprefix(SALVAGED_STEM)
+        if volume.backup is not None and volume.backup.id != held_id:
+            raise has_data(self._store, volume.name)
+        volume.is_salvaged = held != held_id
+        volume.backup = next(self._store.manifests_of([held_id]), None)
+        self._observer.say(f"{volume.name} has got backup {held_id} before.")
+
+    def _is_source(self, name: str, line: str) -> bool:
+        """Return whether no other fork of this name has a backup that this one lacks."""
+        return {each.line for each in self.inventory.candidates(name)} == {line}
+
+    def _create(self, name: str, backup: Manifest) -> None:
+        """Create a blank volume with the backup's settings, or with fewer if they are refused.
+
+        The data matters most. `SettingsRestore` reports what the volume then lacks.
+        """
+        wanted = carried.at_creation(backup.settings)
+        # A new cluster may lack that directory.
+        portable = {key: value for key, value in wanted.items() if key != "snapshot_dir"}
+        least = {key: value for key, value in wanted.items() if key == _GUARD}
+        for settings, fewer in ((wanted, portable), (portable, least)):
+            if settings == fewer:
+                continue
+            try:
+                return self._place(name, backup.size_bytes, settings)
+            except ReplError as error:
+                if error.code not in _SETTINGS_CODES:
+                    raise
+        return self._place(name, backup.size_bytes, least)
+
+    def _place(self, name: str, size_bytes: int, settings: dict[str, Any]) -> None:
+        """Create a volume that is primary here, because only a primary is restored onto."""
+
+        def attempt(*nodes: str) -> None:
+            words = [
+                carried.word(key, value)
+                for key, value in settings.items()
+                if key != "prefer" or value in nodes
+            ]
+            if self._takes_replicas:
+                # A third replica comes last, so that it takes no space from another volume's data.
+                words.append("replicas=2")
+            self._order(
+                commands.ClusterCreate,
+                name,
+                orders.TIMEOUT_S,
+                size_bytes=size_bytes,
+                nodes=",".join(nodes),
+                settings="\n".join(words),
+            )
+
+        if (preferred := str(settings.get("prefer", self._node))) != self._node:
+            with contextlib.suppress(NoSuchThing, Refused, UsageError):
+                return attempt(self._node, preferred)
+        while True:
+            try:
+                return attempt(self._node)
+            except Refused as refusal:
+                if refusal.code != "NO_PLACE" or not self._move_one_away():
+                    refusal.advice += "or repeat this command on another node"
+                    raise
+
+    def _move_one_away(self) -> bool:
+        """Make room on this node, if another node has some."""
+        while self._movable:
+            name = self._movable.pop()
+            with contextlib.suppress(Refused, UsageError):
+                self._order(commands.ClusterMove, name, None, leaving=self._node)
+                self._observer.say(f"{name} has moved away from {self._node}, to free space.")
+                return True
+        return False
+
+    def _held(self, name: str) -> str | None:
+        """Return the backup that was restored onto a volume, or None if that is still to do."""
+        if self._client.volume(name).get("standby"):
+            raise has_data(self._store, name)
+        listing = self._client.run(SnapshotList(), name)
+        while (rollback := listing["summary"]["rollback"]) and not rollback["problem"]:
+            time.sleep(onto_volume.BUSY_PAUSE_S)  # an interrupted restore is being undone
+            listing = self._client.run(SnapshotList(), name)
+        has_undo = any(each["name"].startswith(_UNDO_STEM) for each in listing["snapshots"])
+        if has_undo and self._client.volume(name).get("answered_by") is None:
+            has_undo = self._client.volume(name)["role"] != "primary" or bool(
+                self._blank_undos(Target.of(self._client, name))
+            )
+        restored = [
+            held
+            for mark, snapshot_id in listing["bookmarks"].items()
+            if snapshot_id in listing.get("restored", ())
+            if ID_PATTERN.fullmatch(
+                (held := mark.removeprefix(RESTORED_STEM)).removeprefix(SALVAGED_STEM)
+            )
+        ]
+        return restored[-1] if restored and not has_undo else None
+
+    def _blank_undos(self, target: Target) -> list[str]:
+        listed = self._client.run(SnapshotList(), target.volume)["snapshots"]
+        return [
+            each["name"]
+            for each in listed
+            if each["name"].startswith(_UNDO_STEM)
+            if not any(
+                data_extents(target.address, f"{target.volume}@{each['name']}", each["size_bytes"])
+            )
+        ]
+
+    def _require_blank(self, name: str) -> Target:
+        onto_volume.require_primary(self._client, name)
+        target = Target.of(self._client, name)
+        if not (self._blank_undos(target) or onto_volume.is_blank(target)):
+            raise has_data(self._store, name)
+        return target
+
+    def _fill(self, volume: VolumeRestore, backup: Manifest) -> bool:
+        """Write the backup, and return whether the volume has not been in service with its data."""
+        observer, name = self._observer, volume.name
+        target = self._require_blank(name)
+        is_untouched = self._is_untouched(name, self._entry(name) or {}, backup.id)
+        is_blank = onto_volume.is_blank(target)
+        if is_blank:
+            self.settings.begin(volume)
+        self._announce(backup)
+        make_room(target, backup)
+        done = onto_volume.patiently(
+            observer,
+            name,
+            lambda: onto_volume.apply_onto(self._store, backup, target, observer, only_blank=True),
+        )
+        volume.is_restored_now, volume.lost = True, lost_ranges(self._store, backup)
+        volume.is_salvaged = bool(volume.lost)
+        # The blank ones go last, because they tell a repeated run that this one has not ended.
+        for undo in dict.fromkeys([done.undo, *self._blank_undos(target)]):
+            self._client.run(SnapshotDelete(name=undo), name)
+        return is_blank or is_untouched or done.written_bytes > 0

@@ -1,0 +1,342 @@
+"""Give restored volumes the settings that their backups carry, and say which they lack."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from repl.api import cluster_commands as commands
+from repl.api import orders
+from repl.api.client import Client
+from repl.backup.history import carried
+from repl.backup.history.inventory import Census
+from repl.backup.observer import Observer
+from repl.backup.restoring import enabling, instants, labels
+from repl.backup.restoring.enabling import Obstacle
+from repl.backup.restoring.volume_restore import VolumeRestore
+from repl.backup.store.manifest import Manifest
+from repl.backup.store.store import Store
+from repl.config.diff import EFFECTS, Effect
+from repl.config.redaction import REMOVED
+from repl.messages.errors import DaemonUnreachable, Refused, ReplError
+from repl.messages.steps import Advice, Step, Steps
+
+_NO_SECRET: Final = "a backup carries no password, and no argument of a program"
+_FILL_IN: Final = f"write the missing text in place of each {REMOVED}, and run"
+
+Entry = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class _Offer:
+    """The settings of one volume that need the operator's consent."""
+
+    volume: VolumeRestore
+    #: The services that it has, and those that it lacks.
+    present: list[Any]
+    lacking: list[Any]
+    #: The programs and the schedule, as words. Each group is enabled whole or not at all.
+    groups: list[list[str]]
+
+    @property
+    def words(self) -> list[str]:
+        services = [_start_word(self.present, self.lacking)] if self.lacking else []
+        return services + [word for group in self.groups for word in group]
+
+
+def _start_word(present: list[Any], added: list[Any]) -> str:
+    return carried.word("start", added, "+=" if present else "=")
+
+
+class SettingsRestore:
+    """The settings' part of one run. Each method raises ReplError if the daemon is lost.
+
+    can_mark: the daemon records from which backup a volume's settings come.
+    """
+
+    def __init__(self, client: Client, store: Store, observer: Observer, *, can_mark: bool) -> None:
+        self._can_mark = can_mark
+        self._client = client
+        self._store = store
+        self._observer = observer
+        self._offers: list[_Offer] = []
+        self._lacking_third: list[VolumeRestore] = []
+
+    def begin(self, volume: VolumeRestore) -> None:
+        """Mark a blank volume, so that a repeated run may add the settings that it lacks."""
+        if not self._can_mark or volume.backup is None:
+            return
+        if error := self._refusal(volume, [], settings_from=volume.backup.id):
+            raise error
+
+    def settle(self, volume: VolumeRestore, entry: Entry, census: Census) -> None:
+        """Set the plain keys that a volume with its data lacks, and keep the others for `offer`."""
+        backup = volume.backup
+        if backup is None or "settings" not in entry:
+            return
+        if not backup.position:
+            volume.notes.append("its backup is of release 0.3, and carries no settings.")
+        volume.has_pvc = bool(entry.get("pvc")) or self._give_pvc(volume, backup.pvc)
+        if backup.owner and not entry.get("owner"):
+            self._give_owner(volume, backup, labels.rivals(census, volume.name, backup))
+        if backup.replicas > len(entry["nodes"]):
+            self._lacking_third.append(volume)
+        lacking = {k: v for k, v in backup.settings.items() if k not in entry["settings"]}
+        for key, value in carried.plain(lacking).items():
+            if key == "prefer" and value not in entry["nodes"]:
+                volume.notes.append(f"it no longer prefers {value}, which has no replica.")
+            elif EFFECTS.get(f"volumes.*.{key}") is Effect.VOLUME:
+                _leave_for_restart(volume, key, value)
+            else:
+                self._set(volume, [carried.word(key, value)])
+        present = enabling.services_in(entry["settings"])
+        services = enabling.lacking(enabling.services_in(backup.settings), present)
+        self._offers.append(_Offer(volume, present, services, carried.active_groups(lacking)))
+
+    def _give_pvc(self, volume: VolumeRestore, pvc: str) -> bool:
+        """Record the claim. It follows the data, so that no pod is given a blank volume."""
+        if pvc and (error := self._refusal(volume, [], pvc=pvc)):
+            what = f"The claim of {volume.name} is not recorded."
+            _fail(volume, [], Refused(what, _cause(error), error.advice, code=error.code))
+            return False
+        return bool(pvc)
+
+    def _give_owner(
+        self, volume: VolumeRestore, backup: Manifest, rivals: dict[str, Manifest]
+    ) -> None:
+        """Record the owner's label. It follows the data, so that no guest gets a blank disk."""
+        what = f"The owner's label of {volume.name} is not recorded."
+        if rivals:
+            listed = orders.request(self._client, commands.ClusterList())["volumes"]
+            holder = next((it["name"] for it in listed if it.get("owner") == backup.owner), "")
+            _fail(volume, [], _contested(what, volume.name, backup, rivals, holder))
+        elif error := self._refusal(volume, [], owner=backup.owner):
+            _fail(volume, [], Refused(what, _cause(error), error.advice, code=error.code))
+
+    def _refusal(self, volume: VolumeRestore, words: list[str], **more: str) -> ReplError | None:
+        name = volume.name
+        arguments = {"name": name, "settings": "\n".join(words), **more}
+        # A request without a change keeps the mark anyway, and with it would not wait for a trial.
+        if self._can_mark and volume.backup is not None and (words or more):
+            arguments["settings_from"] = volume.backup.id
+        try:
+            with self._observer.waiting(name) as show:
+                orders.order(
+                    self._client, commands.ClusterSet, name, None, False, show, **arguments
+                )
+        except DaemonUnreachable:
+            raise
+        except ReplError as error:
+            return error
+        return None
+
+    def _set(self, volume: VolumeRestore, words: list[str]) -> None:
+        if error := self._refusal(volume, words):
+            _fail(volume, words, _refused(volume, "a setting", words, error))
+
+    def offer(self, volumes: list[VolumeRestore], agrees: Callable[[list[str]], bool]) -> None:
+        """Enable the services, programs and schedules, if the operator `agrees` to their list."""
+        self._offers = [self._after_trial(each) for each in self._offers]
+        # A program could make more of the damage of a salvaged volume.
+        whole = [each for each in self._offers if not each.volume.is_salvaged]
+        shown = [f"{each.volume.name}: {word}" for each in whole for word in each.words]
+        is_agreed = bool(shown) and agrees(shown)
+        running = self._services_by_volume()
+        claims = self._claims(volumes, running)
+        for each in self._offers:
+            is_wanted = is_agreed and not each.volume.is_salvaged
+            if each.lacking and (why := instants.why_apart(each.volume, volumes)):
+                _leave_apart(each, why, instants.steps_to_fit(self._store, each.volume, volumes))
+                continue
+            self._offer_services(each, claims, running, is_wanted)
+            for group in each.groups:
+                self._offer_group(each.volume, group, is_wanted)
+
+    def add_third_replicas(self) -> None:
+        """Give a third replica to each volume whose backup had one, or say why that is refused."""
+        words = ["replicas=3"]
+        for volume in self._lacking_third:
+            if error := self._refusal(volume, words):
+                _fail(volume, words, _refused(volume, "its third replica", words, error))
+
+    def _services_by_volume(self) -> dict[str, list[Any]]:
+        listed = orders.request(self._client, commands.ClusterList())["volumes"]
+        return {each["name"]: enabling.services_in(each.get("settings", {})) for each in listed}
+
+    def _after_trial(self, offer: _Offer) -> _Offer:
+        """Return the offer as it is once the cluster has tried the volume's present services.
+
+        An interrupted run may have added one that is still starting, and is removed if it fails.
+        """
+        volume = offer.volume
+        if not offer.present or volume.backup is None:
+            return offer
+        self._refusal(volume, [])  # a request that changes nothing waits all the same
+        present = self._services_by_volume().get(volume.name, offer.present)
+        lacking = enabling.lacking(enabling.services_in(volume.backup.settings), present)
+        return replace(offer, present=present, lacking=lacking)
+
+    def _claims(
+        self, volumes: list[VolumeRestore], running: dict[str, list[Any]]
+    ) -> dict[str, list[Any]]:
+        """Return the services that each volume has or is to get, also one that has failed."""
+        claims = {name: list(services) for name, services in running.items()}
+        for each in self._offers:
+            claims.setdefault(each.volume.name, []).extend(each.lacking)
+        for volume in (each for each in volumes if each.error):
+            for backup in [volume.backup] if volume.backup else volume.candidates:
+                claims.setdefault(volume.name, []).extend(enabling.services_in(backup.settings))
+        return claims
+
+    def _offer_services(
+        self,
+        offer: _Offer,
+        claims: dict[str, list[Any]],
+        running: dict[str, list[Any]],
+        is_wanted: bool,
+    ) -> None:
+        volume = offer.volume
+        usable, obstacle = enabling.usable(volume.name, offer.lacking, claims)
+        added, error = self._start(volume, usable if is_wanted else [])
+        rest = offer.lacking[len(added) :]
+        if not rest:
+            return
+        present = offer.present + added
+        word = _start_word(present, rest)
+        volume.off.append(word)
+        volume.is_incomplete |= is_wanted
+        if usable and not is_wanted:
+            volume.declined.append(_start_word(present, usable))
+        if error is not None:
+            volume.problems.append(_refused(volume, enabling.name_of(rest[0]), [word], error))
+        elif obstacle is not None:
+            volume.problems.append(_obstructed(volume, word, obstacle, running))
+
+    def _start(
+        self, volume: VolumeRestore, services: list[Any]
+    ) -> tuple[list[Any], ReplError | None]:
+        """Add services until one is refused. Return those that were added, and the refusal."""
+        for position, service in enumerate(services):
+            if error := self._refusal(volume, [carried.word("start", [service], "+=")]):
+                return services[:position], error
+        return services, None
+
+    def _offer_group(self, volume: VolumeRestore, words: list[str], is_wanted: bool) -> None:
+        if carried.lacks_secret(words):
+            keys = " and ".join(each.partition("=")[0] for each in words)
+            volume.off += words
+            volume.is_incomplete |= is_wanted
+            volume.problems.append(_lack(volume, keys, _NO_SECRET, _to_run(volume, words)))
+        elif is_wanted:
+            self._set(volume, words)
+        else:
+            volume.off += words
+            volume.declined += words
+
+
+def leave_alone(volume: VolumeRestore, entry: Entry) -> None:
+    """Change nothing of a volume that is in service, and name the settings that it never got."""
+    volume.notes.append("it is left as it is, because it has been in service since its restore.")
+    volume.was_in_service = True
+    backup = volume.backup
+    if backup is None or entry.get("settings_from") != backup.id:
+        return  # an operator has chosen its settings
+    present = enabling.services_in(entry["settings"])
+    services = enabling.lacking(enabling.services_in(backup.settings), present)
+    lacking = {k: v for k, v in backup.settings.items() if k not in entry["settings"]}
+    words = [carried.word(key, value) for key, value in carried.plain(lacking).items()]
+    words += _Offer(volume, present, services, carried.active_groups(lacking)).words
+    volume.off += words
+    volume.declined += words
+
+
+def _leave_apart(offer: _Offer, why: str, restores: list[Step]) -> None:
+    """Enable nothing of a volume whose mounted volumes may not fit it.
+
+    Its schedule stays off too, because its backups would replace the last set as the latest.
+    """
+    volume = offer.volume
+    when = "only then" if restores else "only if you know that their data fits together,"
+    advice = Advice(*restores, f"{when} {_to_run(volume, offer.words)}")
+    _fail(volume, offer.words, _lack(volume, "its services", why, advice))
+
+
+def _fail(volume: VolumeRestore, words: list[str], problem: ReplError) -> None:
+    volume.off += words
+    volume.problems.append(problem)
+    volume.is_incomplete = True
+
+
+def _contested(
+    what: str, name: str, backup: Manifest, rivals: dict[str, Manifest], holder: str
+) -> Refused:
+    """Return why a label is left to the operator. `holder` has it now, or is empty."""
+    claims = ", ".join(f"{other} in {each.id}" for other, each in {name: backup, **rivals}.items())
+    why = (
+        f"several volumes have {backup.owner} in their backups ({claims}), and the store does not "
+        "prove which had it last. Usually that is the one with the later backup"
+    )
+    command = shlex.join(["replctl", "set", name, "--owner", backup.owner])
+    if holder:
+        why = f"{holder} has the label {backup.owner}"
+        command = f"{shlex.join(['replctl', 'set', holder, '--owner', ''])} && {command}"
+    step = f"only if {name} is to have it:  {command}"
+    return Refused(what, why, step, code="SETTING_NOT_RESTORED")
+
+
+def _leave_for_restart(volume: VolumeRestore, key: str, value: Any) -> None:
+    """Leave a key to the operator that would wait for the volume's next start.
+
+    Set now, it would take effect at an unplanned moment.
+    """
+    words = [carried.word(key, value)]
+    why = f"{volume.name} was created without it, and it takes effect only when the volume starts"
+    step: Steps = (
+        f"set it, and restart the volume as this command says:  {volume.set_command(words)}"
+    )
+    if key == "snapshot_dir":
+        step = Advice(
+            Step(f"make the directory {value}", where="each of its nodes"),
+            Advice(step).after("then"),
+        )
+    _fail(volume, words, _lack(volume, key, why, step))
+
+
+def _lack(volume: VolumeRestore, subject: str, why: str, step: Steps) -> Refused:
+    return Refused(f"{volume.name} lacks {subject}.", why, step, code="SETTING_NOT_RESTORED")
+
+
+def _cause(error: ReplError) -> str:
+    return f"{error.what} {' '.join(error.why.split())}  [{error.code}]"
+
+
+def _to_run(volume: VolumeRestore, words: list[str], first: str = "") -> str:
+    """Return the advice that sets these words. `first` is a command that must precede it."""
+    lead = _FILL_IN if carried.lacks_secret(words) else "run"
+    return f"{lead}:  {' && '.join(filter(None, [first, volume.set_command(words)]))}"
+
+
+def _refused(volume: VolumeRestore, subject: str, words: list[str], error: ReplError) -> Refused:
+    return _lack(volume, subject, _cause(error), f"correct that. Then {_to_run(volume, words)}")
+
+
+def _obstructed(
+    volume: VolumeRestore, word: str, obstacle: Obstacle, running: dict[str, list[Any]]
+) -> Refused:
+    name = enabling.name_of(obstacle.service)
+    subject = f"{name}, and any service after it"
+    if not obstacle.rival:
+        return _lack(volume, subject, _NO_SECRET, _to_run(volume, [word]))
+    rival = obstacle.rival
+    why = f"{rival} claims it too, and the store does not tell which of them had it last"
+    release = ""
+    held = running.get(rival, [])
+    for position, each in enumerate(held):
+        if enabling.is_same_resource(each, obstacle.service):
+            why = f"{rival} has it"
+            removal = carried.word("start", list(map(enabling.name_of, held[position:])), "-=")
+            release = shlex.join(["replctl", "set", rival, removal])
+    step = f"only if {volume.name} is to have it, {_to_run(volume, [word], release)}"
+    return _lack(volume, subject, why, step)

@@ -1,0 +1,186 @@
+"""Keep a standby at the newest backup of the line that it follows."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection
+
+from repl.api.commands import Grow, SnapshotDelete, SnapshotList, VerifyShow, VerifyStart
+from repl.api.schema import StandbyStatus
+from repl.api.snapshots import is_only_suspect
+from repl.api.standby import is_leftover, snapshot_name
+from repl.api.status import is_in_sync, read_volume
+from repl.backup.history import activations, choosing, descent, lines
+from repl.backup.restoring.apply import Target
+from repl.backup.store.manifest import Manifest
+from repl.backup.store.store import Store
+from repl.backup.taking.snapshot import POLL_PAUSE_S, listed_damage
+from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Advice, Step
+
+
+def holding(standby: StandbyStatus, backup: Manifest) -> StandbyStatus:
+    """Return what a standby stores once it holds this backup."""
+    return standby | {
+        "source": backup.volume,
+        "backup": backup.id,
+        "made_at_s": backup.made_at_s,
+        "line": backup.line,
+        "root_line": backup.root_line,
+        "position": backup.position,
+    }
+
+
+def is_successor(backup: Manifest, standby: StandbyStatus) -> bool:
+    """Return whether a backup is the one that a standby holds, or a later one of its line."""
+    is_later = lines.is_later(backup, standby["backup"], standby["position"])
+    return backup.id == standby["backup"] or (backup.line == standby["line"] and is_later)
+
+
+def with_line(store: Store, standby: StandbyStatus) -> StandbyStatus:
+    """Fill in the line of a standby that 0.3 has updated last, if the store tells it."""
+    if standby["line"]:
+        return standby
+    held = next(store.manifests_of([standby["backup"]]), None)
+    if held is None:  # all backups of 0.3 are of a first line
+        backups = store.manifests(lambda _: None, standby["source"])
+        firsts = lines.by_line(each for each in backups if each.line == each.volume_id)
+        held = firsts[0][0] if len(firsts) == 1 else None
+    return standby | {"line": held.line, "root_line": held.root_line} if held else standby
+
+
+def present_name(store: Store, source: str, line: str) -> str:
+    """Return the name that a source has now. Its line identifies it, so no namesake counts."""
+    return store.renamed_to(source, line) or source
+
+
+def refusal_of_set(store: Store, backup: Manifest, volume: str) -> Refused:
+    """Return why the standby `volume` does not take a backup that is in a set."""
+    others = ", ".join(each.volume for each in backup.others)
+    words = store.backend.words
+    return Refused(
+        f"{volume} cannot be a standby of {backup.volume}.",
+        f"backup {backup.id} was taken at one instant with {others}. Each standby is updated and "
+        "activated by itself, so these volumes could end up at different instants",
+        Advice(
+            Step(
+                "after a disaster, restore them together", f"replctl backup restore --all {words}"
+            ),
+            Step(
+                f"if {backup.volume} does not depend on {others}, back it up alone",
+                f"replctl backup create {backup.volume} {words}",
+                where="the source's site",
+            ),
+        ),
+        code="STANDBY_OF_SET",
+    )
+
+
+def _later_single(store: Store, source: str, standby: StandbyStatus) -> Manifest | None:
+    """Return the newest backup outside a set that a standby has not got yet."""
+    newer = (each for each in store.backup_ids(source) if each > standby["backup"])
+    singles = (each for each in store.manifests_of(newer) if not each.members)
+    return next((each for each in singles if is_successor(each, standby)), None)
+
+
+def next_backup(
+    store: Store, standby: StandbyStatus, volume: str
+) -> tuple[Manifest | None, Refused | None]:
+    """Return the backup that the standby `volume` is to hold, and what an operator must decide.
+
+    The backup may be the one that it holds. It is never older than that, or of another line.
+    """
+    standby = with_line(store, standby)
+    source = present_name(store, standby["source"], standby["line"])
+    held_id = standby["backup"]
+    words = store.backend.words
+    newest, rival = choosing.for_standby(store, source, standby["line"])
+    if newest and not is_successor(newest, standby):
+        newest = next(store.manifests_of([held_id]), None)  # a listing may have left it out
+    if newest is not None and newest.members:
+        return _later_single(store, source, standby), refusal_of_set(store, newest, volume)
+    follow = f"replctl backup follow {words} {source} {volume}"
+    if rival is not None:
+        return newest, Refused(
+            f"{volume} does not follow the newest backup of {source}.",
+            f"it follows the fork {standby['line'] or 'of an earlier volume'}, but "
+            f"{choosing.describe(rival)}. That data may lack what {volume} holds",
+            f"if that fork is the one to keep:  {follow} --line {rival.line}",
+            code="STANDBY_OTHER_LINE",
+        )
+    if newest is None:
+        return None, Refused(
+            f"{volume} is not updated.",
+            f"the store no longer has its backup {held_id}, and none that is known to be later",
+            f"back {source} up; or take the newest that the store has:  {follow}",
+            code="STANDBY_AHEAD",
+        )
+    return newest, None
+
+
+def mark_activation(
+    store: Store, followed: StandbyStatus, volume: str, node: str, line: str
+) -> None:
+    """Tell the store that a standby has begun `line`. Raises ReplError."""
+    followed = with_line(store, followed)
+    source = present_name(store, followed["source"], followed["line"])
+    heads = [each[0] for each in lines.by_line(store.manifests(lambda _: None, source))]
+    # The source may have begun a root that the standby has not agreed to.
+    roots = lines.roots_after(heads, followed["line"], line)
+    roots.add(followed["root_line"] or choosing.latest(store, source).root_line)
+    newest_id = max((each.id for each in heads), default="")
+    activation = activations.Activation(volume, node, line, followed["backup"], newest_id)
+    for root in sorted(roots):
+        activations.mark(store, root, activation)
+    descent.note_restored(store, line, followed["backup"])
+
+
+def is_whole(target: Target, standby: StandbyStatus) -> bool:
+    """Return whether a standby is known to hold its backup, and can serve it."""
+    listing, name = (
+        target.client.run(SnapshotList(), target.volume),
+        snapshot_name(standby["backup"]),
+    )
+    can_serve = any(
+        (each["name"], each["kind"], each["damaged"]) == (name, "restored", False)
+        and not is_only_suspect(each)
+        for each in listing["snapshots"]
+    )
+    is_sound = not listed_damage(target.client, target.volume)
+    return can_serve and is_sound and listing["summary"]["rollback"] is None
+
+
+def check_again(target: Target) -> None:
+    """Verify the listed ranges that an update has overwritten, so that they leave the list."""
+    client, volume = target.client, target.volume
+    with contextlib.suppress(Refused):  # another verify runs
+        for each in listed_damage(client, volume):
+            alone = not is_in_sync(read_volume(client.volume(volume)))
+            command = VerifyStart(offset=each["offset"], length=each["length"], alone=alone)
+            found = client.run(command, volume)
+            while (found["verify"]["run"] or {}).get("state") == "running":
+                time.sleep(POLL_PAUSE_S)
+                found = client.run(VerifyShow(), volume)
+
+
+def make_room(target: Target, manifest: Manifest) -> None:
+    """Grow the volume to the backup's size, if it is smaller. Raises ReplError."""
+    while target.client.volume(target.volume)["size_bytes"] < manifest.size_bytes:
+        target.client.run(Grow(size_bytes=manifest.size_bytes), target.volume)
+
+
+def tidy(target: Target, kept: StandbyStatus | None, own: Collection[str]) -> None:
+    """Delete what a restore and the earlier ones have left. One that is in use goes the next time.
+
+    `own` names that restore's snapshots. Newer ones may belong to the next restore.
+    """
+    spared = "" if kept is None else snapshot_name(kept["backup"])
+    listed = target.client.run(SnapshotList(), target.volume)["snapshots"]
+    while listed and listed[-1]["name"] not in own:
+        listed.pop()
+    for each in listed:
+        name = each["name"]
+        if is_leftover(each) and name != spared:
+            with contextlib.suppress(ReplError):
+                target.client.run(SnapshotDelete(name=name), target.volume)
