@@ -1362,7 +1362,7 @@ class SnapshotDeviceStatus(TypedDict):
     frozen: Annotated[str, "Why its reads wait or fail; empty if they do not."]
 
 
-class MemberStatus(TypedDict):
+class NodeClusterStatus(TypedDict):
     """This node in the cluster's catalogue."""
 
     state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
@@ -1401,7 +1401,7 @@ class NodeStatus(TypedDict):
     ]
     certificates: NotRequired[Annotated[list[CertificateStatus], "The certificates in use."]]
     voters: NotRequired[Annotated[list[VoterStatus], "With the engine `etcd`: its voters."]]
-    cluster: NotRequired[Annotated[MemberStatus, "With a `[cluster]` table."]]
+    cluster: NotRequired[Annotated[NodeClusterStatus, "With a `[cluster]` table."]]
     hook: NotRequired[Annotated[HookStatus | None, "Null without a `[hook]` table."]]
     watchdog: NotRequired[Annotated[WatchdogStatus | None, "Null without a `[watchdog]` table."]]
     health: NotRequired[Annotated[HealthStatus, "The worst health of its volumes and listeners."]]

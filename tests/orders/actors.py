@@ -248,10 +248,10 @@ class Operator:
         await self._on_replica(self._any_node(), name, command)
 
     def _has_removed_replica(self, node, name):
-        member = self._world.nodes[node].member
-        if member is None or (entry := member.copy.catalogue.named(name)) is None:
+        participant = self._world.nodes[node].participant
+        if participant is None or (entry := participant.copy.catalogue.named(name)) is None:
             return False
-        view = member.copy.view()
+        view = participant.copy.view()
         return any(view.state_of(each) is NodeState.REMOVED for each in entry.nodes)
 
     async def _on_replica(self, node, name, command):
@@ -417,5 +417,5 @@ class Faults:
         if node.is_up:
             self._world.note(f"{node.name} lacks room")
             self._world.has_lacked_room = True
-            work = node.member.wastebasket.make_room(str(node.folder), 1 << 62, "x")
+            work = node.participant.wastebasket.make_room(str(node.folder), 1 << 62, "x")
             node.process.start(work).add_done_callback(self._world.on_task_done)

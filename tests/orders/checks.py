@@ -188,7 +188,7 @@ class Checks:
         self._horizons.add(horizon)
         self._world.seen["horizon"] += 1
         self._world.note(f"new {horizon}")
-        writer = self._world.nodes[PROCESS.get().name].member
+        writer = self._world.nodes[PROCESS.get().name].participant
         for name, node in writer.copy.catalogue.nodes.items() if writer else ():
             found = stored.load(self._world.nodes[name].state_dir)
             if found is not None and node.state is not NodeState.REMOVED:
@@ -239,7 +239,7 @@ class Checks:
         world, volume = self._world, replica.settings.entry_id
         if volume not in self._used or not replica.is_primary or not is_solitary(replica.record):
             return False
-        view = replica.node.member.copy.view()
+        view = replica.node.participant.copy.view()
         entry = view.catalogue.volumes.get(volume)
         if entry is None or entry.is_deleted or entry.setbacks or view.is_up(replica.peer_name):
             return False

@@ -96,7 +96,7 @@ class ThinNode(Node):
         return max(0, self.total_bytes - used_bytes)
 
     def observe(self):
-        is_known = self.is_up and self.marked_disks and self.member.copy.is_fresh
+        is_known = self.is_up and self.marked_disks and self.participant.copy.is_fresh
         is_short = is_known and self.free_bytes < self.total_bytes // 20
         is_full = is_known and any(e.last_volume().get("disk_full") for e in self.workers.values())
         self.short_since_s = (self.short_since_s or time.monotonic()) if is_short else None
@@ -124,7 +124,7 @@ class ThinChecks(Checks):
 
     def check_warning(self, node):
         if has_lasted(node.full_since_s):
-            (disk,) = node.member.status()["disks"]
+            (disk,) = node.participant.status()["disks"]
             if not disk["warning"] or disk["warning"]["code"] != "DISK_NEARLY_FULL":
                 self.fail("warned", f"writes wait on {node.name}, whose disk is listed as {disk}")
 
@@ -220,7 +220,7 @@ class FullDisksWorld(World):
 
     def _shortage(self):
         for node in (each for each in self.nodes.values() if each.is_up):
-            for disk in node.member.status()["disks"]:
+            for disk in node.participant.status()["disks"]:
                 if disk["warning"]:
                     return f"the advice has not ended this: {disk['warning']['why']}"
         return ""

@@ -177,7 +177,7 @@ class ImageNode(Node):
     async def _start(self):
         await super()._start()
         sweeper = temporaries.TemporarySnapshots(self.workers, self.workers.get)
-        copy = self.member.copy
+        copy = self.participant.copy
         sweeper.may_be_copied = lambda snapshot_id: temporaries.may_be_copied(copy, snapshot_id)
         await sweeper.follow()
 

@@ -17,7 +17,7 @@ from repl.config import retention
 from repl.core.model.lineage import FIRST_LINE
 from repl.core.model.placement import Placement
 from repl.node.supervisor.catalogue import duties, duty_decision, removal, reporting, stored
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.catalogue.watch import Watch
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
 
@@ -72,13 +72,13 @@ def replicas_meet_by_name(_world):
 def proof_is_from_the_retirement(world):
     """A retired replica goes by what its volume held when it was retired."""
 
-    async def prove(_member, volume):
+    async def prove(_participant, volume):
         entries = (each for each in world.checks.entries.values() if each.id == volume.id)
         known = {id_ for each in entries for retired in each.retired for id_ in retired.generations}
         unknown = Trouble("REPLICA_KEPT", "its volume had damage")
         return HealthProof(volume.volume_id, tuple(known), frozenset()) if known else unknown
 
-    yield Member, "_prove", prove
+    yield Participant, "_prove", prove
 
 
 def only_a_failed_disk_is_lost(_world):

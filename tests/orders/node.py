@@ -1,4 +1,4 @@
-"""A simulated machine: real files, and the shipped `Member` and handlers over simple replicas."""
+"""A simulated machine: real files, the shipped `Participant` and handlers, and simple replicas."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ from repl.messages.errors import NoSuchThing, Refused, TimedOut
 from repl.messages.steps import Advice
 from repl.node.supervisor import commands, removed_volumes
 from repl.node.supervisor.catalogue.inquiry import Inquiry
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands.call import Call
 from repl.node.supervisor.meters.usage_meter import UsageMeter
 from repl.node.supervisor.reload.reloader import Reloader
@@ -46,7 +46,7 @@ class Node:
         self.world, self.name, self.folder = world, name, world.folder / name
         self.state_dir, self.disk = str(self.folder / "state"), self.folder / "disk"
         self.site = types.SimpleNamespace(run=self.folder, attachment=lambda: None)
-        self.process = self.member = None
+        self.process = self.participant = None
         self.workers = {}
         self.follower_links = FollowerLinks(name, lambda: (), _ping)
         self.etcd = world.etcd
@@ -68,7 +68,7 @@ class Node:
 
     @property
     def is_up(self):
-        return self.member is not None
+        return self.participant is not None
 
     def boot(self):
         if self.process is None:
@@ -81,10 +81,10 @@ class Node:
         self.usage = UsageMeter(self.name, self.state_dir, list)
         self.reloader = Reloader(self._config, self, types.SimpleNamespace(prepare=None), print)
         inquiry = Inquiry(self.name, self, self)
-        member = Member(self.reloader, self, self._completed, self._run_duty, inquiry)
-        await member.load()
-        self.member = member
-        member.open(self.etcd)
+        participant = Participant(self.reloader, self, self._completed, self._run_duty, inquiry)
+        await participant.load()
+        self.participant = participant
+        participant.open(self.etcd)
 
     def _blow(self):
         self.world.note(f"{self.name} dies after a step")
@@ -97,7 +97,7 @@ class Node:
             self.process.kill()
         for replica in self.workers.values():
             replica.close()
-        self.process, self.member, self.workers = None, None, {}
+        self.process, self.participant, self.workers = None, None, {}
 
     @property
     def marked_disks(self):
@@ -177,7 +177,7 @@ class Node:
             "health": {"level": level, "sentence": level},
             "findings": [{"level": level, "cause": "none", **Advice.from_json(status).to_json()}],
         }
-        return self.member.with_advice(status)
+        return self.participant.with_advice(status)
 
     def _worker(self, name):
         if name not in self.workers:
@@ -201,7 +201,7 @@ class Node:
                 return await services.stop(closing=False)
             await services.start()
             return {}
-        call = Call(name, None, self, self.reloader, True, self.volume_here, self, self.member)
+        call = Call(name, None, self, self.reloader, True, self.volume_here, self, self.participant)
         return await commands.run(call, command)
 
     async def _run_duty(self, command, name):

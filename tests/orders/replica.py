@@ -53,8 +53,8 @@ class Services:
         self.stop_s = replica.world.dice.choice([0.2, 0.2, 3, 25])
 
     def _cluster(self):
-        member = self._replica.node.member
-        return Cluster(member.copy.view, member.inquiry.answers)
+        participant = self._replica.node.participant
+        return Cluster(participant.copy.view, participant.inquiry.answers)
 
     def _entry_id(self):
         return self._replica.settings.entry_id
@@ -348,7 +348,7 @@ class Replica:
     @property
     def is_restoring(self):
         """Whether it is blank on purpose, and admits no client until it has a backup's data."""
-        entry = self.node.member and self.node.member.copy.catalogue.named(self.name)
+        entry = self.node.participant and self.node.participant.copy.catalogue.named(self.name)
         return self.settings.is_creating and bool(entry and entry.restored_backup)
 
     def restore(self, backup_id, writes):

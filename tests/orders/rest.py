@@ -18,7 +18,7 @@ async def unfinished(world):
     listing = await run(orders.ClusterList())
     if listing["stale"]:
         return "redundant", "etcd does not answer"
-    catalogue = node.member.copy.catalogue
+    catalogue = node.participant.copy.catalogue
     for shown in listing["volumes"]:
         if found := world.judge(catalogue, catalogue.volumes[int(shown["id"], 16)], shown):
             return found
@@ -45,7 +45,7 @@ def _needless_tombstones(world, listing):
     needed = {each["id"] for each in (*listing["volumes"], *listing["deleted"], *listing["strays"])}
     found = {key[-16:] for key in list(world.etcd.keys()) if "/entries/volumes/" in key}
     for node in world.nodes.values():
-        found |= {f"{each:016x}" for each in node.member.copy.catalogue.volumes}
+        found |= {f"{each:016x}" for each in node.participant.copy.catalogue.volumes}
         needed |= {f"{each.id:016x}" for each in stored.load(node.state_dir).held}
     return sorted(found - needed)
 

@@ -160,7 +160,7 @@ class EtcdBringsAForgottenVolumeBack(Scene):
         backup = self.etcd.backup()
         await self.request(orders.ClusterDelete, name=NAME, purge=True)
         await self.until(
-            lambda: not any(each.member.copy.catalogue.volumes for each in self.nodes.values())
+            lambda: not any(each.participant.copy.catalogue.volumes for each in self.nodes.values())
         )
         self.etcd.restore(backup)
         await asyncio.sleep(2 * SETTLE_S)

@@ -33,7 +33,7 @@ RETRY_PAUSE_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class EtcdMember:
     """A member of etcd. A machine that the description lacks has only a name and an address."""
 
     id: str
@@ -46,7 +46,7 @@ class Member:
 class Listing:
     """etcd's members, as one voter knows them."""
 
-    members: tuple[Member, ...]
+    members: tuple[EtcdMember, ...]
     #: Whether that voter has a majority. Otherwise the list may be outdated.
     is_current: bool
     raft_index: int
@@ -57,7 +57,7 @@ class Listing:
     def voters(self) -> tuple[Machine, ...]:
         return tuple(each.machine for each in self.members if not each.is_learner)
 
-    def member_at(self, machine: Machine) -> Member | None:
+    def member_at(self, machine: Machine) -> EtcdMember | None:
         return next((m for m in self.members if m.machine.address == machine.address), None)
 
 
@@ -83,7 +83,7 @@ async def require_majority_at(client: EtcdClient, voter: Machine) -> None:
     await client.read_at(voter.client_url, moved_votes.MARK_KEY)
 
 
-async def _members(client: EtcdClient, cluster: Cluster, url: str) -> list[Member]:
+async def _members(client: EtcdClient, cluster: Cluster, url: str) -> list[EtcdMember]:
     """Return the members as one voter knows them. That needs no majority. Raises EtcdError."""
     listed, members = (await ask(client, url, "list")).get("members"), []
     for each in listed if isinstance(listed, list) else [None]:
@@ -91,7 +91,7 @@ async def _members(client: EtcdClient, cluster: Cluster, url: str) -> list[Membe
             case {"ID": str(number), "peerURLs": [str(peer_url)], **rest}:
                 machine = _machine_at(cluster, peer_url, str(rest.get("name", "")))
                 has_started, is_learner = bool(rest.get("clientURLs")), bool(rest.get("isLearner"))
-                members.append(Member(number, machine, has_started, is_learner))
+                members.append(EtcdMember(number, machine, has_started, is_learner))
             case _:
                 raise EtcdError(f"{url}: its list of members cannot be read")
     return members
@@ -110,7 +110,9 @@ def _machine_at(cluster: Cluster, peer_url: str, name: str) -> Machine:
     raise _foreign_voters([one_line(peer_url[:200])])
 
 
-async def _members_or_none(client: EtcdClient, cluster: Cluster, voter: Machine) -> list[Member]:
+async def _members_or_none(
+    client: EtcdClient, cluster: Cluster, voter: Machine
+) -> list[EtcdMember]:
     try:
         return await _members(client, cluster, voter.client_url)
     except EtcdError:

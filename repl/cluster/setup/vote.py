@@ -29,7 +29,7 @@ from repl.cluster.setup import description, files, host, membership, separation,
 from repl.cluster.setup.bundle import Bundle
 from repl.cluster.setup.description import VOTER_CLIENT_PORT, VOTER_PEER_PORT, Cluster, Machine
 from repl.cluster.setup.join import check_etcd_version
-from repl.cluster.setup.membership import Member
+from repl.cluster.setup.membership import EtcdMember
 from repl.cluster.setup.plan import JoinPlan, lost_voter, prefix_of
 from repl.config.failover import FailoverSettings
 from repl.config.settings import load_config
@@ -146,14 +146,14 @@ class _Move:
             code="CLUSTER_VOTE_UNFINISHED",
         )
 
-    async def _read_members(self) -> list[Member]:
+    async def _read_members(self) -> list[EtcdMember]:
         listing = await membership.read_listing(self._client, self._cluster, self._known)
         if listing is None or not listing.is_current:
             raise EtcdError("no voter with a majority answers")
         self._known += [each.machine.client_url for each in listing.members]
         return list(listing.members)
 
-    async def _step(self, members: list[Member]) -> bool:
+    async def _step(self, members: list[EtcdMember]) -> bool:
         """Take the next step, or return False if none is left. Raises EtcdError or ReplError."""
         own = next((m for m in members if m.machine.address == self._machine.address), None)
         voting = [each for each in members if not each.is_learner]
@@ -203,7 +203,9 @@ class _Move:
     def _has_data(self) -> bool:
         return (self._plan.root / files.VOTER_LOG).exists()
 
-    def _check_seat(self, voting: list[Member], own: Member | None, old: Member | None) -> None:
+    def _check_seat(
+        self, voting: list[EtcdMember], own: EtcdMember | None, old: EtcdMember | None
+    ) -> None:
         """Raise Refused unless the move leaves as many voters as the cluster had."""
         name, staying = self._machine.name, [each for each in voting if each not in (own, old)]
         if len(staying) == len(self._cluster.voters) - 1 and (old is None or old != own):
@@ -229,7 +231,7 @@ class _Move:
         return False
 
     async def _check_machine(
-        self, staying: list[Machine], own: Member | None, *, is_old_alive: bool
+        self, staying: list[Machine], own: EtcdMember | None, *, is_old_alive: bool
     ) -> None:
         """Raise Refused if the voter could not run here, or if nodes would lose their failover."""
         if own is not None and not own.is_learner and not self._has_data:
@@ -259,7 +261,7 @@ class _Move:
     async def _change(self, staying: list[Machine], verb: str, **body: object) -> None:
         await membership.ask(self._client, staying[0].client_url, verb, **body)
 
-    async def _remove(self, staying: list[Machine], old: Member) -> None:
+    async def _remove(self, staying: list[Machine], old: EtcdMember) -> None:
         await self._change(staying, "remove", ID=old.id)
         self._tell(f"The voter of {old.machine.name} is removed from etcd.")
 
@@ -270,7 +272,7 @@ class _Move:
         files.erase_voter_data(self._plan.root)
         self._is_started = False
 
-    def _start_voter(self, members: list[Member]) -> None:
+    def _start_voter(self, members: list[EtcdMember]) -> None:
         plan, root = self._plan, self._plan.root
         plan.want_voter()
         files.write_all(root, plan.writes)

@@ -53,7 +53,7 @@ from repl.node.supervisor.attachment_status import attachment_of, snapshot_devic
 from repl.node.supervisor.backups.covered import CoveredVolumes
 from repl.node.supervisor.catalogue import advising
 from repl.node.supervisor.catalogue.inquiry import Inquiry
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands.call import Call
 from repl.node.supervisor.commands.catalogue import read_cluster
 from repl.node.supervisor.fencing.watchdog import Holding, Watchdog
@@ -140,20 +140,22 @@ class Supervisor:
         self.reloader.follow(self._watchdog.reconfigure)
         self._releases = ReleaseCompleter(config.node.name, Path(config.node.control), self.volume)
         #: None without a `[cluster]` table.
-        self._member: Member | None = None
+        self._participant: Participant | None = None
         if config.cluster is not None:
             inquiry = Inquiry(config.node.name, self, self.remote_nodes)
-            self._member = Member(self.reloader, self._volumes, self._completed, self.run, inquiry)
-            self.locate = self._member.locate
-            self._volumes.cluster = Cluster(self._member.copy.view, inquiry.answers)
-            self._volumes.covering_store = CoveredVolumes(self._member.copy).store_of
-            self._member.own_problem = self._own_problem
-            self._volumes.dropouts.follow(self._member.copy)
-            self._member.answering = self._paths.answering
-            is_copied = partial(temporaries.may_be_copied, self._member.copy)
+            self._participant = Participant(
+                self.reloader, self._volumes, self._completed, self.run, inquiry
+            )
+            self.locate = self._participant.locate
+            self._volumes.cluster = Cluster(self._participant.copy.view, inquiry.answers)
+            self._volumes.covering_store = CoveredVolumes(self._participant.copy).store_of
+            self._participant.own_problem = self._own_problem
+            self._volumes.dropouts.follow(self._participant.copy)
+            self._participant.answering = self._paths.answering
+            is_copied = partial(temporaries.may_be_copied, self._participant.copy)
             self._volumes.snapshots.temporaries.may_be_copied = is_copied
-        cluster = None if self._member is None else partial(read_cluster, self._member)
-        view = None if self._member is None else self._member.copy.view
+        cluster = None if self._participant is None else partial(read_cluster, self._participant)
+        view = None if self._participant is None else self._participant.copy.view
         replicas = PageReplicas(
             config.node.name, self._last_shown, self.run_here, self.remote_nodes, view
         )
@@ -173,9 +175,9 @@ class Supervisor:
         return self.reloader.config
 
     @property
-    def member(self) -> Member | None:
+    def participant(self) -> Participant | None:
         """This node's part in the catalogue. None without a `[cluster]` table."""
-        return self._member
+        return self._participant
 
     async def start(self) -> None:
         """Start everything. Raises ReplError, with nothing left running or changed."""
@@ -230,8 +232,8 @@ class Supervisor:
         await self._page.open(self._config)
         await self._listeners.open(self._config)
         # All file work comes before the control server, so a daemon that answers takes commands.
-        if self._member is not None:
-            await self._member.load()
+        if self._participant is not None:
+            await self._participant.load()
         await self._peer_listener.recognition.load()
         await self._volumes.free_names()
         voters = await file_work.run(moved_votes.load, node.state_dir, self._config.failover)
@@ -263,7 +265,7 @@ class Supervisor:
         self._stack.push_async_callback(self._nbd_listener.close)
         # Register `close` a second time, so that accepting stops before the servers are closed.
         self._stack.push_async_callback(self._listeners.close)
-        if self._member is not None:
+        if self._participant is not None:
             lack = "This node's devices take the slower way through the peer port"
             self._serve_privately(self._peer_listener.serve, holder_socket_path(node.control), lack)
             lack = "This node cannot make the filesystem of a new volume"
@@ -289,13 +291,13 @@ class Supervisor:
         self._watchdog.open()
         self._stack.push_async_callback(self.reloader.close)
         self.reloader.open()
-        if self._member is not None:
+        if self._participant is not None:
             assert isinstance(self._volumes.arbiter, EtcdArbiter)
-            self._stack.push_async_callback(self._member.close)
-            self._member.voters = self._volumes.arbiter.voters
-            self._member.etcd_remedy = self._volumes.arbiter.remedy
-            self._volumes.arbiter.search.node_addresses = self._member.node_addresses
-            self._member.open(self._volumes.arbiter.client)
+            self._stack.push_async_callback(self._participant.close)
+            self._participant.voters = self._volumes.arbiter.voters
+            self._participant.etcd_remedy = self._volumes.arbiter.remedy
+            self._volumes.arbiter.search.node_addresses = self._participant.node_addresses
+            self._participant.open(self._volumes.arbiter.client)
             self._stack.push_async_callback(self._releases.close)
             self._releases.open()
 
@@ -442,15 +444,15 @@ class Supervisor:
         try:
             return await relayed
         except ReplError as error:
-            if self._member is not None and advising.is_guess(error):
-                advice = await self._member.advice(name)
+            if self._participant is not None and advising.is_guess(error):
+                advice = await self._participant.advice(name)
                 error.advice = advice.advice if advice else error.advice
             raise
 
     def _relay(self, name: str, *, unless_joined: bool = False) -> Relay | None:
         """Return the way to a volume that only other nodes have, or that is still moving here."""
-        worker, member = self.workers.get(name), self._member
-        is_coming = unless_joined and member is not None and member.is_newcomer(name)
+        worker, participant = self.workers.get(name), self._participant
+        is_coming = unless_joined and participant is not None and participant.is_newcomer(name)
         is_here = worker and (not is_coming or worker.last_volume()["disk_state"] == "up-to-date")
         if not name or is_here:
             return None
@@ -473,14 +475,16 @@ class Supervisor:
             self._up,
             self.volume_here,
             self.remote_nodes,
-            member=self._member,
+            participant=self._participant,
             paths=self._paths,
         )
         return await commands.run(call, command)
 
     def _is_removed(self, node: str) -> bool:
-        member = self._member
-        return member is not None and member.copy.view().state_of(node) is NodeState.REMOVED
+        participant = self._participant
+        return (
+            participant is not None and participant.copy.view().state_of(node) is NodeState.REMOVED
+        )
 
     async def _run_on(self, node: str, command: Command) -> Message:
         if node == self._config.node.name:
@@ -491,8 +495,8 @@ class Supervisor:
         status = self._own_status()
         status["volumes"] = [self._shown(v) for v in volumes if v["name"] in self.workers]
         status["snapshot_devices"] = snapshot_devices_on(Path(self._config.node.control).parent)
-        if self._member is not None:
-            status["cluster"] = self._member.status()
+        if self._participant is not None:
+            status["cluster"] = self._participant.status()
         findings = [each.to_entry() for each in health.of_node(status)]
         return status | {"health": judge_node(status).to_json(), "findings": findings}
 
@@ -564,16 +568,19 @@ class Supervisor:
         volume = self._peer_listener.with_strangers(volume)
         if (nbd := self._nbd_listener) is not None:
             volume = with_waiting_clients(volume, run, nbd.held(name), nbd.is_retried(volume))
-        if self._member is not None and settings and settings.entry_id:
-            volume = self._member.with_advice(volume)
+        if self._participant is not None and settings and settings.entry_id:
+            volume = self._participant.with_advice(volume)
         return _with_health(volume)
 
     def _shown(self, volume: VolumeStatus) -> VolumeStatus:
         """Complete a status, and add the cluster's advice. The node's report must not have that."""
         volume = self._completed(volume)
-        if self._member is not None and (told := self._member.with_waits(volume)) is not volume:
+        if (
+            self._participant is not None
+            and (told := self._participant.with_waits(volume)) is not volume
+        ):
             volume = _with_health(told)
-        advice = self._member.known_advice(volume["name"]) if self._member else None
+        advice = self._participant.known_advice(volume["name"]) if self._participant else None
         if advice is None or not volume.get("in_catalogue"):
             return volume
         return _with_health(advising.in_status(volume, advice, self._config.node.name))
@@ -594,8 +601,8 @@ class Supervisor:
     def _worker(self, name: str) -> WorkerProcess:
         worker = self.workers.get(name)
         if worker is None:
-            if self._member is not None:
-                self._member.require_volume(name)
+            if self._participant is not None:
+                self._participant.require_volume(name)
             raise NoSuchThing(
                 f"there is no volume {name} on {self._config.node.name}",
                 f"its configuration has: {', '.join(self.workers) or 'no volume'}",

@@ -137,7 +137,7 @@ def test_a_setting_that_needs_a_pair_is_refused_in_each_order(setting):
 def test_a_node_without_a_catalogue_refuses_three_replicas_with_the_reason(engine):
     failover = SimpleNamespace(engine=engine)
     config = SimpleNamespace(failover=failover, node=SimpleNamespace(name="a"))
-    call = SimpleNamespace(member=None, config=config)
+    call = SimpleNamespace(participant=None, config=config)
     for handler, kind in ((handlers.create, ClusterCreate), (handlers.set_keys, ClusterSet)):
         with pytest.raises(Refused, match="cannot have three replicas") as raised:
             asyncio.run(handler(call, kind(name="db", settings="replicas=3")))

@@ -92,11 +92,11 @@ class NamedNode(Node):
 
     async def volume_here(self, name):
         status = await super().volume_here(name)
-        advice = self.member.known_advice(name)
+        advice = self.participant.known_advice(name)
         return advising.in_status(status, advice, self.name) if advice else status
 
     def _relay(self, name):
-        nodes = self.member.locate(name) if name and name not in self.workers else ()
+        nodes = self.participant.locate(name) if name and name not in self.workers else ()
         return Relay(self, name, nodes) if nodes else None
 
     async def _run_duty(self, command, name):
@@ -112,7 +112,7 @@ class NamedNode(Node):
     async def on_status(self):
         volumes = [await self.volume_here(name) for name in list(self.workers)]
         status = {"node": self.name, "nbd": {"socket": self.nbd_socket}, "volumes": volumes}
-        return status | {"cluster": self.member.status()}
+        return status | {"cluster": self.participant.status()}
 
     async def on_volume(self, name):
         relay = self._relay(name)

@@ -17,7 +17,7 @@ from repl.cli.main import main
 from repl.messages.errors import ReplError, from_json
 from repl.node import job as jobs
 from repl.node.supervisor.backups import child
-from repl.node.supervisor.catalogue import member
+from repl.node.supervisor.catalogue import participant
 from repl.node.supervisor.services import host_jobs
 from tests.backup import scene
 from tests.orders.checks import Checks, Write
@@ -116,8 +116,8 @@ class NamesWorld(World):
         return self.file_at(path) if os.path.exists(path) else None
 
     def _entries(self, cluster):
-        members = (self.nodes[name].member for name in NODES[cluster])
-        return next(filter(None, members)).copy.catalogue.live
+        participants = (self.nodes[name].participant for name in NODES[cluster])
+        return next(filter(None, participants)).copy.catalogue.live
 
     def _replicas_of(self, entry):
         return [each for each in self.replicas() if each.settings.entry_id == entry.id]
@@ -166,10 +166,10 @@ class NamesWorld(World):
             return "a job runs"
         live = set()
         for cluster in self.clusters:
-            members = [self.nodes[name].member for name in NODES[cluster]]
-            if not all(each and each.copy.is_fresh for each in members):
+            participants = [self.nodes[name].participant for name in NODES[cluster]]
+            if not all(each and each.copy.is_fresh for each in participants):
                 return f"a node of {cluster} is starting"
-            if any(each.copy.catalogue != members[0].copy.catalogue for each in members):
+            if any(each.copy.catalogue != participants[0].copy.catalogue for each in participants):
                 return f"the nodes of {cluster} have different catalogues"
             for entry in self._entries(cluster):
                 live |= {(entry.id, entry.name, node) for node in entry.nodes}
@@ -286,6 +286,10 @@ class NamesWorld(World):
 
         yield from super().stand_ins()
         yield from wiring.stand_ins(self)
-        yield member, "BUSY_PAUSE_S", member.POLL_PAUSE_S  # these looks would take half the time
+        yield (
+            participant,
+            "BUSY_PAUSE_S",
+            participant.POLL_PAUSE_S,
+        )  # these looks would take half the time
         yield child, "run", run_job
         yield host_jobs, "run", lambda site, job: run_job(site.run / "repld.sock", job)

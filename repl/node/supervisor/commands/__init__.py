@@ -25,16 +25,16 @@ async def run(call: Call, command: Command) -> JsonObject:
                 _check_name(call, each, argument.names)
     if node := await primary.node_to_run(call, command):
         return await primary.pass_on(call, node, command)
-    if call.member is not None and isinstance(command, OrderCommand) and not command.only_wait:
-        call.member.copy.requested_s = time.monotonic()
+    if call.participant is not None and isinstance(command, OrderCommand) and not command.only_wait:
+        call.participant.copy.requested_s = time.monotonic()
     try:
         return await handles.table.get(type(command), Call.forward)(call, command)
     except Refused as refusal:
         arbiter = call.volumes.arbiter
         if isinstance(arbiter, PacemakerLink) and call.name in arbiter.resources:
             raise arbiter.resources[call.name].with_advice(refusal) from None
-        if call.member is not None and advising.is_guess(refusal):
-            advice = call.member.known_advice(call.name)
+        if call.participant is not None and advising.is_guess(refusal):
+            advice = call.participant.known_advice(call.name)
             refusal.advice = advice.advice if advice else refusal.advice
         raise
 

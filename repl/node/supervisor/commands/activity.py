@@ -32,13 +32,13 @@ async def activity_here(call: Call, _command: ActivityHere) -> JsonObject:
 
 @handles(Activity)
 async def activity(call: Call, _command: Activity) -> JsonObject:
-    if call.member is None:
+    if call.participant is None:
         own = await _sample_here(call)
         by_name = {volume.settings.name: volume for volume in call.volumes}
         asked = [each for each in own if each["name"] in by_name and each["unanswered"]]
         others = await asyncio.gather(*(_ask_peer(by_name[each["name"]], each) for each in asked))
         return dict(merged(call.config.node.name, [own, *others], []))
-    view = call.member.copy.view()
+    view = call.participant.copy.view()
     nodes = [node for node in call.config.peers if view.state_of(node) is not NodeState.REMOVED]
     answers = await asyncio.gather(_sample_here(call), *(_ask_node(call, node) for node in nodes))
     # A volume is listed even if none of its nodes answers.

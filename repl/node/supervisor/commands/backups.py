@@ -47,7 +47,7 @@ async def list_stores(call: Call, _command: StoreList) -> JsonObject:
 
 @handles(FateList)
 async def list_fates(call: Call, _command: FateList) -> JsonObject:
-    fates = call.member.deletion_marker.fates() if call.member else []
+    fates = call.participant.deletion_marker.fates() if call.participant else []
     return {"volumes": [asdict(each) for each in fates]}
 
 
@@ -142,7 +142,7 @@ async def look_now(call: Call, _command: BackupDue) -> JsonObject:
 @handles(BackupTable)
 async def show_table(call: Call, _command: BackupTable) -> JsonObject:
     entry_id = call.volumes[call.name].settings.entry_id
-    entry = call.member.copy.catalogue.volumes.get(entry_id) if call.member else None
+    entry = call.participant.copy.catalogue.volumes.get(entry_id) if call.participant else None
     table = entry.settings if entry else call.config.volume_tables.get(call.name, {})
     settings = {key: value for key, value in table.items() if key not in PLACED_KEYS}
     return {

@@ -16,7 +16,7 @@ from repl.messages.errors import Refused
 from repl.node.caller import Caller
 from repl.node.clock import volume_now_s
 from repl.node.handlers import Handlers
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.network_paths import NetworkPaths
 from repl.node.supervisor.reload.reloader import Reloader
@@ -39,7 +39,7 @@ class Call:
     status_of: Callable[[str], Awaitable[VolumeStatus]]
     remote_nodes: RemoteNodes
     #: None without a `[cluster]` table.
-    member: Member | None = None
+    participant: Participant | None = None
     paths: NetworkPaths | None = None
 
     @property

@@ -41,7 +41,7 @@ from repl.messages.steps import Advice, Step
 from repl.messages.units import format_size
 from repl.node.supervisor.catalogue import imports as unfinished
 from repl.node.supervisor.catalogue.copy import random_id
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.catalogue.survey import forecast, survey
 from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
@@ -51,17 +51,19 @@ UNDO_S: Final = 10
 
 
 async def _ordered(
-    member: Member, command: commands.VolumeOrder, decide: Callable[[ClusterView], VolumeEntry]
+    participant: Participant,
+    command: commands.VolumeOrder,
+    decide: Callable[[ClusterView], VolumeEntry],
 ) -> tuple[VolumeEntry, bool]:
     """Return the entry of an order that may make a volume, and whether it has changed."""
     if command.only_wait:
-        return await ordering.target_of(member, command), False
+        return await ordering.target_of(participant, command), False
     ordering.require_name(command.name)
-    return await ordering.change(member, decide)
+    return await ordering.change(participant, decide)
 
 
 async def _changed(
-    member: Member,
+    participant: Participant,
     command: commands.VolumeOrder,
     target: VolumeEntry,
     decide: Callable[[ClusterView, VolumeEntry], VolumeEntry],
@@ -69,7 +71,7 @@ async def _changed(
     """Return the entry of an order on a volume that exists, and whether it has changed."""
     if command.only_wait:
         return target, False
-    return await ordering.change(member, _on_current(target, decide))
+    return await ordering.change(participant, _on_current(target, decide))
 
 
 def _on_current(
@@ -81,57 +83,63 @@ def _on_current(
 
 @handles(commands.ClusterList)
 async def list_cluster(call: Call, _command: commands.ClusterList) -> JsonObject:
-    cluster = await read_cluster(ordering.member_of(call, "replctl status"))
+    cluster = await read_cluster(ordering.participant_of(call, "replctl status"))
     return cluster | {"default_replicas": _default_replicas(call)}
 
 
-async def read_cluster(member: Member) -> JsonObject:
+async def read_cluster(participant: Participant) -> JsonObject:
     """Return the whole cluster. Without etcd, `stale` says why it is only what this node knows."""
-    stale, _ = await asyncio.gather(member.try_refresh(), member.look_again())
-    stale = stale or await ordering.await_first_heartbeats(member)
-    found = {"node": member.node, "stale": stale, "voters": member.voters()}
-    found |= overview.of_cluster(member.view_with_own_node() if stale else member.copy.view())
+    stale, _ = await asyncio.gather(participant.try_refresh(), participant.look_again())
+    stale = stale or await ordering.await_first_heartbeats(participant)
+    found = {"node": participant.node, "stale": stale, "voters": participant.voters()}
+    found |= overview.of_cluster(
+        participant.view_with_own_node() if stale else participant.copy.view()
+    )
     if not stale:
-        cut_off.amend(found, member.copy.view(), member.answering())
+        cut_off.amend(found, participant.copy.view(), participant.answering())
     return found | folding.to_json(cast(ClusterStatus, found))
 
 
 @handles(commands.OwnedList)
 async def list_owned(call: Call, _command: commands.OwnedList) -> JsonObject:
-    member = ordering.member_of(call, "replctl status")
-    stale = await member.try_refresh(with_reports=False)
-    return {"node": member.node, "stale": stale, "volumes": owners.listing(member.copy.catalogue)}
+    participant = ordering.participant_of(call, "replctl status")
+    stale = await participant.try_refresh(with_reports=False)
+    return {
+        "node": participant.node,
+        "stale": stale,
+        "volumes": owners.listing(participant.copy.catalogue),
+    }
 
 
 @handles(commands.ClusterCreate)
 async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     _require_catalogue_for_three(call, command.name, command.settings.splitlines())
-    member = ordering.member_of(call, f"replctl volume create {command.name} --size SIZE")
+    participant = ordering.participant_of(call, f"replctl volume create {command.name} --size SIZE")
     if command.image and not command.only_wait:
-        await _prepare_import(member, command)
-    snapshot = await _snapshot(member, command) if command.source else None
+        await _prepare_import(participant, command)
+    snapshot = await _snapshot(participant, command) if command.source else None
 
     def decide(view: ClusterView) -> VolumeEntry:
         order = replace(_new_volume(command, snapshot), default_replicas=_default_replicas(call))
         if command.image:
-            return imports.begin(view, order, command.image, member.node, random_id)
-        return orders.create(view, order, member.node, random_id)
+            return imports.begin(view, order, command.image, participant.node, random_id)
+        return orders.create(view, order, participant.node, random_id)
 
     silent: set[str] = set()
     if command.allow_degraded and not command.only_wait:
         ordering.require_name(command.name)
-        silent = await _silent_nodes(member, decide)
+        silent = await _silent_nodes(participant, decide)
     uses: dict[int, live.Answers] = {}
     if not command.only_wait and _mounts_others(command):
-        view = await member.copy.settled()
-        uses = await _uses_of_added(member, view, decide(view.with_down(silent)))
+        view = await participant.copy.settled()
+        uses = await _uses_of_added(participant, view, decide(view.with_down(silent)))
 
     def decide_if_unused(view: ClusterView) -> VolumeEntry:
         planned = decide(view.with_down(silent))
         group_requests.require_unused(view, planned, uses)
         return planned
 
-    entry, is_changed = await _ordered(member, command, decide_if_unused)
+    entry, is_changed = await _ordered(participant, command, decide_if_unused)
 
     def lags_of(view: ClusterView) -> list[Lag]:
         current = view.catalogue.current(entry)
@@ -142,10 +150,10 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
         lags = list(effects.of_creation(view, current, allows_degraded=command.allow_degraded))
         return list(filter(ordering.is_stuck, lags)) or lags
 
-    view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     if lags and ordering.is_stuck(lags[0]):
-        await _undo_creation(member, view.catalogue.current(entry), lags[0])
-    view = member.copy.view()
+        await _undo_creation(participant, view.catalogue.current(entry), lags[0])
+    view = participant.copy.view()
     notes = [*_notes_on_degraded_start(view, entry), *keys.notes_on_old_nodes(view, entry)]
     return ordering.result(view, entry, lags, is_changed, notes)
 
@@ -157,14 +165,14 @@ def _mounts_others(command: commands.ClusterCreate) -> bool:
 
 
 async def _uses_of_added(
-    member: Member, view: ClusterView, planned: VolumeEntry
+    participant: Participant, view: ClusterView, planned: VolumeEntry
 ) -> dict[int, live.Answers]:
     """Ask the nodes of each volume that a planned entry begins to mount."""
     added = group_requests.added(view, planned)
-    return {each.id: await member.inquiry.answers(each) for each in added}
+    return {each.id: await participant.inquiry.answers(each) for each in added}
 
 
-async def _prepare_import(member: Member, command: commands.ClusterCreate) -> None:
+async def _prepare_import(participant: Participant, command: commands.ClusterCreate) -> None:
     """Check the request, and remove what an interrupted import has left under that name."""
     ordering.require_name(command.name)
     what = f"Cannot create {command.name}."
@@ -173,18 +181,18 @@ async def _prepare_import(member: Member, command: commands.ClusterCreate) -> No
     if command.filesystem or command.backings:
         why = "an image gets no new filesystem, and begins in files"
         raise UsageError(what, why, "move it to devices afterwards:  replctl move --help")
-    old = (await member.copy.settled()).catalogue.named(command.name)
+    old = (await participant.copy.settled()).catalogue.named(command.name)
     if old is not None and old.awaited_image:
-        await unfinished.remove(member.copy, member.inquiry, old, is_own=False)
+        await unfinished.remove(participant.copy, participant.inquiry, old, is_own=False)
         # Until then, its replicas take the space and the name that the new volume needs.
         await ordering.wait(
-            member, UNDO_S, lambda view: effects.of_deletion(view, view.catalogue.current(old))
+            participant, UNDO_S, lambda view: effects.of_deletion(view, view.catalogue.current(old))
         )
 
 
 def _require_catalogue_for_three(call: Call, name: str, changes: list[str]) -> None:
     """Refuse three replicas on a node without a catalogue, where the usual advice makes a pair."""
-    if call.member is not None or keys.replicas_in(name, changes, 2) != 3:
+    if call.participant is not None or keys.replicas_in(name, changes, 2) != 3:
         return
     engine = call.config.failover.engine
     why = (
@@ -217,14 +225,16 @@ def _notes_on_degraded_start(view: ClusterView, entry: VolumeEntry) -> list[str]
     return []
 
 
-async def _silent_nodes(member: Member, decide: Callable[[ClusterView], VolumeEntry]) -> set[str]:
+async def _silent_nodes(
+    participant: Participant, decide: Callable[[ClusterView], VolumeEntry]
+) -> set[str]:
     """Return the nodes that would get a replica, and do not answer. Raises ReplError.
 
     A node that has just died still counts as up, and the creation would wait for its return.
     """
-    view, silent = await member.copy.settled(), set[str]()
+    view, silent = await participant.copy.settled(), set[str]()
     while not (planned := decide(view)).counter:
-        answers = await member.inquiry.answers(planned, filter(view.is_up, planned.nodes))
+        answers = await participant.inquiry.answers(planned, filter(view.is_up, planned.nodes))
         if None not in answers.values():
             break
         silent |= {node for node, each in answers.items() if each is None}
@@ -232,7 +242,9 @@ async def _silent_nodes(member: Member, decide: Callable[[ClusterView], VolumeEn
     return silent
 
 
-async def _snapshot(member: Member, command: commands.ClusterCreate) -> SnapshotEntry | None:
+async def _snapshot(
+    participant: Participant, command: commands.ClusterCreate
+) -> SnapshotEntry | None:
     """Return the snapshot that a new order is to copy. Raises ReplError."""
     volume, _, name = command.source.partition("@")
     what, advice = f"Cannot create {command.name}.", "replctl create --help"
@@ -243,8 +255,8 @@ async def _snapshot(member: Member, command: commands.ClusterCreate) -> Snapshot
         raise UsageError(what, why, "move it to devices afterwards:  replctl move --help")
     if command.only_wait:
         return None
-    await member.copy.refresh(with_reports=True)
-    listed: list[SnapshotEntry] = (await member.run(SnapshotList(), volume))["snapshots"]
+    await participant.copy.refresh(with_reports=True)
+    listed: list[SnapshotEntry] = (await participant.run(SnapshotList(), volume))["snapshots"]
     for each in listed:
         if each["name"] == name and is_only_suspect(each):
             raise suspect_refusal(what, volume, name, each["nodes"][0])
@@ -284,11 +296,11 @@ def _new_volume(command: commands.ClusterCreate, source: SnapshotEntry | None) -
     )
 
 
-async def _undo_creation(member: Member, entry: VolumeEntry, lag: Lag) -> None:
+async def _undo_creation(participant: Participant, entry: VolumeEntry, lag: Lag) -> None:
     """Delete a volume that cannot be finished, and raise why. Return if it may hold any write."""
     if entry.creation is None:
         return
-    answers = await member.inquiry.answers(entry)
+    answers = await participant.inquiry.answers(entry)
 
     def undone(view: ClusterView) -> VolumeEntry | None:
         current, deletion = (
@@ -298,11 +310,11 @@ async def _undo_creation(member: Member, entry: VolumeEntry, lag: Lag) -> None:
         return orders.tombstone(current, deletion) if live.is_unwritten(current, answers) else None
 
     try:
-        if (gone := await member.copy.change(undone)) is None:
+        if (gone := await participant.copy.change(undone)) is None:
             return
     except Refused:  # the result says that the order stands
         return
-    await ordering.wait(member, UNDO_S, lambda view: effects.of_deletion(view, gone))
+    await ordering.wait(participant, UNDO_S, lambda view: effects.of_deletion(view, gone))
     assert lag.trouble is not None
     why = f"{lag.node}: {'it is down' if lag.trouble.code == 'NODE_LAGS' else lag.why}"
     advice = lag.trouble.advice if lag.trouble.code == "BACKING_UNKNOWN" else "correct that"
@@ -318,10 +330,10 @@ async def _undo_creation(member: Member, entry: VolumeEntry, lag: Lag) -> None:
 async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
     changes = command.settings.splitlines()
     _require_catalogue_for_three(call, command.name, changes)
-    member = ordering.member_of(
+    participant = ordering.participant_of(
         call, Step("edit the volume's table, then", "replctl config reload")
     )
-    old = await ordering.target_of(member, command)
+    old = await ordering.target_of(participant, command)
     default_replicas = _default_replicas(call)
     count = keys.replicas_in(old.name, changes, default_replicas)
 
@@ -335,22 +347,22 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         return restored_settings.after_set(volume, changed, command.settings_from[:64])
 
     if command.dry_run:
-        view, new = await previews.rehearse(member, _on_current(old, edited))
-        group_requests.require_unused(view, new, await _uses_of_added(member, view, new))
-        backups = await forecast(member.inquiry, view, old, new)
+        view, new = await previews.rehearse(participant, _on_current(old, edited))
+        group_requests.require_unused(view, new, await _uses_of_added(participant, view, new))
+        backups = await forecast(participant.inquiry, view, old, new)
         expiry.require_grace(view, old, new, backups)
         change = ChangeSettings.seen_in(view, old, new, backups)
-        preview = await previews.of_settings(member, view, change)
+        preview = await previews.of_settings(participant, view, change)
         return preview.as_result()
     seen = Seen()
-    new = old if command.only_wait else edited(member.copy.view(), old)
-    change = ChangeSettings.seen_in(member.copy.view(), old, new)
+    new = old if command.only_wait else edited(participant.copy.view(), old)
+    change = ChangeSettings.seen_in(participant.copy.view(), old, new)
     if consequences.may_drop_snapshots(change) and not command.confirm:
-        seen = await survey(member.inquiry, old, with_snapshots=True)
+        seen = await survey(participant.inquiry, old, with_snapshots=True)
     if not command.confirm:
-        await previews.require_harmless_shrink(member, old, new)
-    backups = await forecast(member.inquiry, member.copy.view(), old, new)
-    uses = await _uses_of_added(member, member.copy.view(), new)
+        await previews.require_harmless_shrink(participant, old, new)
+    backups = await forecast(participant.inquiry, participant.copy.view(), old, new)
+    uses = await _uses_of_added(participant, participant.copy.view(), new)
 
     def decide(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
         changed = edited(view, volume)
@@ -361,22 +373,22 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
             consequences.require_harmless(decided, seen)
         return changed
 
-    entry, is_changed = await _changed(member, command, old, decide)
+    entry, is_changed = await _changed(participant, command, old, decide)
     is_labelling = command.pvc is not None or command.owner is not None or command.settings_from
     if is_labelling and not changes:  # no node has anything to apply
-        return ordering.result(member.copy.view(), entry, [], is_changed)
+        return ordering.result(participant.copy.view(), entry, [], is_changed)
     notes = [] if command.only_wait else keys.idle_removals(old, changes)
     notes += keys.notes_on_access(old, new)
     notes += expiry.notes(old.name, backups)
     notes += consequences.notes_on_snapshots(change, seen)
-    notes += keys.notes_on_old_nodes(member.copy.view(), entry)
+    notes += keys.notes_on_old_nodes(participant.copy.view(), entry)
     if count is not None and not command.only_wait:
-        await ordering.try_again(member, [entry.name])
-    return await _settle(member, command, entry, is_changed, notes, changes, count)
+        await ordering.try_again(participant, [entry.name])
+    return await _settle(participant, command, entry, is_changed, notes, changes, count)
 
 
 async def _settle(
-    member: Member,
+    participant: Participant,
     command: commands.VolumeOrder,
     entry: VolumeEntry,
     is_changed: bool,
@@ -399,7 +411,7 @@ async def _settle(
         counter = current.counter if current.rejection else entry.counter
         return list(effects.of_settings(view, current, counter))
 
-    view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     current = view.catalogue.current(entry)
     of_services = [each for each in changes if each.startswith("start")]
     wanted = keys.edited(entry.name, current.settings, of_services).get("start")
@@ -418,7 +430,7 @@ async def _settle(
 
 @handles(commands.ClusterMove)
 async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
-    member = ordering.member_of(
+    participant = ordering.participant_of(
         call,
         Advice(
             Step(command="replctl volume create", where="the new node"), "then change `peers` here"
@@ -441,13 +453,13 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
             raise UsageError(f"Cannot move {name}.", why, "replctl move --help")
         return orders.move(view, volume, leaving, command.to, command.backing, random_id, disk)
 
-    target = await ordering.target_of(member, command)
+    target = await ordering.target_of(participant, command)
     if command.dry_run:
-        return (await previews.of_move(member, _on_current(target, decide))).as_result()
+        return (await previews.of_move(participant, _on_current(target, decide))).as_result()
     expendable: tuple[str, ...] = ()
     if not (command.only_wait or command.cancel):
         planned = _on_current(target, decide)
-        expendable = await previews.confirm_move(member, planned, is_confirmed=command.confirm)
+        expendable = await previews.confirm_move(participant, planned, is_confirmed=command.confirm)
 
     def decide_with_confirmation(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
         moving = decide(view, volume)
@@ -455,16 +467,16 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
             return volume
         return replace(moving, expendable_snapshots=expendable if moving.relocation else ())
 
-    entry, is_changed = await _changed(member, command, target, decide_with_confirmation)
+    entry, is_changed = await _changed(participant, command, target, decide_with_confirmation)
     if not command.only_wait:
-        await ordering.try_again(member, [name])
+        await ordering.try_again(participant, [name])
 
     def lags_of(view: ClusterView) -> list[Lag]:
         current = view.catalogue.current(entry)
         of_request = effects.of_cancellation if command.cancel else effects.of_move
         return [] if current.is_deleted else list(of_request(view, current))
 
-    view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     if not command.cancel:
         current = view.catalogue.current(entry)
         effects.require_moved(current, leaving, command.to, disk, command.backing)
@@ -477,8 +489,8 @@ async def grow(call: Call, command: Grow) -> JsonObject:
     volume = call.worker.last_volume()
     is_new = command.size_bytes > volume["size_bytes"] and not volume.get("growth")
     entry_id = call.config.volumes[call.name].entry_id
-    if is_new and call.member and entry_id and not await call.member.try_refresh():
-        view = call.member.copy.view()
+    if is_new and call.participant and entry_id and not await call.participant.try_refresh():
+        view = call.participant.copy.view()
         if (entry := view.catalogue.volumes.get(entry_id)) is not None:
             placement.require_room(view, entry, command.size_bytes)
     return await call.forward(command)
@@ -486,19 +498,19 @@ async def grow(call: Call, command: Grow) -> JsonObject:
 
 @handles(commands.ClusterImport)
 async def take_over(call: Call, command: commands.ClusterImport) -> JsonObject:
-    member = ordering.member_of(call, "replctl config reload")
+    participant = ordering.participant_of(call, "replctl config reload")
     entry, is_changed = await _ordered(
-        member, command, lambda view: orders.take_over(view, command.name, random_id)
+        participant, command, lambda view: orders.take_over(view, command.name, random_id)
     )
-    return await _settle(member, command, entry, is_changed, [], [])
+    return await _settle(participant, command, entry, is_changed, [], [])
 
 
 @handles(commands.NodeDrain)
 @handles(commands.NodeResume)
 @handles(commands.NodeRemove)
 async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
-    member, node, state = (
-        ordering.member_of(call, "replctl switch VOL"),
+    participant, node, state = (
+        ordering.participant_of(call, "replctl switch VOL"),
         command.node,
         NodeState.ACTIVE,
     )
@@ -508,23 +520,23 @@ async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
         state = NodeState.REMOVED
     decide = partial(orders.set_state, node=node, state=state)
     if isinstance(command, commands.NodeDrain | commands.NodeRemove) and command.dry_run:
-        return (await previews.of_drain(member, decide)).as_result()
+        return (await previews.of_drain(participant, decide)).as_result()
     is_changed = False
     if command.only_wait:
-        placement.require_node(await member.copy.refresh(with_reports=True), node)
+        placement.require_node(await participant.copy.refresh(with_reports=True), node)
     else:
         if isinstance(command, commands.NodeDrain) and command.replicas:
-            await previews.confirm_drain(member, decide, is_confirmed=command.confirm)
-        _entry, is_changed = await ordering.change(member, decide)
-        await ordering.try_again_on(member, node)
+            await previews.confirm_drain(participant, decide, is_confirmed=command.confirm)
+        _entry, is_changed = await ordering.change(participant, decide)
+        await ordering.try_again_on(participant, node)
     _view, lags = await ordering.wait(
-        member, command.wait_s, lambda view: effects.of_node_state(view, node, state)
+        participant, command.wait_s, lambda view: effects.of_node_state(view, node, state)
     )
-    notes = [] if state is NodeState.ACTIVE else leaving_notes(member.voters(), node)
+    notes = [] if state is NodeState.ACTIVE else leaving_notes(participant.voters(), node)
     return ordering.progress(lags, is_changed) | {"notes": notes}
 
 
 @handles(commands.TryAgain)
 async def try_again(call: Call, command: commands.TryAgain) -> JsonObject:
-    await ordering.member_of(call, "replctl status").try_again(command.volumes.splitlines())
+    await ordering.participant_of(call, "replctl status").try_again(command.volumes.splitlines())
     return {}

@@ -27,7 +27,7 @@ from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.catalogue import removal
 from repl.node.supervisor.catalogue.copy import random_id
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.remote.relay import SERVICES_TIMEOUT_S
@@ -38,16 +38,16 @@ CLIENT_LEAVES_S: Final = 3.0
 
 @handles(commands.ClusterDelete)
 async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
-    member = ordering.member_of(call, f"replctl volume remove {command.name}")
+    participant = ordering.participant_of(call, f"replctl volume remove {command.name}")
     entry_id = ordering.id_in(command)
     if command.dry_run and command.only_wait:
         why = "dry_run and only_wait exclude each other"
         raise UsageError(f"{command.name} is not deleted.", why, "replctl delete --help")
-    view = await member.copy.settled()
+    view = await participant.copy.settled()
     if (copy := kept_copies.with_id(view, command.name, entry_id)) is not None:
-        return await _erase_copy(member, view, command, *copy)
+        return await _erase_copy(participant, view, command, *copy)
     if command.former_on:
-        return await _erase_former(member, view, command, entry_id)
+        return await _erase_former(participant, view, command, entry_id)
     is_final = command.purge and not command.only_wait
     entry = orders.to_delete(view, command.name, entry_id, must_be_unique=is_final)
     # A node that passes a deletion on to the primary has made this check, and always adds the id.
@@ -57,29 +57,33 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
         _require_unneeded(view, entry)
     if command.dry_run:
         if not (entry.is_deleted or command.despite_use):
-            await _await_unused(member, entry)
-        preview = await previews.of_deletion(member, Delete(view, entry, command.purge))
+            await _await_unused(participant, entry)
+        preview = await previews.of_deletion(participant, Delete(view, entry, command.purge))
         return preview.as_result() | {"id": f"{entry.id:016x}"}
     is_changed = False
     if not (entry.is_deleted or command.only_wait):
-        answers = await _await_unused(member, entry)
+        answers = await _await_unused(participant, entry)
         primary = next(iter(live.serving(answers)), "")
-        if primary not in ("", member.node) and not command.here and view.are_upgraded([primary]):
-            return await _delete_on(primary, call, member, command, entry)
-        entry, is_changed = await _commit(call, member, entry, answers, command.purge)
+        if (
+            primary not in ("", participant.node)
+            and not command.here
+            and view.are_upgraded([primary])
+        ):
+            return await _delete_on(primary, call, participant, command, entry)
+        entry, is_changed = await _commit(call, participant, entry, answers, command.purge)
     elif is_final:
         deleted, purge = entry, Deletion(int(time.time()), is_purged=True)
         entry, is_changed = await ordering.change(
-            member, lambda view: orders.tombstone(view.catalogue.current(deleted), purge)
+            participant, lambda view: orders.tombstone(view.catalogue.current(deleted), purge)
         )
 
     def lags_of(view: ClusterView) -> Iterable[Lag]:
         current = view.catalogue.current(entry)
         return effects.of_deletion(view, current) if current.is_deleted else ()
 
-    _view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    _view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     is_last_reply = all(map(ordering.is_stuck, lags))
-    notes = await member.deletion_marker.notes_on(entry) if is_last_reply else []
+    notes = await participant.deletion_marker.notes_on(entry) if is_last_reply else []
     return ordering.progress(lags, is_changed) | {"id": f"{entry.id:016x}", "notes": notes}
 
 
@@ -93,12 +97,12 @@ def _require_unneeded(view: ClusterView, entry: VolumeEntry) -> None:
 
 
 async def _await_unused(
-    member: Member, entry: VolumeEntry, nodes: list[str] | None = None
+    participant: Participant, entry: VolumeEntry, nodes: list[str] | None = None
 ) -> Answers:
     """Return answers by which only the services use the volume. Raises Refused."""
     until_s = time.monotonic() + CLIENT_LEAVES_S
     while True:
-        answers, view = await member.inquiry.answers(entry, nodes), member.copy.view()
+        answers, view = await participant.inquiry.answers(entry, nodes), participant.copy.view()
         # A node that does not answer may still reach etcd.
         reported = {r.node: view.report_of(entry.name, r) for r in entry.placed}
         silent = {n: Answer(each) for n, each in reported.items() if answers.get(n, 1) is None}
@@ -113,7 +117,11 @@ async def _await_unused(
 
 
 async def _delete_on(
-    primary: str, call: Call, member: Member, command: commands.ClusterDelete, entry: VolumeEntry
+    primary: str,
+    call: Call,
+    participant: Participant,
+    command: commands.ClusterDelete,
+    entry: VolumeEntry,
 ) -> JsonObject:
     """Have the primary run a deletion, and return its result. Raises ReplError.
 
@@ -123,7 +131,7 @@ async def _delete_on(
     given.pop("is_live", None)  # release 0.4 would refuse it
     order = commands.ClusterDelete(**given)
     try:
-        return await member.inquiry.run(primary, order, "", SERVICES_TIMEOUT_S, call.caller_fd)
+        return await participant.inquiry.run(primary, order, "", SERVICES_TIMEOUT_S, call.caller_fd)
     except TimedOut as error:
         if error.code != "NODE_SILENT":
             raise
@@ -135,7 +143,7 @@ async def _delete_on(
 
 
 async def _commit(
-    call: Call, member: Member, entry: VolumeEntry, answers: Answers, is_purged: bool
+    call: Call, participant: Participant, entry: VolumeEntry, answers: Answers, is_purged: bool
 ) -> tuple[VolumeEntry, bool]:
     """Write a volume's tombstone. Return the entry, and whether it has changed.
 
@@ -146,8 +154,8 @@ async def _commit(
         if primary:
             # The primary may have yet to follow a rename.
             running = replace(entry, name=live.reports_in(answers)[primary].name)
-            await stack.enter_async_context(_vacated(call, member, running, primary))
-            answers = {**answers, **await _await_unused(member, entry, [primary])}
+            await stack.enter_async_context(_vacated(call, participant, running, primary))
+            answers = {**answers, **await _await_unused(participant, entry, [primary])}
         if not call.is_waiting():
             raise caller_gone(commands.ClusterDelete.verb)
         deletion = Deletion(int(time.time()), live.final_generation(answers), is_purged)
@@ -162,18 +170,18 @@ async def _commit(
             _require_unneeded(view, current)
             return orders.tombstone(current, deletion)
 
-        return await ordering.change(member, deleted)
+        return await ordering.change(participant, deleted)
 
 
 @contextlib.asynccontextmanager
 async def _vacated(
-    call: Call, member: Member, entry: VolumeEntry, primary: str
+    call: Call, participant: Participant, entry: VolumeEntry, primary: str
 ) -> AsyncIterator[None]:
-    is_here = primary == member.node
+    is_here = primary == participant.node
     vacating = removal.vacated(call.volumes, entry.name) if is_here else None
     async with contextlib.AsyncExitStack() as stack:
         try:
-            await stack.enter_async_context(vacating or _vacated_on(member, entry, primary))
+            await stack.enter_async_context(vacating or _vacated_on(participant, entry, primary))
         except ReplError as error:
             raise Refused(
                 f"Cannot delete {entry.name}: its services do not stop. They run on as before.",
@@ -187,20 +195,26 @@ async def _vacated(
 
 
 @contextlib.asynccontextmanager
-async def _vacated_on(member: Member, entry: VolumeEntry, primary: str) -> AsyncIterator[None]:
+async def _vacated_on(
+    participant: Participant, entry: VolumeEntry, primary: str
+) -> AsyncIterator[None]:
     """Stop the services on a primary that cannot do the deletion itself, as one of release 0.3."""
     try:
         if entry.settings.get("start"):
-            await member.inquiry.run(primary, ServicesStop(), entry.name, SERVICES_TIMEOUT_S)
+            await participant.inquiry.run(primary, ServicesStop(), entry.name, SERVICES_TIMEOUT_S)
         yield
     except ReplError:
         with contextlib.suppress(ReplError):  # its status says that they are held
-            await member.inquiry.run(primary, ServicesStart(), entry.name, SERVICES_TIMEOUT_S)
+            await participant.inquiry.run(primary, ServicesStart(), entry.name, SERVICES_TIMEOUT_S)
         raise
 
 
 async def _erase_copy(
-    member: Member, view: ClusterView, command: commands.ClusterDelete, node: str, kept: Kept
+    participant: Participant,
+    view: ClusterView,
+    command: commands.ClusterDelete,
+    node: str,
+    kept: Kept,
 ) -> JsonObject:
     """Erase one kept replica, which its own id names. Its volume and other copies stay."""
     result = {"id": f"{kept.entry_id:016x}", "notes": []}
@@ -213,14 +227,14 @@ async def _erase_copy(
     order = commands.KeptErase(entry_id=kept.entry_id, by=command.operator)
     if not view.older_than_0_5([node]):
         order = commands.KeptErase(**vars(order), kept_id=kept.id)
-    is_changed = bool((await member.inquiry.run(node, order))["count"])
+    is_changed = bool((await participant.inquiry.run(node, order))["count"])
 
     def lags_of(view: ClusterView) -> list[Lag]:
         is_listed = kept_copies.with_id(view, kept.name, kept.id) is not None
         return [Lag(node, "it still reports the copy")] if is_listed else []
 
     # The node has confirmed the erasure. This wait only keeps the next listing from showing it.
-    view, _lags = await ordering.wait(member, math.ceil(ordering.REPORT_AGE_S), lags_of)
+    view, _lags = await ordering.wait(participant, math.ceil(ordering.REPORT_AGE_S), lags_of)
     others = kept_copies.nodes_with_other_copies(view, kept)
     if others:
         note = f"Other copies stay on {' and '.join(others)}:  replctl list {kept.name} --deleted"
@@ -229,7 +243,7 @@ async def _erase_copy(
 
 
 async def _erase_former(
-    member: Member, view: ClusterView, command: commands.ClusterDelete, entry_id: int
+    participant: Participant, view: ClusterView, command: commands.ClusterDelete, entry_id: int
 ) -> JsonObject:
     """Erase what one node keeps of a volume. One that is not put away yet goes when it is."""
     node, is_changed, note = command.former_on, False, ""
@@ -261,18 +275,18 @@ async def _erase_former(
             return preview.as_result() | {"id": f"{entry_id:016x}"}
         if view.is_up(node) and view.are_upgraded([node]):
             order = commands.KeptErase(entry_id=entry_id, by=command.operator)
-            is_changed = bool((await member.inquiry.run(node, order))["count"])
+            is_changed = bool((await participant.inquiry.run(node, order))["count"])
         if named is not None and not is_changed:
-            _entry, is_changed = await ordering.change(member, given_up)
+            _entry, is_changed = await ordering.change(participant, given_up)
         note = "" if is_changed else f"{node} keeps no former replica of {command.name}."
-    _view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    _view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     notes = [note] if note and not lags else []
     return ordering.progress(lags, is_changed) | {"id": f"{entry_id:016x}", "notes": notes}
 
 
 @handles(commands.ClusterUndelete)
 async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
-    member = ordering.member_of(call, "replctl volume create")
+    participant = ordering.participant_of(call, "replctl volume create")
     order = undeleting.Undelete(
         command.name,
         command.new_name or command.name,
@@ -281,18 +295,20 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
         command.lose_data,
     )
     ordering.require_name(order.new_name)
-    view, is_changed, notes = await member.copy.settled(), False, list[str]()
+    view, is_changed, notes = await participant.copy.settled(), False, list[str]()
     if command.only_wait:
         entry = orders.find(view, order.new_name)
     elif order.entry_id in view.catalogue.strays:
-        entry, _ = await ordering.change(member, lambda it: undeleting.taken_back(it, order))
+        entry, _ = await ordering.change(participant, lambda it: undeleting.taken_back(it, order))
         is_changed = True
     elif (made := undeleting.already_back(view, order)) is not None:
         entry = made
     else:
-        choice = undeleting.choose(view, order, await member.inquiry.inventories(view, order.name))
+        choice = undeleting.choose(
+            view, order, await participant.inquiry.inventories(view, order.name)
+        )
         reservation = commands.KeptReserve(kept_id=choice.chosen.kept.id)
-        reserved = await member.inquiry.run(choice.chosen.node, reservation)
+        reserved = await participant.inquiry.run(choice.chosen.node, reservation)
         kept = encoding.decode(Kept, reserved["kept"])
 
         def decide(view: ClusterView) -> VolumeEntry:
@@ -301,35 +317,35 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
             entry, notes[:] = undeleting.revive(view, order, choice, kept, random_id)
             return entry
 
-        entry, is_changed = await ordering.change(member, decide)
+        entry, is_changed = await ordering.change(participant, decide)
 
     def lags_of(view: ClusterView) -> Iterable[Lag]:
         current = view.catalogue.current(entry)
         return () if current.is_deleted else effects.of_revival(view, current)
 
-    view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     if all(map(ordering.is_stuck, lags)):
-        notes += await member.deletion_marker.notes_on(entry)
+        notes += await participant.deletion_marker.notes_on(entry)
     return ordering.result(view, entry, lags, is_changed, notes)
 
 
 @handles(commands.KeptInventory)
 async def inventory(call: Call, command: commands.KeptInventory) -> JsonObject:
-    wastebasket = ordering.member_of(call, "replctl status").wastebasket
+    wastebasket = ordering.participant_of(call, "replctl status").wastebasket
     with _explained(call):
         return {"found": encoding.encode(await wastebasket.inventory(command.name))}
 
 
 @handles(commands.KeptReserve)
 async def reserve(call: Call, command: commands.KeptReserve) -> JsonObject:
-    wastebasket = ordering.member_of(call, "replctl status").wastebasket
+    wastebasket = ordering.participant_of(call, "replctl status").wastebasket
     with _explained(call):
         return {"kept": encoding.encode(await wastebasket.reserve(command.kept_id))}
 
 
 @handles(commands.KeptErase)
 async def erase(call: Call, command: commands.KeptErase) -> JsonObject:
-    wastebasket = ordering.member_of(call, "replctl status").wastebasket
+    wastebasket = ordering.participant_of(call, "replctl status").wastebasket
     with _explained(call):
         count = await wastebasket.erase_former(command.entry_id, command.kept_id, command.operator)
     return {"count": count}
@@ -337,7 +353,7 @@ async def erase(call: Call, command: commands.KeptErase) -> JsonObject:
 
 @handles(commands.MakeRoom)
 async def make_room(call: Call, command: commands.MakeRoom) -> JsonObject:
-    wastebasket = ordering.member_of(call, "replctl status").wastebasket
+    wastebasket = ordering.participant_of(call, "replctl status").wastebasket
     ordering.require_name(command.volume)
     if not (command.path.startswith("/") and command.path.isprintable()):
         raise UsageError(f"{command.path!r} cannot be used.", "it is not an absolute path")

@@ -21,57 +21,69 @@ MARK_TIMEOUT_S: Final = 30.0
 @handles(commands.DiskDrain)
 @handles(commands.DiskResume)
 async def set_disk(call: Call, command: commands.DiskOrder) -> JsonObject:
-    member, node, path = ordering.member_of(call, _INSTEAD), command.node, _path_in(command)
+    participant, node, path = (
+        ordering.participant_of(call, _INSTEAD),
+        command.node,
+        _path_in(command),
+    )
     is_drain, is_changed = isinstance(command, commands.DiskDrain), False
     drain = DrainedDisk(path, command.in_place) if isinstance(command, commands.DiskDrain) else None
     decide = partial(orders.set_disk, node=node, path=path, drain=drain)
     if isinstance(command, commands.DiskDrain) and command.dry_run:
-        return (await previews.of_drain(member, decide, path)).as_result()
+        return (await previews.of_drain(participant, decide, path)).as_result()
     if command.only_wait:
-        placement.require_node(await member.copy.refresh(with_reports=True), node)
+        placement.require_node(await participant.copy.refresh(with_reports=True), node)
     else:
         if isinstance(command, commands.DiskDrain):
-            await previews.confirm_drain(member, decide, path, is_confirmed=command.confirm)
-        _entry, is_changed = await ordering.change(member, decide)
-        await ordering.try_again_on(member, node)
+            await previews.confirm_drain(participant, decide, path, is_confirmed=command.confirm)
+        _entry, is_changed = await ordering.change(participant, decide)
+        await ordering.try_again_on(participant, node)
     _view, lags = await ordering.wait(
-        member, command.wait_s, lambda view: effects.of_disk(view, node, path) if is_drain else ()
+        participant,
+        command.wait_s,
+        lambda view: effects.of_disk(view, node, path) if is_drain else (),
     )
     return ordering.progress(lags, is_changed)
 
 
 @handles(commands.DiskMark)
 async def mark(call: Call, command: commands.DiskMark) -> JsonObject:
-    member, node, path = ordering.member_of(call, _INSTEAD), command.node, _path_in(command)
+    participant, node, path = (
+        ordering.participant_of(call, _INSTEAD),
+        command.node,
+        _path_in(command),
+    )
     is_changed = False
     if not command.only_wait:
-        placement.require_disk(await member.copy.refresh(with_reports=True), node, path)
+        placement.require_disk(await participant.copy.refresh(with_reports=True), node, path)
         order = commands.MarkHere(path=path, by=command.operator)
-        is_changed = (await member.inquiry.run(node, order, "", MARK_TIMEOUT_S))["changed"]
+        is_changed = (await participant.inquiry.run(node, order, "", MARK_TIMEOUT_S))["changed"]
         if is_changed:  # a drain was for the disk that this one replaces
             await ordering.change(
-                member, partial(orders.set_disk, node=node, path=path, drain=None)
+                participant, partial(orders.set_disk, node=node, path=path, drain=None)
             )
     _view, lags = await ordering.wait(
-        member, command.wait_s, lambda v: effects.of_mark(v, node, path)
+        participant, command.wait_s, lambda v: effects.of_mark(v, node, path)
     )
     return ordering.progress(lags, is_changed)
 
 
 @handles(commands.MarkHere)
 async def mark_here(call: Call, command: commands.MarkHere) -> JsonObject:
-    member = ordering.member_of(call, _INSTEAD)
-    return {"changed": await member.mark_disk(command.path, command.operator)}
+    participant = ordering.participant_of(call, _INSTEAD)
+    return {"changed": await participant.mark_disk(command.path, command.operator)}
 
 
 @handles(commands.DiskRelease)
 async def release(call: Call, command: commands.DiskRelease) -> JsonObject:
-    member = ordering.member_of(call, _INSTEAD)
-    if command.node != member.node:
-        placement.require_node(member.copy.view(), command.node)
+    participant = ordering.participant_of(call, _INSTEAD)
+    if command.node != participant.node:
+        placement.require_node(participant.copy.view(), command.node)
         relayed = commands.DiskRelease(node=command.node, path=command.path, by=command.operator)
-        return await member.inquiry.run(command.node, relayed, "", MARK_TIMEOUT_S)
-    return {"released_bytes": await member.release_reserve(_path_in(command), command.operator)}
+        return await participant.inquiry.run(command.node, relayed, "", MARK_TIMEOUT_S)
+    return {
+        "released_bytes": await participant.release_reserve(_path_in(command), command.operator)
+    }
 
 
 def _path_in(command: commands.DiskOrder | commands.DiskRelease) -> str:

@@ -120,8 +120,12 @@ class _Wait:
             self._check_may_wait(has_taken_writes)
 
     def _is_down(self) -> bool:
-        member = self._call.member
-        return bool(member and member.copy.is_fresh and not member.copy.view().is_up(self._node))
+        participant = self._call.participant
+        return bool(
+            participant
+            and participant.copy.is_fresh
+            and not participant.copy.view().is_up(self._node)
+        )
 
     async def _ask(self, is_frozen: bool, timeout_s: float) -> JsonObject:
         call = self._call

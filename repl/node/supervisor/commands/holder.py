@@ -41,7 +41,10 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
     if command.node != me and command.node not in config.peers:
         why = f"the nodes are: {', '.join(sorted([me, *config.peers]))}"
         raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
-    if call.member and call.member.copy.view().state_of(command.node) is NodeState.REMOVED:
+    if (
+        call.participant
+        and call.participant.copy.view().state_of(command.node) is NodeState.REMOVED
+    ):
         why = f"{command.node} is removed"
         advice: Steps = f"replctl node resume {command.node}"
         raise Refused(what, why, advice, code="ATTACH_IMPOSSIBLE")
@@ -102,11 +105,11 @@ def _check_migration(call: Call, command: Acquire, what: str) -> None:
     if command.beside not in nodes:
         why = f"there is no node {command.beside!r}; the nodes are: {', '.join(nodes)}"
         raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
-    if call.member is None:
+    if call.participant is None:
         return
     # The primary checks the peers that are connected. The catalogue also knows those that are down.
-    view = call.member.copy.view()
-    reporting = [node for node in call.member.locate(call.name) if node in view.reports]
+    view = call.participant.copy.view()
+    reporting = [node for node in call.participant.locate(call.name) if node in view.reports]
     if old := view.older_than_0_5(reporting):
         why = f"{old[0]} runs a version of repld that would forget a second holder"
         raise Refused(what, why, f"upgrade {old[0]}, then repeat the command", code="PEER_TOO_OLD")
@@ -176,7 +179,7 @@ async def route(call: Call, command: Route) -> JsonObject:
     _require_cluster(config)
     me, has_tls = config.node.name, config.tls is not None
     known = {**config.peers, me: _self_as_peer(config)}
-    nodes = list(call.member.locate(command.volume) if call.member else ())
+    nodes = list(call.participant.locate(command.volume) if call.participant else ())
     if (here := config.volumes.get(command.volume)) is not None:
         nodes += [me, *here.peers]
     paths = call.paths

@@ -27,7 +27,7 @@ from repl.cluster.catalogue.requests import effects, imports, orders
 from repl.cluster.catalogue.requests.effects import Lag
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.node.supervisor.catalogue import imports as unfinished
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands import ordering
 from repl.node.supervisor.commands.call import Call, handles
 
@@ -40,11 +40,11 @@ _PASSING: Final = ("VOLUME_BUSY", "NOT_PRIMARY", "SNAPSHOT_NOT_HELD")
 _IN_FILES: Final = "replctl volume create"
 
 
-async def _target_of(member: Member, command: commands.VolumeOrder) -> VolumeEntry:
+async def _target_of(participant: Participant, command: commands.VolumeOrder) -> VolumeEntry:
     """Return the volume of a step. Its name would not do, because a later import may have it."""
     if not ordering.id_in(command):
         raise _interrupted(command.name, "the request lacks the volume's id")
-    return await ordering.target_of(member, command)
+    return await ordering.target_of(participant, command)
 
 
 def _require_waiting(entry: VolumeEntry) -> None:
@@ -57,9 +57,9 @@ def _interrupted(name: str, why: str) -> Refused:
     return Refused(what, why, f"replctl list {name}", code="IMPORT_INTERRUPTED")
 
 
-async def _primary_of(member: Member, entry: VolumeEntry) -> str:
+async def _primary_of(participant: Participant, entry: VolumeEntry) -> str:
     """Return the node that answers that it serves this very volume, and admits no client."""
-    answers = await member.inquiry.answers(entry)
+    answers = await participant.inquiry.answers(entry)
     primaries = live.serving(answers)
     answer = answers[primaries[0]] if len(primaries) == 1 else None
     if answer is None or not answer.is_creating:
@@ -71,44 +71,45 @@ async def _primary_of(member: Member, entry: VolumeEntry) -> str:
 
 @handles(commands.ImageOpen)
 async def open_volume(call: Call, command: commands.ImageOpen) -> JsonObject:
-    member = ordering.member_of(call, _IN_FILES)
-    entry = await _target_of(member, command)
+    participant = ordering.participant_of(call, _IN_FILES)
+    entry = await _target_of(participant, command)
     _require_waiting(entry)
     until_s = time.monotonic() + OPENING_S
     while True:
         try:
-            return await _begin_restore(member, entry)
+            return await _begin_restore(participant, entry)
         except Refused as refusal:
             if refusal.code not in _PASSING or time.monotonic() > until_s:
                 raise
         await asyncio.sleep(OPENING_PAUSE_S)
 
 
-async def _begin_restore(member: Member, entry: VolumeEntry) -> JsonObject:
-    node = await _primary_of(member, entry)
-    begun = await member.inquiry.run(node, RestoreBegin(), entry.name)
+async def _begin_restore(participant: Participant, entry: VolumeEntry) -> JsonObject:
+    node = await _primary_of(participant, entry)
+    begun = await participant.inquiry.run(node, RestoreBegin(), entry.name)
     # The worker knows only the name. The restore keeps clients out, but has written nothing yet.
-    answer = (await member.inquiry.answers(entry, [node]))[node]
+    answer = (await participant.inquiry.answers(entry, [node]))[node]
     if answer is None or not answer.is_creating:
         raise _interrupted(entry.name, f"{node} does not confirm that it still has that volume")
-    await member.inquiry.run(node, RestoreWrite(ticket=begun["ticket"]), entry.name)
+    await participant.inquiry.run(node, RestoreWrite(ticket=begun["ticket"]), entry.name)
     return {"node": node, "ticket": begun["ticket"], "export": begun["export"]}
 
 
 @handles(commands.ImageFinish)
 async def finish(call: Call, command: commands.ImageFinish) -> JsonObject:
-    member = ordering.member_of(call, _IN_FILES)
-    entry = await _target_of(member, command)
+    participant = ordering.participant_of(call, _IN_FILES)
+    entry = await _target_of(participant, command)
     is_changed = False
     if not command.only_wait:
         _require_waiting(entry)
         # Only the restore that has had the caller's writes knows the ticket. Its reply shows that
         # they are durable on every member.
         ending = RestoreFinish(ticket=command.ticket, backup=COPY_ID)
-        await member.inquiry.run(command.node, ending, entry.name)
-        await _delete_snapshots(member, command.node, entry)
+        await participant.inquiry.run(command.node, ending, entry.name)
+        await _delete_snapshots(participant, command.node, entry)
         entry, is_changed = await ordering.change(
-            member, lambda view: imports.as_if_finished(orders.find(view, entry.name, entry.id))
+            participant,
+            lambda view: imports.as_if_finished(orders.find(view, entry.name, entry.id)),
         )
 
     def lags_of(view: ClusterView) -> Iterable[Lag]:
@@ -117,30 +118,30 @@ async def finish(call: Call, command: commands.ImageFinish) -> JsonObject:
             return ()
         return effects.of_creation(view, current, allows_degraded=command.allow_degraded)
 
-    view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     return ordering.result(view, entry, lags, is_changed)
 
 
-async def _delete_snapshots(member: Member, node: str, entry: VolumeEntry) -> None:
+async def _delete_snapshots(participant: Participant, node: str, entry: VolumeEntry) -> None:
     """Delete the snapshots that the restore has taken. One that stays only costs space."""
-    listing = await member.inquiry.snapshots(entry, node)
+    listing = await participant.inquiry.snapshots(entry, node)
     for each in listing["snapshots"] if listing else ():
         with contextlib.suppress(ReplError):
-            await member.inquiry.run(node, SnapshotDelete(name=each["name"]), entry.name)
+            await participant.inquiry.run(node, SnapshotDelete(name=each["name"]), entry.name)
 
 
 @handles(commands.ImageAbandon)
 async def abandon(call: Call, command: commands.ImageAbandon) -> JsonObject:
-    member = ordering.member_of(call, _IN_FILES)
+    participant = ordering.participant_of(call, _IN_FILES)
     try:
-        entry = await _target_of(member, command)
+        entry = await _target_of(participant, command)
     except NoSuchThing:
         return ordering.progress([], False)
     if command.only_wait:
         raise _interrupted(entry.name, "it has not been abandoned")
-    await unfinished.remove(member.copy, member.inquiry, entry, is_own=True)
+    await unfinished.remove(participant.copy, participant.inquiry, entry, is_own=True)
     _view, lags = await ordering.wait(
-        member,
+        participant,
         min(command.wait_s, ERASING_S),
         lambda view: effects.of_deletion(view, view.catalogue.current(entry)),
     )
@@ -150,8 +151,8 @@ async def abandon(call: Call, command: commands.ImageAbandon) -> JsonObject:
 @handles(SnapshotDelete)
 async def delete_snapshot(call: Call, command: SnapshotDelete) -> JsonObject:
     """Keep a snapshot for a copy that has yet to open it. The worker knows only of readers."""
-    member = call.member
-    if member and orders.unfinished_copies(member.copy.view(), call.name, command.name):
-        await member.try_refresh(with_reports=False)  # the copy may have just finished
-        orders.require_uncopied(member.copy.view(), call.name, command.name)
+    participant = call.participant
+    if participant and orders.unfinished_copies(participant.copy.view(), call.name, command.name):
+        await participant.try_refresh(with_reports=False)  # the copy may have just finished
+        orders.require_uncopied(participant.copy.view(), call.name, command.name)
     return await call.forward(command)

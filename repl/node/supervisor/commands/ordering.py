@@ -23,7 +23,7 @@ from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.health.remarks import listed
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.messages.steps import Advice, Step, Steps
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands.call import Call
 
 POLL_PAUSE_S: Final = 0.1
@@ -35,10 +35,10 @@ TRY_AGAIN_S: Final = 5.0
 _Entry = TypeVar("_Entry", NodeEntry, VolumeEntry)
 
 
-def member_of(call: Call, instead: Steps) -> Member:
-    """Return this node as a member. Without a catalogue, refuse and advise `instead`."""
-    if call.member is not None:
-        return call.member
+def participant_of(call: Call, instead: Steps) -> Participant:
+    """Return this node as a participant. Without a catalogue, refuse and advise `instead`."""
+    if call.participant is not None:
+        return call.participant
     advice = Advice(
         *(each if each.place else replace(each, where="each node") for each in Advice(instead))
     )
@@ -64,13 +64,15 @@ def id_in(command: commands.VolumeOrder) -> int:
     return int(command.id or "0", 16)
 
 
-async def target_of(member: Member, command: commands.VolumeOrder) -> VolumeEntry:
+async def target_of(participant: Participant, command: commands.VolumeOrder) -> VolumeEntry:
     """Return the volume that an order means. From here on, the order goes by its id."""
     entry_id = id_in(command)
-    return orders.find(await member.copy.settled(), command.name, entry_id)
+    return orders.find(await participant.copy.settled(), command.name, entry_id)
 
 
-async def change(member: Member, decide: Callable[[ClusterView], _Entry]) -> tuple[_Entry, bool]:
+async def change(
+    participant: Participant, decide: Callable[[ClusterView], _Entry]
+) -> tuple[_Entry, bool]:
     """Write an entry. Return it, and whether it has changed.
 
     A report may still name a client that has just left, so a refusal for that is outwaited.
@@ -80,45 +82,45 @@ async def change(member: Member, decide: Callable[[ClusterView], _Entry]) -> tup
     def deciding(view: ClusterView) -> _Entry:
         nonlocal is_new
         entry = decide(view)
-        is_new = entry != member.copy.etcd.entries.get(entry.key)
+        is_new = entry != participant.copy.etcd.entries.get(entry.key)
         return entry
 
     while True:
         try:
-            return await member.copy.change(deciding), is_new
+            return await participant.copy.change(deciding), is_new
         except Refused as refusal:
             if refusal.code not in ("VOLUME_IN_USE", "NODE_IN_USE") or time.monotonic() > until_s:
                 raise
         await asyncio.sleep(POLL_PAUSE_S)
 
 
-async def try_again(member: Member, names: Iterable[str]) -> None:
+async def try_again(participant: Participant, names: Iterable[str]) -> None:
     """Have the nodes repeat the work on these volumes that they report as blocked."""
-    view, names = member.copy.view(), set(names)
+    view, names = participant.copy.view(), set(names)
 
     async def tell(node: str) -> None:
         reports = view.reports[node].replicas
         if blocked := sorted(name for name in names & reports.keys() if reports[name].is_blocked):
             with contextlib.suppress(ReplError):  # the wait then ends with the old cause
                 order = commands.TryAgain(volumes="\n".join(blocked))
-                await member.inquiry.run(node, order, "", TRY_AGAIN_S)
+                await participant.inquiry.run(node, order, "", TRY_AGAIN_S)
 
     await asyncio.gather(*map(tell, filter(view.is_up, view.reports)))
 
 
-async def try_again_on(member: Member, node: str) -> None:
+async def try_again_on(participant: Participant, node: str) -> None:
     """Let an order on a node begin anew what was given up or is blocked there."""
-    view = member.copy.view()
+    view = participant.copy.view()
     volumes = [each for each in view.catalogue.live if each.replica_on(node)]
     with contextlib.suppress(ReplError):  # the order stands, and the wait names the setbacks
         for each in (each for each in volumes if each.setbacks):
-            await member.copy.change(partial(orders.without_setbacks, volume=each, node=node))
+            await participant.copy.change(partial(orders.without_setbacks, volume=each, node=node))
     running = view.reports[node].replicas if node in view.reports else ()
-    await try_again(member, [*running, *(each.name for each in volumes)])
+    await try_again(participant, [*running, *(each.name for each in volumes)])
 
 
 async def wait(
-    member: Member, wait_s: int, lags_of: Callable[[ClusterView], Iterable[Lag]]
+    participant: Participant, wait_s: int, lags_of: Callable[[ClusterView], Iterable[Lag]]
 ) -> tuple[ClusterView, list[Lag]]:
     """Wait until nothing lags, or only what will not pass by itself.
 
@@ -127,34 +129,34 @@ async def wait(
     """
     until_s = time.monotonic() + min(max(0, wait_s), WAIT_S_MAX)
     # A caller that does not wait could never see a heartbeat from after its request.
-    since_s = member.copy.requested_s if wait_s > 0 else -math.inf
+    since_s = participant.copy.requested_s if wait_s > 0 else -math.inf
     while True:
         try:
-            await member.copy.refresh(with_reports=True)
+            await participant.copy.refresh(with_reports=True)
         except Refused as refusal:
-            why = f"it cannot read the catalogue: {member.copy.error}"
+            why = f"it cannot read the catalogue: {participant.copy.error}"
             trouble = Trouble(refusal.code, why, refusal.advice)
-            return member.copy.view(), [Lag(member.node, why, trouble)]
-        lags = list(lags_of(member.copy.view(since_s)))
+            return participant.copy.view(), [Lag(participant.node, why, trouble)]
+        lags = list(lags_of(participant.copy.view(since_s)))
         limit_s = until_s
         if all(each.is_unconfirmed for each in lags):
             limit_s = max(until_s, since_s + REPORT_AGE_S)
         if all(map(is_stuck, lags)) or time.monotonic() >= limit_s:
-            return member.copy.view(), lags
+            return participant.copy.view(), lags
         await asyncio.sleep(POLL_PAUSE_S)
 
 
-async def await_first_heartbeats(member: Member) -> str:
+async def await_first_heartbeats(participant: Participant) -> str:
     """Give each node the time of a heartbeat to confirm the report that a new daemon has found.
 
     Return why etcd could not be read meanwhile, or "".
     """
-    while time.monotonic() < member.copy.etcd.watched_s + REPORT_AGE_S:
-        view = member.copy.view()
+    while time.monotonic() < participant.copy.etcd.watched_s + REPORT_AGE_S:
+        view = participant.copy.view()
         if not any(map(view.is_up, view.unconfirmed)):
             break
         await asyncio.sleep(POLL_PAUSE_S)
-        if stale := await member.try_refresh():
+        if stale := await participant.try_refresh():
             return stale
     return ""
 

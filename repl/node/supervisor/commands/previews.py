@@ -23,7 +23,7 @@ from repl.cluster.catalogue.requests.consequences import (
 )
 from repl.cluster.catalogue.requests.preview import Preview
 from repl.node.supervisor.catalogue.copy import require_fitting
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.catalogue.survey import survey
 from repl.node.supervisor.commands import ordering
 
@@ -38,7 +38,7 @@ class _NotWritten(Exception):
 
 
 async def rehearse(
-    member: Member, decide: Callable[[ClusterView], _Entry]
+    participant: Participant, decide: Callable[[ClusterView], _Entry]
 ) -> tuple[ClusterView, _Entry]:
     """Return the entry that a request would write, and the view for it. Raises its refusal."""
     decided: list[tuple[ClusterView, _Entry]] = []
@@ -50,32 +50,40 @@ async def rehearse(
         raise _NotWritten
 
     with contextlib.suppress(_NotWritten):
-        await ordering.change(member, stop_before_writing)
+        await ordering.change(participant, stop_before_writing)
     return decided[0]
 
 
-async def of_settings(member: Member, view: ClusterView, change: ChangeSettings) -> Preview:
+async def of_settings(
+    participant: Participant, view: ClusterView, change: ChangeSettings
+) -> Preview:
     """Return what a change of a volume's settings would destroy."""
     may_drop = consequences.may_drop_snapshots(change)
     shrink = consequences.shrink_in(view, change.new)
-    seen = await survey(member.inquiry, change.old, with_snapshots=may_drop or shrink is not None)
+    seen = await survey(
+        participant.inquiry, change.old, with_snapshots=may_drop or shrink is not None
+    )
     return consequences.of(replace(change, shrink=shrink), seen)
 
 
-async def require_harmless_shrink(member: Member, old: VolumeEntry, new: VolumeEntry) -> None:
+async def require_harmless_shrink(
+    participant: Participant, old: VolumeEntry, new: VolumeEntry
+) -> None:
     """Raise NotConfirmed if a new request for two replicas removes the only copy of a snapshot."""
     if not old.is_shrinking:
-        view = member.copy.view()
-        preview = await _only_copies(member, view, [consequences.shrink_in(view, new)])
+        view = participant.copy.view()
+        preview = await _only_copies(participant, view, [consequences.shrink_in(view, new)])
         consequences.require_second_copies(preview, new.name)
 
 
-async def of_deletion(member: Member, request: Delete) -> Preview:
+async def of_deletion(participant: Participant, request: Delete) -> Preview:
     """Return what a deletion or a purge would destroy."""
     view = request.view
     volume = request.volume
     if not volume.is_deleted:
-        return consequences.of(request, await survey(member.inquiry, volume, with_snapshots=True))
+        return consequences.of(
+            request, await survey(participant.inquiry, volume, with_snapshots=True)
+        )
     keepers = [node for node, kept in view.kept() if kept.entry_id == volume.id]
     return consequences.of(request, _down_among(view, [*volume.named_nodes, *keepers]))
 
@@ -100,7 +108,9 @@ def _down_among(view: ClusterView, nodes: Sequence[str]) -> Seen:
 
 
 async def _of_volumes(
-    member: Member, view: ClusterView, requests: Sequence[tuple[VolumeEntry, consequences.Request]]
+    participant: Participant,
+    view: ClusterView,
+    requests: Sequence[tuple[VolumeEntry, consequences.Request]],
 ) -> Preview:
     down = [node for node in view.catalogue.nodes if not view.is_up(node)]
     slots = asyncio.Semaphore(SURVEYS_MAX)
@@ -108,45 +118,49 @@ async def _of_volumes(
     async def of_volume(volume: VolumeEntry, request: consequences.Request) -> Preview:
         is_move = isinstance(request, MoveReplica)
         async with slots:
-            seen = await survey(member.inquiry, volume, with_snapshots=is_move, skipped=down)
+            seen = await survey(participant.inquiry, volume, with_snapshots=is_move, skipped=down)
         return consequences.of(request, seen)
 
     return sum(await asyncio.gather(*(of_volume(*each) for each in requests)), Preview())
 
 
-async def of_move(member: Member, decide: Callable[[ClusterView], VolumeEntry]) -> Preview:
+async def of_move(
+    participant: Participant, decide: Callable[[ClusterView], VolumeEntry]
+) -> Preview:
     """Return what a move, or its cancellation, would destroy. Raises the request's refusal."""
-    view, volume = await rehearse(member, decide)
+    view, volume = await rehearse(participant, decide)
     request = consequences.move_in(view, volume) or Untouched(volume.name)
-    return await _of_volumes(member, view, [(volume, request)])
+    return await _of_volumes(participant, view, [(volume, request)])
 
 
 async def _drained(
-    member: Member, decide: Callable[[ClusterView], NodeEntry]
+    participant: Participant, decide: Callable[[ClusterView], NodeEntry]
 ) -> tuple[ClusterView, NodeEntry]:
     """Return the cluster as it would be after a drain's entry is written, and that entry."""
-    view, entry = await rehearse(member, decide)
+    view, entry = await rehearse(participant, decide)
     catalogue = replace(view.catalogue, nodes={**view.catalogue.nodes, entry.name: entry})
     return replace(view, catalogue=catalogue), entry
 
 
 async def of_drain(
-    member: Member, decide: Callable[[ClusterView], NodeEntry], path: str = ""
+    participant: Participant, decide: Callable[[ClusterView], NodeEntry], path: str = ""
 ) -> Preview:
     """Return what a drain or a removal would destroy. Raises the request's refusal.
 
     path: the disk, if only that is drained.
     """
-    view, node = await _drained(member, decide)
+    view, node = await _drained(participant, decide)
     if node.state is NodeState.DRAINED and not path:
         served = [each for each in view.catalogue.live if node.name in view.primaries_of(each)]
-        return await _of_volumes(member, view, [(each, Untouched(each.name)) for each in served])
+        return await _of_volumes(
+            participant, view, [(each, Untouched(each.name)) for each in served]
+        )
     moves = consequences.moves_from(view, node.name, path)
-    return await _of_volumes(member, view, [(each.volume, each) for each in moves])
+    return await _of_volumes(participant, view, [(each.volume, each) for each in moves])
 
 
 async def _only_copies(
-    member: Member, view: ClusterView, moves: Sequence[MoveReplica | CancelMove | None]
+    participant: Participant, view: ClusterView, moves: Sequence[MoveReplica | CancelMove | None]
 ) -> Preview:
     """Return the preview of those moves that can remove the only copy of a snapshot."""
     risky = [
@@ -156,31 +170,31 @@ async def _only_copies(
         and view.is_up(each.leaving)
         and not consequences.waits_for_snapshots(each)
     ]
-    return await _of_volumes(member, view, risky)
+    return await _of_volumes(participant, view, risky)
 
 
 async def confirm_move(
-    member: Member, decide: Callable[[ClusterView], VolumeEntry], *, is_confirmed: bool
+    participant: Participant, decide: Callable[[ClusterView], VolumeEntry], *, is_confirmed: bool
 ) -> tuple[str, ...]:
     """Return the ids of the snapshots whose only copy a move may remove. Raises ReplError."""
-    view, volume = await rehearse(member, decide)
-    preview = await _only_copies(member, view, [consequences.move_in(view, volume)])
+    view, volume = await rehearse(participant, decide)
+    preview = await _only_copies(participant, view, [consequences.move_in(view, volume)])
     if not is_confirmed:
         consequences.require_second_copies(preview, volume.name)
     return tuple(each.id for each in preview.snapshots)
 
 
 async def confirm_drain(
-    member: Member,
+    participant: Participant,
     decide: Callable[[ClusterView], NodeEntry],
     path: str = "",
     *,
     is_confirmed: bool,
 ) -> None:
     """Record for each volume which snapshots a drain may remove for good. Raises ReplError."""
-    view, node = await _drained(member, decide)
+    view, node = await _drained(participant, decide)
     moves = consequences.moves_from(view, node.name, path)
-    preview = await _only_copies(member, view, moves)
+    preview = await _only_copies(participant, view, moves)
     if not is_confirmed:
         consequences.require_second_copies(preview, node.name)
     for move in moves:
@@ -191,7 +205,7 @@ async def confirm_drain(
             and move.is_in_place
             and ids != volume.expendable_snapshots
         ):
-            await member.copy.change(partial(_with_expendable, volume=volume, ids=ids))
+            await participant.copy.change(partial(_with_expendable, volume=volume, ids=ids))
 
 
 def _with_expendable(

@@ -51,7 +51,7 @@ def _primary_peer(volume: VolumeStatus) -> str:
 async def locate(call: Call, name: str) -> str:
     """Return the primary of any volume, or else a node with a replica. Raises NoSuchThing."""
     nodes = [call.config.node.name] if name in call.volumes.workers else []
-    nodes += call.member.locate(name) if call.member else ()
+    nodes += call.participant.locate(name) if call.participant else ()
     if not nodes:
         raise NoSuchThing(f"There is no volume {name[:64]}.", "no node has it", "replctl list")
     answering = []

@@ -20,7 +20,7 @@ from repl.cluster.catalogue.requests.renaming import Rename
 from repl.messages.errors import NoSuchThing, Refused, TimedOut
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.catalogue import removal
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands import ordering
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.remote.relay import SERVICES_TIMEOUT_S
@@ -32,42 +32,42 @@ _RETRY_PAUSE_S: Final = 0.25
 
 @handles(ClusterRename)
 async def rename(call: Call, command: ClusterRename) -> JsonObject:
-    member = ordering.member_of(
+    participant = ordering.participant_of(
         call, Step("rename the volume's table, then", "replctl config reload")
     )
     request = Rename(command.name, command.new_name, ordering.id_in(command))
     ordering.require_name(request.new_name)
-    entry = renaming.target(await member.copy.settled(), request)
+    entry = renaming.target(await participant.copy.settled(), request)
     is_changed = False
     if entry.name != request.new_name:
         if command.only_wait:
             what = f"{entry.name} is not renamed to {request.new_name}."
             raise NoSuchThing(what, "no such request is recorded", "replctl list")
-        answers = await _await_renamable(member, entry, request.new_name)
+        answers = await _await_renamable(participant, entry, request.new_name)
         primary = next(iter(live.serving(answers)), "")
-        if primary not in ("", member.node) and not command.here:
-            return await _rename_on(primary, call, member, command, entry)
-        entry = await _commit(call, member, entry, request.new_name, primary)
+        if primary not in ("", participant.node) and not command.here:
+            return await _rename_on(primary, call, participant, command, entry)
+        entry = await _commit(call, participant, entry, request.new_name, primary)
         is_changed = True
 
     def lags_of(view: ClusterView) -> Iterable[Lag]:
         current = view.catalogue.current(entry)
         return () if current.is_deleted else effects.of_rename(view, current)
 
-    view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     notes = _notes(view, entry)
     if all(map(ordering.is_stuck, lags)):
-        notes += await member.deletion_marker.notes_on(entry)
+        notes += await participant.deletion_marker.notes_on(entry)
     return ordering.result(view, entry, lags, is_changed, notes)
 
 
-async def _await_renamable(member: Member, entry: VolumeEntry, new_name: str) -> Answers:
+async def _await_renamable(participant: Participant, entry: VolumeEntry, new_name: str) -> Answers:
     """Return answers by which the volume may be renamed. Raises ReplError."""
     until_s = time.monotonic() + ordering.REPORT_AGE_S
     while True:
-        view = await member.copy.refresh(with_reports=True)
+        view = await participant.copy.refresh(with_reports=True)
         current = orders.find(view, entry.name, entry.id)
-        answers = await member.inquiry.answers(current, filter(view.is_up, current.nodes))
+        answers = await participant.inquiry.answers(current, filter(view.is_up, current.nodes))
         try:
             renaming.renamed(view, current, new_name, answers, int(time.time()))
         except Refused as refusal:
@@ -79,13 +79,15 @@ async def _await_renamable(member: Member, entry: VolumeEntry, new_name: str) ->
 
 
 async def _rename_on(
-    primary: str, call: Call, member: Member, command: ClusterRename, entry: VolumeEntry
+    primary: str, call: Call, participant: Participant, command: ClusterRename, entry: VolumeEntry
 ) -> JsonObject:
     """Have the primary run the request, because only it can keep new clients out."""
     given: JsonObject = {**vars(command), "id": f"{entry.id:016x}", "here": True}
     request = ClusterRename(**given)
     try:
-        return await member.inquiry.run(primary, request, "", SERVICES_TIMEOUT_S, call.caller_fd)
+        return await participant.inquiry.run(
+            primary, request, "", SERVICES_TIMEOUT_S, call.caller_fd
+        )
     except TimedOut as error:
         if error.code != "NODE_SILENT":
             raise
@@ -95,14 +97,14 @@ async def _rename_on(
 
 
 async def _commit(
-    call: Call, member: Member, entry: VolumeEntry, new_name: str, primary: str
+    call: Call, participant: Participant, entry: VolumeEntry, new_name: str, primary: str
 ) -> VolumeEntry:
     """Keep new clients out, ask the nodes once more, and write the entry. Raises ReplError."""
     async with contextlib.AsyncExitStack() as stack:
-        if primary == member.node:
+        if primary == participant.node:
             await stack.enter_async_context(removal.vacated(call.volumes, entry.name))
-        answers = await member.inquiry.answers(entry)
-        if live.serving(answers) not in ([], [member.node]):
+        answers = await participant.inquiry.answers(entry)
+        if live.serving(answers) not in ([], [participant.node]):
             why = "its primary has just changed"
             what = f"Cannot rename {entry.name}."
             raise Refused(what, why, "repeat the command", code="VOLUME_BUSY")
@@ -113,7 +115,7 @@ async def _commit(
             current = orders.find(view, entry.name, entry.id)
             return renaming.renamed(view, current, new_name, answers, int(time.time()))
 
-        return await member.copy.change(decide)
+        return await participant.copy.change(decide)
 
 
 def _notes(view: ClusterView, volume: VolumeEntry) -> list[str]:

@@ -18,29 +18,29 @@ async def _ask_others(call: Call) -> tuple[ClusterView, VolumeEntry, Answers, li
 
     Without etcd the stored entry may be old, so every node is asked.
     """
-    member, entry_id = call.member, call.config.volumes[call.name].entry_id
-    if member is None or not entry_id:
+    participant, entry_id = call.participant, call.config.volumes[call.name].entry_id
+    if participant is None or not entry_id:
         return None
     worker = call.worker
-    has_etcd = not await member.try_refresh()
-    view = member.copy.view()
+    has_etcd = not await participant.try_refresh()
+    view = participant.copy.view()
     if (entry := view.catalogue.volumes.get(entry_id)) is None:
         raise NoSuchThing(f"The cluster has deleted {call.name}.", "", "replctl list")
     nodes = list(entry.named_nodes)
     if not has_etcd:
         nodes += [n for n in view.catalogue.nodes if view.state_of(n) is not NodeState.REMOVED]
-    others = await member.inquiry.answers(entry, sorted(set(nodes) - {member.node}))
+    others = await participant.inquiry.answers(entry, sorted(set(nodes) - {participant.node}))
     if call.volumes.workers.get(call.name) is not worker:
-        what = f"The replica of {call.name} has left {member.node} meanwhile."
+        what = f"The replica of {call.name} has left {participant.node} meanwhile."
         raise NoSuchThing(what, "", f"replctl list {call.name}")
     return view, entry, others, live.unchecked(entry, others, has_etcd=has_etcd)
 
 
 async def _require_newest(call: Call, entry: VolumeEntry, others: Answers) -> None:
-    assert call.member is not None
+    assert call.participant is not None
     if entry.has_three:
-        node = call.member.node
-        own = await call.member.inquiry.answers(entry, [node])
+        node = call.participant.node
+        own = await call.participant.inquiry.answers(entry, [node])
         live.require_newest(entry, node, own[node], others)
 
 
@@ -53,7 +53,11 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
         return await call.forward(command)
     view, entry, others, warnings = found
     node = call.config.node.name
-    advice = recovery.advise(view, entry) if call.member and call.member.copy.is_fresh else None
+    advice = (
+        recovery.advise(view, entry)
+        if call.participant and call.participant.copy.is_fresh
+        else None
+    )
     way_on = advice.advice if advice else ""
     if not command.discard:
         loses_data = command.lose_data

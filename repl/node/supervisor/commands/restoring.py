@@ -23,7 +23,7 @@ from repl.config.constants import NAME_PATTERN
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.catalogue.copy import random_id
-from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.services.group import WAITING
@@ -37,38 +37,38 @@ _IN_FILES: Final = Advice(
 
 @handles(commands.ReportHere)
 async def report_here(call: Call, command: commands.ReportHere) -> JsonObject:
-    member = ordering.member_of(call, "replctl status")
+    participant = ordering.participant_of(call, "replctl status")
     try:
-        return {"report": encoding.encode(await member.fresh_report(command.name))}
+        return {"report": encoding.encode(await participant.fresh_report(command.name))}
     except OSError as error:
-        what = f"{member.node} cannot read its wastebasket."
+        what = f"{participant.node} cannot read its wastebasket."
         why = f"{error.filename}: {error.strerror}"
         raise Refused(what, why, "check that disk", code="BACKING_UNREADABLE") from None
 
 
 @handles(commands.ClusterRestoreBegin)
 async def begin(call: Call, command: commands.ClusterRestoreBegin) -> JsonObject:
-    member = ordering.member_of(call, _IN_FILES)
-    entry = await _target_of(member, command)
+    participant = ordering.participant_of(call, _IN_FILES)
+    entry = await _target_of(participant, command)
     if command.dry_run:
-        decide = await _beginning(member, entry, _request_of(command, member.node))
-        view, new = await previews.rehearse(member, decide)
+        decide = await _beginning(participant, entry, _request_of(command, participant.node))
+        view, new = await previews.rehearse(participant, decide)
         return consequences.of(RestoreLost(view, entry, new), Seen()).as_result()
     is_changed = False
     if not command.only_wait:
-        request = _request_of(command, member.node)
-        entry, is_changed = await _begin(member, entry, request)
+        request = _request_of(command, participant.node)
+        entry, is_changed = await _begin(participant, entry, request)
 
     def lags_of(view: ClusterView) -> Iterable[Lag]:
         return _until_writable(view, view.catalogue.current(entry))
 
-    view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     return ordering.result(view, entry, lags, is_changed)
 
 
-async def _target_of(member: Member, command: commands.VolumeOrder) -> VolumeEntry:
+async def _target_of(participant: Participant, command: commands.VolumeOrder) -> VolumeEntry:
     try:
-        return await ordering.target_of(member, command)
+        return await ordering.target_of(participant, command)
     except Refused as refusal:
         if refusal.code == "NOT_IN_CATALOGUE":
             refusal.advice = _IN_FILES
@@ -87,10 +87,10 @@ def _request_of(command: commands.ClusterRestoreBegin, node: str) -> restoring.R
 
 
 async def _beginning(
-    member: Member, asked: VolumeEntry, request: restoring.Restore
+    participant: Participant, asked: VolumeEntry, request: restoring.Restore
 ) -> Callable[[ClusterView], VolumeEntry]:
     """Ask the nodes, and return the function that decides on the entry by their answers."""
-    answers = await _fresh_reports(member, asked)
+    answers = await _fresh_reports(participant, asked)
 
     def decide(view: ClusterView) -> VolumeEntry:
         entry = orders.find(view, asked.name, asked.id)
@@ -106,17 +106,19 @@ async def _beginning(
 
 
 async def _begin(
-    member: Member, asked: VolumeEntry, request: restoring.Restore
+    participant: Participant, asked: VolumeEntry, request: restoring.Restore
 ) -> tuple[VolumeEntry, bool]:
-    decide = await _beginning(member, asked, request)
-    first = decide(member.copy.view()).replicas[0]
+    decide = await _beginning(participant, asked, request)
+    first = decide(participant.copy.view()).replicas[0]
     if first.id in (each.id for each in asked.placed) and not asked.restored_backup:
         # A blank device is used again. It cannot be adopted with the mark of a first resync.
-        await member.run(Adopt(discard=True, is_blank=True), asked.name)
-    return await ordering.change(member, decide)
+        await participant.run(Adopt(discard=True, is_blank=True), asked.name)
+    return await ordering.change(participant, decide)
 
 
-async def _fresh_reports(member: Member, entry: VolumeEntry) -> dict[str, NodeReport | None]:
+async def _fresh_reports(
+    participant: Participant, entry: VolumeEntry
+) -> dict[str, NodeReport | None]:
     """Ask each node that is up for its report. None stands for one that does not answer.
 
     An older release cannot be asked. `recovery` refuses if that matters.
@@ -125,12 +127,12 @@ async def _fresh_reports(member: Member, entry: VolumeEntry) -> dict[str, NodeRe
     async def ask(node: str) -> NodeReport | None:
         question = commands.ReportHere(name=entry.name)
         try:
-            reply = await member.inquiry.run(node, question, "", REPORT_TIMEOUT_S)
+            reply = await participant.inquiry.run(node, question, "", REPORT_TIMEOUT_S)
             return encoding.decode(NodeReport, reply["report"])
         except (ReplError, encoding.Unreadable):
             return None
 
-    view = member.copy.view()
+    view = participant.copy.view()
     nodes = [n for n in view.reports if view.is_up(n) and not view.older_than_0_5([n])]
     return dict(zip(nodes, await asyncio.gather(*map(ask, nodes)), strict=True))
 
@@ -159,17 +161,17 @@ def _until_writable(view: ClusterView, entry: VolumeEntry) -> Iterator[Lag]:
 
 @handles(commands.ClusterRestoreFinish)
 async def finish(call: Call, command: commands.ClusterRestoreFinish) -> JsonObject:
-    member = ordering.member_of(call, _IN_FILES)
-    entry = await _target_of(member, command)
+    participant = ordering.participant_of(call, _IN_FILES)
+    entry = await _target_of(participant, command)
     is_changed = False
     if not command.only_wait:
-        volume_id = await _require_restored(member, entry, command.backup)
+        volume_id = await _require_restored(participant, entry, command.backup)
 
         def decide(view: ClusterView) -> VolumeEntry:
             current = orders.find(view, command.name, entry.id)
             return restoring.finish(current, command.backup, volume_id)
 
-        entry, is_changed = await ordering.change(member, decide)
+        entry, is_changed = await ordering.change(participant, decide)
 
     def lags_of(view: ClusterView) -> Iterable[Lag]:
         current = view.catalogue.current(entry)
@@ -177,13 +179,13 @@ async def finish(call: Call, command: commands.ClusterRestoreFinish) -> JsonObje
         # The services of a group are meant to wait for an operator now.
         return [each for each in lags if not (each.trouble and each.trouble.code == WAITING)]
 
-    view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     return ordering.result(view, entry, lags, is_changed)
 
 
-async def _require_restored(member: Member, entry: VolumeEntry, backup_id: str) -> int:
+async def _require_restored(participant: Participant, entry: VolumeEntry, backup_id: str) -> int:
     """Return the volume id of this node's replica, if that holds the backup. Raises ReplError."""
-    listing = await member.inquiry.run(member.node, SnapshotList(), entry.name)
+    listing = await participant.inquiry.run(participant.node, SnapshotList(), entry.name)
     names = (snapshot_name(backup_id), snapshot_name(SALVAGED_STEM + backup_id))
     # A restore ends with a snapshot, whose bookmark stays when that is deleted.
     marks = [each["name"] for each in listing["snapshots"] if each["kind"] == "restored"]
@@ -194,7 +196,7 @@ async def _require_restored(member: Member, entry: VolumeEntry, backup_id: str) 
     if not is_restored or listing["summary"].get("rollback"):
         raise Refused(
             f"{entry.name} admits no client yet.",
-            f"its replica on {member.node} does not show that it holds backup {backup_id}",
+            f"its replica on {participant.node} does not show that it holds backup {backup_id}",
             f"make sure that a snapshot has free space, and follow:  replctl list {entry.name}",
             code="RESTORE_INTERRUPTED",
         )

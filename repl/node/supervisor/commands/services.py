@@ -158,9 +158,9 @@ async def stop_services(call: Call, command: ServicesStop) -> JsonObject:
 
 def _refuse_mounted(call: Call, verb: str) -> None:
     """Refuse a volume that another one's services mount, and name that one."""
-    if call.member is None or call.volumes[call.name].settings.start:
+    if call.participant is None or call.volumes[call.name].settings.start:
         return
-    if (leader := groups.leader_of(call.member.copy.catalogue, call.name)) is not None:
+    if (leader := groups.leader_of(call.participant.copy.catalogue, call.name)) is not None:
         what = f"{call.name} has no services of its own."
         why = f"the services of {leader.name} mount it"
         raise Refused(what, why, f"replctl services {verb} {leader.name}", code="NO_SERVICES")

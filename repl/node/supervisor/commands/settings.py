@@ -33,15 +33,15 @@ async def show_settings(call: Call, _command: commands.SettingsShow) -> JsonObje
         "file": os.path.abspath(call.config.file),
         "settings": [],
     }
-    if not entry_id or call.member is None:
+    if not entry_id or call.participant is None:
         table = call.config.volume_tables.get(name, {})
         pending = {node: call.reloader.pending_keys(name)}
         result["settings"] = describe_settings(table, pending, in_catalogue=False)
         return dict(result)
 
     # Without etcd, this node's copy of the catalogue has the settings that it runs with.
-    await call.member.try_refresh()
-    view = call.member.copy.view()
+    await call.participant.try_refresh()
+    view = call.participant.copy.view()
     entry = orders.find(view, name, entry_id)
     reports = {each.node: view.report_of(name, each) for each in entry.replicas}
     pending = {each: report.pending for each, report in reports.items() if report is not None}

@@ -1,4 +1,4 @@
-"""This node as a member of the cluster: it follows the catalogue, reports, and rebuilds replicas.
+"""This node's part in the cluster: it follows the catalogue, reports, and rebuilds replicas.
 
 Two loops run. One talks to etcd and may wait for it. The other works on this node, and never does.
 """
@@ -22,7 +22,7 @@ from repl.api.progress_file import ProgressFile
 from repl.api.schema import (
     GroupStatus,
     ListedDisk,
-    MemberStatus,
+    NodeClusterStatus,
     ReplicaChange,
     VolumeStatus,
     VoterStatus,
@@ -82,7 +82,7 @@ REFRESH_TIMEOUT_S: Final = 2.0
 LOOK_TIMEOUT_S: Final = 0.5
 
 
-class Member:
+class Participant:
     """This node's part in the cluster's catalogue.
 
     `complete` adds the supervisor's part to a worker's status. Call `load`, `open`, `close`.
@@ -326,7 +326,7 @@ class Member:
                 while self._published[0] != self.copy.own_report:
                     await asyncio.sleep(BUSY_PAUSE_S / 2)
 
-    def status(self) -> MemberStatus:
+    def status(self) -> NodeClusterStatus:
         """Return `cluster` of the node's status."""
         holds = holds_on(Path(self._reloader.config.node.control).parent)
         troubles = self._troubles(self.copy.own_report) + [
