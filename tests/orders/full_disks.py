@@ -124,7 +124,7 @@ class ThinChecks(Checks):
 
     def check_warning(self, node):
         if has_lasted(node.full_since_s):
-            (disk,) = node.participant.status()["disks"]
+            (disk,) = node.participant.advisor.status()["disks"]
             if not disk["warning"] or disk["warning"]["code"] != "DISK_NEARLY_FULL":
                 self.fail("warned", f"writes wait on {node.name}, whose disk is listed as {disk}")
 
@@ -220,7 +220,7 @@ class FullDisksWorld(World):
 
     def _shortage(self):
         for node in (each for each in self.nodes.values() if each.is_up):
-            for disk in node.participant.status()["disks"]:
+            for disk in node.participant.advisor.status()["disks"]:
                 if disk["warning"]:
                     return f"the advice has not ended this: {disk['warning']['why']}"
         return ""

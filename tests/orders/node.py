@@ -13,6 +13,7 @@ from repl.config.settings import load_config
 from repl.messages.errors import NoSuchThing, Refused, TimedOut
 from repl.messages.steps import Advice
 from repl.node.supervisor import commands, removed_volumes
+from repl.node.supervisor.catalogue.host import Host
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands.call import Call
@@ -34,6 +35,11 @@ stores = {{ far = {{ url = "{store}" }} }}
 async def _ping(_node, _command):
     """No link between two running nodes ever fails here."""
     return {"problem": ""}
+
+
+async def _is_the_node(_address):
+    """No machine is a clone here."""
+    return True
 
 
 class Node:
@@ -81,7 +87,16 @@ class Node:
         self.usage = UsageMeter(self.name, self.state_dir, list)
         self.reloader = Reloader(self._config, self, types.SimpleNamespace(prepare=None), print)
         inquiry = Inquiry(self.name, self, self)
-        participant = Participant(self.reloader, self, self._completed, self._run_duty, inquiry)
+        host = Host(
+            complete=self._completed,
+            run=self._run_duty,
+            own_problem=lambda: None,
+            voters=list,
+            etcd_remedy=str,
+            answering=dict,
+            check_listing=_is_the_node,
+        )
+        participant = Participant(self.reloader, self, inquiry, host)
         await participant.load()
         self.participant = participant
         participant.open(self.etcd)
@@ -177,7 +192,7 @@ class Node:
             "health": {"level": level, "sentence": level},
             "findings": [{"level": level, "cause": "none", **Advice.from_json(status).to_json()}],
         }
-        return self.participant.with_advice(status)
+        return self.participant.advisor.with_advice(status)
 
     def _worker(self, name):
         if name not in self.workers:

@@ -119,9 +119,9 @@ async def _run_node(
 ) -> None:
     config = examiner.config
     log = logs.logger("node")
-    supervisor = Supervisor(config, worker_command=worker_command)
-    if supervisor.participant is not None:
-        supervisor.participant.check_listing = examiner.check_listing
+    supervisor = Supervisor(
+        config, worker_command=worker_command, check_listing=examiner.check_listing
+    )
     supervisor.reloader.follow(examiner.reconfigure)
     supervisor.reloader.follow(lambda new: systemd.notify(_unit_status(len(new.volumes))))
     await supervisor.start()

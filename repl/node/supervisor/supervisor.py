@@ -52,6 +52,7 @@ from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of, snapshot_devices_on
 from repl.node.supervisor.backups.covered import CoveredVolumes
 from repl.node.supervisor.catalogue import advising
+from repl.node.supervisor.catalogue.host import Host
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands.call import Call
@@ -95,6 +96,10 @@ NBD_MODE: Final = 0o660
 _T = TypeVar("_T")
 
 
+async def _accept_listing(_address: str) -> bool:
+    return True
+
+
 class Supervisor:
     """One node's daemon, from `start` to `stop`. Implements `repl.node.http.server.Backend`."""
 
@@ -104,6 +109,7 @@ class Supervisor:
         *,
         worker_command: Sequence[str] = WORKER_COMMAND,
         worker_times: WorkerTimes | None = None,
+        check_listing: Callable[[str], Awaitable[bool]] = _accept_listing,
     ) -> None:
         self._volumes = SupervisedVolumes(
             config, self._record, worker_command, worker_times, self._run_on
@@ -140,20 +146,7 @@ class Supervisor:
         self.reloader.follow(self._watchdog.reconfigure)
         self._releases = ReleaseCompleter(config.node.name, Path(config.node.control), self.volume)
         #: None without a `[cluster]` table.
-        self._participant: Participant | None = None
-        if config.cluster is not None:
-            inquiry = Inquiry(config.node.name, self, self.remote_nodes)
-            self._participant = Participant(
-                self.reloader, self._volumes, self._completed, self.run, inquiry
-            )
-            self.locate = self._participant.locate
-            self._volumes.cluster = Cluster(self._participant.copy.view, inquiry.answers)
-            self._volumes.covering_store = CoveredVolumes(self._participant.copy).store_of
-            self._participant.own_problem = self._own_problem
-            self._volumes.dropouts.follow(self._participant.copy)
-            self._participant.answering = self._paths.answering
-            is_copied = partial(temporaries.may_be_copied, self._participant.copy)
-            self._volumes.snapshots.temporaries.may_be_copied = is_copied
+        self._participant = None if config.cluster is None else self._join(check_listing)
         cluster = None if self._participant is None else partial(read_cluster, self._participant)
         view = None if self._participant is None else self._participant.copy.view
         replicas = PageReplicas(
@@ -174,10 +167,32 @@ class Supervisor:
     def _config(self) -> Config:
         return self.reloader.config
 
+    def _join(self, check_listing: Callable[[str], Awaitable[bool]]) -> Participant:
+        """Make this node's part in the catalogue, and tell the parts that use it."""
+        host = Host(
+            complete=self._completed,
+            run=self.run,
+            own_problem=self._own_problem,
+            voters=lambda: self._etcd.voters() if self._etcd else [],
+            etcd_remedy=lambda: self._etcd.remedy() if self._etcd else "",
+            answering=self._paths.answering,
+            check_listing=check_listing,
+        )
+        inquiry = Inquiry(self._config.node.name, self, self.remote_nodes)
+        participant = Participant(self.reloader, self._volumes, inquiry, host)
+        copy = participant.copy
+        self.locate = participant.locate
+        self._volumes.cluster = Cluster(copy.view, inquiry.answers)
+        self._volumes.covering_store = CoveredVolumes(copy).store_of
+        self._volumes.dropouts.follow(copy)
+        self._volumes.snapshots.temporaries.may_be_copied = partial(temporaries.may_be_copied, copy)
+        return participant
+
     @property
-    def participant(self) -> Participant | None:
-        """This node's part in the catalogue. None without a `[cluster]` table."""
-        return self._participant
+    def _etcd(self) -> EtcdArbiter | None:
+        """The link to etcd. None with another engine, and before the start has opened it."""
+        arbiter = self._volumes.arbiter
+        return arbiter if isinstance(arbiter, EtcdArbiter) else None
 
     async def start(self) -> None:
         """Start everything. Raises ReplError, with nothing left running or changed."""
@@ -285,19 +300,17 @@ class Supervisor:
         self._volumes.snapshots.open()
         self._volumes.holder_freezes.open()
         self._volumes.usage.open()
-        if isinstance(self._volumes.arbiter, EtcdArbiter):
+        if self._etcd is not None:
             self._volumes.sentinels.open()
             self._volumes.follower_links.open()
         self._watchdog.open()
         self._stack.push_async_callback(self.reloader.close)
         self.reloader.open()
         if self._participant is not None:
-            assert isinstance(self._volumes.arbiter, EtcdArbiter)
+            assert self._etcd is not None
             self._stack.push_async_callback(self._participant.close)
-            self._participant.voters = self._volumes.arbiter.voters
-            self._participant.etcd_remedy = self._volumes.arbiter.remedy
-            self._volumes.arbiter.search.node_addresses = self._participant.node_addresses
-            self._participant.open(self._volumes.arbiter.client)
+            self._etcd.search.node_addresses = self._participant.node_addresses
+            self._participant.open(self._etcd.client)
             self._stack.push_async_callback(self._releases.close)
             self._releases.open()
 
@@ -445,14 +458,16 @@ class Supervisor:
             return await relayed
         except ReplError as error:
             if self._participant is not None and advising.is_guess(error):
-                advice = await self._participant.advice(name)
+                advice = await self._participant.advisor.advice(name)
                 error.advice = advice.advice if advice else error.advice
             raise
 
     def _relay(self, name: str, *, unless_joined: bool = False) -> Relay | None:
         """Return the way to a volume that only other nodes have, or that is still moving here."""
         worker, participant = self.workers.get(name), self._participant
-        is_coming = unless_joined and participant is not None and participant.is_newcomer(name)
+        is_coming = (
+            unless_joined and participant is not None and participant.advisor.is_newcomer(name)
+        )
         is_here = worker and (not is_coming or worker.last_volume()["disk_state"] == "up-to-date")
         if not name or is_here:
             return None
@@ -496,7 +511,7 @@ class Supervisor:
         status["volumes"] = [self._shown(v) for v in volumes if v["name"] in self.workers]
         status["snapshot_devices"] = snapshot_devices_on(Path(self._config.node.control).parent)
         if self._participant is not None:
-            status["cluster"] = self._participant.status()
+            status["cluster"] = self._participant.advisor.status()
         findings = [each.to_entry() for each in health.of_node(status)]
         return status | {"health": judge_node(status).to_json(), "findings": findings}
 
@@ -535,8 +550,8 @@ class Supervisor:
             "pending_releases": self._releases.status(),
             "volumes": [],
         }
-        if isinstance(self._volumes.arbiter, EtcdArbiter):
-            status["voters"] = self._volumes.arbiter.voters()
+        if self._etcd is not None:
+            status["voters"] = self._etcd.voters()
         return status
 
     def _completed(self, volume: VolumeStatus) -> VolumeStatus:
@@ -569,7 +584,7 @@ class Supervisor:
         if (nbd := self._nbd_listener) is not None:
             volume = with_waiting_clients(volume, run, nbd.held(name), nbd.is_retried(volume))
         if self._participant is not None and settings and settings.entry_id:
-            volume = self._participant.with_advice(volume)
+            volume = self._participant.advisor.with_advice(volume)
         return _with_health(volume)
 
     def _shown(self, volume: VolumeStatus) -> VolumeStatus:
@@ -577,10 +592,12 @@ class Supervisor:
         volume = self._completed(volume)
         if (
             self._participant is not None
-            and (told := self._participant.with_waits(volume)) is not volume
+            and (told := self._participant.advisor.with_waits(volume)) is not volume
         ):
             volume = _with_health(told)
-        advice = self._participant.known_advice(volume["name"]) if self._participant else None
+        advice = (
+            self._participant.advisor.known_advice(volume["name"]) if self._participant else None
+        )
         if advice is None or not volume.get("in_catalogue"):
             return volume
         return _with_health(advising.in_status(volume, advice, self._config.node.name))

@@ -92,7 +92,7 @@ class NamedNode(Node):
 
     async def volume_here(self, name):
         status = await super().volume_here(name)
-        advice = self.participant.known_advice(name)
+        advice = self.participant.advisor.known_advice(name)
         return advising.in_status(status, advice, self.name) if advice else status
 
     def _relay(self, name):
@@ -112,7 +112,7 @@ class NamedNode(Node):
     async def on_status(self):
         volumes = [await self.volume_here(name) for name in list(self.workers)]
         status = {"node": self.name, "nbd": {"socket": self.nbd_socket}, "volumes": volumes}
-        return status | {"cluster": self.participant.status()}
+        return status | {"cluster": self.participant.advisor.status()}
 
     async def on_volume(self, name):
         relay = self._relay(name)

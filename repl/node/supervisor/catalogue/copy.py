@@ -17,11 +17,13 @@ from repl.cluster.catalogue.model.entries import Catalogue, Horizon, NodeEntry, 
 from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView, NodeReport
 from repl.cluster.etcd.catalogue import WRITES_MAX, EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
-from repl.messages.errors import Refused, TimedOut, UsageError
+from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from repl.messages.steps import Advice
 
 #: How long a change is tried while other nodes keep writing first.
 CHANGE_TIMEOUT_S: Final = 10.0
+#: How long a command that can do without etcd waits for it.
+REFRESH_TIMEOUT_S: Final = 2.0
 ENTRY_BYTES_MAX: Final = 64 << 10
 #: The erasing of forgotten tombstones lets orders and the heartbeat go on after this long.
 ERASING_S: Final = 0.5
@@ -104,6 +106,14 @@ class Copy:
         async with self._using_etcd():
             await self._refresh(with_reports)
         return self.view()
+
+    async def try_refresh(self, *, with_reports: bool = True) -> str:
+        """Read the cluster again. If etcd does not answer soon, return why."""
+        with contextlib.suppress(ReplError, TimeoutError):
+            async with asyncio.timeout(REFRESH_TIMEOUT_S):
+                await self.refresh(with_reports=with_reports)
+                return ""
+        return self.error or "etcd does not answer"
 
     async def settled(self) -> ClusterView:
         """Like `refresh`, once etcd has all of this node's entries. Raises Refused."""

@@ -28,6 +28,8 @@ class Watch:
         #: With three replicas: what `peer` is for a pair, by replica.
         self._absences: dict[PlacedReplica, Stall] = {}
         self.homing = Homing()
+        #: What keeps its primary from starting or ending a move or a rebuild.
+        self.rebuild_trouble: Trouble | None = None
         #: By the node of a replica that keeps dropping out: why its move, which is due, waits.
         self.obstacles: dict[str, Trouble] = {}
         self._replicas: tuple[PlacedReplica, ...] = ()
@@ -105,7 +107,10 @@ class Watch:
 
     def try_again(self) -> None:
         """Begin anew to wait for the move, and for the end of a hindrance."""
-        self._hindrance, self._changed_s, self.move = "", time.monotonic(), Stall()
+        self._hindrance = ""
+        self._changed_s = time.monotonic()
+        self.move = Stall()
+        self.rebuild_trouble = None
 
 
 def _follows(peer: PeerStatus) -> bool:

@@ -34,7 +34,7 @@ async def run(call: Call, command: Command) -> JsonObject:
         if isinstance(arbiter, PacemakerLink) and call.name in arbiter.resources:
             raise arbiter.resources[call.name].with_advice(refusal) from None
         if call.participant is not None and advising.is_guess(refusal):
-            advice = call.participant.known_advice(call.name)
+            advice = call.participant.advisor.known_advice(call.name)
             refusal.advice = advice.advice if advice else refusal.advice
         raise
 

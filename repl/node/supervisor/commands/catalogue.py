@@ -89,21 +89,21 @@ async def list_cluster(call: Call, _command: commands.ClusterList) -> JsonObject
 
 async def read_cluster(participant: Participant) -> JsonObject:
     """Return the whole cluster. Without etcd, `stale` says why it is only what this node knows."""
-    stale, _ = await asyncio.gather(participant.try_refresh(), participant.look_again())
+    stale, _ = await asyncio.gather(participant.copy.try_refresh(), participant.look_again())
     stale = stale or await ordering.await_first_heartbeats(participant)
-    found = {"node": participant.node, "stale": stale, "voters": participant.voters()}
+    found = {"node": participant.node, "stale": stale, "voters": participant.host.voters()}
     found |= overview.of_cluster(
         participant.view_with_own_node() if stale else participant.copy.view()
     )
     if not stale:
-        cut_off.amend(found, participant.copy.view(), participant.answering())
+        cut_off.amend(found, participant.copy.view(), participant.host.answering())
     return found | folding.to_json(cast(ClusterStatus, found))
 
 
 @handles(commands.OwnedList)
 async def list_owned(call: Call, _command: commands.OwnedList) -> JsonObject:
     participant = ordering.participant_of(call, "replctl status")
-    stale = await participant.try_refresh(with_reports=False)
+    stale = await participant.copy.try_refresh(with_reports=False)
     return {
         "node": participant.node,
         "stale": stale,
@@ -256,7 +256,7 @@ async def _snapshot(
     if command.only_wait:
         return None
     await participant.copy.refresh(with_reports=True)
-    listed: list[SnapshotEntry] = (await participant.run(SnapshotList(), volume))["snapshots"]
+    listed: list[SnapshotEntry] = (await participant.host.run(SnapshotList(), volume))["snapshots"]
     for each in listed:
         if each["name"] == name and is_only_suspect(each):
             raise suspect_refusal(what, volume, name, each["nodes"][0])
@@ -489,7 +489,7 @@ async def grow(call: Call, command: Grow) -> JsonObject:
     volume = call.worker.last_volume()
     is_new = command.size_bytes > volume["size_bytes"] and not volume.get("growth")
     entry_id = call.config.volumes[call.name].entry_id
-    if is_new and call.participant and entry_id and not await call.participant.try_refresh():
+    if is_new and call.participant and entry_id and not await call.participant.copy.try_refresh():
         view = call.participant.copy.view()
         if (entry := view.catalogue.volumes.get(entry_id)) is not None:
             placement.require_room(view, entry, command.size_bytes)
@@ -532,7 +532,7 @@ async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
     _view, lags = await ordering.wait(
         participant, command.wait_s, lambda view: effects.of_node_state(view, node, state)
     )
-    notes = [] if state is NodeState.ACTIVE else leaving_notes(participant.voters(), node)
+    notes = [] if state is NodeState.ACTIVE else leaving_notes(participant.host.voters(), node)
     return ordering.progress(lags, is_changed) | {"notes": notes}
 
 

@@ -71,7 +71,7 @@ async def mark(call: Call, command: commands.DiskMark) -> JsonObject:
 @handles(commands.MarkHere)
 async def mark_here(call: Call, command: commands.MarkHere) -> JsonObject:
     participant = ordering.participant_of(call, _INSTEAD)
-    return {"changed": await participant.mark_disk(command.path, command.operator)}
+    return {"changed": await participant.storage.mark_disk(command.path, command.operator)}
 
 
 @handles(commands.DiskRelease)
@@ -82,7 +82,9 @@ async def release(call: Call, command: commands.DiskRelease) -> JsonObject:
         relayed = commands.DiskRelease(node=command.node, path=command.path, by=command.operator)
         return await participant.inquiry.run(command.node, relayed, "", MARK_TIMEOUT_S)
     return {
-        "released_bytes": await participant.release_reserve(_path_in(command), command.operator)
+        "released_bytes": await participant.storage.release_reserve(
+            _path_in(command), command.operator
+        )
     }
 
 

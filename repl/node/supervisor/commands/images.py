@@ -153,6 +153,6 @@ async def delete_snapshot(call: Call, command: SnapshotDelete) -> JsonObject:
     """Keep a snapshot for a copy that has yet to open it. The worker knows only of readers."""
     participant = call.participant
     if participant and orders.unfinished_copies(participant.copy.view(), call.name, command.name):
-        await participant.try_refresh(with_reports=False)  # the copy may have just finished
+        await participant.copy.try_refresh(with_reports=False)  # the copy may have just finished
         orders.require_uncopied(participant.copy.view(), call.name, command.name)
     return await call.forward(command)

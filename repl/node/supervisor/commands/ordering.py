@@ -156,7 +156,7 @@ async def await_first_heartbeats(participant: Participant) -> str:
         if not any(map(view.is_up, view.unconfirmed)):
             break
         await asyncio.sleep(POLL_PAUSE_S)
-        if stale := await participant.try_refresh():
+        if stale := await participant.copy.try_refresh():
             return stale
     return ""
 

@@ -22,7 +22,7 @@ async def _ask_others(call: Call) -> tuple[ClusterView, VolumeEntry, Answers, li
     if participant is None or not entry_id:
         return None
     worker = call.worker
-    has_etcd = not await participant.try_refresh()
+    has_etcd = not await participant.copy.try_refresh()
     view = participant.copy.view()
     if (entry := view.catalogue.volumes.get(entry_id)) is None:
         raise NoSuchThing(f"The cluster has deleted {call.name}.", "", "replctl list")

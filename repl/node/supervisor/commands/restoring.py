@@ -112,7 +112,7 @@ async def _begin(
     first = decide(participant.copy.view()).replicas[0]
     if first.id in (each.id for each in asked.placed) and not asked.restored_backup:
         # A blank device is used again. It cannot be adopted with the mark of a first resync.
-        await participant.run(Adopt(discard=True, is_blank=True), asked.name)
+        await participant.host.run(Adopt(discard=True, is_blank=True), asked.name)
     return await ordering.change(participant, decide)
 
 

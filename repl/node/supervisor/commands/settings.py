@@ -40,7 +40,7 @@ async def show_settings(call: Call, _command: commands.SettingsShow) -> JsonObje
         return dict(result)
 
     # Without etcd, this node's copy of the catalogue has the settings that it runs with.
-    await call.participant.try_refresh()
+    await call.participant.copy.try_refresh()
     view = call.participant.copy.view()
     entry = orders.find(view, name, entry_id)
     reports = {each.node: view.report_of(name, each) for each in entry.replicas}
