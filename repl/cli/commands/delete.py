@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 import click
@@ -73,56 +74,123 @@ def delete(
     The volume's services are stopped first. If one does not stop, or anything else uses the volume,
     nothing is deleted. Its backups are never deleted with it.
     """
+    asked = _Deletion(name, volume_id or "", former_on or "", purge)
     cluster = request(session.client, commands.ClusterList())  # without a catalogue, it refuses
     if volume_id or purge:
         require_wastebasket(cluster)
-    named = (each for each in cluster["volumes"] if each["name"] == name and each["id"])
-    volume = next((each for each in named if volume_id in (None, each["id"])), None)
-    arguments: dict[str, Any] = {"name": name, "former_on": former_on or ""}
-    if "deleted" in cluster:  # else the daemon is of release 0.3
-        # The order names the volume that was confirmed, even if another one gets its name.
-        arguments |= {"id": volume["id"] if volume else volume_id or "", "purge": purge}
-    if volume and purge and not former_on:
-        arguments |= _live_purge(cluster, volume, volume_id)
+    volume = _live_volume(cluster, name, volume_id)
+    arguments = _arguments(asked, cluster, volume)
     if dry_run:
         preview(session, commands.ClusterDelete, **arguments)
         return
+
     keep_s = 0
-    is_unfilled = volume is not None and volume["is_creating"] and volume.get("source")
-    if volume and not (purge or former_on or is_unfilled):
+    if volume and not asked.erases and not _is_unfilled(volume):
         keep_s = _say_what_is_kept(cluster, volume)
-    what = f"the data that {former_on} kept of {name}" if former_on else name
-    for copy in cluster.get("deleted", ()):
-        if volume_id and copy.get("copy_id") == volume_id:
-            what = f"the copy {volume_id} of {name} on {copy['node']}"
-    stake = ""
-    if not confirm and _has_later_daemon(cluster):
-        question = commands.ClusterDelete(**arguments, dry_run=True, despite_use=True)
-        shown = request(session.client, question)
-        stake = describe(Preview.from_json(shown["preview"]))
-        # The request is for what the prompt shows, even if the name passes on meanwhile.
-        arguments["id"] = arguments["id"] or shown["id"]
-    elif not confirm:
-        stake = _describe_for_older_daemon(what, keep_s)
-    words = [f"--id {volume_id}"] * bool(volume_id) + [f"--former-on {former_on}"] * bool(former_on)
-    command = f"replctl delete {' '.join([name, *words, *['--purge'] * purge])} --confirm {name}"
-    previews.confirm(name, confirm, command, lambda: stake)
-    way_back = f"For up to {_duration(keep_s)}, this brings it back:  replctl undelete {name}"
+    subject = _subject(asked, cluster)
+    if confirm:
+        stake = ""
+    elif _has_later_daemon(cluster):
+        stake, arguments = _ask_what_is_lost(session, arguments)
+    else:
+        stake = _describe_for_older_daemon(subject, keep_s)
+    previews.confirm(name, confirm, asked.confirming_command, lambda: stake)
+
     try:
         reply = order(session, commands.ClusterDelete, name, **waiting, **arguments)
     except ReplError as error:
         if keep_s and error.code == "NODE_LAGS":
-            error.advice += way_back
+            error.advice += _way_back(name, keep_s)
         raise
-    sentence = f"{'Erased' if purge or former_on else 'Deleted'} {what}."
-    if not reply["changed"]:
-        sentence = "" if former_on else f"{name} is deleted already."
-    elif keep_s:
-        sentence += f" {way_back}"
-    finish(session, reply, sentence)
+    finish(session, reply, _outcome(asked, subject, keep_s, is_changed=reply["changed"]))
 
 
-def _live_purge(cluster: Reply, volume: Reply, volume_id: str | None) -> dict[str, Any]:
+@dataclass(frozen=True, slots=True)
+class _Deletion:
+    """What the command line asks for. An option that is not given is ""."""
+
+    name: str
+    volume_id: str
+    former_on: str
+    purge: bool
+
+    @property
+    def erases(self) -> bool:
+        """Whether the data is erased at once, and does not go into the wastebasket."""
+        return self.purge or bool(self.former_on)
+
+    @property
+    def confirming_command(self) -> str:
+        """The same command, in the form that needs no prompt."""
+        words = ["replctl delete", self.name]
+        if self.volume_id:
+            words.append(f"--id {self.volume_id}")
+        if self.former_on:
+            words.append(f"--former-on {self.former_on}")
+        if self.purge:
+            words.append("--purge")
+        return " ".join([*words, f"--confirm {self.name}"])
+
+
+def _live_volume(cluster: Reply, name: str, volume_id: str | None) -> Reply | None:
+    """Return the catalogue's volume of this name, unless `volume_id` is another one's."""
+    named = (each for each in cluster["volumes"] if each["name"] == name and each["id"])
+    return next((each for each in named if volume_id in (None, each["id"])), None)
+
+
+def _arguments(asked: _Deletion, cluster: Reply, volume: Reply | None) -> dict[str, Any]:
+    """Return the arguments of `ClusterDelete` that this daemon's release takes."""
+    arguments: dict[str, Any] = {"name": asked.name, "former_on": asked.former_on}
+    if "deleted" in cluster:  # else the daemon is of release 0.3
+        # The request names the volume that was confirmed, even if another one gets its name.
+        arguments["id"] = volume["id"] if volume else asked.volume_id
+        arguments["purge"] = asked.purge
+    if volume and asked.purge and not asked.former_on:
+        arguments |= _live_purge(cluster, volume, asked.volume_id)
+    return arguments
+
+
+def _is_unfilled(volume: Reply) -> bool:
+    """Return whether a volume is still being copied from its source, so that nothing is kept."""
+    return bool(volume["is_creating"] and volume.get("source"))
+
+
+def _subject(asked: _Deletion, cluster: Reply) -> str:
+    """Return the words for what is deleted."""
+    for copy in cluster.get("deleted", ()):
+        if asked.volume_id and copy.get("copy_id") == asked.volume_id:
+            return f"the copy {asked.volume_id} of {asked.name} on {copy['node']}"
+    if asked.former_on:
+        return f"the data that {asked.former_on} kept of {asked.name}"
+    return asked.name
+
+
+def _ask_what_is_lost(session: Session, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Return the daemon's preview as text, and the arguments that delete exactly that.
+
+    The request is then for what the prompt shows, even if the name passes on meanwhile.
+    """
+    question = commands.ClusterDelete(**arguments, dry_run=True, despite_use=True)
+    shown = request(session.client, question)
+    stake = describe(Preview.from_json(shown["preview"]))
+    return stake, arguments | {"id": arguments["id"] or shown["id"]}
+
+
+def _outcome(asked: _Deletion, subject: str, keep_s: int, *, is_changed: bool) -> str:
+    if not is_changed:
+        return "" if asked.former_on else f"{asked.name} is deleted already."
+    if asked.erases:
+        return f"Erased {subject}."
+    if keep_s:
+        return f"Deleted {subject}. {_way_back(asked.name, keep_s)}"
+    return f"Deleted {subject}."
+
+
+def _way_back(name: str, keep_s: int) -> str:
+    return f"For up to {_duration(keep_s)}, this brings it back:  replctl undelete {name}"
+
+
+def _live_purge(cluster: Reply, volume: Reply, volume_id: str) -> dict[str, Any]:
     """Return the further arguments of a purge of a live volume. Refuse one that names an id.
 
     The daemon refuses that too, but one of release 0.4 would not, and only after the prompt.
