@@ -124,7 +124,7 @@ class WorkerSettings:
     newcomer: WorkerPeer | None = None
     #: See `Placement.is_switching`.
     is_switching: bool = False
-    #: See `WorkerProcess.suspend_limits`.
+    #: See `Instructions.suspend_limits`.
     are_limits_suspended: bool = False
     #: By peer: its addresses in the order in which to dial them, if probes have found one.
     path_ranking: dict[str, list[str]] = dataclasses.field(default_factory=dict)

@@ -1,23 +1,20 @@
 """The advice for a worker that SIGKILL does not end."""
 
-from unittest.mock import Mock
-
 import pytest
 
-from repl.node.supervisor.workers.worker_process import WorkerProcess
+from repl.node.supervisor.workers.silence import stuck_error
 
 
 @pytest.mark.parametrize(
-    ("role", "is_member", "pacemaker", "is_advised"),
+    ("role", "is_member", "is_pacemaker", "is_advised"),
     [
-        ("primary", True, None, True),
-        ("primary", False, None, False),
-        ("secondary", True, None, False),
-        ("primary", True, Mock(), False),
+        ("primary", True, False, True),
+        ("primary", False, False, False),
+        ("secondary", True, False, False),
+        ("primary", True, True, False),
     ],
 )
-def test_promotion_is_advised_only_where_it_can_help(role, is_member, pacemaker, is_advised):
-    last = {"role": role, "peers": [{"member": is_member}]}
-    worker = Mock(_last_volume=last, serve_pacemaker=pacemaker)
-    WorkerProcess._mark_stuck(worker)
-    assert ("--peer-dead" in worker._problem.next_step) is is_advised
+def test_promotion_is_advised_only_where_it_can_help(role, is_member, is_pacemaker, is_advised):
+    last = {"name": "r0", "role": role, "peers": [{"member": is_member}]}
+    error = stuck_error(last, "alpha", is_pacemaker)
+    assert ("--peer-dead" in error.next_step) is is_advised

@@ -407,7 +407,9 @@ class Faults:
 
     def _busy(self, _node):
         for each in self._world.replicas():
-            if each.services.state == "running" and not (each.services.holds or each.is_closing):
+            if each.services.state == "running" and not (
+                each.services.holds or each.gate.is_closing
+            ):
                 each.services.is_busy = True
                 self._later(lambda it=each.services: setattr(it, "is_busy", False), 20, 60)
                 if self._world.drains_busy_nodes:

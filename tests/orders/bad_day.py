@@ -85,7 +85,7 @@ class BadDay(World):
 
     def _primary(self):
         for each in self.replicas():
-            is_open = not (each.settings.is_creating or each.is_closing)
+            is_open = not (each.settings.is_creating or each.gate.is_closing)
             if each.name == NAME and each.can_acknowledge and is_open:
                 return each
         return None

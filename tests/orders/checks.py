@@ -335,5 +335,5 @@ class Checks:
         """Check that no refused or interrupted deletion has left a volume closed."""
         for replica in self._world.replicas():
             is_live = replica.settings.entry_id not in self.deleted
-            if is_live and replica.is_closing and replica.can_acknowledge:
+            if is_live and replica.gate.is_closing and replica.can_acknowledge:
                 self.fail("refusal", f"{replica} stays closed")

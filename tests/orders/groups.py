@@ -223,7 +223,9 @@ class GroupOperator(RenamingOperator):
         world = self._world
         taken = world.checks.ever_mounted | world.holds.keys()
         free = [e for e in world.replicas() if e.can_acknowledge and not e.settings.start]
-        for each in [e for e in free if e.settings.entry_id not in taken and not e.is_closing][:1]:
+        for each in [e for e in free if e.settings.entry_id not in taken and not e.gate.is_closing][
+            :1
+        ]:
             volume = each.settings.entry_id
             world.holds[volume] = hold = Hold(GUEST, time.monotonic())
             await asyncio.sleep(0.5)

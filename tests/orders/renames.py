@@ -129,7 +129,7 @@ class RenameChecks(Checks):
             return  # clients are admitted again, and a replica in use follows only afterwards
         for replica in self._world.replicas():
             is_seen = replica.is_primary and replica.primary_s < order.began_s
-            if replica.settings.entry_id == entry.id and is_seen and not replica.is_closing:
+            if replica.settings.entry_id == entry.id and is_seen and not replica.gate.is_closing:
                 self.fail("in-use", f"{replica} admits clients, and is renamed")
 
     def check_success(self, command, reply):

@@ -27,6 +27,7 @@ from repl.disk.replica.open import adopt_replica, open_replica
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.services.group import Cluster, Group
+from repl.node.supervisor.workers.gate import ClientGate
 from tests.orders.runtime import require_alive
 
 TAKEOVER_S = 3.0
@@ -115,11 +116,10 @@ class Services:
 
 
 class Replica:
-    """It is also the volume's `worker` and its `lifecycle`."""
+    """It is also the volume's `worker`, that one's `instructions`, and its `lifecycle`."""
 
     has_old_settings = False
     why_stopped = None
-    promoted_by = ""
     #: How long a stop and a copy take. Its disk may be slow.
     stop_times_s = (0.1, 0.1, 0.1, 10)
     copy_range_s = (0.5, 8)
@@ -127,9 +127,9 @@ class Replica:
     def __init__(self, node, settings):
         self.node, self.world, self.settings = node, node.world, settings
         self.name = settings.name
-        self.worker = self.lifecycle = self
+        self.worker = self.instructions = self.lifecycle = self
         self.services = Services(self)
-        self.is_closing = self.has_earlier_device = False
+        self.gate = ClientGate()
         self.replica_files = self.record = self.problem = None
         #: When it became primary, or None.
         self.primary_s = None
@@ -379,6 +379,9 @@ class Replica:
         peer = self.peer_name
         promote = f"replctl promote {self.name} --peer-dead {peer}"
         return Advice(Step(f"bring back {peer}", node=peer), Step("if it is dead", promote))
+
+    def take_promoter(self):
+        return ""
 
     def last_volume(self):
         settings, record = self.settings, self.record

@@ -98,7 +98,7 @@ class World:
         self.checks.check_serving()
         self.checks.check_second()
         for replica in self.replicas():
-            is_open = not (replica.settings.is_creating or replica.is_closing)
+            is_open = not (replica.settings.is_creating or replica.gate.is_closing)
             has_writer = replica.services.has_started or (is_open and not replica.settings.start)
             if replica.can_acknowledge and has_writer and self.dice.random() < 0.3:
                 self.checks.on_client(replica)

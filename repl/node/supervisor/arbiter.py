@@ -110,7 +110,7 @@ class EtcdArbiter:
                 await file_work.run(store)
 
     def add(self, _config: Config, worker: WorkerProcess, _lifecycle: Lifecycle) -> None:
-        worker.serve_register = self.serve
+        worker.arbiter_calls.use_etcd(self.serve)
         self._volumes.add(worker)
 
     async def prepare(self, config: Config, _undo: AsyncExitStack) -> Commit | None:

@@ -194,7 +194,7 @@ class SupervisedVolumes:
         """Pass the order of each peer's addresses to the workers, also those of later volumes."""
         self._path_ranking = ranking
         for worker in self.workers.values():
-            worker.rank_paths(ranking)
+            worker.instructions.rank_paths(ranking)
 
     async def reopen(self, name: str, by: str) -> None:
         """Restart a volume that could not be opened, so that it tries its new settings."""
@@ -223,7 +223,7 @@ class SupervisedVolumes:
         settings, emit = config.volumes[name], partial(self.emit, name)
         times, record = self._times_of(config), partial(self._record, name)
         worker = WorkerProcess(WorkerSettings.of(config, settings), self._launcher, times, record)
-        worker.rank_paths(self._path_ranking)
+        worker.instructions.rank_paths(self._path_ranking)
         subject = partial(self._subject_of, name)
         backups = Backups(
             name,

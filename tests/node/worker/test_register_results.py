@@ -8,7 +8,8 @@ import pytest
 from repl.core.model.failover import LogPosition, RegisterResult
 from repl.core.model.fitness import Ailment
 from repl.messages.steps import Advice, Step
-from repl.node.supervisor.workers.worker_process import WorkerProcess, _send_result
+from repl.node.supervisor.workers.arbiter_calls import _send_result
+from repl.node.supervisor.workers.instructions import Instructions
 from repl.node.worker.failover_link import FailoverLink, ailments_in
 
 REMEDY = Advice(Step("restart the voter", "systemctl restart repl-voter", node="gamma"))
@@ -22,7 +23,7 @@ POSITION = LogPosition(*range(len(LogPosition._fields)))
 def test_a_result_survives_the_channel(result):
     run = Mock()
     data_path = Mock()
-    _send_result(run, "register", 0, result)
+    _send_result(run.channel, "register", 0, result)
     message = json.loads(json.dumps(run.channel.send.call_args.args[0]))
     FailoverLink(Mock(), None).on_result(data_path, message)
     data_path.register_done.assert_called_once_with(result)
@@ -31,7 +32,9 @@ def test_a_result_survives_the_channel(result):
 def test_an_ailment_survives_the_channel():
     ailments = [Ailment("SERVICE_FAILED", "it has ended", REMEDY)]
     run = Mock()
-    WorkerProcess._send_ailments(Mock(_ailments=ailments, _times=Mock(silent_s=1)), run)
+    instructions = Instructions(Mock(), quiet_s=lambda: 0)
+    instructions.set_ailments(ailments)
+    instructions.on_status(run)
     message = json.loads(json.dumps(run.channel.send.call_args.args[0]))
     assert ailments_in(message) == ailments
 

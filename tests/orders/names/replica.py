@@ -3,6 +3,7 @@
 import secrets
 import time
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 
 from repl.api import commands, standby
 from repl.core.model.lineage import Line
@@ -43,7 +44,7 @@ class Restore:
 class NamedReplica(Replica):
     stop_times_s = (0.1,)
     copy_range_s = (0, 1)
-    is_resting = False
+    rest = SimpleNamespace(is_resting=False)
     restoring = None
     #: The standby's text for the generation that is being made, if that changes it.
     _new_standby = None

@@ -289,7 +289,9 @@ class Backups:
             for run, order in list(self._orders.items()):
                 if volume_now_s() - order.asked_s > ORDER_S:
                     self._end_order(run)
-            is_unused = status is None and not self._orders and self._subject().worker.is_resting
+            is_unused = (
+                status is None and not self._orders and self._subject().worker.rest.is_resting
+            )
             # All resting volumes look at the same moment, so the process wakes once for them.
             next_s = LOOK_S + -(volume_now_s() + LOOK_S) % REPORT_PAUSE_S
             await asyncio.sleep(next_s if is_unused else LOOK_S)

@@ -227,7 +227,7 @@ class Duties:
             return  # a worker that is away tells neither the holder nor the role
         by = ""
         if is_primary:  # the status may follow the promotion's reply
-            by, worker.promoted_by = worker.promoted_by, ""
+            by = worker.take_promoter()
         holder = None if status.get("second_holder") else status.get("holder")
         if holder is not None and holder["node"] != self._node:
             is_chosen = bool(by) and not by.startswith(BY)
@@ -338,7 +338,8 @@ class Duties:
         site = self._volumes[name].lifecycle.services.site
         if entry.creation.filesystem:
             worker = self._volumes.workers[name]
-            worker.has_earlier_device = not entry.creation.is_guarded and bool(site.attachment())
+            has_earlier_device = not entry.creation.is_guarded and bool(site.attachment())
+            worker.gate.admit_earlier_device(has_earlier_device)
             try:
                 await self._make_filesystem(name, entry.creation.filesystem)
             except ReplError as error:
@@ -354,7 +355,7 @@ class Duties:
                 if error.code != "HOLDS_DATA":
                     raise
             finally:
-                worker.has_earlier_device = False
+                worker.gate.admit_earlier_device(False)
         source = entry.creation.source
         status = await self._volumes.workers[name].ask_volume()
         needs_copy = bool(source) and not duty_decision.has_copy(entry, status)

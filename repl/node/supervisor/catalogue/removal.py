@@ -31,12 +31,12 @@ async def vacated(volumes: SupervisedVolumes, name: str) -> AsyncIterator[None]:
         what = f"{name} has left this node, or has another name by now."
         raise Refused(what, "another request was faster", "replctl list", code="VOLUME_BUSY")
     volume = volumes[name]
-    volume.worker.is_closing = True
+    volume.worker.gate.close()
     try:
         async with volume.lifecycle.services.stopped_for_good():
             yield
     except BaseException:
-        volume.worker.is_closing = False
+        volume.worker.gate.reopen()
         raise
 
 
@@ -46,7 +46,7 @@ async def stop(volumes: SupervisedVolumes, name: str, by: str, *, is_retired: bo
     The NBD clients of a retired replica are closed, because no primary answers them any more.
     """
     lifecycle = volumes[name].lifecycle
-    volumes[name].worker.is_closing = True
+    volumes[name].worker.gate.close()
     if lifecycle.services.has_started:
         await lifecycle.services.stop(closing=True)
     status = await volumes[name].worker.await_volume()
@@ -64,7 +64,7 @@ async def stop_for_rename(volumes: SupervisedVolumes, name: str, by: str) -> Non
     The primary stops last. Otherwise its peer would take over, and start the services.
     """
     worker = volumes[name].worker
-    worker.is_closing = True
+    worker.gate.close()
     until_s = time.monotonic() + PEER_STOPS_S
     while True:
         status = await worker.await_volume()

@@ -88,7 +88,7 @@ class _Wait:
         try:
             return await self._await_sync()
         finally:
-            self._call.worker.suspend_limits(self, is_running=False)
+            self._call.worker.instructions.suspend_limits(self, is_running=False)
 
     async def _await_sync(self) -> str:
         silence_s = DOWN_S if self._is_down() else SILENT_S
@@ -113,7 +113,9 @@ class _Wait:
                 if not state.is_running:
                     return str(reply.get("why") or "its answer cannot be understood")
                 # At a low limit, the sync would seem stuck. A writer stays within its limits.
-                self._call.worker.suspend_limits(self, is_running=state is SyncState.RUNNING)
+                self._call.worker.instructions.suspend_limits(
+                    self, is_running=state is SyncState.RUNNING
+                )
                 # The sync itself may now fill the link.
                 silence_s = STALL_S
                 heard_s = time.monotonic()
@@ -159,7 +161,7 @@ class _Wait:
             async with asyncio.timeout(limit_s):
                 reply = await run(request())
                 while reply.get("done") is not True:
-                    self._call.worker.suspend_limits(self, is_running=True)
+                    self._call.worker.instructions.suspend_limits(self, is_running=True)
                     reply = await run(request(again=True))
         except TimeoutError:
             return f"{self._node} runs an older release, and its sync has taken over {limit_s:g} s"

@@ -52,9 +52,9 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
         _check_migration(call, command, what)
     if primary := await primary_elsewhere(call):
         return await call.remote_nodes.run(primary, command, name, caller_fd=call.caller_fd)
-    if config.volumes[name].is_creating or call.worker.is_closing:
+    if config.volumes[name].is_creating or call.worker.gate.is_closing:
         why = "it is still being created"
-        if call.worker.is_closing:
+        if call.worker.gate.is_closing:
             why = "it is being deleted or renamed"
         raise Refused(what, why, f"replctl list {name}", code="VOLUME_BUSY")
     if own := [each.name for each in config.volumes[name].start if each.attaches_own_volume]:

@@ -62,7 +62,7 @@ async def show_settings(call: Call, _command: commands.SettingsShow) -> JsonObje
 async def keep_throttle(call: Call, command: Command) -> JsonObject:
     worker = call.worker
     result = await call.forward(command)
-    worker.remember_throttle(result["volume"]["resync_order"])
+    worker.instructions.remember_throttle(result["volume"]["resync_order"])
     return result
 
 
@@ -83,7 +83,7 @@ async def keep_disconnect(
     if isinstance(command, commands.Connect):
         call.volumes.dropouts.forget(call.name)
     result = await call.forward(command)
-    worker.remember_disconnect(result["volume"]["cut_by"])
+    worker.instructions.remember_disconnect(result["volume"]["cut_by"])
     return result
 
 

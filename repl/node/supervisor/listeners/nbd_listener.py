@@ -200,7 +200,7 @@ class NbdListener:
             return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being copied or restored")
         begins = option in (Option.GO, Option.EXPORT_NAME)
         is_device = client.signature == DEVICE_SIGNATURE
-        if worker.is_closing and not is_device:
+        if worker.gate.is_closing and not is_device:
             return Refusal(Reply.ERR_POLICY, f"{worker.name} is being removed or renamed")
         if not (is_mkfs or await self._await_creation(worker, is_device)):
             return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being created")
@@ -226,7 +226,7 @@ class NbdListener:
         """Hold a client until a creation can no longer be undone. Return False if that lasts."""
         left_s = WORKER_WAIT_S
         while (volume := self._config.volumes.get(worker.name)) and volume.is_creating:
-            if is_device and worker.has_earlier_device:
+            if is_device and worker.gate.has_earlier_device:
                 break
             if left_s <= 0:
                 return False

@@ -387,7 +387,7 @@ class PeerListener:
             return refusal
         if self._workers[asked.volume].why_stopped is not None:
             return STOPPED, f"{asked.volume} is stopped on {me}."
-        if by := self._workers[asked.volume].cut_by:
+        if by := self._workers[asked.volume].instructions.cut_by:
             return CUT_OFF, f"{by} disconnected {asked.volume} from {asked.sender} there."
         if asked.forwarding and config.volumes[asked.volume].export != "any":
             return "export-primary", (

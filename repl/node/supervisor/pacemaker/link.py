@@ -86,7 +86,7 @@ class PacemakerLink:
         if name not in self.resources:
             emit = partial(self._emit_for, name)
             self.resources[name] = Resource(config, worker, lifecycle, emit)
-            worker.serve_pacemaker = partial(self._serve, name)
+            worker.arbiter_calls.use_pacemaker(partial(self._serve, name))
             worker.watchers.append(partial(self._on_status, name))
         self.reconfigure(config)
 

@@ -253,7 +253,7 @@ class Reloader:
     def _pending(self, running: Config, wanted: Config) -> list[ChangeStatus]:
         found = plans.pending(running, wanted, self._last_volumes())
         for name, worker in self._volumes.workers.items():
-            if worker.has_old_settings:
+            if worker.instructions.has_old_settings:
                 change = Change(("volumes", name), Effect.VOLUME, "an older release's worker", "")
                 found.append(plans.to_status(change, plans.restart_advice(running, name)))
         return found

@@ -380,7 +380,7 @@ class Switch:
                     break
                 await self._worker.changed(CLIENT_PAUSE_S)
             if drop_clients and not self._why_cut_off and self._site.attachment() is not None:
-                with self._worker.limits_suspended():
+                with self._worker.instructions.limits_suspended():
                     await sync_device(self._site, await self._status())
             # The worker counts the client of a device until the disk has ended its requests.
             drop_clients |= bool(self._why_cut_off)
@@ -464,8 +464,8 @@ class Switch:
     async def _take(self, by: str, *, or_back: bool) -> Message:
         """Promote, and wait for the services. With `or_back`, demote again if they fail."""
         with self.exclusive(), contextlib.ExitStack() as stack:
-            self._worker.set_switching(True)
-            stack.callback(self._worker.set_switching, False)
+            self._worker.instructions.set_switching(True)
+            stack.callback(self._worker.instructions.set_switching, False)
             await self._request(Promote(by=by))
             try:
                 await self._runner.await_start()

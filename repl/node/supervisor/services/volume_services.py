@@ -38,7 +38,7 @@ from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.switch import Switch
 from repl.node.supervisor.services.tenure import Tenure
-from repl.node.supervisor.workers.worker_process import WorkerProcess
+from repl.node.supervisor.workers.worker_process import ServiceHooks, WorkerProcess
 
 #: A status confirms the role for this long. The worker sends one every 0.5 s.
 CONFIRMED_S: Final = 0.8
@@ -124,10 +124,13 @@ class VolumeServices:
             **self._more_handlers,
         }
         self._calls.on_report = self._on_report
-        self._worker.on_notice = self._calls.on_notice
-        self._worker.on_status = self._on_status
-        # A floating address is renewed only while the role is confirmed.
-        self._worker.is_followed = lambda: bool(self._runner.services)
+        hooks = ServiceHooks(
+            on_status=self._on_status,
+            on_notice=self._calls.on_notice,
+            # A floating address is renewed only while the role is confirmed.
+            is_following=lambda: bool(self._runner.services),
+        )
+        self._worker.connect_services(hooks)
         self._runner.open()
 
     async def close(self) -> None:
@@ -136,9 +139,7 @@ class VolumeServices:
         # The services were the volume's clients, so their absence must not cost it the role.
         # With an active engine the peer takes over instead.
         has_services = bool(self._runner.services or self.group.mounted_by())
-        self._worker.resumes_after_stop = has_services and not self._has_engine()
-        self._worker.on_status = lambda: None
-        self._worker.on_notice = lambda _text: None
+        self._worker.disconnect_services(resumes_after_stop=has_services and not self._has_engine())
         self._tenure.close()
         for task in self._tasks:
             task.cancel()
@@ -211,7 +212,7 @@ class VolumeServices:
         """Sync the volume's local device before it loses the volume. Return the warnings."""
         if self._site.attachment() is None:
             return []
-        with self._worker.limits_suspended():
+        with self._worker.instructions.limits_suspended():
             return await local_device.sync_device(self._site, await self._worker.await_volume())
 
     async def naming_device(self, refusal: Refused, verb: str) -> Refused:
@@ -381,8 +382,8 @@ class VolumeServices:
         return _is_connected(status) and not is_outside_pair(status, self._site.node)
 
     def _on_change(self) -> None:
-        self._worker.set_ailments(reports.ailments_of(self._runner, self._site))
-        self._worker.suspend_limits(self, self._runner.is_changing)
+        self._worker.instructions.set_ailments(reports.ailments_of(self._runner, self._site))
+        self._worker.instructions.suspend_limits(self, self._runner.is_changing)
         has_news = self._runner.services or self._moves_mounts
         if has_news and self._is_paired(self._worker.last_volume()):
             pause_s = REPORT_PAUSE_S if self._runner.services else PLAIN_REPORT_PAUSE_S

@@ -85,7 +85,7 @@ async def take(
     async with contextlib.AsyncExitStack() as afterwards:
         for each in subjects:
             if _waits_for_client(each):
-                afterwards.enter_context(each.worker.limits_suspended())
+                afterwards.enter_context(each.worker.instructions.limits_suspended())
             afterwards.push_async_callback(_run_after, each, name, remarks, on_after)
             if error := await _run(each, each.settings.snapshot_before, name):
                 raise _failure(each, f"its program snapshot_before has failed: {error}")

@@ -1,4 +1,5 @@
 """The supervisor's side of the worker processes.
 
-It starts, watches and restarts them, samples their counters, and wakes those that are idle.
+`WorkerProcess` starts, watches and restarts one, and has a part for each kind of message.
+`Sentinels` wakes those that are idle, and `sampling` reads their counters.
 """

@@ -57,7 +57,7 @@ def of_volume(status: VolumeStatus, node: str) -> VolumeSample:
 async def _current_status(worker: WorkerProcess) -> VolumeStatus:
     """Return a status with current counters. An idle worker is not disturbed for it."""
     status = worker.last_volume()
-    if status["clients"] and not worker.is_resting:
+    if status["clients"] and not worker.rest.is_resting:
         return await worker.ask_volume()
     if "latency" not in status:
         return status

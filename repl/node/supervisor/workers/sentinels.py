@@ -19,7 +19,8 @@ from repl.messages.errors import ReplError
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.remote.peer_calls import PeerHandlers
-from repl.node.supervisor.workers.worker_process import RESTING_SILENT_S, Group, WorkerProcess
+from repl.node.supervisor.workers.rest import RESTING_SILENT_S, Group, Rest
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
 
 LOOK_S: Final = 0.25
@@ -43,7 +44,7 @@ class Sentinels:
     def __init__(self, workers: Mapping[str, WorkerProcess], run_on_peer: RunOnPeer) -> None:
         self._workers = workers
         self._run_on_peer = run_on_peer
-        self._sentinels: dict[Group, WorkerProcess] = {}
+        self._sentinels: dict[Group, Rest] = {}
         self._tasks = Tasks()
 
     def open(self) -> None:
@@ -66,29 +67,29 @@ class Sentinels:
 
     def look(self, now_s: float) -> None:
         """Wake the groups that have lost their sentinel, and give each group one."""
-        groups: dict[Group, list[WorkerProcess]] = defaultdict(list)
-        for worker in self._workers.values():
-            if worker.group is not None and now_s - worker.heard_s < RESTING_SILENT_S:
-                groups[worker.group].append(worker)
-            elif worker.may_rest:
-                worker.allow_rest(False)
-                self._report_hang(worker)
+        groups: dict[Group, list[Rest]] = defaultdict(list)
+        for rest in (each.rest for each in self._workers.values()):
+            if rest.group is not None and now_s - rest.heard_s < RESTING_SILENT_S:
+                groups[rest.group].append(rest)
+            elif rest.may_rest:
+                rest.allow(False)
+                self._report_hang(rest)
         for group, sentinel in list(self._sentinels.items()):
             if sentinel not in groups.get(group, ()):
                 del self._sentinels[group]
-                for worker in groups.get(group, ()):
-                    worker.wake(sentinel.peer_silent_s)
-        for group, members in groups.items():
-            steady = (each for each in members if now_s - each.grouped_s >= STEADY_S)
-            present = self._sentinels.get(group, members[0])
-            sentinel = self._sentinels[group] = min(steady, key=_name_of, default=present)
-            for worker in members:
-                worker.allow_rest(worker is not sentinel)
+                for rest in groups.get(group, ()):
+                    rest.wake(sentinel.peer_silent_s)
+        for group, rests in groups.items():
+            steady = (each for each in rests if now_s - each.grouped_s >= STEADY_S)
+            present = self._sentinels.get(group, rests[0])
+            sentinel = self._sentinels[group] = min(steady, key=_volume_of, default=present)
+            for rest in rests:
+                rest.allow(rest is not sentinel)
 
-    def _report_hang(self, worker: WorkerProcess) -> None:
+    def _report_hang(self, rest: Rest) -> None:
         """Have the peer of a silent worker woken. The end of a dead one closes its connection."""
-        if worker.group is not None and (sentinel := self._sentinels.get(worker.group)):
-            self._tasks.start(self._wake_peer(sentinel.name, worker.name), "wake a peer")
+        if rest.group is not None and (sentinel := self._sentinels.get(rest.group)):
+            self._tasks.start(self._wake_peer(sentinel.volume, rest.volume), "wake a peer")
 
     async def _wake_peer(self, sentinel: str, volume: str) -> None:
         # Without this call, the peer wakes when it misses the slow ping.
@@ -97,9 +98,10 @@ class Sentinels:
 
     async def _on_wake(self, command: Wake) -> Message:
         if worker := self._workers.get(command.volume):
-            worker.wake(RESTING_SILENT_S - REST_TICK_S)  # until its tick was due, it only slept
+            # Until its tick was due, it only slept.
+            worker.rest.wake(RESTING_SILENT_S - REST_TICK_S)
         return {}
 
 
-def _name_of(worker: WorkerProcess) -> str:
-    return worker.name
+def _volume_of(rest: Rest) -> str:
+    return rest.volume

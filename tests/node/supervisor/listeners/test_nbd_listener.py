@@ -216,7 +216,7 @@ def test_client_is_held_until_a_worker_that_forwards_accepts_it(tmp_path: Path) 
                 is_responsive=True,
                 last_volume=lambda: volume,
                 changed=worker.changed,
-                is_closing=False,
+                gate=worker.gate,
             )
             front = NbdListener(supervisor.reloader.config, cast(Any, {"r0": stub}))
             asked = asyncio.create_task(front.find("r0", Option.GO, LOCAL))

@@ -27,7 +27,11 @@ class Worker:
 
     def __init__(self, name):
         self.name, self.watchers = name, []
+        self.arbiter_calls = self
         self.volume = unknown_volume(name, 1, ["beta"])
+
+    def use_pacemaker(self, serve):
+        self.serve_pacemaker = serve
 
     def last_volume(self):
         return self.volume

@@ -1,6 +1,7 @@
 """A sample disturbs no idle worker, and the nodes' samples are joined by volume."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +13,7 @@ from tests.api.test_load import counting, replica, volume
 class Worker:
     def __init__(self, clients, is_resting):
         self._status = counting() | {"clients": clients}
-        self.is_resting = is_resting
+        self.rest = SimpleNamespace(is_resting=is_resting)
         self.was_asked = False
 
     def last_volume(self):

@@ -8,7 +8,9 @@ from repl.node.supervisor.workers.sentinels import Sentinels, Wake
 
 @dataclass
 class Worker:
-    name: str
+    """It is also its own `Rest`."""
+
+    volume: str
     group: tuple | None = ("beta", 1)
     grouped_s: float = 0.0
     heard_s: float = 100.0
@@ -16,7 +18,11 @@ class Worker:
     may_rest: bool = False
     hints: list = field(default_factory=list)
 
-    def allow_rest(self, is_allowed):
+    @property
+    def rest(self):
+        return self
+
+    def allow(self, is_allowed):
         self.may_rest = is_allowed
 
     def wake(self, silent_s):
@@ -24,7 +30,7 @@ class Worker:
 
 
 def node_of(*workers, run_on_peer=None):
-    sentinels = Sentinels({each.name: each for each in workers}, run_on_peer)
+    sentinels = Sentinels({each.volume: each for each in workers}, run_on_peer)
     sentinels.look(100.0)
     return sentinels
 
@@ -39,7 +45,7 @@ def test_each_peer_and_disk_keeps_its_first_steady_volume_awake():
         Worker("unsound", None),
     ]
     node_of(*workers)
-    assert [each.name for each in workers if each.may_rest] == ["c", "a"]
+    assert [each.volume for each in workers if each.may_rest] == ["c", "a"]
 
 
 def test_a_sentinel_in_trouble_wakes_its_group_once_with_its_silence():

@@ -100,10 +100,10 @@ def test_who_disconnected_the_volume_is_what_its_worker_says_last(tmp_path: Path
             cut = Path(config.node.state_dir) / "r0.cut"
             cut.touch()
             await until_volume(worker, lambda volume: bool(volume["cut_by"]))
-            assert worker.cut_by == "somebody"
+            assert worker.instructions.cut_by == "somebody"
             cut.unlink()
             await until_volume(worker, lambda volume: not volume["cut_by"])
-            assert worker.cut_by == ""
+            assert worker.instructions.cut_by == ""
 
     run(scenario)
 
