@@ -10,8 +10,9 @@ from repl.cluster.catalogue.model.reports import ClusterView, NodeReport
 from repl.cluster.catalogue.views import overview
 from repl.health import health
 from repl.messages.steps import Advice, Step
-from repl.node.supervisor.catalogue import reporting
+from repl.node.supervisor.catalogue import replica_report
 from tests.cli import recorded
+from tests.support.replica_reports import changed_report
 
 HOSTS = {"alpha": "10.0.0.1", "beta": "10.0.0.2", "witness": "10.0.0.3", "gamma": "10.0.0.4"}
 LAST_BEAT_S = datetime.datetime(2026, 11, 22, 9, 6, 41).timestamp()
@@ -42,7 +43,7 @@ def report_of(fields, node, replica_id):
     findings = health.of_volume(status)
     status["health"] = health.judge_volume(status, findings).to_json()
     status["findings"] = [each.to_entry() for each in findings]
-    return replace(reporting.of_status(status, node, None), replica_id=replica_id)
+    return replace(replica_report.of_status(status, node, None), replica_id=replica_id)
 
 
 def voter(name, is_usable=True, **changed):
@@ -69,7 +70,7 @@ class Scene:
             self.replicas["beta"][name] = report_of(status, "beta", number)
 
     def change(self, node, name, **changed):
-        self.replicas[node][name] = replace(self.replicas[node][name], **changed)
+        self.replicas[node][name] = changed_report(self.replicas[node][name], **changed)
 
     def reply(self):
         reports = {

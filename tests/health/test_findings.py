@@ -11,12 +11,13 @@ from repl.cluster.catalogue.model.entries import (
     Trouble,
     VolumeEntry,
 )
-from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport
 from repl.cluster.catalogue.views import overview
 from repl.health import cluster_view, folding, health
 from repl.health.finding import Level
 from repl.messages.steps import Advice
 from tests.cli import recorded
+from tests.support.replica_reports import report_with
 
 PROBLEM = {"code": "ANY", "why": "W", "next": "N"}
 
@@ -60,8 +61,8 @@ def cluster(*, silent_s=0.0, problem=None, down="", **of_beta):
     replicas = (PlacedReplica("alpha", 1, "/a"), PlacedReplica("beta", 2, "/b"))
     entries = [*(NodeEntry(each, "") for each in nodes), VolumeEntry(1, "db", 4096, replicas, {})]
     reports = {
-        "alpha": NodeReport(replicas={"db": ReplicaReport("db", 1, is_serving=True, **well)}),
-        "beta": NodeReport(replicas={"db": ReplicaReport("db", 2, **well | of_beta)}),
+        "alpha": NodeReport(replicas={"db": report_with("db", 1, is_serving=True, **well)}),
+        "beta": NodeReport(replicas={"db": report_with("db", 2, **well | of_beta)}),
         "gamma": NodeReport(problem=problem),
     }
     view = ClusterView(

@@ -20,6 +20,7 @@ from repl.node.supervisor.catalogue import duties, duty_decision, removal, repor
 from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.catalogue.watch import Watch
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
+from tests.support.replica_reports import changed_report
 
 
 def undo_trusts_the_flag(_world):
@@ -190,7 +191,7 @@ def member_leaves_like_a_follower(_world):
     decide = third_replica.decide
 
     def without_secondary(view, volume, primary, random_id):
-        report = replace(primary.report, members=primary.report.members[:1])
+        report = changed_report(primary.report, members=primary.report.three.members[:1])
         return decide(view, volume, replace(primary, report=report), random_id)
 
     yield third_replica, "decide", without_secondary
@@ -201,7 +202,7 @@ def shrink_keeps_the_dead(_world):
     shrink = third_replica._shrink
 
     def without_a_live_one(view, volume, primary):
-        in_sync = primary.report.in_sync
+        in_sync = primary.report.three.in_sync
         if len(in_sync) == 2 and not volume.excluded:
             return replace(volume, excluded=in_sync[-1])
         return shrink(view, volume, primary)

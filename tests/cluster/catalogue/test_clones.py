@@ -11,6 +11,7 @@ from repl.cluster.catalogue.requests import effects, orders
 from repl.cluster.catalogue.views import overview
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.three import GIB, Cluster
+from tests.support.replica_reports import report_with
 
 SIZE_BYTES = 40 * GIB
 BEGAN_S = 1000
@@ -33,7 +34,7 @@ def with_template(*disks, snapshots_gib=0, zones="", nodes="ab", settings=()):
     cluster.write(template)
     usage = Usage(SIZE_BYTES, SIZE_BYTES, snapshots_gib * GIB, 0, 0, False)
     for replica in template.replicas:
-        report = ReplicaReport("db", replica.id, is_whole=True, usage=usage)
+        report = report_with("db", replica.id, is_whole=True, usage=usage)
         cluster.change_report(replica.node, disks=disks, replicas={"db": report})
     return cluster
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from repl.cluster.catalogue.model.entries import Deletion, DrainedDisk
-from repl.cluster.catalogue.model.reports import KeptReport, ReplicaReport
+from repl.cluster.catalogue.model.reports import KeptReport
 from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
 from repl.cluster.catalogue.requests import consequences, orders
 from repl.cluster.catalogue.requests.answers import Answer
@@ -24,6 +24,7 @@ from repl.cluster.catalogue.requests.preview import (
 from repl.messages.errors import NotConfirmed
 from tests.cluster.catalogue.test_disks import OTHER, OWN, Pair
 from tests.cluster.catalogue.test_unusable import Scene
+from tests.support.replica_reports import report_with
 
 IDLE = {"a": "", "b": ""}
 
@@ -135,7 +136,7 @@ def test_a_refusal_shows_the_preview():
     ],
 )
 def test_services_and_clients_use_a_volume(fields, is_used):
-    uses = consequences.uses_in({"a": Answer(ReplicaReport("v", **fields)), "b": Answer()})
+    uses = consequences.uses_in({"a": Answer(report_with("v", **fields)), "b": Answer()})
     preview = consequences.of(consequences.Untouched("v"), Seen(uses=uses))
     assert [each.node for each in preview.in_use] == (["a"] if is_used else [])
     assert preview.unused == (() if is_used else ("v",))

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from repl.cluster.catalogue.model.entries import Creation, NodeState
-from repl.cluster.catalogue.model.reports import ReplicaReport
 from repl.cluster.catalogue.placement import rebuilding
 from repl.cluster.catalogue.placement.stalls import Stall
 from repl.cluster.catalogue.requests import orders
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.test_rebuilding import GIB, Cluster
+from tests.support.replica_reports import report_with
 
 COPY = Creation(source="a@b")
 
@@ -90,7 +90,7 @@ def test_any_node_replaces_the_second_at_once_unless_that_has_had_the_data():
     volume = replace(create(cluster), creation=None)
 
     def decide(is_solitary=True, **state):
-        report = ReplicaReport("v", volume_id=volume.volume_id, is_serving=True, **state)
+        report = report_with("v", volume_id=volume.volume_id, is_serving=True, **state)
         primary = rebuilding.Primary("n0", report, (1,), Stall(1, 1), True, 0, is_solitary)
         return rebuilding.decide(cluster.view, volume, primary, cluster.random_id)
 

@@ -30,6 +30,7 @@ from repl.messages.errors import Refused
 from tests.cluster.catalogue.test_disks import OTHER, OWN
 from tests.cluster.catalogue.test_unusable import BROKEN, Scene
 from tests.cluster.catalogue.test_waits import PRIMARY, SECONDARY, verdict
+from tests.support.replica_reports import report_with
 
 STOPPED = replace(BROKEN, code="VOLUME_STOPPED")
 
@@ -71,8 +72,8 @@ class TwoDisks(Scene):
     def add_file_volume(self, backing, **settings):
         self.fields["b"]["files"] = {"r0": FileVolume(backing, False, settings)}
         self.in_files = {
-            "a": {"r0": ReplicaReport("r0", **PRIMARY)},
-            "b": {"r0": ReplicaReport("r0", **SECONDARY)},
+            "a": {"r0": report_with("r0", **PRIMARY)},
+            "b": {"r0": report_with("r0", **SECONDARY)},
         }
 
     def drain_disk(self, path="/srv", **how):
@@ -404,7 +405,7 @@ def test_a_retired_replica_that_serves_during_a_move_is_listed_as_a_second_prima
     scene.leave_b()
     scene.volume = orders.move(scene.view, scene.volume, "a", "d", "", scene.random_id)
     scene.volume = replace(scene.volume, retired=(retired,))
-    scene.in_files = {"b": {"v": ReplicaReport("v", retired.replica.id, **PRIMARY)}}
+    scene.in_files = {"b": {"v": report_with("v", retired.replica.id, **PRIMARY)}}
     listed = overview.of_volume(scene.view, scene.volume)
     assert listed["why"].startswith("a and b each serve it")
     assert "replctl demote v" in listed["next"]

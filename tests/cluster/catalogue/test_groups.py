@@ -15,6 +15,7 @@ from repl.cluster.catalogue.requests.group_start import Cause
 from repl.config.redaction import without_secrets
 from repl.messages.errors import ReplError
 from tests.cluster.catalogue.three import GIB, Cluster
+from tests.support.replica_reports import changed_report
 
 SERVING = ReplicaReport("wal", is_serving=True)
 
@@ -96,8 +97,8 @@ def test_a_volume_in_files_is_not_added(cluster):
     ("answer", "code"),
     [
         (None, "VOLUME_NOT_SERVED"),
-        (Answer(replace(SERVING, holder="d")), "VOLUME_IN_USE"),
-        (Answer(replace(SERVING, user="clients hold it")), "VOLUME_IN_USE"),
+        (Answer(changed_report(SERVING, holder="d")), "VOLUME_IN_USE"),
+        (Answer(changed_report(SERVING, user="clients hold it")), "VOLUME_IN_USE"),
     ],
 )
 def test_only_a_primary_can_show_that_a_volume_is_unused(cluster, answer, code):
@@ -158,7 +159,9 @@ def test_a_volume_is_not_taken_unless_its_primary_knows_the_same_leader(cluster)
 
 
 def test_the_first_start_spares_a_user_that_came_after_the_request(cluster):
-    answers = served(cluster, report=replace(SERVING, holder="d", user="it is attached on d"))
+    answers = served(
+        cluster, report=changed_report(SERVING, holder="d", user="it is attached on d")
+    )
     assert cause_of(cluster, answers, recorded="") is Cause.FOREIGN
 
 

@@ -18,7 +18,6 @@ from repl.cluster.catalogue.model.reports import (
     ClusterView,
     DiskReport,
     NodeReport,
-    ReplicaReport,
     Usage,
 )
 from repl.cluster.catalogue.placement import placement
@@ -26,6 +25,7 @@ from repl.cluster.catalogue.recovery import restoring
 from repl.cluster.catalogue.requests import orders
 from repl.cluster.catalogue.views import overview
 from repl.messages.errors import Refused
+from tests.support.replica_reports import report_with
 
 GIB = 1 << 30
 NAMES = ("a", "b", "c")
@@ -66,7 +66,7 @@ def cluster(disks, volumes=(), usages=None, down=""):
     reports = {}
     for node in NAMES:
         replicas = {
-            each.name: ReplicaReport(
+            each.name: report_with(
                 each.name, own.id, is_whole=True, usage=(usages or {}).get(each.name)
             )
             for each in volumes
@@ -122,7 +122,7 @@ def test_a_running_copy_counts_with_what_it_lacks(copied_gib, expected):
     newcomer = replica("db", "c")
     db = replace(volume("db", 80), move=Move("a", newcomer))
     view = cluster([disk(50)], [db], {"db": usage(40)})
-    arriving = {"db": ReplicaReport("db", newcomer.id, usage=usage(copied_gib))}
+    arriving = {"db": report_with("db", newcomer.id, usage=usage(copied_gib))}
     view = replace(
         view, reports=view.reports | {"c": replace(view.reports["c"], replicas=arriving)}
     )
@@ -200,7 +200,7 @@ def with_closed(view, name, **fields):
     """Return the view in which no replica of a volume is open, as when it is stopped or lost."""
     reports = dict(view.reports)
     for each in view.catalogue.named(name).replicas:
-        closed = ReplicaReport(name, each.id, **fields)
+        closed = report_with(name, each.id, **fields)
         reports[each.node] = replace(reports[each.node], replicas={name: closed})
     return replace(view, reports=reports)
 

@@ -10,12 +10,13 @@ from dataclasses import replace
 import pytest
 
 from repl.cluster.catalogue.model.entries import Catalogue, Creation, NodeEntry, NodeState, Trouble
-from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport
 from repl.cluster.catalogue.placement import rebuilding
 from repl.cluster.catalogue.placement.rebuilding import Primary
 from repl.cluster.catalogue.placement.stalls import Stall
 from repl.cluster.catalogue.requests import orders
 from repl.messages.errors import Refused
+from tests.support.replica_reports import report_with
 
 GIB = 1 << 30
 REPLACE_AFTER_S = 1800
@@ -50,7 +51,7 @@ class Cluster:
             up = [node for node in volume.nodes if view.is_up(node)]
             if not up:
                 continue
-            report = ReplicaReport(
+            report = report_with(
                 volume.name,
                 counter=volume.counter,
                 volume_id=volume.volume_id,
@@ -111,7 +112,7 @@ def test_a_replica_stays_while_its_node_forwards_clients(export, is_refused):
     cluster.write(orders.change(cluster.view, cluster.catalogue.named("v0"), [f"export={export}"]))
     volume = cluster.catalogue.named("v0")
     for replica in volume.replicas:
-        report = ReplicaReport("v0", replica.id, is_in_sync=True, user="a client holds it")
+        report = report_with("v0", replica.id, is_in_sync=True, user="a client holds it")
         cluster.reports[replica.node] = replace(cluster.reports["n0"], replicas={"v0": report})
     cluster.write(orders.set_state(cluster.view, volume.nodes[1], NodeState.EVACUATED))
     with pytest.raises(Refused) if is_refused else contextlib.nullcontext():

@@ -27,7 +27,6 @@ from repl.cluster.catalogue.model.reports import (
     DiskReport,
     KeptReport,
     NodeReport,
-    ReplicaReport,
 )
 from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
 from repl.cluster.catalogue.recovery import recovery, restoring
@@ -38,6 +37,7 @@ from repl.cluster.catalogue.views import overview
 from repl.messages.errors import Refused
 from repl.messages.fates import FormerName
 from repl.messages.steps import Step
+from tests.support.replica_reports import report_with
 
 SCHEDULE = {"backup": {"store": "far", "every": "1h"}, "start": ["mount:/srv/v"]}
 RESTORE = ("a", "replctl backup restore far v@latest --volume v --if-lost")
@@ -103,7 +103,7 @@ class Scene:
         replicas = {}
         if (fields := REPORTS[situation]) is not None:
             replica_id = self.volume.replica_on(node).id
-            replicas["v"] = ReplicaReport("v", replica_id, peer="ab"[node == "a"], **fields)
+            replicas["v"] = report_with("v", replica_id, peer="ab"[node == "a"], **fields)
         state = "unmarked" if situation.startswith("unmounted") else "ok"
         return NodeReport(
             stores=("far",),

@@ -31,6 +31,7 @@ from repl.core.status import is_forced
 from repl.messages.steps import Step
 from tests.cluster.catalogue.test_recovery import REPORTS, SCHEDULE, code_of
 from tests.meta.test_advice import faults_of
+from tests.support.replica_reports import changed_report, report_with
 
 REPLICAS = tuple(
     PlacedReplica(node, number, f"/srv/v.{number:08x}.img") for number, node in enumerate("abc", 1)
@@ -54,7 +55,7 @@ class Scene:
     def __init__(self, a, b, c):
         self.situations = {"a": a, "b": b, "c": c, "d": "not started"}
         self.reports = {
-            node: ReplicaReport("v", VOLUME.replica_on(node).id, **ROLES[node], **NAMED, **fields)
+            node: report_with("v", VOLUME.replica_on(node).id, **ROLES[node], **NAMED, **fields)
             for node, situation in self.situations.items()
             if (fields := REPORTS[situation]) is not None
         }
@@ -62,7 +63,7 @@ class Scene:
     def change(self, node, **fields):
         """Change a replica's report. For a node that is down, that is its last one."""
         report = self.reports.get(node) or ReplicaReport("v", VOLUME.replica_on(node).id)
-        self.reports[node] = replace(report, **fields)
+        self.reports[node] = changed_report(report, **fields)
         return self
 
     @property
@@ -139,7 +140,7 @@ def test_a_secondary_that_was_making_way_for_the_follower_is_not_called_stale():
 def test_a_generation_that_the_new_secondary_has_not_stored_makes_no_survivor_stale():
     scene = Scene("down", "unsure", "unsure")
     swapped = {"members": ("a", "c"), "follower": "", "in_sync": ("a", "c")}
-    generation = scene.reports["b"].generation + 1
+    generation = scene.reports["b"].takeover.generation + 1
     scene = scene.change("a", is_serving=True, generation=generation, **swapped)
     assert not any("--lose-data" in command for _, command in scene.promotions)
 
@@ -240,7 +241,7 @@ def test_a_volume_that_was_shrinking_is_restored_as_a_pair():
 
 def answer(*generations, **fields):
     """Return the answer of a whole replica, whose generations are given newest first."""
-    report = ReplicaReport("v", volume_id=7, is_whole=True, generation=len(generations), **fields)
+    report = report_with("v", volume_id=7, is_whole=True, generation=len(generations), **fields)
     return Answer(report, generations, is_forced=False)
 
 

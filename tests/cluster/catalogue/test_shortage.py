@@ -7,6 +7,7 @@ import pytest
 from repl.cluster.catalogue.views import shortage
 from repl.cluster.catalogue.views.shortage import Load
 from tests.cluster.catalogue.test_overcommit import GIB, cluster, disk, usage, volume
+from tests.support.replica_reports import changed_report
 
 VOLUMES = [volume("db", 80), volume("web", 80)]
 LOADS = {"db": Load(50 * GIB, GIB, 600), "web": Load(30 * GIB, 9 * GIB, 600)}
@@ -20,7 +21,7 @@ def scene(free_gib, *, spare_gib=100, volumes=VOLUMES, keeps_trimmed=()):
         node: replace(
             report,
             replicas={
-                name: replace(each, can_keep_trimmed=(node, name) in keeps_trimmed)
+                name: changed_report(each, can_keep_trimmed=(node, name) in keeps_trimmed)
                 for name, each in report.replicas.items()
             },
         )
@@ -77,7 +78,7 @@ def test_no_move_is_advised_that_the_other_node_would_refuse():
 def with_replica(view, node, **fields):
     """Return the view with another state of the node's replica of `web`."""
     replicas = view.reports[node].replicas
-    changed = replicas | {"web": replace(replicas["web"], **fields)}
+    changed = replicas | {"web": changed_report(replicas["web"], **fields)}
     report = replace(view.reports[node], replicas=changed)
     return replace(view, reports={**view.reports, node: report})
 

@@ -24,7 +24,7 @@ def decide(cluster):
     (node,) = cluster.view.primaries_of(cluster.volume)
     report = cluster.replica(node)
     away_s = {n: max(cluster.silent_s[n], 1.0) for n in cluster.volume.nodes}
-    absences = {n: Stall(s, s) for n, s in away_s.items() if n not in report.in_sync}
+    absences = {n: Stall(s, s) for n, s in away_s.items() if n not in report.three.in_sync}
     primary = Primary(node, report, (1,), Stall(), False, REPLACE_AFTER_S, absences=absences)
     decided = third_replica.decide(cluster.view, cluster.volume, primary, cluster.random_id)
     if isinstance(decided, VolumeEntry):

@@ -15,7 +15,7 @@ from repl.cluster.catalogue.model.entries import (
     Trouble,
     VolumeEntry,
 )
-from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport
 from repl.cluster.catalogue.placement import rebuilding
 from repl.cluster.catalogue.placement.rebuilding import Primary
 from repl.cluster.catalogue.placement.stalls import Stall
@@ -25,6 +25,7 @@ from repl.core.model.lineage import LINEAGE_KEPT, Generation, Origin, extend
 from repl.core.model.record import VolumeRecord
 from repl.core.status import is_forced
 from repl.messages.errors import Refused
+from tests.support.replica_reports import changed_report, report_with
 
 AFTER_S = 1800
 LATE, EARLY = Stall(AFTER_S, AFTER_S), Stall(5, 5)
@@ -50,7 +51,7 @@ class Scene:
         replica, fields = self.volume.replica_on(node), self.states.get(node)
         if replica is None or fields is None:
             return None
-        return ReplicaReport("v", replica.id, volume_id=7, **fields)
+        return report_with("v", replica.id, volume_id=7, **fields)
 
     @property
     def view(self):
@@ -198,7 +199,7 @@ def test_when_a_backing_without_metadata_is_overwritten(answer, report, backing,
         scene.volume, replicas=(first, replace(second, backing=backing or second.backing))
     )
     given = {"is_degraded": True, "is_forced": False} | answer
-    others = {"a": Answer(replace(scene.report("a"), **report), **given)}
+    others = {"a": Answer(changed_report(scene.report("a"), **report), **given)}
     assert answers.may_rejoin(volume, "b", others) is may
 
 

@@ -7,10 +7,11 @@ import pytest
 
 from repl.api.schema import ClusterStatus, conform
 from repl.cluster.catalogue.model import encoding, usage
-from repl.cluster.catalogue.model.reports import NodeReport, ReplicaReport, Usage
+from repl.cluster.catalogue.model.reports import NodeReport, Usage
 from repl.cluster.catalogue.views import overview
 from repl.health import cluster_view, usage_view
 from tests.cluster.catalogue.three import GIB, Cluster
+from tests.support.replica_reports import report_with
 
 MIB = 1 << 20
 
@@ -20,7 +21,7 @@ def used(backing_bytes, snapshots_bytes=0):
 
 
 def report(found):
-    return NodeReport(replicas={"db": ReplicaReport("db", usage=found)})
+    return NodeReport(replicas={"db": report_with("db", usage=found)})
 
 
 def test_usage_alone_does_not_make_a_report_differ():
@@ -29,12 +30,12 @@ def test_usage_alone_does_not_make_a_report_differ():
 
 def test_usage_survives_the_encoding():
     decoded = encoding.decode(NodeReport, encoding.encode(report(used(GIB, MIB))))
-    assert decoded.replicas["db"].usage == used(GIB, MIB)
+    assert decoded.replicas["db"].space.usage == used(GIB, MIB)
 
 
 def test_the_report_of_an_older_release_has_unknown_usage():
     text = json.dumps({"format": 1, "replicas": {"db": {"name": "db"}}})
-    assert encoding.decode(NodeReport, text).replicas["db"].usage is None
+    assert encoding.decode(NodeReport, text).replicas["db"].space.usage is None
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from repl.cluster.catalogue.model.reports import (
     FEATURE_LEVEL,
     ClusterView,
     NodeReport,
-    ReplicaReport,
 )
 from repl.cluster.catalogue.requests import orders
+from tests.support.replica_reports import changed_report, report_with
 
 GIB = 1 << 30
 
@@ -51,7 +51,7 @@ class Cluster:
         self.reports[node] = replace(self.reports[node], **fields)
 
     def change_replica(self, node, **fields):
-        self.change_report(node, replicas={"db": replace(self.replica(node), **fields)})
+        self.change_report(node, replicas={"db": changed_report(self.replica(node), **fields)})
 
     def replica(self, node):
         return self.reports[node].replicas["db"]
@@ -77,7 +77,7 @@ class Cluster:
         primary = named[0]
         for replica in volume.placed:
             node = replica.node
-            report = ReplicaReport(
+            report = report_with(
                 "db",
                 replica.id,
                 volume.counter,

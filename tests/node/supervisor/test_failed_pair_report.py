@@ -5,7 +5,7 @@ So each keeps the other's last status, which must count for nothing.
 
 from repl.api import copies
 from repl.api.status import read_volume
-from repl.node.supervisor.catalogue import reporting
+from repl.node.supervisor.catalogue import replica_report
 from tests.api import three
 
 
@@ -15,11 +15,11 @@ def secondary(disk_state):
 
 
 def test_a_healthy_secondary_reports_its_primary():
-    assert reporting.of_status(secondary("up-to-date"), "beta", None).is_peer_primary
+    assert replica_report.of_status(secondary("up-to-date"), "beta", None).is_peer_primary
 
 
 def test_a_failed_replica_reports_no_primary():
-    assert not reporting.of_status(secondary("failed"), "beta", None).is_peer_primary
+    assert not replica_report.of_status(secondary("failed"), "beta", None).is_peer_primary
 
 
 def test_a_failed_replica_claims_no_redundancy():

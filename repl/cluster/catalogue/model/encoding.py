@@ -20,6 +20,7 @@ from repl.cluster.catalogue.model.entries import (
     NodeEntry,
     VolumeEntry,
 )
+from repl.cluster.catalogue.model.reports import REPORT_PARTS, NodeReport
 from repl.config.addresses import parse_address
 from repl.config.constants import NAME_PATTERN
 from repl.messages.sanitize import escaped
@@ -40,13 +41,29 @@ def encode(record: Any, version: int = FORMAT_VERSION) -> str:
     """Return a dataclass as ASCII text."""
     if isinstance(record, VolumeEntry):
         version = record.format
-    fields = dataclasses.asdict(record, dict_factory=_without_unused) | {"format": version}
+    fields = dataclasses.asdict(record, dict_factory=_without_unused)
+    fields["format"] = version
+    if isinstance(record, NodeReport):
+        fields["replicas"] = {name: _flat(each) for name, each in fields["replicas"].items()}
     return json.dumps(fields, default=lambda member: member.value, separators=(",", ":"))
 
 
 def _without_unused(fields: list[tuple[str, Any]]) -> dict[str, Any]:
     """Leave out the empty fields that an entry of release 0.5 lacks, to encode it as that does."""
     return {name: value for name, value in fields if value or name not in _OMITTED}
+
+
+def _flat(report: dict[str, Any]) -> dict[str, Any]:
+    """Put the fields of a `ReplicaReport`'s parts beside its own, where all releases have them."""
+    flat = {name: value for name, value in report.items() if name not in REPORT_PARTS}
+    for part in REPORT_PARTS:
+        flat |= report[part]
+    return flat
+
+
+def _with_parts(flat: Any) -> Any:
+    """Invert `_flat`. Each part is offered all fields, and the reader takes those that it has."""
+    return flat | dict.fromkeys(REPORT_PARTS, flat) if isinstance(flat, dict) else flat
 
 
 def decode(kind: type[T], text: str, *versions: int) -> T:
@@ -59,6 +76,8 @@ def decode(kind: type[T], text: str, *versions: int) -> T:
         raise Unreadable("it is not JSON") from error
     if not isinstance(fields, dict) or fields.get("format") not in versions:
         raise Unreadable("it has the format of another release")
+    if kind is NodeReport and isinstance(replicas := fields.get("replicas"), dict):
+        fields["replicas"] = {name: _with_parts(each) for name, each in replicas.items()}
     try:
         return _READER.read(kind, fields, kind.__name__)
     except Mismatch as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cached_property
 from pathlib import PurePosixPath
 from typing import Any, Final
@@ -73,90 +73,15 @@ class Usage:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaReport:
-    """The state of one volume on one node."""
+class Health:
+    """A replica's health. The fields after `next_steps` are new in release 0.5."""
 
-    name: str
-    #: `PlacedReplica.id`, or 0 for a volume of the node's files.
-    replica_id: int = 0
-    #: The counter of the entry that is in effect.
-    counter: int = 0
-    size_bytes: int = 0
-    volume_id: int = 0
-    peer: str = ""
-    #: True for the primary of a standby too.
-    is_serving: bool = False
-    is_in_sync: bool = False
-    #: Its node is handing it over, or knows its peer as the primary.
-    is_switching: bool = False
-    is_peer_primary: bool = False
-    #: It is a whole image with a generation. A newcomer is that once it has joined.
-    is_whole: bool = False
-    #: While it is in sync: why a node could not claim it yet. Otherwise "".
-    unarmed_why: str = ""
-    has_failed: bool = False
-    #: It cannot be opened, and that will not pass by itself.
-    is_closed: bool = False
-    #: An operator has disconnected it from its peer.
-    is_disconnected: bool = False
-    #: It knows of a split-brain.
-    has_diverged: bool = False
-    #: Blocks of it or of its snapshots are damaged or in doubt, so another replica may be better.
-    has_damage: bool = False
-    is_failover_paused: bool = False
-    #: The health: `ok`, `degraded` or `critical`, and its reason.
+    #: `ok`, `degraded` or `critical`, and its reason.
     level: str = "critical"
     sentence: str = ""
     #: The advice of its worst finding, as text and as `Advice.stored_steps`.
     next: str = ""
     next_steps: tuple[Step, ...] = ()
-    #: The state of its services, or "" without any.
-    services: str = ""
-    #: What uses it apart from its services, or "".
-    user: str = ""
-    #: The node that has it attached, or "".
-    holder: str = ""
-    #: On the node that stays in a move: `waiting`, `copying`, `done` or `cancelled`.
-    move: str = ""
-    #: What that move waits for, or "".
-    move_why: str = ""
-    #: What its snapshots take while it fetches one, or else 0.
-    fetched_bytes: int = 0
-    #: The share of a running resync or move that is done, in percent.
-    percent: int | None = None
-    #: The keys that take effect at its next start.
-    pending: tuple[str, ...] = ()
-    trouble: Trouble | None = None
-    #: Something has held it up for a while: that trouble, the lack of a primary, or the arming.
-    is_blocked: bool = False
-    #: It is open, and has no generation. This field and the next ones are new in release 0.5.
-    is_blank: bool = False
-    #: Its backing was missing when it was opened, and exists now.
-    is_backing_back: bool = False
-    #: Some of the volume's backups are kept only by an earlier `keep`, for the rest of its day.
-    has_expiring_backups: bool = False
-    #: While no primary is known: its generation's counter, and whether `promote` would be granted.
-    generation: int = 0
-    is_promotable: bool = False
-    #: The code with which `promote` would then be refused, or "".
-    promotion: str = ""
-    #: The node that has it attached beside `holder`, for a migration, or "".
-    second_holder: str = ""
-    #: None if it is unknown. A change of it alone leaves two reports equal: see `usage.py`.
-    usage: Usage | None = field(default=None, compare=False)
-    #: The remaining fields are set only with three replicas. `is_in_sync` then concerns `peer`.
-    #: The members of its generation, the primary first, and that generation's follower or "".
-    members: tuple[str, ...] = ()
-    follower: str = ""
-    #: The nodes that it knows to be in sync, itself included. Only the primary knows all.
-    in_sync: tuple[str, ...] = ()
-    #: It is or last was the follower, so only an operator can promote it.
-    is_follower: bool = False
-    #: The node that its worker links to besides `peer`, or "".
-    third: str = ""
-    #: It lacks snapshots that its peer has, and has not given up copying them.
-    awaits_snapshots: bool = False
-    #: The following fields are set with any number of replicas, from release 0.5.
     #: While it serves: the nodes whose replicas are not in sync.
     missing: tuple[str, ...] = ()
     #: Only a voter that cannot be used prevents a failover.
@@ -165,28 +90,158 @@ class ReplicaReport:
     is_due_to_absence: bool = False
     #: In that case: its worst finding that has another cause.
     other_problem: Trouble | None = None
-    #: The services that it is starting or stopping.
-    changing_services: tuple[str, ...] = ()
-    #: It has a resync that is neither paused nor stalled. Release 0.5 does not report that.
-    is_resyncing: bool = False
-    #: It has no snapshots, or they could keep all its data if a client trimmed that.
-    can_keep_trimmed: bool = False
-    #: A write has found no space under its backing.
-    is_full: bool = False
 
     @property
     def advice(self) -> Advice:
         """What its worst finding advises a reader on its own node."""
         return Advice.from_stored(self.next, self.next_steps)
 
-    @property
-    def named(self) -> tuple[str, ...]:
-        """With three replicas: the nodes that its generation lists."""
-        return (*self.members, self.follower) if self.follower else self.members
+
+@dataclass(frozen=True, slots=True)
+class Takeover:
+    """Whether a replica could become the primary, by a failover or by `promote`."""
+
+    #: While it is in sync: why a node could not claim it yet. Otherwise "".
+    unarmed_why: str = ""
+    is_failover_paused: bool = False
+    #: While no primary is known: its generation's counter, and whether `promote` would be granted.
+    #: These two and the next field are new in release 0.5.
+    generation: int = 0
+    is_promotable: bool = False
+    #: The code with which `promote` would then be refused, or "".
+    promotion: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Use:
+    """What uses a replica."""
+
+    #: The state of its services, or "" without any.
+    services: str = ""
+    #: The services that it is starting or stopping. New in release 0.5.
+    changing_services: tuple[str, ...] = ()
+    #: What uses it apart from its services, or "".
+    user: str = ""
+    #: The node that has it attached, or "".
+    holder: str = ""
+    #: The node that has it attached beside `holder`, for a migration, or "". New in release 0.5.
+    second_holder: str = ""
 
     @property
     def holders(self) -> tuple[str, ...]:
         return tuple(node for node in (self.holder, self.second_holder) if node)
+
+
+@dataclass(frozen=True, slots=True)
+class Copying:
+    """The data that is being copied to or from a replica."""
+
+    #: On the node that stays in a move: `waiting`, `copying`, `done` or `cancelled`.
+    move: str = ""
+    #: What that move waits for, or "".
+    move_why: str = ""
+    #: What its snapshots take while it fetches one, or else 0.
+    fetched_bytes: int = 0
+    #: The share of a running resync or move that is done, in percent.
+    percent: int | None = None
+    #: It has a resync that is neither paused nor stalled. Release 0.5 does not report that.
+    is_resyncing: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Space:
+    """The space that a replica takes, and whether that suffices."""
+
+    #: None if it is unknown. A change of it alone leaves two reports equal: see `usage.py`.
+    usage: Usage | None = field(default=None, compare=False)
+    #: A write has found no space under its backing.
+    is_full: bool = False
+    #: It has no snapshots, or they could keep all its data if a client trimmed that.
+    can_keep_trimmed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ThreeReplicas:
+    """What a replica knows of the other two. A replica of a pair leaves it empty."""
+
+    #: The members of its generation, the primary first, and that generation's follower or "".
+    members: tuple[str, ...] = ()
+    follower: str = ""
+    #: The nodes that it knows to be in sync, itself included. Only the primary knows all.
+    in_sync: tuple[str, ...] = ()
+    #: It is or last was the follower, so only an operator can promote it.
+    is_follower: bool = False
+    #: The node that its worker links to besides its `peer`, or "".
+    third: str = ""
+    #: It lacks snapshots that its peer has, and has not given up copying them.
+    awaits_snapshots: bool = False
+
+    @property
+    def named(self) -> tuple[str, ...]:
+        """The nodes that its generation lists."""
+        return (*self.members, self.follower) if self.follower else self.members
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaReport:
+    """The state of one volume on one node.
+
+    In JSON, the fields of its parts stand beside its own, so no two of them may share a name.
+    """
+
+    # Which replica it is, and the settings that it runs with.
+    name: str
+    #: `PlacedReplica.id`, or 0 for a volume of the node's files.
+    replica_id: int = 0
+    #: The counter of the entry that is in effect.
+    counter: int = 0
+    size_bytes: int = 0
+    volume_id: int = 0
+    #: The keys that take effect at its next start.
+    pending: tuple[str, ...] = ()
+    #: Some of the volume's backups are kept only by an earlier `keep`, for the rest of its day.
+    #: New in release 0.5.
+    has_expiring_backups: bool = False
+
+    # Its role, and its peer.
+    peer: str = ""
+    #: True for the primary of a standby too.
+    is_serving: bool = False
+    #: With three replicas, it concerns `peer`.
+    is_in_sync: bool = False
+    #: Its node is handing it over, or knows its peer as the primary.
+    is_switching: bool = False
+    is_peer_primary: bool = False
+    #: An operator has disconnected it from its peer.
+    is_disconnected: bool = False
+    #: It knows of a split-brain.
+    has_diverged: bool = False
+
+    # Its data.
+    #: It is a whole image with a generation. A newcomer is that once it has joined.
+    is_whole: bool = False
+    #: It is open, and has no generation. New in release 0.5.
+    is_blank: bool = False
+    #: Blocks of it or of its snapshots are damaged or in doubt, so another replica may be better.
+    has_damage: bool = False
+    has_failed: bool = False
+    #: It cannot be opened, and that will not pass by itself.
+    is_closed: bool = False
+    #: Its backing was missing when it was opened, and exists now. New in release 0.5.
+    is_backing_back: bool = False
+
+    # What holds it up.
+    trouble: Trouble | None = None
+    #: Something has held it up for a while: that trouble, the lack of a primary, or the arming.
+    is_blocked: bool = False
+
+    # Its parts.
+    health: Health = Health()
+    takeover: Takeover = Takeover()
+    use: Use = Use()
+    copying: Copying = Copying()
+    space: Space = Space()
+    three: ThreeReplicas = ThreeReplicas()
 
     @property
     def is_stopped(self) -> bool:
@@ -201,6 +256,12 @@ class ReplicaReport:
     def is_unusable(self) -> bool:
         """Whether the replica is certain not to get in sync as it is."""
         return self.has_failed or self.is_closed
+
+
+#: The names of the parts of a `ReplicaReport`.
+REPORT_PARTS: Final = tuple(
+    each.name for each in fields(ReplicaReport) if is_dataclass(each.default)
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,7 +394,7 @@ def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:
     found = {node: each for node, each in reports.items() if each and each.is_serving}
 
     def is_outdated(node: str, report: ReplicaReport) -> bool:
-        partners = {report.peer, *report.in_sync} - {node}
+        partners = {report.peer, *report.three.in_sync} - {node}
         return report.is_in_sync and not partners.isdisjoint(found)
 
     current = [node for node, each in found.items() if not is_outdated(node, each)]
@@ -570,7 +631,7 @@ class ClusterView:
         if volume.creation is None and not self._whole_reports(volume):
             return 0  # it is stopped or lost, so nothing is copied
         report = self.last_report_of(volume.name, replica)
-        usage = None if report is None else report.usage
+        usage = None if report is None else report.space.usage
         if report is not None and report.is_whole and volume.creation is None:
             is_allocating = usage is not None and is_preallocated(volume)
             if not is_allocating:
@@ -603,7 +664,7 @@ class ClusterView:
             return self.data_bytes(volume)
         # It needs blocks of its own for those that the source has changed since the snapshot.
         report = self.reports[node].replicas.get(volume.source_name)
-        usage = None if report is None else report.usage
+        usage = None if report is None else report.space.usage
         return volume.size_bytes if usage is None else min(volume.size_bytes, usage.snapshots_bytes)
 
     def data_bytes(self, volume: VolumeEntry) -> int:
@@ -619,7 +680,7 @@ class ClusterView:
             origin = self.catalogue.named(volume.source_name) if is_copy else None
         if origin is None:
             return volume.size_bytes
-        usages = [each.usage for each in self._whole_reports(origin) if each.usage]
+        usages = [each.space.usage for each in self._whole_reports(origin) if each.space.usage]
         # A snapshot may have data that its volume has trimmed since.
         counts_snapshots = origin is not volume
         known = (each.allocated_bytes + each.snapshots_bytes * counts_snapshots for each in usages)

@@ -37,7 +37,7 @@ def is_change_due(published: NodeReport, current: NodeReport, paused_s: float) -
 
 
 def _known(report: NodeReport) -> dict[str, Usage]:
-    return {name: each.usage for name, each in report.replicas.items() if each.usage}
+    return {name: each.space.usage for name, each in report.replicas.items() if each.space.usage}
 
 
 def _is_large(old: Usage, new: Usage) -> bool:
@@ -52,7 +52,7 @@ def _is_large(old: Usage, new: Usage) -> bool:
 def by_node(reports: Mapping[str, ReplicaReport | None]) -> dict[str, dict[str, Any] | None]:
     """Return `usage` of a listed volume. A node without a current report has None."""
     return {
-        node: asdict(report.usage) if report and report.usage else None
+        node: asdict(report.space.usage) if report and report.space.usage else None
         for node, report in reports.items()
     }
 

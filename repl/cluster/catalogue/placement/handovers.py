@@ -73,12 +73,12 @@ def _among_three(
         return _Standing.ACTIVE if view.state_of(each) is NodeState.ACTIVE else _Standing.DRAINED
 
     secondary = report.peer
-    has_follower = bool(report.follower) and report.follower in report.in_sync
+    has_follower = bool(report.three.follower) and report.three.follower in report.three.in_sync
     # A newcomer or an excluded replica may be about to be retired.
-    may_exchange = has_follower and report.follower in volume.nodes_without(volume.excluded)
-    if may_exchange and standing(report.follower) > standing(secondary):
+    may_exchange = has_follower and report.three.follower in volume.nodes_without(volume.excluded)
+    if may_exchange and standing(report.three.follower) > standing(secondary):
         # The switch that has made this node primary lasts until its services run.
-        return None if report.services == "starting" else Exchange(secondary)
+        return None if report.use.services == "starting" else Exchange(secondary)
     if standing(secondary) > standing(node):
         return Switch(secondary)
     return None

@@ -301,7 +301,7 @@ def require_preallocatable(view: ClusterView, volume: VolumeEntry) -> None:
             why = f"{node} has promised too much of {disk.path} to other volumes"
             raise _no_space_on(node, volume, what, why)
         report = view.last_report_of(volume.name, replica)
-        own_bytes = report.usage.backing_bytes if report and report.usage else 0
+        own_bytes = report.space.usage.backing_bytes if report and report.space.usage else 0
         brought_bytes = max(0, volume.size_bytes - own_bytes)
         if why := _lack_of_free_space(view, volume, node, disk, brought_bytes):
             raise _no_space_on(node, volume, what, f"{node}: {why}")
@@ -319,11 +319,11 @@ def stranded_by(view: ClusterView, volume: VolumeEntry, leaving: str) -> Refused
     """Return the refusal to take a replica from a node that forwards its clients' requests."""
     replica = volume.replica_on(leaving)
     report = replica and view.report_of(volume.name, replica)
-    if not (report and report.user and volume.settings.get("export") == "any"):
+    if not (report and report.use.user and volume.settings.get("export") == "any"):
         return None
     return Refused(
         f"Cannot move {volume.name} from {leaving}.",
-        f"it is in use there, and {report.user}",
+        f"it is in use there, and {report.use.user}",
         "connect those clients to the other node",
         code="VOLUME_IN_USE",
     )

@@ -133,7 +133,7 @@ def with_facts(volume: VolumeEntry, primary: Primary) -> VolumeEntry | None:
 
 
 def _has_rival(view: ClusterView, volume: VolumeEntry, primary: Primary) -> bool:
-    rivals = set(view.primaries_of(volume)) - {primary.node, *primary.report.in_sync}
+    rivals = set(view.primaries_of(volume)) - {primary.node, *primary.report.three.in_sync}
     return bool(rivals - {primary.report.peer} if primary.report.is_in_sync else rivals)
 
 
@@ -161,13 +161,15 @@ def _go_on(
     is_lone_newcomer = node == move.newcomer.node and not report.is_in_sync
     if is_lone_newcomer and split_moves.has_old_pair(view, volume):
         return None  # that pair may have writes of its own, and be between two primaries
-    if node == move.newcomer.node or (node == staying.node and report.move == "done"):
+    if node == move.newcomer.node or (node == staying.node and report.copying.move == "done"):
         replicas = tuple(move.newcomer if each is leaving else each for each in volume.replicas)
         return retire(replace(volume, replicas=replicas, setbacks=()), leaving, primary)
     if node == leaving.node:
         return _hand_over(view, volume, move, staying, primary)
     if move.is_cancelled:
-        return retire(volume, move.newcomer, primary) if report.move == "cancelled" else None
+        return (
+            retire(volume, move.newcomer, primary) if report.copying.move == "cancelled" else None
+        )
     is_wanted = move.is_ordered or view.is_unwanted(leaving)
     is_wanted = is_wanted or leaving.node in too_unstable(view, volume, primary)
     is_back = move.is_replacement and report.is_in_sync and not is_wanted
@@ -239,7 +241,7 @@ def _hand_over(
     if primary.report.is_in_sync:
         # The staying node has this very entry, and its worker says that the newcomer never joins.
         theirs = view.report_of(volume.name, staying)
-        is_over = theirs and (theirs.counter, theirs.move) == (volume.counter, "cancelled")
+        is_over = theirs and (theirs.counter, theirs.copying.move) == (volume.counter, "cancelled")
         return retire(volume, move.newcomer, primary) if move.is_cancelled and is_over else None
     # The staying node cannot report an outcome. The newcomer is kept if it has its own writes.
     if primary.is_degraded and (move.is_cancelled or is_lost(view, volume, staying, primary)):
@@ -275,17 +277,17 @@ def why_given_up(view: ClusterView, volume: VolumeEntry, move: Move, primary: Pr
     is_free = is_free and (move.is_replacement or primary.report.is_in_sync)
     is_late = primary.move.still_s and primary.move.lost_s >= _patience_s(primary)
     if is_free and is_late and 0 < primary.replace_after_s <= primary.move.lost_s:
-        return primary.report.move_why or "it has made no progress"
+        return primary.report.copying.move_why or "it has made no progress"
     return ""
 
 
 def _patience_s(primary: Primary) -> float:
-    return BLOCKED_S if primary.report.move_why else BLOCKED_UNEXPLAINED_S
+    return BLOCKED_S if primary.report.copying.move_why else BLOCKED_UNEXPLAINED_S
 
 
 def why_blocked(volume: VolumeEntry, move: Move, primary: Primary) -> Trouble | None:
     """Return the trouble of a move that has made no progress for too long."""
-    name, why = volume.name, primary.report.move_why or "it makes no progress"
+    name, why = volume.name, primary.report.copying.move_why or "it makes no progress"
     cancel = Advice(f"end the move:  replctl move {name} --cancel")
     advice = Advice("remove that cause, and the move continues", cancel.after("or"))
     if primary.is_resync_paused:
@@ -392,7 +394,7 @@ def find_second(
     if not placement.candidates_beside(view, volume, volume.nodes_without(blank.node)):
         advice = f"bring back {blank.node}, or add a node:  replctl cluster add NODE=IP --dir DIR"
         return Trouble("HEALING_WAITS", waits, advice)
-    if primary.report.is_failover_paused:
+    if primary.report.takeover.is_failover_paused:
         return Trouble("HEALING_WAITS", f"{waits}: failover is paused", "replctl failover resume")
     return begin_move(view, volume, blank.node, random_id, is_replacement=True)
 
@@ -415,7 +417,7 @@ def _why_kept(
 ) -> Trouble | None:
     """Return why only an operator may replace the replica on the node `lost` now."""
     waits = f"the replica of {volume.name} on {lost} is not replaced"
-    if primary.report.is_failover_paused:
+    if primary.report.takeover.is_failover_paused:
         return Trouble("HEALING_WAITS", f"{waits}: failover is paused", "replctl failover resume")
     nodes = [n for n in view.catalogue.nodes if view.state_of(n) is not NodeState.REMOVED]
     down = sorted(node for node in nodes if not view.is_up(node))

@@ -35,11 +35,11 @@ def decide(
     report = primary.report
     if not rebuilding.may_decide(view, volume, primary):
         return None
-    if primary.node not in report.members or not all(report.members):
+    if primary.node not in report.three.members or not all(report.three.members):
         return None  # its worker does not know of three replicas yet, or of a member's name
     if (updated := rebuilding.with_facts(volume, primary)) is not None:
         return updated
-    if volume.is_growing and volume.nodes[-1] in report.in_sync:
+    if volume.is_growing and volume.nodes[-1] in report.three.in_sync:
         return replace(volume, is_growing=False)
     if volume.move is not None:
         return _go_on(view, volume, volume.move, primary)
@@ -48,7 +48,7 @@ def decide(
     if not volume.is_shrinking:
         return _maintain(view, volume, primary, random_id)
     decided = _shrink(view, volume, primary)
-    if isinstance(decided, Trouble) and len(report.in_sync) < 2:
+    if isinstance(decided, Trouble) and len(report.three.in_sync) < 2:
         # Two replicas are lost, so one must be rebuilt first.
         rebuilt = _maintain(view, volume, primary, random_id)
         return rebuilt if isinstance(rebuilt, VolumeEntry) else decided
@@ -58,7 +58,7 @@ def decide(
 def has_work(volume: VolumeEntry, report: ReplicaReport) -> bool:
     """Return whether `decide` may have work for a reason that a pair does not have."""
     is_changing = volume.is_growing or volume.is_shrinking
-    return volume.has_three and (is_changing or len(report.in_sync) < 3)
+    return volume.has_three and (is_changing or len(report.three.in_sync) < 3)
 
 
 def _toward(primary: Primary, node: str) -> Primary:
@@ -67,9 +67,11 @@ def _toward(primary: Primary, node: str) -> Primary:
     is_disconnected = report.is_disconnected and node == report.peer
     return replace(
         primary,
-        report=replace(report, is_in_sync=node in report.in_sync, is_disconnected=is_disconnected),
+        report=replace(
+            report, is_in_sync=node in report.three.in_sync, is_disconnected=is_disconnected
+        ),
         peer=primary.absences.get(node) or Stall(),
-        is_degraded=node not in report.named,
+        is_degraded=node not in report.three.named,
     )
 
 
@@ -104,7 +106,7 @@ def _maintain(
     ]
     if rebuilds:
         return next((each for each in rebuilds if isinstance(each, VolumeEntry)), rebuilds[0])
-    in_sync = primary.report.in_sync
+    in_sync = primary.report.three.in_sync
     setbacks = tuple(s for s in volume.setbacks if not (s.is_replacement and s.leaving in in_sync))
     if setbacks != volume.setbacks:
         return replace(volume, setbacks=setbacks)
@@ -122,18 +124,18 @@ def _maintain(
 
 def may_leave(volume: VolumeEntry, node: str, report: ReplicaReport) -> bool:
     """Return whether the primary's report shows both replicas besides that on `node` in sync."""
-    return all(each in report.in_sync for each in volume.nodes_without(node))
+    return all(each in report.three.in_sync for each in volume.nodes_without(node))
 
 
 def is_copying_snapshots(view: ClusterView, volume: VolumeEntry, leaving: str) -> bool:
     """Return whether a replica that stays has yet to get snapshots, which `leaving` may hold."""
     reports = (view.report_of(volume.name, each) for each in _besides(volume, leaving))
-    return any(each is not None and each.awaits_snapshots for each in reports)
+    return any(each is not None and each.three.awaits_snapshots for each in reports)
 
 
 def is_released(node: str, report: ReplicaReport) -> bool:
     """Return whether the primary has continued without a node, and no longer connects to it."""
-    return node not in report.named and node != report.third
+    return node not in report.three.named and node != report.three.third
 
 
 def _awaits_staying(
@@ -156,7 +158,7 @@ def why_needed(
     own = view.report_of(name, replica)
     if primary.report.has_diverged or (own is not None and own.has_diverged):
         return rebuilding.left_alone(view, volume, replica, primary.report)
-    if leaving not in primary.report.in_sync:
+    if leaving not in primary.report.three.in_sync:
         return None
     reports = {each.node: view.report_of(name, each) for each in _besides(volume, leaving)}
     if primary.node in reports:
@@ -175,15 +177,15 @@ def _go_on(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary)
     leaving = _replica_on(volume, move.leaving)
     if primary.node == move.newcomer.node and rebuilding.has_not_joined(view, move, primary):
         return rebuilding.adopted_data_trouble(move)
-    if volume.excluded and leaving.node in report.members:
+    if volume.excluded and leaving.node in report.three.members:
         return replace(volume, excluded="")
-    if move.newcomer.node in report.named:
+    if move.newcomer.node in report.three.named:
         return _finish(view, volume, move, primary)
     if move.is_cancelled:
         return _call_off(volume, move, primary)
     is_wanted = move.is_ordered or view.is_unwanted(leaving)
     is_wanted = is_wanted or leaving.node in rebuilding.too_unstable(view, volume, primary)
-    is_back = move.is_replacement and leaving.node in report.in_sync and not is_wanted
+    is_back = move.is_replacement and leaving.node in report.three.in_sync and not is_wanted
     if is_back or view.is_unwanted(move.newcomer):
         return replace(volume, move=replace(move, is_cancelled=True))
     if why := rebuilding.why_given_up(view, volume, move, primary):
@@ -202,7 +204,7 @@ def _is_needed_back(
 
     If it then fails to catch up, the move becomes a rebuild, which does not try that again.
     """
-    if len(report.members) > 1 or move.is_replacement:
+    if len(report.three.members) > 1 or move.is_replacement:
         return False
     own = view.report_of(volume.name, _replica_on(volume, move.leaving))
     if own is None or not own.is_whole:
@@ -216,7 +218,7 @@ def _exclude(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primar
     leaving = _replica_on(volume, move.leaving)
     if not move.is_replacement and _is_lost(view, volume, leaving, primary):
         return replace(volume, move=replace(move, is_replacement=True))
-    is_dead = move.is_replacement and leaving.node not in report.named
+    is_dead = move.is_replacement and leaving.node not in report.three.named
     if not (is_dead or may_leave(volume, leaving.node, report)):
         if any(_is_lost(view, volume, each, primary) for each in _besides(volume, leaving.node)):
             # That rebuild comes first, and a volume has one move at a time.
@@ -228,7 +230,7 @@ def _exclude(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primar
         return None
     newcomer = view.report_of(volume.name, move.newcomer)
     is_ready = newcomer is not None and newcomer.counter > 0 and newcomer.trouble is None
-    if leaving.node in report.members or not is_ready:
+    if leaving.node in report.three.members or not is_ready:
         return rebuilding.why_blocked(volume, move, primary)
     return replace(volume, excluded=leaving.node)
 
@@ -237,11 +239,11 @@ def _finish(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary
     """End a move whose newcomer has joined. A cancellation has then come too late."""
     report = primary.report
     leaving = _replica_on(volume, move.leaving)
-    if leaving.node in report.members:
+    if leaving.node in report.three.members:
         return None
     if not volume.excluded:
         return replace(volume, excluded=leaving.node)
-    is_redundant = move.newcomer.node in report.in_sync and len(report.in_sync) >= 2
+    is_redundant = move.newcomer.node in report.three.in_sync and len(report.three.in_sync) >= 2
     is_gone = view.state_of(leaving.node) is NodeState.REMOVED and not view.is_up(leaving.node)
     is_succeeded = is_redundant or (is_gone and primary.node == move.newcomer.node)
     if not (is_succeeded and is_released(leaving.node, report)):
@@ -266,7 +268,7 @@ def _watch_relocation(
 ) -> Decision:
     """Call off a relocation that has lost its purpose or its place. Its own node carries it out."""
     node = relocation.leaving
-    is_broken = relocation.is_replacement and node not in primary.report.in_sync
+    is_broken = relocation.is_replacement and node not in primary.report.three.in_sync
     if not rebuilding.is_relocation_due(view, volume, relocation, is_broken=is_broken):
         return replace(volume, relocation=None)
     if is_broken:
@@ -288,14 +290,14 @@ def surplus(view: ClusterView, volume: VolumeEntry, report: ReplicaReport | None
         return volume.excluded
     if report is None:
         report = next(iter(view.serving_reports(volume).values()), None)
-    if report is None or not report.members:
+    if report is None or not report.three.members:
         return ""
     primary = report
 
     def rank(replica: PlacedReplica) -> tuple[bool, ...]:
         node = replica.node
-        own = primary if node == primary.members[0] else view.report_of(volume.name, replica)
-        is_behind = node not in primary.in_sync
+        own = primary if node == primary.three.members[0] else view.report_of(volume.name, replica)
+        is_behind = node not in primary.three.in_sync
         is_dead = is_behind and (own is None or own.is_unusable or own.is_held_back)
         return (
             is_dead,
@@ -305,9 +307,9 @@ def surplus(view: ClusterView, volume: VolumeEntry, report: ReplicaReport | None
             not placement.shares_zone(view, *volume.nodes_without(node)),
             is_behind,
             view.state_of(node) is not NodeState.ACTIVE,
-            node not in (*primary.holders, volume.settings.get("prefer")),
-            node not in primary.members,
-            node != primary.members[0],
+            node not in (*primary.use.holders, volume.settings.get("prefer")),
+            node not in primary.three.members,
+            node != primary.three.members[0],
         )
 
     return max(volume.replicas, key=rank).node
@@ -316,7 +318,7 @@ def surplus(view: ClusterView, volume: VolumeEntry, report: ReplicaReport | None
 def _shrink(view: ClusterView, volume: VolumeEntry, primary: Primary) -> Decision:
     report = primary.report
     node = surplus(view, volume, report)
-    is_spare = node not in report.members and may_leave(volume, node, report)
+    is_spare = node not in report.three.members and may_leave(volume, node, report)
     if volume.excluded and not is_spare:
         return replace(volume, excluded="")
     if not may_leave(volume, node, report):
@@ -338,7 +340,7 @@ def _lacks_pair(volume: VolumeEntry, leaving: str, primary: Primary) -> Trouble 
     """Return which replica holds a shrink up, unless that catches up."""
     name = volume.name
     for node in volume.nodes_without(leaving):
-        if node not in primary.report.in_sync and _toward(primary, node).peer.still_s:
+        if node not in primary.report.three.in_sync and _toward(primary, node).peer.still_s:
             why = f"{name} keeps three replicas until two are in sync, and that on {node} is not"
             advice = Advice(
                 Step("bring that back", node=node),

@@ -129,7 +129,7 @@ def _is_up_to_the_pair(volume: VolumeEntry, found: list[Survivor]) -> bool:
     whole = [each.report for each in _having(found, Condition.WHOLE)]
     if volume.has_three:
         # A split-brain with a node that is down is none that two nodes could resolve.
-        are_paired = sum(each.is_in_sync and not each.is_follower for each in whole) > 1
+        are_paired = sum(each.is_in_sync and not each.three.is_follower for each in whole) > 1
         return are_paired or sum(each.has_diverged for each in whole) > 1
     is_in_sync = sum(each.is_in_sync for each in whole) > 1
     return is_in_sync or (len(whole) > 1 and any(each.has_diverged for each in whole))
@@ -141,7 +141,7 @@ def _why(found: list[Survivor]) -> str:
         clause = f"the replica on {each.node} {each.condition.value}"
         if each.condition is Condition.UNUSABLE:
             report = each.report
-            clause += f" ({report.trouble.why if report.trouble else report.sentence})"
+            clause += f" ({report.trouble.why if report.trouble else report.health.sentence})"
         clauses.append(clause)
     return f"no node serves it: {'; '.join(clauses)}"
 
@@ -170,7 +170,7 @@ def _own_step(survivor: Survivor) -> Advice:
     report = survivor.report
     if report.trouble is not None:
         return report.trouble.advice
-    return report.advice.on(survivor.node)
+    return report.health.advice.on(survivor.node)
 
 
 def _promote(
@@ -182,10 +182,10 @@ def _promote(
     other_copies = _other_copies(view, volume)
     if (stranded := _stranded(view, volume)) is not None:
         return Recovery(State.REPLICA, stranded.why, (stranded.advice, *other_copies))
-    if report.is_promotable:
+    if report.takeover.is_promotable:
         return Recovery(State.REPLICA, why, (Step("", f"replctl promote {name}", best.node),))
     if not (option := _option_to_force(best, others)):
-        why = f"no node serves it: {report.sentence}".rstrip(": ")
+        why = f"no node serves it: {report.health.sentence}".rstrip(": ")
         return Recovery(State.REPLICA, why, (_own_step(best), *other_copies), best.node)
     rivals = [each for each in others if not each.condition.is_gone]
     # Nothing that an operator could do to an inconsistent replica would bring its data back.
@@ -202,7 +202,7 @@ def _promote_one_of_three(
     name = volume.name
     whole = {each.node: each for each in _having(found, Condition.WHOLE)}
     best = whole[last_of_three.best_of({node: each.report for node, each in whole.items()})]
-    if best.report.is_promotable:
+    if best.report.takeover.is_promotable:
         return Recovery(State.REPLICA, why, (Step("", f"replctl promote {name}", best.node),))
     others = [each for each in found if each is not best]
     lacking = [each for each in others if each.node not in whole]
@@ -217,10 +217,10 @@ def _promote_one_of_three(
     if not option:
         # The replica's own step names its peer, but cannot tell what has become of the third.
         returns = [_bring_back(each) for each in awaited if each.node != best.report.peer]
-        why = f"no node serves it: {best.report.sentence}".rstrip(": ")
+        why = f"no node serves it: {best.report.health.sentence}".rstrip(": ")
         steps: list[Step | Advice] = [*returns, _own_step(best), *other_copies]
         return Recovery(State.REPLICA, why, tuple(steps), "" if returns else best.node)
-    if best.report.is_follower:
+    if best.report.three.is_follower:
         why += f"; {best.node} is the follower, which only an operator can promote"
     if staleness:
         why += f"; {staleness}, so it may lack writes"
@@ -255,7 +255,7 @@ def _stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
 def _option_to_force(best: Survivor, others: list[Survivor]) -> str:
     """Return the option that `promote` needs; "" if the replica's own advice is the better one."""
     report = best.report
-    if report.promotion not in (*NEEDS_PEER_DEAD, *NEEDS_LOSE_DATA):
+    if report.takeover.promotion not in (*NEEDS_PEER_DEAD, *NEEDS_LOSE_DATA):
         return ""
     peers = [each.condition for each in others if each.node == report.peer]
     if Condition.WHOLE in peers or Condition.OPENING in peers:
@@ -264,7 +264,7 @@ def _option_to_force(best: Survivor, others: list[Survivor]) -> str:
         return ""  # the writes at stake are on a node that the entry no longer names
     # `--peer-dead` is refused for a peer that connects, as a blank or a half-copied one does.
     is_peer_alive = Condition.BLANK in peers or Condition.HALF_COPIED in peers
-    if report.promotion in NEEDS_LOSE_DATA or report.has_diverged or is_peer_alive:
+    if report.takeover.promotion in NEEDS_LOSE_DATA or report.has_diverged or is_peer_alive:
         return f"--lose-data {report.name}"
     if Condition.NODE_DOWN in peers:
         return ""  # the replica knows what keeps it from taking over by itself
@@ -274,7 +274,7 @@ def _option_to_force(best: Survivor, others: list[Survivor]) -> str:
 def _awaits_former_peer(report: ReplicaReport) -> bool:
     """Return whether the replica asks for `--peer-dead` with another node than its present peer."""
     promotion = ["replctl", "promote", report.name, "--peer-dead"]
-    commands = [each.command.split() for each in report.advice]
+    commands = [each.command.split() for each in report.health.advice]
     return any(words[:-1] == promotion and words[-1] != report.peer for words in commands)
 
 

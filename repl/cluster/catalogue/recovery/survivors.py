@@ -84,9 +84,15 @@ def best_of(reports: Mapping[str, ReplicaReport]) -> str:
 
 def _rank(report: ReplicaReport) -> tuple[bool, bool, int, bool, bool]:
     is_unusable = report.has_failed or not report.is_whole
-    is_outdated = report.promotion == "PROMOTE_OUTDATED"
-    has_lost_cache = report.promotion == "PROMOTE_CACHE_LOST"
-    return is_unusable, is_outdated, -report.generation, has_lost_cache, not report.is_promotable
+    is_outdated = report.takeover.promotion == "PROMOTE_OUTDATED"
+    has_lost_cache = report.takeover.promotion == "PROMOTE_CACHE_LOST"
+    return (
+        is_unusable,
+        is_outdated,
+        -report.takeover.generation,
+        has_lost_cache,
+        not report.takeover.is_promotable,
+    )
 
 
 def _condition(
@@ -101,7 +107,7 @@ def _condition(
         return Condition.STOPPED
     if report.is_closed:
         return _of_closed(view, replica, report)
-    if report.has_failed or report.promotion == "PROMOTE_FOREIGN":
+    if report.has_failed or report.takeover.promotion == "PROMOTE_FOREIGN":
         return Condition.UNUSABLE
     if report.is_whole:
         return Condition.WHOLE

@@ -93,9 +93,9 @@ def serves_without(answers: Answers, node: str) -> bool:
     answer = answers.get(source_of(answers))
     if answer is None or answer.report is None:
         return False
-    if answer.report.members:
+    if answer.report.three.members:
         # A replica whose node the primary does not know has an empty name, and may be this one.
-        return {node, ""}.isdisjoint(answer.report.named)
+        return {node, ""}.isdisjoint(answer.report.three.named)
     return answer.is_degraded and answer.report.peer == node
 
 
@@ -168,7 +168,9 @@ def _idle_members(answers: Answers) -> list[str]:
     """
     found = {node: each for node, each in answers.items() if each and each.report}
     reports = reports_in(answers)
-    members = [node for node, each in reports.items() if each.is_in_sync and node in each.members]
+    members = [
+        node for node, each in reports.items() if each.is_in_sync and node in each.three.members
+    ]
     if len(members) != 2 or len(found) != len(answers):
         return []
     known = found[members[0]].generations
@@ -187,7 +189,7 @@ def is_unwritten(volume: VolumeEntry, answers: Answers) -> bool:
         return False
     found = [answers.get(node) for node in volume.nodes]
     return all(
-        each and (each.report is None or (each.is_creating and not each.report.user))
+        each and (each.report is None or (each.is_creating and not each.report.use.user))
         for each in found
     )
 
@@ -199,14 +201,14 @@ def use_on(node: str, answer: Answer, name: str, *, with_services: bool = True) 
     """
     if (report := answer.report) is None:
         return None
-    if with_services and report.services not in _IDLE_SERVICES:
+    if with_services and report.use.services not in _IDLE_SERVICES:
         return Use("its services run", Step(command=f"replctl services stop {name}", node=node))
     # A service that is a device may be the holder.
-    if (holder := report.holder) and (with_services or report.user):
+    if (holder := report.use.holder) and (with_services or report.use.user):
         advice = Step("unmount it, or", f"replctl detach {name}", node=holder)
         return Use(f"it is {describe_hold(holder)}", advice_for_fence(holder, name) or advice)
-    if report.user:
-        return Use(report.user, "unmount or detach it, and disconnect its clients")
+    if report.use.user:
+        return Use(report.use.user, "unmount or detach it, and disconnect its clients")
     if answer.activity:
         return Use(answer.activity, "end that, or repeat the command when it has ended")
     return None

@@ -58,7 +58,7 @@ def _not_started(view: ClusterView, name: str, replica: PlacedReplica) -> Lag:
 
 def _troubled(node: str, report: ReplicaReport, otherwise: str) -> Lag:
     trouble = report.trouble
-    return Lag(node, trouble.why if trouble else otherwise, trouble, report.percent)
+    return Lag(node, trouble.why if trouble else otherwise, trouble, report.copying.percent)
 
 
 def _ended(lag: Lag, report: ReplicaReport | None) -> Lag:
@@ -83,18 +83,20 @@ def _of_readiness(reports: Mapping[str, ReplicaReport | None]) -> Iterator[Lag]:
     known = {node: each for node, each in reports.items() if each is not None}
     for node, report in known.items():
         theirs, name = known.get(report.peer), report.name
-        if report.is_serving and report.services == "starting":
+        if report.is_serving and report.use.services == "starting":
             yield Lag(node, _work_on_services(report))
-        elif report.unarmed_why:
-            yield _ended(Lag(node, f"{name} cannot fail over yet: {report.unarmed_why}"), report)
+        elif report.takeover.unarmed_why:
+            yield _ended(
+                Lag(node, f"{name} cannot fail over yet: {report.takeover.unarmed_why}"), report
+            )
         elif theirs and theirs.peer == node and report.is_in_sync and not theirs.is_in_sync:
             yield Lag(report.peer, f"it has not reported {name} in sync yet")
 
 
 def _work_on_services(report: ReplicaReport) -> str:
-    verb = "stops" if report.services == "stopping" else "starts"
+    verb = "stops" if report.use.services == "stopping" else "starts"
     # Release 0.4 names none, and neither does a node that stops one that has left the list.
-    names = ", ".join(report.changing_services) or f"the services of {report.name}"
+    names = ", ".join(report.use.changing_services) or f"the services of {report.name}"
     return f"it {verb} {names}"
 
 
@@ -108,9 +110,9 @@ def _work_on_trial(volume: VolumeEntry) -> str:
 def _work_on_creation(creation: Creation, report: ReplicaReport) -> str:
     if creation.source:
         return f"it copies {creation.source}"
-    is_ready = report.is_serving and report.is_in_sync and not report.missing
-    if not is_ready and report.level != "ok" and report.sentence:
-        return report.sentence
+    is_ready = report.is_serving and report.is_in_sync and not report.health.missing
+    if not is_ready and report.health.level != "ok" and report.health.sentence:
+        return report.health.sentence
     if creation.filesystem:
         return f"it creates the {creation.filesystem} filesystem"
     return f"it prepares {report.name}"
@@ -135,9 +137,9 @@ def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterato
             yield _troubled(replica.node, report, "")
         elif volume.standby is not None:  # its services wait for its activation
             yield from _of_heartbeat(view, replica.node)
-        elif report.is_serving and report.services in ("starting", "stopping", "stopped"):
+        elif report.is_serving and report.use.services in ("starting", "stopping", "stopped"):
             yield Lag(replica.node, _work_on_services(report))
-        elif report.is_serving and volume.trial and report.services in ("running", ""):
+        elif report.is_serving and volume.trial and report.use.services in ("running", ""):
             yield Lag(replica.node, _work_on_trial(volume))
         else:
             yield from _of_heartbeat(view, replica.node)
@@ -171,7 +173,7 @@ def of_creation(
             node, report = _slowest(dict(zip(volume.nodes, reports, strict=True)), node, report)
         yield _troubled(node, report, _work_on_creation(volume.creation, report))
     elif not any(each and each.is_serving for each in reports):
-        yield Lag(volume.nodes[0], first.sentence)
+        yield Lag(volume.nodes[0], first.health.sentence)
     else:
         yield from _of_readiness(dict(zip(volume.nodes, reports, strict=True)))
         for replica in volume.replicas:
@@ -184,10 +186,10 @@ def _slowest(
     reports: Mapping[str, ReplicaReport | None], node: str, report: ReplicaReport
 ) -> tuple[str, ReplicaReport]:
     """Return the node whose copy has got least far, with its report, or else the given ones."""
-    copying = {n: each for n, each in reports.items() if each and each.percent is not None}
+    copying = {n: each for n, each in reports.items() if each and each.copying.percent is not None}
     if report.trouble is not None or not copying:
         return node, report
-    return min(copying.items(), key=lambda pair: pair[1].percent or 0)
+    return min(copying.items(), key=lambda pair: pair[1].copying.percent or 0)
 
 
 def _primary_of(view: ClusterView, volume: VolumeEntry) -> tuple[str, ReplicaReport] | None:
@@ -211,7 +213,7 @@ def _of_sync(view: ClusterView, volume: VolumeEntry, nodes: Iterable[str]) -> It
             yield _down(node, f"gets the data of {name}")
         elif own is None:
             yield _not_started(view, name, replica)
-        elif node in report.in_sync and node in own.in_sync:
+        elif node in report.three.in_sync and node in own.three.in_sync:
             yield from _of_heartbeat(view, node)
         else:
             lag = _troubled(node, own, f"its replica of {name} is not in sync yet")
@@ -248,11 +250,13 @@ def of_rename(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
             yield Lag(node, f"it has not started {name} yet")
         elif node not in started:
             yield _troubled(node, report, f"it renames {report.name} to {name}")
-        elif not report.is_in_sync and not report.is_follower:
+        elif not report.is_in_sync and not report.three.is_follower:
             yield _ended(_troubled(node, report, f"{name} is not in sync yet"), report)
         else:
             yield from _of_heartbeat(view, node)
-    if len(started) < len(reports) or any(each.is_failover_paused for each in started.values()):
+    if len(started) < len(reports) or any(
+        each.takeover.is_failover_paused for each in started.values()
+    ):
         return
     if not view.primaries_of(volume):
         first = volume.nodes[0]
@@ -320,7 +324,7 @@ def _of_joining(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) 
         return
     yield from _of_sync(view, volume, [replica.node])
     report = view.report_of(volume.name, replica)
-    if report is not None and report.awaits_snapshots:
+    if report is not None and report.three.awaits_snapshots:
         yield Lag(replica.node, f"it copies the snapshots of {volume.name}")
 
 
@@ -395,8 +399,12 @@ def _of_return(view: ClusterView, volume: VolumeEntry, node: str) -> Iterator[La
     if not volume.has_three or (found := _primary_of(view, volume)) is None:
         return
     _primary, report = found
-    if report.is_resyncing and node == report.third and node not in report.in_sync:
-        yield Lag(node, f"it gets the changes of {volume.name}", percent=report.percent)
+    if (
+        report.copying.is_resyncing
+        and node == report.three.third
+        and node not in report.three.in_sync
+    ):
+        yield Lag(node, f"it gets the changes of {volume.name}", percent=report.copying.percent)
 
 
 def _was_whole(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -> bool:
@@ -430,7 +438,7 @@ def _of_ending(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
         report = view.report_of(volume.name, replica)
         lag = lags[0] if lags else Lag(replica.node, "it removes its replica")
         # One of three has had no primary since it was excluded, so it reports that it is blocked.
-        is_expected = report is not None and bool(report.members) and lag.trouble is None
+        is_expected = report is not None and bool(report.three.members) and lag.trouble is None
         yield _ended(lag, report) if lags and not is_expected else lag
     yield from _of_readiness({r.node: view.report_of(volume.name, r) for r in volume.replicas})
 
@@ -487,7 +495,7 @@ def _of_running_move(view: ClusterView, volume: VolumeEntry, move: Move) -> Lag:
         return Lag(volume.staying, f"it has not started {name} yet")
     work = f"ends the move of {name}" if move.is_cancelled else f"copies {name} to {to}"
     return _held_up(
-        volume.staying, staying, ": ".join(filter(None, (f"it {work}", staying.move_why)))
+        volume.staying, staying, ": ".join(filter(None, (f"it {work}", staying.copying.move_why)))
     )
 
 
@@ -504,7 +512,7 @@ def _of_move_among_three(view: ClusterView, volume: VolumeEntry, move: Move) -> 
     # Without an order for this newcomer, the primary tries another one.
     if move.is_ordered and newcomer is not None and newcomer.trouble:
         return _held_up(to, newcomer, "")
-    if move.leaving in report.members:
+    if move.leaving in report.three.members:
         return _held_up(primary, report, f"it makes {move.leaving} the follower of {name} first")
     return _held_up(primary, report, f"it copies {name} to {to}")
 
@@ -611,16 +619,18 @@ def _of_stepping_aside(
     if volume.move is not None and volume.excluded not in ("", node):
         others.append(volume.move.newcomer.node)
     drained = [each for each in others if view.state_of(each) is not NodeState.ACTIVE]
-    behind = [each for each in others if each not in report.in_sync]
-    if node not in report.members and len(report.members) == 2 and report.is_in_sync:
-        members = (each for each in volume.placed if each.node in report.members)
+    behind = [each for each in others if each not in report.three.in_sync]
+    if node not in report.three.members and len(report.three.members) == 2 and report.is_in_sync:
+        members = (each for each in volume.placed if each.node in report.three.members)
         pair = {each.node: view.report_of(name, each) for each in members}
-        yield from _of_sync(view, volume, report.members)
+        yield from _of_sync(view, volume, report.three.members)
         yield from _of_readiness(pair)
     elif behind:
         # That replica may be about to return from a reboot, and a plain drain has a time limit.
         why = f"{name} would have one copy without it, because {behind[0]} is not in sync"
-        lag = Lag(node, why, Trouble("NODE_LAGS", why, f"replctl list {name}"), report.percent)
+        lag = Lag(
+            node, why, Trouble("NODE_LAGS", why, f"replctl list {name}"), report.copying.percent
+        )
         theirs = view.reports[behind[0]].replicas.get(name) if view.is_up(behind[0]) else None
         yield _ended(lag, theirs)
     elif drained and not (report.is_switching or volume.move or volume.is_shrinking):

@@ -49,7 +49,7 @@ def require_unused(view: ClusterView, leader: VolumeEntry, answers: Mapping[int,
         for node, answer in found.items():
             if answer is None or answer.report is None:
                 continue
-            if answer.report.holder and not answer.report.is_serving:
+            if answer.report.use.holder and not answer.report.is_serving:
                 continue  # a replica that is behind shows a hold that has ended
             # A backup or a verify does not mind a mount.
             if use := live.use_on(node, replace(answer, activity=""), name):

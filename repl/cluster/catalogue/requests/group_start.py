@@ -79,8 +79,8 @@ def judge_mounted(
     assert answer.report is not None
     is_first_start = other.id not in forks_of(leader) and other.id not in accepted
     # A user may have come between the request's check and now.
-    if is_first_start and answer.report.user and answer.report.holder not in leader.nodes:
-        why = f"{name} is in use: {answer.report.user}"
+    if is_first_start and answer.report.use.user and answer.report.use.holder not in leader.nodes:
+        why = f"{name} is in use: {answer.report.use.user}"
         return Hindrance(name, Cause.FOREIGN, why, "unmount or detach it, and stop its clients")
     return judge_fork(leader, other, answer.fork, accepted)
 
@@ -90,7 +90,7 @@ def successors(primary: str, answer: Answer) -> set[str]:
     if (report := answer.report) is None:
         return set()
     secondary = {report.peer} if report.is_in_sync else set()
-    return (secondary | set(report.in_sync)) - {primary}
+    return (secondary | set(report.three.in_sync)) - {primary}
 
 
 def _unreached(view: ClusterView, answers: Answers) -> str:

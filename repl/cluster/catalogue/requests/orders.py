@@ -322,7 +322,7 @@ def change(view: ClusterView, volume: VolumeEntry, changes: Sequence[str]) -> Vo
     if is_preallocated(changed) and not is_preallocated(volume):
         placement.require_preallocatable(view, volume)
     reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
-    holder = next((each.holder for each in reports if each.is_serving), "")
+    holder = next((each.use.holder for each in reports if each.is_serving), "")
     if holder and keys.needs_device(changed):
         what, why = f"The primary of {name} cannot mount it.", f"it is {describe_hold(holder)}"
         advice = advice_for_fence(holder, name) or Step(
@@ -500,7 +500,7 @@ def move(
         view.report_of(name, replica),
         _replica(view, volume, to, device, random_id, disk),
     )
-    is_in_sync = leaving in report.in_sync if volume.has_three else report.is_in_sync
+    is_in_sync = leaving in report.three.in_sync if volume.has_three else report.is_in_sync
     is_lost = not is_in_sync and (old is None or old.is_unusable)
     if volume.is_shrinking and not is_lost:
         advice = f"wait, or take that back:  replctl set {name} replicas=3"
@@ -565,7 +565,7 @@ def set_state(view: ClusterView, node: str, state: NodeState) -> NodeEntry:
             advice: Steps = f"replctl import {name} && replctl node drain {node} --replicas"
             raise Refused(what, why, advice, code="NODE_IN_USE")
         for report in (view.reports[each] for each in view.reports if view.is_up(each)):
-            for name in (r.name for r in report.replicas.values() if node in r.holders):
+            for name in (r.name for r in report.replicas.values() if node in r.use.holders):
                 advice = Step(f"unmount {name}, or", f"replctl detach {name}", node=node)
                 raise Refused(what, f"it has {name} attached", advice, code="NODE_IN_USE")
     return replace(entry, state=state)

@@ -201,8 +201,8 @@ def _is_in_sync(volume: VolumeEntry, report: ReplicaReport) -> bool:
     if not volume.has_three:
         return report.is_in_sync
     if report.is_serving:  # only the primary knows of all three
-        return set(report.in_sync) == set(volume.nodes)
-    return report.is_in_sync or (report.is_follower and report.is_whole)
+        return set(report.three.in_sync) == set(volume.nodes)
+    return report.is_in_sync or (report.three.is_follower and report.is_whole)
 
 
 # A node's part.

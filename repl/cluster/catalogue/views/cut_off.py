@@ -26,7 +26,12 @@ def amend(overview: dict[str, Any], view: ClusterView, answering: Mapping[str, s
         for node in filter(view.is_confirmed, volume["nodes"] if not volume["primary"] else ()):
             report = view.reports[node].replicas.get(name)
             is_served = report and report.is_peer_primary and report.is_in_sync
-            if report and is_served and report.peer in cut_off and report.level != "critical":
+            if (
+                report
+                and is_served
+                and report.peer in cut_off
+                and report.health.level != "critical"
+            ):
                 volume["level"] = "degraded"
                 volume["why"] = f"its primary {report.peer} does not report, but {node} is in sync"
                 volume |= Advice(Step(command=f"replctl status {name}", node=report.peer)).to_json()

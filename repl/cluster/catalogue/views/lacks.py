@@ -34,17 +34,17 @@ def summary(
     own = reports.get(primaries[0]) if len(primaries) == 1 else None
     if own is None or (entry is not None and entry.creation is not None):
         return nothing
-    if own.level == "ok":
+    if own.health.level == "ok":
         silent = _silent_nodes(view, reports)
         lacks = [_lack("report", node) for node in silent]
         return nothing | {"lacks": lacks, "is_due_to_lacks": bool(lacks)}
     if not view.is_confirmed(primaries[0]):
         return nothing
 
-    reasons = [_why_missing(view, entry, node, reports.get(node)) for node in own.missing]
+    reasons = [_why_missing(view, entry, node, reports.get(node)) for node in own.health.missing]
     lacks = [each for each in reasons if each is not None]
-    is_explained = own.is_due_to_absence and len(lacks) == len(reasons)
-    if own.lacks_voter and not own.missing:
+    is_explained = own.health.is_due_to_absence and len(lacks) == len(reasons)
+    if own.health.lacks_voter and not own.health.missing:
         lacks = [_lack("voter", "")]
     gone = {each["node"] for each in lacks}
     working = {node: each for node, each in reports.items() if each and node not in gone}
@@ -62,7 +62,9 @@ def _silent_nodes(view: ClusterView, reports: Reports) -> list[str]:
     """Return the nodes without a current report, if all the others say that all is well."""
     silent = [node for node in reports if not view.is_confirmed(node)]
     for node, report in reports.items():
-        is_well = node in silent if report is None else report.level == "ok" and not report.trouble
+        is_well = (
+            node in silent if report is None else report.health.level == "ok" and not report.trouble
+        )
         if not is_well:
             return []
     return silent
@@ -94,9 +96,9 @@ def _has_own_trouble(view: ClusterView, report: ReplicaReport, reports: Reports)
 def _other_problem(reports: Mapping[str, ReplicaReport]) -> dict[str, Any] | None:
     """Return a finding of a working replica that the outage does not explain."""
     for node, report in sorted(reports.items(), key=lambda pair: not pair[1].is_serving):
-        problem = report.other_problem
-        if report.level != "ok" and not report.is_due_to_absence:
-            problem = Trouble("", report.sentence, report.advice)
+        problem = report.health.other_problem
+        if report.health.level != "ok" and not report.health.is_due_to_absence:
+            problem = Trouble("", report.health.sentence, report.health.advice)
         if problem is not None:
             return {
                 "code": problem.code,

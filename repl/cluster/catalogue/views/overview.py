@@ -295,14 +295,14 @@ def _of_files(view: ClusterView) -> list[dict[str, Any]]:
 
 
 def _step_of(node: str, report: ReplicaReport) -> Advice:
-    return report.advice.on(node)
+    return report.health.advice.on(node)
 
 
 def _doubt(view: ClusterView, reports: dict[str, ReplicaReport]) -> tuple[str, Steps] | None:
     """Return why a primary's "ok" may be untrue, as its last report is, and the next step."""
     for node, report in reports.items():
-        if report.level != "ok":
-            return f"on {node}: {report.sentence}", _step_of(node, report)
+        if report.health.level != "ok":
+            return f"on {node}: {report.health.sentence}", _step_of(node, report)
     for node in reports:
         if not view.is_confirmed(node):
             return f"the report of {node} is out of date", Step(command="replctl status", node=node)
@@ -326,8 +326,8 @@ def _summary(
     why = f"no node with a replica is up: {', '.join(reports)}"
     step: Steps = ""
     if best is not None:
-        level = best.level if best.level in _LEVELS else "critical"
-        why = "" if level == "ok" else best.sentence
+        level = best.health.level if best.health.level in _LEVELS else "critical"
+        why = "" if level == "ok" else best.health.sentence
         step = _step_of(best_node, best)
     elif any(map(view.is_up, reports)):
         why = "no node has started it"
@@ -345,8 +345,8 @@ def _summary(
         "nodes": list(reports),
         "usage": usage.by_node(reports),
         "primary": primary,
-        "holder": (best and best.holder) or None,
-        "second_holder": (best and best.second_holder) or None,
+        "holder": (best and best.use.holder) or None,
+        "second_holder": (best and best.use.second_holder) or None,
         "in_sync": bool(known) and all(each.is_in_sync for each in known.values()),
         "is_redundant": len(known) == len(reports) > 1
         and all(
@@ -357,7 +357,7 @@ def _summary(
         "level": level,
         "why": trouble.why if trouble else why,
         **Advice(trouble.advice if trouble else step).to_json(),
-        "percent": best.percent if best else None,
+        "percent": best.copying.percent if best else None,
         "is_creating": False,
         "recovery": None,
         "move": None,

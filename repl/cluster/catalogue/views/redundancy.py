@@ -48,15 +48,15 @@ def summary(
         "replicas": {
             "wanted": entry.wanted_replicas,
             "in_sync": nodes,
-            "follower": report.follower if report else "",
+            "follower": report.three.follower if report else "",
             "change": change_of(entry),
         },
     }
 
 
 def _in_sync(primary: str, report: ReplicaReport) -> list[str]:
-    if report.in_sync:
-        return list(report.in_sync)
+    if report.three.in_sync:
+        return list(report.three.in_sync)
     # The primary still runs the pair that the volume was.
     return [primary, report.peer] if report.is_in_sync else [primary]
 

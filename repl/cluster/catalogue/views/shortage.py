@@ -116,7 +116,7 @@ def _would_wait(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
     own = reports.pop(node, None)
     if own is not None and own.is_serving and not own.is_in_sync:
         return True
-    return any(each is None or each.is_unusable or each.is_full for each in reports.values())
+    return any(each is None or each.is_unusable or each.space.is_full for each in reports.values())
 
 
 def _is_short(view: ClusterView, node: str) -> bool:
@@ -139,7 +139,7 @@ def _trim(
         if own_bytes < _TRIM_SHARE_MIN * disk.total_bytes or is_preallocated(volume):
             continue
         reports = (view.report_of(volume.name, each) for each in volume.placed)
-        if all(each is not None and each.can_keep_trimmed for each in reports):
+        if all(each is not None and each.space.can_keep_trimmed for each in reports):
             most = units.format_size(own_bytes)
             yield Step(f"to free up to {most}, delete files in {volume.name} and run fstrim there")
             return

@@ -15,6 +15,7 @@ from repl.cluster.catalogue.model import standbys
 from repl.cluster.catalogue.model.entries import Trouble, VolumeEntry
 from repl.cluster.catalogue.model.reports import (
     ClusterView,
+    Health,
     NodeReport,
     ReplicaReport,
 )
@@ -22,7 +23,7 @@ from repl.cluster.catalogue.placement import degraded, handovers
 from repl.cluster.catalogue.placement.rebuilding import Primary
 from repl.messages.errors import ReplError
 from repl.messages.steps import Advice
-from repl.node.supervisor.catalogue import addresses, reporting
+from repl.node.supervisor.catalogue import addresses, replica_report, reporting
 from repl.node.supervisor.catalogue.duties import SWITCHES, Duties
 from repl.node.supervisor.catalogue.host import Host
 from repl.node.supervisor.catalogue.reconciler import Reconciler
@@ -107,12 +108,12 @@ class Reporter:
         is_blocked = self.watches[name].has_lasted(f"closed {held.counter}")
         seeding = reconciler.seeds.of(replica)
         if seeding is not None and not (trouble or is_doomed):
-            return reporting.of_seeding(held, replica.id, seeding.percent)
+            return replica_report.of_seeding(held, replica.id, seeding.percent)
         return ReplicaReport(
             name,
             replica.id,
             counter=0 if is_doomed or not trouble else held.counter,
-            sentence="it is retired" if is_doomed else "it has not started",
+            health=Health(sentence="it is retired" if is_doomed else "it has not started"),
             is_closed=bool(trouble and trouble.is_final),
             trouble=trouble,
             is_blocked=is_blocked,
@@ -152,7 +153,7 @@ class Reporter:
     def _report_of(self, status: VolumeStatus, entry: VolumeEntry | None) -> ReplicaReport:
         """Return a replica's report: what its status gives, and what only this node knows."""
         name = status["name"]
-        report = reporting.of_status(status, self._node, entry)
+        report = replica_report.of_status(status, self._node, entry)
         if entry is not None:
             report = self._with_entry(report, status, entry)
         if problem_code(status) == "BACKING_MISSING":
@@ -181,7 +182,7 @@ class Reporter:
         if entry.creation is not None and name in self._duties.running:
             run = Path(self._reloader.config.node.control).parent
             if (percent := ProgressFile(run, name).read()) is not None:
-                report = replace(report, percent=percent)
+                report = replace(report, copying=replace(report.copying, percent=percent))
         folder = entry.settings.get("snapshot_dir", "")
         is_checked = not folder or folder in self._measured.dir_problems
         return replace(
@@ -243,7 +244,7 @@ def _hindrance_of(report: ReplicaReport, trouble: Trouble | None, is_switching: 
         return "trouble"
     if not (report.is_serving or report.is_peer_primary or is_switching):
         return "unserved"
-    return "unarmed" if report.unarmed_why else ""
+    return "unarmed" if report.takeover.unarmed_why else ""
 
 
 def _trouble_of(error: ReplError, node: str) -> Trouble:

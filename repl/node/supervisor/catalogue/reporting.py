@@ -1,4 +1,4 @@
-"""This node's report, made from the status of its volumes."""
+"""What this node tells others of itself: facts for its report, live answers, and advice."""
 
 from __future__ import annotations
 
@@ -7,32 +7,23 @@ import os
 import stat
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Final
 
 import repl
-from repl.api import copies, progress
 from repl.api.problems import with_advice
-from repl.api.schema import FindingStatus, HolderStatus, UsageStatus, VolumeStatus, conform
+from repl.api.schema import VolumeStatus
 from repl.api.status import (
     failover_blockers,
     has_diverged,
-    holders_of,
     is_connected,
-    is_in_charge,
-    is_in_sync,
-    is_peer_in_sync,
-    is_stopped,
 )
 from repl.api.usage import activity_of
-from repl.cluster.catalogue.model.entries import Catalogue, Trouble, VolumeEntry
+from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
 from repl.cluster.catalogue.model.keys import of_table
 from repl.cluster.catalogue.model.reports import (
     FEATURE_LEVEL,
     ClusterView,
     FileVolume,
     NodeReport,
-    ReplicaReport,
-    Usage,
     UsedPath,
 )
 from repl.cluster.catalogue.requests.answers import Answer
@@ -41,13 +32,8 @@ from repl.config.settings import Config
 from repl.disk.replica.snapshots import directories
 from repl.disk.replica.snapshots.place import snapshot_dir_of
 from repl.health import health
-from repl.messages.fences import describe_hold
 from repl.messages.steps import Advice, Step, Steps
-from repl.node.supervisor.lifecycle import is_opening
-
-STEP_CHARACTERS_MAX: Final = 300
-#: The records and the index of saved blocks take less than this share of the blocks themselves.
-SAVE_OVERHEAD_SHARE: Final = 0.1
+from repl.node.supervisor.catalogue import replica_report
 
 
 def accepting(config: Config) -> NodeReport:
@@ -128,135 +114,9 @@ def _filesystem_of(path: str, state_dir: str) -> int:
         return 0
 
 
-def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> ReplicaReport:
-    """Return the part of the report of `node`'s replica that its status gives."""
-    services, failover, move = status.get("services"), status.get("failover"), status.get("move")
-    peer, snapshots = next(iter(status["peers"]), None), status.get("snapshots")
-    ordered = entry.move if entry is not None else None
-    if not (move and ordered and move["to"] == ordered.newcomer.node):
-        move = None
-    has_failed = status["disk_state"] == "failed"
-    # A failed replica reads no frame, so it misses that its primary has failed too.
-    is_told = peer is not None and is_connected(peer) and not has_failed
-    is_peer_primary = bool(peer and is_told and peer["role"] == "primary")
-    backup = status.get("backup")
-    # These fields change often, and matter only then.
-    has_no_primary = not (is_in_charge(status) or is_peer_primary)
-    work = (move and move.get("progress")) or (peer and peer["resync"])
-    replicas = status.get("replicas")
-    third = replicas["third"] if replicas else None
-    work = work or (third and third["resync"])
-    findings = [each for each in status.get("findings", ()) if each["level"] != "ok"]
-    is_due_to_absence = bool(findings) and health.is_due_to_absence(status, findings[0])
-    advice = _advice_of(status)
-    return ReplicaReport(
-        name=status["name"],
-        size_bytes=status["size_bytes"],
-        volume_id=int(status.get("volume_id") or "0", 16),
-        peer=peer["name"] if peer else "",
-        is_serving=is_in_charge(status),
-        is_in_sync=is_in_sync(status),
-        is_peer_primary=is_peer_primary,
-        is_whole=bool(status.get("lineage")) and status["disk_state"] != "inconsistent",
-        unarmed_why=_unarmed_why(status),
-        has_failed=has_failed,
-        is_closed=not (status["problem"] is None or is_opening(status) or is_stopped(status)),
-        is_disconnected=bool(peer and peer.get("enabled") is False),
-        has_diverged=has_diverged(status),
-        has_damage=_has_damage(status, node),
-        is_failover_paused=bool(failover and failover["paused"]),
-        level=status["health"]["level"],
-        sentence=status["health"]["sentence"],
-        next=str(advice),
-        next_steps=advice.stored_steps,
-        services=services["state"] if services and services["state"] != "none" else "",
-        user=_user_of(status),
-        holder=_node_of(status.get("holder")),
-        second_holder=_node_of(status.get("second_holder")),
-        move=move["state"] if move else "",
-        move_why=move.get("why", "") if move else "",
-        fetched_bytes=snapshots["used_bytes"]
-        if snapshots and snapshots["fetching"] is not None
-        else 0,
-        percent=int(progress.percent(work)) if work else None,
-        is_resyncing=bool(work and not work.get("stalled")),
-        trouble=_trouble_of(status, node),
-        has_expiring_backups=bool(backup and backup.get("expiring")),
-        is_blank=status["problem"] is None and status.get("volume_id") == "",
-        generation=status["generation"]["counter"] if has_no_primary else 0,
-        is_promotable=has_no_primary and status["promotable"]["ok"],
-        promotion=status["promotable"]["code"] if has_no_primary else "",
-        usage=_usage_of(status),
-        is_full=bool(status.get("disk_full")),
-        can_keep_trimmed=_can_keep_trimmed(status),
-        members=tuple(replicas["members"]) if replicas else (),
-        follower=replicas["follower"] if replicas else "",
-        in_sync=tuple(replicas["in_sync"]) if replicas else (),
-        is_follower=bool(replicas and replicas["is_follower"]),
-        third=third["name"] if third else "",
-        awaits_snapshots=bool(replicas) and _awaits_snapshots(status, node),
-        missing=_missing_nodes(status),
-        lacks_voter=_lacks_only_a_voter(status),
-        is_due_to_absence=is_due_to_absence,
-        other_problem=_other_problem(status, findings) if is_due_to_absence else None,
-        changing_services=_changing_services(status),
-    )
-
-
-def _missing_nodes(status: VolumeStatus) -> tuple[str, ...]:
-    links = copies.links(status) if is_in_charge(status) else []
-    return tuple(each["name"] for each in links if not is_peer_in_sync(each))
-
-
-def _lacks_only_a_voter(status: VolumeStatus) -> bool:
-    codes = [each["code"] for each in failover_blockers(status)]
-    return bool(codes) and all(code in health.VOTER_BLOCKERS for code in codes)
-
-
-def _other_problem(status: VolumeStatus, findings: list[FindingStatus]) -> Trouble | None:
-    """Return the worst finding that would remain if all replicas and voters were back."""
-    for each in findings:
-        if not health.is_due_to_absence(status, each):
-            return Trouble(
-                each["code"], each["sentence"], _shortened(status, Advice.from_json(each))
-            )
-    return None
-
-
-def _changing_services(status: VolumeStatus) -> tuple[str, ...]:
-    services = status.get("services")
-    entries = services["entries"] if services else []
-    return tuple(each["service"] for each in entries if each["state"] in ("starting", "stopping"))
-
-
-def _usage_of(status: VolumeStatus) -> Usage | None:
-    # The status may come from a node of a later release, with further fields.
-    found = status.get("usage")
-    return Usage(**conform(UsageStatus, found)) if found else None
-
-
-def _can_keep_trimmed(status: VolumeStatus) -> bool:
-    """Return whether the snapshots could save every allocated block, as a trim may make them."""
-    usage = _usage_of(status)
-    if usage is None or status["problem"] is not None or "snapshots" not in status:
-        return False
-    snapshots = status["snapshots"]
-    if not snapshots or not snapshots["count"]:
-        return True
-    needed_bytes = usage.allocated_bytes * (1 + SAVE_OVERHEAD_SHARE)
-    return snapshots["used_bytes"] + needed_bytes <= snapshots["limit_bytes"]
-
-
-def _awaits_snapshots(status: VolumeStatus, node: str) -> bool:
-    snapshots = status.get("snapshots")
-    if not snapshots or not snapshots["lacking_here"]:
-        return False
-    return all(each["node"] != node for each in snapshots.get("missing", ()))
-
-
 def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
     """Return what a node's status of some volume with this name says of this very volume."""
-    report = of_status(status, node, volume)
+    report = replica_report.of_status(status, node, volume)
     if "entry_id" in status:
         is_same = status["entry_id"] == f"{volume.id:016x}"
     else:  # release 0.3
@@ -365,79 +225,3 @@ def _is_left_behind(status: VolumeStatus) -> bool:
     """Return whether a secondary has lost its primary, and may not take over."""
     is_apart = not (any(map(is_connected, status["peers"])) or has_diverged(status))
     return is_apart and status["role"] != "primary" and not status["promotable"]["ok"]
-
-
-def _unarmed_why(status: VolumeStatus) -> str:
-    whys = {each["code"]: each["why"] for each in failover_blockers(status)}
-    replicas = status.get("replicas")
-    is_follower = bool(replicas and replicas["is_follower"])  # it is never armed
-    if not is_in_sync(status) or "PAUSED" in whys or is_follower:
-        return ""
-    return whys.get("NOT_ARMED") or whys.get("RECORD_MISSING", "")
-
-
-def _has_damage(status: VolumeStatus, node: str) -> bool:
-    reads = status.get("read_check")
-    if reads and (reads["unhealed_blocks"] or reads["agreed_blocks"]):
-        return True
-    if not (found := status.get("verify")):
-        return False
-    own = found["damage"].get(node)
-    listed = (*found["ranges"], *found["damaged_snapshots"])
-    is_listed = any(each["damaged_on"] in (node, None) for each in listed)
-    return is_listed or bool(found["lost_bytes"] or (own and own["damaged_bytes"]))
-
-
-def _advice_of(status: VolumeStatus) -> Advice:
-    """Return the advice of the worst finding."""
-    worst = next((each for each in status.get("findings", ()) if each["level"] != "ok"), None)
-    return Advice() if worst is None else _shortened(status, Advice.from_json(worst))
-
-
-def _shortened(status: VolumeStatus, advice: Advice) -> Advice:
-    """Replace long advice, which would swell the report of a large node."""
-    is_short = len(str(advice)) <= STEP_CHARACTERS_MAX
-    return advice if is_short else Advice(f"replctl status {status['name']}")
-
-
-def _node_of(holder: HolderStatus | None) -> str:
-    return holder["node"] if holder else ""
-
-
-def _user_of(status: VolumeStatus) -> str:
-    services = status.get("services") or None
-    entries = services["entries"] if services else []
-    is_service = any(
-        each["service"].startswith(("mount:", "device")) and each["state"] != "stopped"
-        for each in entries
-        if "volume" not in each
-    )
-    if status["clients"] > is_service:
-        return f"clients hold it: {', '.join(status['client_names'][:8])}"
-    if is_service:
-        return ""
-    if holders := " and ".join(each["node"] for each in holders_of(status)):
-        return f"it is {describe_hold(holders)}"
-    return "it is attached" if status.get("attachment") else ""
-
-
-def _trouble_of(status: VolumeStatus, node: str) -> Trouble | None:
-    services = status.get("services")
-    error = status["problem"]
-    # A shortage leaves the replica whole, but it may well need an operator.
-    if error is not None and is_opening(status) and error["code"] != "RESOURCE_SHORTAGE":
-        error = None
-    if error is None and services and status["serving"]:
-        is_down = services["state"] in ("failed", "unformatted", "waiting")
-        error = services["error"] if is_down else None
-    if error is None:
-        return None
-    why = f"{error['what'].rstrip('.')}: {error['why']}"
-    # The cluster's listing is read on any node.
-    return Trouble(error["code"], why, Advice.from_json(error).on(node), True)
-
-
-def of_seeding(entry: VolumeEntry, replica_id: int, percent: int | None) -> ReplicaReport:
-    """Return the report of a clone's replica that starts once its node has built it."""
-    sentence = f"it copies {entry.source}"
-    return ReplicaReport(entry.name, replica_id, entry.counter, sentence=sentence, percent=percent)

@@ -48,10 +48,15 @@ def with_waiting_move(
     problem = peer.get("link_problem")
     reports = {each.node: view.report_of(entry.name, each) for each in entry.replicas}
     staying = reports.get(peer["name"])
-    if not (problem and problem["code"] == "LINK_CLOSED" and staying and staying.move == "waiting"):
+    if not (
+        problem
+        and problem["code"] == "LINK_CLOSED"
+        and staying
+        and staying.copying.move == "waiting"
+    ):
         return status
     leaving = reports.get(entry.move.leaving)
-    cause = leaving.trouble.why if leaving and leaving.trouble else staying.move_why
+    cause = leaving.trouble.why if leaving and leaving.trouble else staying.copying.move_why
     return status | {
         "why": f"The move to {node} waits: {cause.rstrip('.')}.",
         "peers": [peer | {"link_problem": None, "last_failure": ""}],

@@ -64,7 +64,7 @@ class Watch:
             resyncs = [each["resync"] for each in other_replicas(status)]
             works = (move and move.get("progress"), *resyncs)
             figures = sum(each["done_bytes"] for each in works if each and each["remaining_bytes"])
-            figures += newcomer.fetched_bytes if newcomer else 0
+            figures += newcomer.copying.fetched_bytes if newcomer else 0
             services = status.get("services")  # a move waits for their start, which has a timeout
             if figures != self._figures or (services and services["state"] == "starting"):
                 self._figures, self._changed_s = figures, now_s
@@ -90,7 +90,7 @@ class Watch:
             is_disconnected = link is not None and link.get("enabled") is False
             is_held_back = theirs is not None and (theirs.is_held_back or is_disconnected)
             is_sent_away = node == entry.excluded and not is_rebuild
-            if node in report.in_sync or is_sent_away:
+            if node in report.three.in_sync or is_sent_away:
                 continue
             # The time for which an operator keeps a replica away does not add up.
             stall = None if is_held_back or report.has_diverged else before.get(replica)

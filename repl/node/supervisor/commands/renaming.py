@@ -121,6 +121,6 @@ async def _commit(
 def _notes(view: ClusterView, volume: VolumeEntry) -> list[str]:
     name = volume.name
     reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
-    if any(each.is_failover_paused for each in reports):
+    if any(each.takeover.is_failover_paused for each in reports):
         return [f"Its failover is paused, so no node serves it until:  replctl promote {name}"]
     return []

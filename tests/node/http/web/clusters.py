@@ -1,9 +1,10 @@
 """A cluster of four nodes and 200 volumes, as `GET /v1/cluster` gives it."""
 
 from repl.cluster.catalogue.model.entries import Catalogue, NodeEntry, PlacedReplica, VolumeEntry
-from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport, Usage
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, Usage
 from repl.cluster.catalogue.views import overview
 from tests.node.http.web.replicas import MIB, usage
+from tests.support.replica_reports import report_with
 
 NODES = ("alpha", "beta", "gamma", "delta")
 COUNT = 200
@@ -21,7 +22,7 @@ def listed(down=()):
         up = [node for node in pair if node not in down]
         lost = ", ".join(node for node in pair if node in down)
         for node in up:
-            reports[node][name] = ReplicaReport(
+            reports[node][name] = report_with(
                 name,
                 number + 1,
                 size_bytes=GIB,
