@@ -132,6 +132,42 @@ class Stop(
     drop_clients: Flag = False
 
 
+class RestartRequest(Command):
+    """The arguments that a restart and its steps share."""
+
+    only_pending: Annotated[bool, "true to restart only the replicas whose settings wait"] = False
+    drop_clients: Flag = False
+    dry_run: Annotated[bool, "true to only check whether it could start"] = False
+
+
+class Restart(
+    RestartRequest,
+    verb="restart",
+    result="name done dry_run progress steps taken waiting restarted primary warnings",
+    runs_in=SUPERVISOR,
+    timeout_s=120,
+    needs_caller=True,
+):
+    """Restart the replicas in turn. While `done` is false, the caller repeats the request.
+
+    A request without `progress` changes nothing, and returns the planned `steps`. Each later one
+    has `taken` a step, or is `waiting`, with `why`, `percent` and `is_stalled`. A step has `node`,
+    `settings`, and the `action` `restart`, `switch` or `make-follower`.
+    """
+
+    progress: Annotated[str, "`progress` of the last result"] = ""
+
+
+class RestartSight(Command, verb="restart-sight", route="", result="replica", runs_in=SUPERVISOR):
+    """Tell whether this node's replica allows the next step of a restart."""
+
+
+class RestartReplica(
+    RestartRequest, verb="restart-replica", route="", result="", runs_in=SUPERVISOR, timeout_s=30
+):
+    """Begin to restart this node's replica, if the volume can do without it."""
+
+
 class Switch(
     Command,
     verb="switch",

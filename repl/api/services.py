@@ -11,9 +11,13 @@ from repl.api.status import read_volume
 
 def act_on_services(client: Client, volume: str, command: Command) -> dict[str, Any]:
     """Run a command that starts or stops services, and wait as long as they may take."""
+    return client.run(command, volume, services_timeout_s(client, volume))
+
+
+def services_timeout_s(client: Client, volume: str) -> float:
+    """Return how long a command may take that starts or stops the volume's services."""
     found = read_volume(client.volume(volume)).get("services")
     entries = found["entries"] if found else []
     limits_s = sum(each["start_timeout_s"] + each["stop_timeout_s"] for each in entries)
     # A failed switch stops the services twice and starts them twice.
-    timeout_s = ACTION_TIMEOUT_S + 2 * limits_s
-    return client.run(command, volume, timeout_s)
+    return ACTION_TIMEOUT_S + 2 * limits_s

@@ -69,7 +69,8 @@ EFFECTS: Final[Mapping[str, Effect]] = {
     "tls": Effect.DAEMON,
     **_each(Effect.LIVE, "tls", "certificate key authority"),
     # The peer relies on the lease that this node has announced, and on its choice of arbiter.
-    **_each(Effect.DAEMON, "failover", "engine endpoints lease_s prefix fence_after_s"),
+    "failover.lease_s": Effect.VOLUME,
+    **_each(Effect.DAEMON, "failover", "engine endpoints prefix fence_after_s"),
     **_each(Effect.LIVE, "failover", "certificates user password_file"),
 }
 
@@ -82,6 +83,8 @@ class Change:
     effect: Effect
     old: str
     new: str
+    #: For a key of the whole node that each volume takes at its own start: that volume.
+    waiting_volume: str = ""
 
     @property
     def key(self) -> str:
@@ -90,12 +93,21 @@ class Change:
     @property
     def volume(self) -> str:
         """The volume that the key belongs to, or ""."""
-        return self.path[1] if self.path[0] == "volumes" else ""
+        return self.path[1] if self.path[0] == "volumes" else self.waiting_volume
 
 
 def changes(old: Config, new: Config) -> list[Change]:
     """Return what differs, in the order of the reference. A new or missing table is one change."""
     return list(_compare(SCHEMA, old, new, (), ()))
+
+
+def waiting_leases(running: Config) -> list[Change]:
+    """Return a change for each volume that has yet to start with the node's `lease_s`."""
+    new = _shown(running.failover.lease_s)
+    return [
+        Change(("failover", "lease_s"), Effect.VOLUME, _shown(lease_s), new, name)
+        for name, lease_s in sorted(running.former_leases_s.items())
+    ]
 
 
 def as_running(wanted: Config, running: Config, restarted: Collection[str] = ()) -> Config:
@@ -104,14 +116,17 @@ def as_running(wanted: Config, running: Config, restarted: Collection[str] = ())
     The volumes in `restarted` take all their values from `wanted`.
     """
     volumes, peers = dict(wanted.volumes), dict(wanted.peers)
+    leases_s = {}
     for name in (volumes.keys() & running.volumes.keys()).difference(restarted):
+        if running.lease_s_of(name) != wanted.failover.lease_s:
+            leases_s[name] = running.lease_s_of(name)
         before = running.volumes[name]
         fields = _FIELDS_READ_AT_START - (_LIVE_IN_CATALOGUE if volumes[name].entry_id else set())
         volumes[name] = replace(volumes[name], **{each: getattr(before, each) for each in fields})
         for peer in volumes[name].peers:
             if peer not in peers:
                 peers[peer] = running.peers[peer]
-    return replace(wanted, volumes=volumes, peers=peers)
+    return replace(wanted, volumes=volumes, peers=peers, former_leases_s=leases_s)
 
 
 def is_live_in_catalogue(key: str) -> bool:

@@ -545,6 +545,8 @@ class Config:
     volume_tables: dict[str, Any] = dataclasses.field(default_factory=dict, compare=False)
     #: The `node` that `load_config` was given. A reload must pass it again.
     chosen_node: str | None = dataclasses.field(default=None, compare=False)
+    #: By volume: the `lease_s` from before a reload, which it keeps until it starts again.
+    former_leases_s: dict[str, float] = dataclasses.field(default_factory=dict)
     hook: HookSettings | None = setting(
         Table.of(HookSettings),
         "A [command that runs on events](../operations/monitoring.md#run-a-command-on-events).",
@@ -556,6 +558,10 @@ class Config:
         "machine if it must stop using a volume and cannot.",
         default=None,
     )
+
+    def lease_s_of(self, volume: str) -> float:
+        """Return the lease with which a volume runs on this node."""
+        return self.former_leases_s.get(volume, self.failover.lease_s)
 
     @property
     def main_address(self) -> Address | None:

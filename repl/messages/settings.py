@@ -17,6 +17,8 @@ from repl.messages.steps import Advice, Step, Steps
 
 #: Of the keys that advice names, those that a volume of the files reads only at its start.
 READ_AT_START: Final = frozenset({"backing", "digests", "export", "peers", "start"})
+#: After a change of these keys, the replicas need not get in sync again by themselves.
+REPLACE_A_REPLICA: Final = frozenset({"backing", "peers"})
 #: Text that TOML cannot take for a number, a flag, a list or a table, and so needs no quotes.
 _PLAIN_TEXT: Final = r"(?!true|false|inf|nan|0x)(?:[A-Za-z/][\w./:@+-]*|[\d.]+[A-Za-z/]+)"
 
@@ -49,11 +51,12 @@ def change_setting(
     where = "" if node or is_local else "both nodes"
     reload = Step(f"{edit}, then", "replctl config reload", node, where)
     if key in READ_AT_START:
-        reload = replace(reload, command=f"{reload.command} && {restart(volume)}")
+        starting = restart(volume) if key in REPLACE_A_REPLICA else restart_in_turn(volume)
+        reload = replace(reload, command=f"{reload.command} && {starting}")
         if key == "backing":  # the catalogue places the replicas, so `set` refuses this key
             in_catalogue = Advice(f"replctl move {volume} --from NODE")
         elif key != "start":  # the catalogue changes the services while the volume runs
-            in_catalogue += replace(reload, words="then", command=restart(volume))
+            in_catalogue += Step("then", starting)
     if is_in_catalogue is None:
         return for_either_kind(in_catalogue, reload)
     return in_catalogue if is_in_catalogue else Advice(reload)
@@ -67,6 +70,12 @@ def for_either_kind(in_catalogue: Steps, in_files: Steps) -> Advice:
 def restart(volume: str) -> str:
     """Return the commands that restart a volume on the node that runs them."""
     return f"replctl volume stop {volume} && replctl volume start {volume}"
+
+
+def restart_in_turn(volume: str, *, only_pending: bool = True) -> str:
+    """Return the command that restarts the replicas of a volume that is in sync, on any node."""
+    command = f"replctl volume restart {volume}"
+    return f"{command} --pending" if only_pending else command
 
 
 def value_text(value: Any) -> str:

@@ -241,7 +241,7 @@ class WorkerSettings:
             failover=FailoverPolicy(
                 config.failover.engine,
                 config.failover.arbiter_id,
-                config.failover.lease_s,
+                config.lease_s_of(volume.name),
                 volume.prefer,
                 config.failover.fence_after_s,
                 volume.serve_after_outage_s,

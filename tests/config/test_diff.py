@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.config.diff import EFFECTS, Effect, as_running, changes
+from repl.config.diff import EFFECTS, Effect, as_running, changes, waiting_leases
 from repl.config.schema import NamedTables, Table
 from repl.config.settings import SCHEMA, load_config
 from repl.node.worker_settings import WorkerSettings
@@ -51,9 +51,9 @@ def test_every_key_says_when_it_takes_effect():
     assert set(keys_of(SCHEMA)) == set(EFFECTS)
 
 
-def test_only_a_volumes_own_keys_can_wait_for_its_start():
+def test_only_the_lease_and_a_volumes_own_keys_can_wait_for_its_start():
     waiting = [key for key, effect in EFFECTS.items() if effect in (Effect.VOLUME, Effect.GROW)]
-    assert all(key.startswith("volumes.*.") for key in waiting)
+    assert [key for key in waiting if not key.startswith("volumes.*.")] == ["failover.lease_s"]
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_only_a_volumes_own_keys_can_wait_for_its_start():
         (TEXT + "lane = false", [("volumes.r0.lane", Effect.LIVE, "true", "false")]),
         (TEXT + "spin = false", [("volumes.r0.spin", Effect.VOLUME, "true", "false")]),
         (TEXT + 'start = ["device"]', [("volumes.r0.start", Effect.VOLUME, "", "device")]),
-        (TEXT + "[failover]\nlease_s = 3", [("failover.lease_s", Effect.DAEMON, "2", "3")]),
+        (TEXT + "[failover]\nlease_s = 3", [("failover.lease_s", Effect.VOLUME, "2", "3")]),
         (TEXT.partition("[volumes")[0], [("volumes.r0", Effect.LIVE, "configured", "")]),
     ],
 )
@@ -91,3 +91,18 @@ def test_a_running_volume_keeps_its_peer_and_backing_until_it_starts_again(load)
     assert WorkerSettings.of(config, limited).peer.name == "beta"
     assert as_running(wanted, config) == config
     assert as_running(wanted, config, ["r0"]) == wanted
+
+
+def test_a_running_volume_keeps_its_lease_until_it_starts_again(load):
+    def lease_of_worker(config):
+        return WorkerSettings.of(config, config.volumes["r0"]).failover.lease_s
+
+    first, second = (load(f"{TEXT}[failover]\nlease_s = {each}") for each in (3, 4))
+    config = as_running(second, as_running(first, load(TEXT)))
+    assert lease_of_worker(config) == 2
+    assert [(each.volume, each.old, each.new) for each in waiting_leases(config)] == [
+        ("r0", "2", "4")
+    ]
+    assert as_running(second, config, ["r0"]) == second
+    assert lease_of_worker(second) == 4
+    assert not waiting_leases(as_running(load(TEXT), config))

@@ -26,7 +26,8 @@ def test_both_kinds_get_the_same_value(key, value):
 @pytest.mark.parametrize("key", [*sorted(READ_AT_START), "snapshot_size"])
 def test_restart_is_advised_only_where_a_reload_is_not_enough(key):
     advice = change_setting("r0", key, None, is_in_catalogue=False)
-    assert ("volume stop" in str(advice)) == (EFFECTS[f"volumes.*.{key}"] is Effect.VOLUME)
+    is_advised = "volume stop" in str(advice) or "volume restart" in str(advice)
+    assert is_advised == (EFFECTS[f"volumes.*.{key}"] is Effect.VOLUME)
 
 
 def test_backing_in_the_catalogue_is_changed_by_a_move():

@@ -50,6 +50,8 @@ CLONED_SHARE = 0.3
 #: The share of those that end with a rename, and with the rename back.
 RENAMED_SHARE = 0.4
 RENAMED = "renamed"
+#: The share of those in which a volume's replicas restart in turn beside the faults.
+RESTARTED_SHARE = 0.5
 #: More than the commands that can run beside one round's faults.
 BESIDE_MAX = 20
 
@@ -131,6 +133,13 @@ class Round:
             words = ("set", name, *settings, "--timeout=8")
             is_done = self.give(dice.choice(self._nodes.all), dice.uniform(0, 2), words)
             self.done["change of limits"] += is_done
+
+    def restart(self, dice: random.Random) -> None:
+        """Restart a volume's replicas, and once more as if interrupted. Either command may fail."""
+        words = ("volume", "restart", dice.choice(sorted(self._volumes)), "--drop-clients")
+        for timeout_s in (dice.uniform(0.1, 3), 15):
+            timed = (*words, f"--timeout={timeout_s:.1f}")
+            self.done["restart"] += self.give(dice.choice(self._nodes.all), 0, timed)
 
     def change_paths(self, dice: random.Random) -> None:
         """Reverse the order of a node's addresses, so that its connections change their path."""
@@ -365,6 +374,9 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                     limit_dice = random.Random(f"{seed}/{number}/limits")
                     if limit_dice.random() < io_limits.LIMITED_SHARE:
                         given.append(pool.submit(this.change_limits, limit_dice))
+                    restart_dice = random.Random(f"{seed}/{number}/restart")
+                    if restart_dice.random() < RESTARTED_SHARE:
+                        given.append(pool.submit(this.restart, restart_dice))
                     path_dice = random.Random(f"{seed}/{number}/paths")
                     given.append(pool.submit(this.change_paths, path_dice))
                     changed = pool.submit(this.change_replicas, change) if change else None

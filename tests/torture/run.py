@@ -42,6 +42,7 @@ from tests.torture.plan import (
 from tests.torture.restore import Restore
 from tests.torture.rollback import Rollback
 from tests.torture.rot import Rot
+from tests.torture.rules import VOLUME
 from tests.torture.scene import Mend, Scene, can_mount, can_sicken
 
 #: Where a failed round's logs, metadata and copies are kept.
@@ -49,6 +50,8 @@ KEPT = ROOT / ".cache" / "torture"
 #: Writes before the first fault and after the last one is mended: the volume is in use.
 WARM_UP_WRITES = 30
 WRITES_AFTER = 30
+#: The share of the rounds whose replicas restart in turn under the clients, before the faults.
+RESTARTED_SHARE = 0.2
 DURATION = re.compile(r"(\d+)([smh]?)")
 SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600}
 
@@ -72,6 +75,7 @@ class Tally:
     lane: LaneWatch = field(default_factory=LaneWatch)
     lane_switches: int = 0
     limit_changes: int = 0
+    restarts: int = 0
 
     def __str__(self) -> str:
         faults = ", ".join(f"{kind.value} {count}" for kind, count in self.struck.most_common())
@@ -85,6 +89,7 @@ class Tally:
             f"snapshots: {snapshots}; backups: {backups or 'none'}; "
             f"damaged blocks: {damage or 'none'}; "
             f"I/O limits: changed {self.limit_changes} times; "
+            f"restarts in turn: {self.restarts}; "
             f"lane: switched {self.lane_switches} times, {self.lane}"
         )
 
@@ -107,6 +112,9 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
         priorities.draw(node, dice)
     clients = _start_writing(scene, plan)
     wait_for(lambda: snapshots.create(scene.primary), what="a pair that is well takes a snapshot")
+    if random.Random(f"restart {plan.strikes}").random() < RESTARTED_SHARE:
+        tally.restarts += scene.order(preferred, "volume", "restart", VOLUME, "--drop-clients")
+        scene.become_well(preferred)
     rot = Rot(scene, plan) if plan.rotten else None
     if rot is not None:
         scene.become_well(preferred)

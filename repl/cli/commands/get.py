@@ -15,7 +15,7 @@ from repl.cli.output import Session, pass_session
 from repl.config.key_index import PLACED_KEYS
 from repl.config.redaction import REMOVED
 from repl.messages.errors import UsageError
-from repl.messages.settings import restart, unknown_key
+from repl.messages.settings import REPLACE_A_REPLICA, restart, restart_in_turn, unknown_key
 
 #: A longer cell, such as a list of services, pushes only its own row to the right.
 _COLUMN_MAX = 34
@@ -99,12 +99,14 @@ def _when(setting: SettingStatus) -> str:
 
 def _notes(result: SettingsResult) -> Iterator[str]:
     volume = result["volume"]
-    pending: dict[str, list[str]] = {}
-    for each in result["settings"]:
-        for node in each["pending_on"]:
-            pending.setdefault(node, []).append(each["key"])
-    for node, keys in sorted(pending.items()):
-        yield f"To apply {', '.join(keys)} on {node}, run there:  {restart(volume)}"
+    waiting = [each for each in result["settings"] if each["pending_on"]]
+    if keys := [each["key"] for each in waiting]:
+        nodes = sorted({node for each in waiting for node in each["pending_on"]})
+        what = f"To apply {', '.join(keys)} on {', '.join(nodes)}"
+        if REPLACE_A_REPLICA.isdisjoint(keys):
+            yield f"{what}:  {restart_in_turn(volume)}"
+        else:
+            yield f"{what}, run there:  {restart(volume)}"
     if any(each["is_redacted"] for each in result["settings"]):
         where = "The file has it." if result["file"] else f"To see it:  replctl list {volume}"
         yield f"{REMOVED} stands for text that may be secret. {where}"

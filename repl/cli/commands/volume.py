@@ -17,7 +17,7 @@ from repl.messages.sanitize import one_line
 
 @click.group(no_args_is_help=False)
 def volume() -> None:
-    """Grow, stop or start a volume, or manage a volume of the configuration files."""
+    """Grow, stop, start or restart a volume, or manage a volume of the configuration files."""
 
 
 @volume.command()

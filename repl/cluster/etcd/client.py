@@ -81,7 +81,7 @@ class EtcdClient:
     def __init__(
         self, endpoints: Sequence[str], context: ssl.SSLContext | None, patience_s: float = 0.0
     ) -> None:
-        self._patience_s = patience_s
+        self.patience_s = patience_s
         #: The voter that answered last comes first.
         self._endpoints = list(endpoints)
         self._cluster_ids: dict[str, str] = {}
@@ -189,7 +189,7 @@ class EtcdClient:
                 if waiting:
                     endpoint = waiting.pop(0)
                     asked[asyncio.create_task(read_at(endpoint))] = endpoint
-                timeout_s = max(HEDGE_S, self._patience_s / 10) if waiting else None
+                timeout_s = max(HEDGE_S, self.patience_s / 10) if waiting else None
                 done, _ = await asyncio.wait(
                     asked, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -307,7 +307,7 @@ class EtcdClient:
 
     @contextlib.asynccontextmanager
     async def _deadline(self, endpoint: str, timeout_s: float) -> AsyncIterator[None]:
-        timeout_s = max(timeout_s, self._patience_s)
+        timeout_s = max(timeout_s, self.patience_s)
         try:
             async with asyncio.timeout(timeout_s):
                 yield

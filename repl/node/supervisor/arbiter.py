@@ -41,6 +41,11 @@ POSITION_DEADLINE_S: Final = 4.5
 _Asked = tuple[RegisterRequest, Callable[[RegisterResult], object]]
 
 
+def _patience_s(settings: FailoverSettings) -> float:
+    """A long lease is for slow machines, where a TLS handshake can outlast a short timeout."""
+    return min(settings.lease_s / 2, PATIENCE_MAX_S)
+
+
 def _read_credentials(
     settings: FailoverSettings, node: str
 ) -> tuple[ssl.SSLContext | None, Login | None]:
@@ -69,9 +74,8 @@ class EtcdArbiter:
         self._prefix = settings.prefix
         self._node = node
         context, login = _read_credentials(settings, node)
-        # A long lease is for slow machines, where a TLS handshake can outlast a short timeout.
-        patience_s = min(settings.lease_s / 2, PATIENCE_MAX_S)
-        self.client = EtcdClient([str(each) for each in settings.endpoints], context, patience_s)
+        endpoints = [str(each) for each in settings.endpoints]
+        self.client = EtcdClient(endpoints, context, _patience_s(settings))
         self.client.use_login(login)
         self._meter = PositionMeter(self.client)
         self._shared = SharedReads[_Asked](self._start_reads)
@@ -122,6 +126,7 @@ class EtcdArbiter:
             raise ConfigMistake(what, str(error), config.file) from None
 
         async def commit() -> None:
+            self.client.patience_s = _patience_s(config.failover)
             self.client.use_context(context)
             self.client.use_login(login)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -21,6 +22,7 @@ from repl.messages.errors import Refused, ReplError, TimedOut
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.workers.worker_process import WorkerProcess
+from repl.node.tasks import Tasks
 
 #: After this time, a stop goes on without the demotion. The worker's own stop is bounded too.
 DEMOTE_TIMEOUT_S: Final = 10.0
@@ -58,6 +60,9 @@ class Lifecycle:
         self._before_start = before_start
         self._turn = asyncio.Lock()
         self._is_closing = False
+        self._restarts = Tasks()
+        #: It changes at each start that applies the waiting settings, which a crash's does not.
+        self.start_id = secrets.token_hex(8)
 
     def open(self) -> None:
         """Start the volume with the daemon, unless Pacemaker decides when it runs."""
@@ -69,6 +74,7 @@ class Lifecycle:
     async def close(self) -> None:
         """Stop the worker for good, because the daemon stops."""
         self._is_closing = True
+        await self._restarts.close()
         await self._worker.stop()
 
     async def retire(self) -> None:
@@ -98,6 +104,31 @@ class Lifecycle:
         if (problem := worker.last_volume()["problem"]) is not None:
             raise errors.from_json(dict(problem))
 
+    @property
+    def is_restarting(self) -> bool:
+        return bool(self._restarts)
+
+    def begin_restart(self, by: str, check: Callable[[], Awaitable[None]]) -> None:
+        """Stop and start a volume that is not primary, unless `check` raises ReplError by then.
+
+        It needs no caller, so an interrupted command never leaves the volume stopped.
+        """
+        if not self.is_restarting:
+            self._restarts.start(self._restart(by, check), f"restart {self._worker.name}")
+
+    async def _restart(self, by: str, check: Callable[[], Awaitable[None]]) -> None:
+        worker = self._worker
+        # After an error, the command finds that the volume has not started anew, and sees why.
+        with contextlib.suppress(ReplError):
+            async with self._turn:
+                await check()
+                await worker.stop()
+                self.mark_stopped(f"{by} stopped it for a restart")
+                text = f"{by} stopped {worker.name} on {self._node} for a restart"
+                self._emit("VOLUME_STOPPED", text, by=by)
+                await self._before_start()
+                self._start_worker(by)
+
     def _start_worker(self, by: str) -> None:
         name = self._worker.name
         try:
@@ -105,6 +136,7 @@ class Lifecycle:
         except OSError as error:
             advice = "raise the limits of repld, then repeat the command"
             raise ReplError(f"{name} cannot be started.", str(error.strerror), advice) from None
+        self.start_id = secrets.token_hex(8)
         self._emit("VOLUME_STARTED", f"{by} started {name} on {self._node}", by=by)
 
     async def stop(self, by: str, *, drop_clients: bool) -> list[str]:

@@ -31,6 +31,7 @@ from repl.node.supervisor.monitoring.redundancy import RedundancyEvents
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.remote.follower_links import FollowerLinks
 from repl.node.supervisor.remote.peer_calls import PeerHandlers
+from repl.node.supervisor.restarts import replica
 from repl.node.supervisor.services.group import Cluster, Group
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots.holder_freezes import HolderFreezes, RunOn
@@ -49,9 +50,10 @@ STATE_DIR_TIMEOUT_S: Final = 30.0
 
 @dataclass(slots=True)
 class SupervisedVolume:
-    """One volume's parts. `settings` are those of its last start."""
+    """One volume's parts. `settings` and `lease_s` are those of its last start."""
 
     settings: VolumeSettings
+    lease_s: float
     worker: WorkerProcess
     lifecycle: Lifecycle
     backups: Backups
@@ -83,6 +85,8 @@ class SupervisedVolumes:
         self.cluster: Cluster | None = None
         #: Returns the configuration with which the named volume starts now.
         self.config_for_start: Callable[[str], Config] = lambda _name: config
+        #: Returns the keys of the named volume that wait for its next start.
+        self.pending_keys: Callable[[str], tuple[str, ...]] = lambda _name: ()
         #: Returns the store into which another volume's schedule backs the named one up, or "".
         self.covering_store: Callable[[str], str] = lambda _name: ""
         self._config = config
@@ -122,7 +126,14 @@ class SupervisedVolumes:
     def _peer_handlers(self, worker: WorkerProcess, backups: Backups) -> PeerHandlers:
         handlers = self.snapshots.peer_handlers(worker.name) | backups.peer_handlers()
         handlers |= sampling.peer_handlers(self._node, worker)
+        handlers |= replica.peer_handlers(partial(self.replica_of, worker.name))
         return handlers | self.sentinels.peer_handlers()
+
+    def replica_of(self, name: str) -> replica.Replica:
+        """Return this node's side of a restart of the volume."""
+        volume = self[name]
+        pending = partial(self.pending_keys, name)
+        return replica.Replica(self._node, volume.worker, volume.lifecycle, volume.backups, pending)
 
     # With the daemon.
 
@@ -240,7 +251,8 @@ class SupervisedVolumes:
         worker.watchers.append(lambda: self.usage.on_status(worker.last_volume()))
         worker.watchers.append(lambda: self.dropouts.on_status(worker.last_volume()))
         self.workers[name] = worker
-        self._volumes[name] = SupervisedVolume(settings, worker, lifecycle, backups)
+        lease_s = config.lease_s_of(name)
+        self._volumes[name] = SupervisedVolume(settings, lease_s, worker, lifecycle, backups)
         return self[name]
 
     def _group_of(self, worker: WorkerProcess) -> Group:
@@ -257,11 +269,13 @@ class SupervisedVolumes:
     async def _before_start(self, name: str) -> None:
         """Give a stopped volume the settings that have waited for its start."""
         volume = self[name]
-        if self.config_for_start(name).volumes[name] == volume.settings:
+        config = self.config_for_start(name)
+        if (config.volumes[name], config.lease_s_of(name)) == (volume.settings, volume.lease_s):
             return
         await volume.lifecycle.services.close()
         config = self.config_for_start(name)
         volume.settings = settings = config.volumes[name]
+        volume.lease_s = config.lease_s_of(name)
         volume.worker.reconfigure(WorkerSettings.of(config, settings), self._times_of(config))
         emit = partial(self.emit, name)
         handlers = self._peer_handlers(volume.worker, volume.backups)

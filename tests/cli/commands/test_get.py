@@ -32,7 +32,7 @@ def test_a_waiting_key_is_shown_with_its_default_and_the_restart(replctl):
     result = replctl("get", "db", "cache")
     row = " ".join(result.out.splitlines()[1].split())
     assert row == "cache=writeback waits for a restart direct"
-    assert "on beta" in result.err and "replctl volume stop db" in result.err
+    assert "on beta" in result.err and "replctl volume restart db --pending" in result.err
 
 
 @pytest.mark.parametrize(

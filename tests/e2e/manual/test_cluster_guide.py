@@ -105,7 +105,7 @@ def assert_plan_is_shown(site, page):
 def test_manual_leads_through_the_life_of_a_volume():
     page = "docs/operations/volumes.md"
     with readme_site() as site:
-        site.follow(page, "Create a volume", "Change its settings")
+        site.follow(page, "Create a volume", "Change its settings", "Restart it")
         site.follow(DAILY, "See the whole cluster")
         assert listed(site, "volumes")["db"]["settings"]["cache"] == "writeback"
         site.follow(MOVING, "Move a replica")

@@ -72,7 +72,7 @@ def test_a_refused_reload_changes_nothing_and_shows_until_one_succeeds(node, mon
                 (main, good + "[volumes.r1]\nsize = 1", "CONFIG_INVALID"),
                 (main, good + volume, "CONFIG_INVALID"),
                 (main, None, "CONFIG_UNREADABLE"),
-                (main, good + "[failover]\nlease_s = 9", "RELOAD_NEEDS_RESTART"),
+                (main, good + "[failover]\nfence_after_s = 9", "RELOAD_NEEDS_RESTART"),
                 (main, good.replace(peers, f"127.0.0.1:{taken_port}"), "ADDRESS_IN_USE"),
                 (limits, "", "CONFIG_INVALID"),
                 (limits, "[nbd.limits]\nclients = 15", "CONFIG_INVALID"),

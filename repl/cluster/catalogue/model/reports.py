@@ -45,6 +45,8 @@ GROUPS_LEVEL: Final = 4
 SEEDS_LEVEL: Final = 5
 #: The one from which it knows the key `read_check`.
 READ_CHECK_LEVEL: Final = 6
+#: It takes part in `replctl volume restart`.
+RESTARTS_LEVEL: Final = 6
 #: What a node of this release reports as its `feature_level`.
 FEATURE_LEVEL: Final = READ_CHECK_LEVEL
 #: A new replica must leave this share of an over-committed filesystem free.
@@ -519,6 +521,11 @@ class ClusterView:
         """Return those of these nodes that would lose their snapshots to a new `snapshot_dir`."""
         levels = {node: report.feature_level for node, report in self.reports.items()}
         return [node for node in nodes if levels.get(node, 0) < SNAPSHOT_DIR_LEVEL]
+
+    def lacking_restarts(self, nodes: Iterable[str]) -> list[str]:
+        """Return those of these nodes that are known to take no part in `volume restart`."""
+        reports = ((node, self.reports.get(node)) for node in nodes)
+        return [node for node, each in reports if each and each.feature_level < RESTARTS_LEVEL]
 
     def lacking_pending_releases(self, nodes: Iterable[str]) -> list[str]:
         """Return those of these nodes that would keep a hold if a switch interrupts its release."""

@@ -7,7 +7,7 @@ import contextlib
 import math
 import re
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
@@ -22,6 +22,7 @@ from repl.cluster.catalogue.views import overview
 from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.health.remarks import listed
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.settings import restart, restart_in_turn
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands.call import Call
@@ -193,18 +194,30 @@ def result(
     if entry.is_deleted:
         raise NoSuchThing(f"{entry.name} was deleted meanwhile.", "", "replctl list")
     reports = [(each.node, view.report_of(entry.name, each)) for each in entry.replicas]
-    notes = list(notes) + [
-        f"On {node}, {_take_effect(report.pending)} when {entry.name} starts again: "
-        f"replctl volume stop {entry.name} && replctl volume start {entry.name}"
-        for node, report in reports
-        if report is not None and report.pending
-    ]
-    moving = [node for node, report in reports if report and "snapshot_dir" in report.pending]
+    pending = {node: report.pending for node, report in reports if report and report.pending}
+    notes = [*notes, *_notes_on_restart(view, entry, pending)]
+    moving = [node for node, keys in pending.items() if "snapshot_dir" in keys]
     notes += [
         f"Upgrade {node} before that. Its release does not move the snapshots, and loses them."
         for node in view.lacking_snapshot_moves(moving)
     ]
     return progress(lags, is_changed) | {"entry": overview.of_volume(view, entry), "notes": notes}
+
+
+def _notes_on_restart(
+    view: ClusterView, entry: VolumeEntry, pending: Mapping[str, Sequence[str]]
+) -> list[str]:
+    """Return how to apply the keys that wait for the volume's start. `pending` is by node."""
+    name = entry.name
+    if view.lacking_restarts(entry.nodes):
+        return [
+            f"On {node}, {_take_effect(keys)} when {name} starts again: {restart(name)}"
+            for node, keys in pending.items()
+        ]
+    waiting = list(dict.fromkeys(key for keys in pending.values() for key in keys))
+    if not waiting:
+        return []
+    return [f"{_take_effect(waiting)} when {name} restarts:  {restart_in_turn(name)}"]
 
 
 def _take_effect(keys: Sequence[str]) -> str:

@@ -10,6 +10,7 @@ from repl.api.status import is_stopped
 from repl.config import backing_checks, diff
 from repl.config.diff import Change, Effect
 from repl.config.settings import Config, VolumeSettings
+from repl.messages import settings
 from repl.messages.errors import ConfigInvalid, Refused
 from repl.messages.steps import Advice
 from repl.node.supervisor.lifecycle import is_opening
@@ -64,9 +65,10 @@ def pending(
     running: Config, wanted: Config, volumes: Mapping[str, VolumeStatus]
 ) -> list[ChangeStatus]:
     """Return the changes that wait for an operator, each with its command."""
+    changes = [] if running == wanted else diff.changes(running, wanted)
     found = [
-        to_status(change, restart_advice(running, change.volume))
-        for change in ([] if running == wanted else diff.changes(running, wanted))
+        to_status(change, _restart_for(running, change))
+        for change in (*changes, *diff.waiting_leases(running))
         if change.effect is Effect.VOLUME
     ]
     for name, stored_bytes, wanted_bytes in _sizes(wanted, volumes):
@@ -103,11 +105,20 @@ def _sizes(wanted: Config, volumes: Mapping[str, VolumeStatus]) -> Iterator[tupl
             yield name, volumes[name]["size_bytes"], volume.size_bytes
 
 
-def restart_advice(config: Config, volume: str) -> str:
+def _restart_for(config: Config, change: Change) -> str:
+    """Return the command that applies a change which waits for its volume's start."""
+    is_alone = not config.volumes[change.volume].peers
+    is_managed = config.failover.engine == "pacemaker"
+    if is_alone or is_managed or change.path[-1] in settings.REPLACE_A_REPLICA:
+        return restart_here(config, change.volume)
+    return settings.restart_in_turn(change.volume)
+
+
+def restart_here(config: Config, volume: str) -> str:
     """Return the commands that restart one volume on this node."""
     if config.failover.engine == "pacemaker":
         return f"crm_resource --restart --resource CLONE --node {config.node.name}"
-    return f"replctl volume stop {volume} && replctl volume start {volume}"
+    return settings.restart(volume)
 
 
 def to_status(change: Change, advice: str = "") -> ChangeStatus:

@@ -70,6 +70,7 @@ class Reloader:
         self._is_open = False
         self._deadline: asyncio.Timeout | None = None
         volumes.config_for_start = self._config_for_start
+        volumes.pending_keys = self.pending_keys
 
     def subscribe(self, prepare: Prepare) -> None:
         """Have a part prepare and commit in every reload, even if no key has changed."""
@@ -118,10 +119,11 @@ class Reloader:
     def pending_keys(self, name: str) -> tuple[str, ...]:
         """Return the keys of a volume that wait for its next start."""
         running, wanted = self.config.volumes.get(name), self._wanted.volumes.get(name)
+        lease = ("lease_s",) if name in self.config.former_leases_s else ()
         if running == wanted or running is None or wanted is None:
-            return ()
+            return lease
         one, other = (replace(self.config, volumes={name: each}) for each in (running, wanted))
-        return tuple(change.path[-1] for change in diff.changes(one, other))
+        return (*(change.path[-1] for change in diff.changes(one, other)), *lease)
 
     def open(self) -> None:
         """Allow reloads. Call it when all parts have started."""
@@ -255,7 +257,7 @@ class Reloader:
         for name, worker in self._volumes.workers.items():
             if worker.instructions.has_old_settings:
                 change = Change(("volumes", name), Effect.VOLUME, "an older release's worker", "")
-                found.append(plans.to_status(change, plans.restart_advice(running, name)))
+                found.append(plans.to_status(change, plans.restart_here(running, name)))
         return found
 
     def _last_volumes(self) -> dict[str, VolumeStatus]:

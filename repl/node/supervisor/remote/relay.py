@@ -14,6 +14,7 @@ from repl.api.commands import (
     JsonObject,
     MakeFollower,
     Release,
+    Restart,
     ServicesStart,
     Switch,
     VerifyRun,
@@ -33,7 +34,7 @@ _T = TypeVar("_T")
 
 def _timeout_of(command: Command) -> float | None:
     """Return how long to wait for another node to run a command; None for the command's time."""
-    waits_for_services = isinstance(command, Switch | MakeFollower | ServicesStart)
+    waits_for_services = isinstance(command, Switch | MakeFollower | Restart | ServicesStart)
     return SERVICES_TIMEOUT_S if waits_for_services else None
 
 

@@ -122,7 +122,7 @@ class Switch:
             why, advice = "it has no peer", f"replctl status {self._volume}"
             raise NoSuchThing(f"Cannot switch {self._volume}.", why, advice, code="NO_SUCH_PEER")
         if to == primary:
-            self._check_idle()
+            self.check_idle()
             result: Message = {}
         elif primary == node and third is not None and to == third["name"]:
             result = await self._give_to_follower(to, drop_clients, by)
@@ -279,6 +279,10 @@ class Switch:
         if is_peer_in_sync(status) or not _can_hand_over(status):
             await self._calls.run(CheckSwitch())
 
+    async def check_giving(self, drop_clients: bool, command: str) -> None:
+        """Raise Refused if this node could not give the volume up. `command` would repeat that."""
+        await self._check_movable(self.peer, drop_clients, command)
+
     async def _check_movable(self, to: str, drop_clients: bool, command: str) -> None:
         volume, node, status = self._volume, self._site.node, await self._status()
         what = f"Cannot switch {volume} to {to}."
@@ -429,7 +433,7 @@ class Switch:
 
     async def check(self) -> None:
         """Raise Refused if this node could not take the volume now."""
-        self._check_idle()
+        self.check_idle()
         status = await self._worker.await_volume()
         _refuse_unfit(status, self._site.node)
         _refuse_replaced(status, self._site.node)
@@ -492,7 +496,8 @@ class Switch:
         by = command.operator[:80]
         return by if " on " in by else f"{by} on {self.peer}"
 
-    def _check_idle(self) -> None:
+    def check_idle(self) -> None:
+        """Raise Refused while this node changes its role, or its daemon stops."""
         what, node = f"Cannot change the role of {self._volume} now.", self._site.node
         if StopReason.CLOSING in self._runner.holds:
             why = f"the daemon on {node} is stopping"
@@ -508,7 +513,7 @@ class Switch:
 
     @contextlib.contextmanager
     def exclusive(self) -> Iterator[None]:
-        self._check_idle()
+        self.check_idle()
         self.is_busy, self._why_cut_off = True, ""
         try:
             yield

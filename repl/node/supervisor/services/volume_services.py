@@ -80,7 +80,7 @@ class VolumeServices:
         self._peer = volume.peers[0] if volume.peers else ""
         #: Under Pacemaker, a mount without a `start` list may be one of its resources.
         self._moves_mounts = config.failover.engine == "etcd" and bool(self._peer)
-        lease_s = config.failover.lease_s
+        lease_s = config.lease_s_of(volume.name)
         lifetime_s = max(int(lease_s + min(HEAD_START_S, lease_s)), LIFETIME_S_MIN)
         self._site = site = Site(
             volume=volume.name,
@@ -239,6 +239,14 @@ class VolumeServices:
     async def check(self) -> None:
         """Raise Refused if this node could not take the volume and run its services."""
         await self._switch.check()
+
+    async def check_giving(self, drop_clients: bool, command: str) -> None:
+        """Raise Refused if this node could not give the volume to its peer, for that command."""
+        await self._switch.check_giving(drop_clients, command)
+
+    def require_idle(self) -> None:
+        """Raise Refused while this node changes its role, or its daemon stops."""
+        self._switch.check_idle()
 
     async def forget_failures(self) -> None:
         """Forget why the services have failed on this node."""

@@ -13,7 +13,7 @@ from repl.core.forwarding.effects import CloseReason
 from repl.core.forwarding.gateway import GatewayRoute
 from repl.core.model.timeouts import Timeouts
 from repl.messages.events import Note, event
-from repl.messages.settings import change_setting, for_either_kind, restart
+from repl.messages.settings import change_setting, for_either_kind, restart_in_turn
 from repl.messages.steps import Advice, Step
 from repl.node.clock import volume_now_s
 from repl.node.worker.forwarding.backend import ForwardingBackend
@@ -123,7 +123,7 @@ class GatewayReport:
                 "EXPORT_DIFFERS",
                 f'{name} has export = "any" on {self._node}, but not on {peer}',
                 for_either_kind(
-                    Step(command=restart(name), node=peer),
+                    Step(command=restart_in_turn(name)),
                     change_setting(name, "export", "any", is_in_catalogue=False, node=peer),
                 ),
             )
