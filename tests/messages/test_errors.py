@@ -129,6 +129,6 @@ def test_no_source_names_an_unregistered_code() -> None:
     found -= {
         (code, file)
         for code, file in found
-        if code in CODES and file.startswith(("api/health.py", "api/features/"))
+        if code in CODES and file.startswith(("health/health.py", "health/features/"))
     }
     assert sorted(pair for pair in found if pair[0] and pair[0] not in ERRORS) == []
