@@ -92,7 +92,8 @@ class Build:
         self._is_given_up = False
         #: When the present step began to wait for its turn.
         self._step_began_s: float | None = None
-        self._has_file = False
+        #: Whether that step touches only the seed's own files.
+        self._is_writing = False
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     @property
@@ -100,11 +101,11 @@ class Build:
         return self._step_began_s is not None and volume_now_s() - self._step_began_s > HANG_S
 
     def hang_refusal(self) -> Refused:
-        """Return the error for a step that hangs. The first one touches only the seed's disk."""
+        """Return the error for a step that hangs. One that reads may hang on the source's disk."""
         why = f"its disk has not answered for {HANG_S:g} s"
-        if self._has_file:
-            return self.refusal(why)
-        return self._unwritable(OSError(errno.ETIMEDOUT, why))
+        if self._is_writing:
+            return self._unwritable(OSError(errno.ETIMEDOUT, why))
+        return self.refusal(why)
 
     def give_up(self) -> None:
         """End the work after the present step, whose thread may still use the seed's file."""
@@ -149,10 +150,7 @@ class Build:
     async def _build(self, source: Source) -> None:
         command = self._command
         begin = partial(seed.begin, self._state_dir, command.backing, command.size_bytes)
-        self._step_began_s = volume_now_s()
         new = await self._write(begin)
-        self._step_began_s = None
-        self._has_file = True
         try:
             self._require_sound()
             # Without them, a reflink would pass damage on as good data.
@@ -163,7 +161,7 @@ class Build:
             self._require_sound()
             await self._write(partial(new.finish, source.snapshot_id, digests))
         except Exception:
-            await in_thread(new.abandon, "seed")
+            await self._write(new.abandon)
             raise
         self.percent = 100
 
@@ -233,7 +231,12 @@ class Build:
             with seeding.writing():
                 return call()
 
-        return await in_thread(work, "seed")
+        self._step_began_s = volume_now_s()
+        self._is_writing = True
+        result = await in_thread(work, "seed")
+        self._is_writing = False
+        self._step_began_s = None
+        return result
 
     def refusal(self, why: str, code: str = "SNAPSHOT_FAILED") -> Refused:
         name = self._engine.volume.name

@@ -285,10 +285,11 @@ def test_a_source_that_hangs_on_one_node_does_not_hold_the_clone_up(tmp_path):
 
 
 @slow
-def test_a_clone_onto_a_disk_that_hangs_is_undone(tmp_path):
+@pytest.mark.parametrize("step", ["begin", "finish"])
+def test_a_clone_onto_a_disk_that_hangs_is_undone(tmp_path, step):
     with cluster(tmp_path, "ext4", prepare=lambda nodes: seeding.let_halt(nodes["beta"])) as nodes:
         take(nodes)
-        (nodes["beta"].folder / "hangs").write_text("begin")
+        (nodes["beta"].folder / "hangs").write_text(step)
         assert error_of(nodes["alpha"], "clone", "db@then", "new")["code"] == "DISK_UNUSABLE"
         assert "new" not in listed(nodes["alpha"])
 
