@@ -98,6 +98,18 @@ def test_a_move_is_advised_only_if_the_staying_replica_can_carry_it_out(node, fi
     assert commands(warning(view)) == [f"replctl move {moved} --from a"]
 
 
+@pytest.mark.parametrize(
+    ("node", "holder", "warns"),
+    [("a", "", True), ("a", "c", False), ("b", "", False)],
+    ids=["a client here", "a holder", "a client of the replica that stays"],
+)
+def test_the_advised_move_says_if_clients_have_to_disconnect(node, holder, warns):
+    state = {"is_serving": True, "is_in_sync": True, "user": "clients hold it", "holder": holder}
+    view = with_replica(scene(15), node, **state)
+    (move,) = (step for step in warning(view).advice if step.command)
+    assert ("disconnect" in move.words) == warns
+
+
 def test_no_move_is_advised_that_would_free_nothing():
     loads = LOADS | {"web": Load(0)}
     assert commands(warning(scene(15, spare_gib=60), loads)) == []

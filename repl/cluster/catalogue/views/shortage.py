@@ -97,7 +97,20 @@ def _move(view: ClusterView, node: str, volumes: list[VolumeEntry]) -> Iterator[
         if index >= sum(each < node and _is_short(view, each) for each in chosen.nodes):
             break
     if chosen is not None:
-        yield Step("to free space, move a replica", f"replctl move {chosen.name} --from {node}")
+        words = "to free space, move a replica"
+        if _has_local_users(view, chosen, node):
+            words = (
+                f"to free space, disconnect what uses {chosen.name} on {node}, which then has to "
+                "use another node, and move that replica"
+            )
+        yield Step(words, f"replctl move {chosen.name} --from {node}")
+
+
+def _has_local_users(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
+    """Return whether a client or a device would keep the node from giving up the primary role."""
+    report = view.serving_reports(volume).get(node)
+    # A holder's device follows the primary.
+    return report is not None and bool(report.user) and not report.holder
 
 
 def _is_movable(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
