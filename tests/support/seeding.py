@@ -3,12 +3,14 @@
 A step is a call by which a worker builds a seed or makes a replica of one, and each step that
 `stepping` knows in the supervisor. `stepping.arm` chooses the one after which its process stops.
 If `FOLDER/hangs` has the name of a worker's step, that step hangs instead, and is soon given up.
+While `FOLDER/waits` has such a name, that step waits, and writes it into `FOLDER/waiting`.
 """
 
 import functools
 import os
 import sys
 import threading
+import time
 from pathlib import Path
 
 from repl.system.spawn import own_program
@@ -24,20 +26,28 @@ def let_halt(node: ClusterNode) -> None:
     node.repld_command = lambda: [sys.executable, *words]
 
 
+def _names(path: Path, step: str) -> bool:
+    try:
+        return path.read_text() == step
+    except FileNotFoundError:
+        return False
+
+
 def _run_worker(folder: Path) -> int:
     from repl.disk.replica import seed
     from repl.disk.replica.snapshots import seeding
     from repl.node.worker import seeds
     from repl.node.worker.main import main
 
-    hangs = folder / "hangs"
-
     def counted(call):
         @functools.wraps(call)
         def step(*arguments, **options):
-            if hangs.exists() and hangs.read_text() == call.__name__:
+            if _names(folder / "hangs", call.__name__):
                 seeds.HANG_S = 1
                 threading.Event().wait()
+            while _names(folder / "waits", call.__name__):
+                (folder / "waiting").write_text(call.__name__)
+                time.sleep(0.05)
             result = call(*arguments, **options)
             if result is not None or call.__name__ == "finish":
                 stepping.count(folder, call.__name__)

@@ -6,7 +6,7 @@ import pytest
 
 from repl.cluster.catalogue.model.entries import CREATION_VALID_S, Creation
 from repl.cluster.catalogue.model.reports import SEEDS_LEVEL, DiskReport, ReplicaReport, Usage
-from repl.cluster.catalogue.placement import clones
+from repl.cluster.catalogue.placement import clones, rebuilding
 from repl.cluster.catalogue.requests import effects, orders
 from repl.cluster.catalogue.views import overview
 from repl.messages.errors import Refused
@@ -164,3 +164,53 @@ def test_no_command_waits_for_a_failed_replica_that_it_needs(failed, changes, is
 
 def test_the_listing_advises_to_delete_a_clone_that_cannot_be_finished():
     assert "replctl delete new" in overview.of_volume(*with_failure("a", is_whole=False))["next"]
+
+
+def served_template():
+    """Return a cluster in which `a` serves `db`, and `b` is in sync."""
+    cluster = with_template(disk("/srv", 1, 100))
+    cluster.run("ab")
+    return cluster
+
+
+def moved(cluster, leaving):
+    return orders.move(cluster.view, cluster.volume, leaving, "", "", cluster.random_id)
+
+
+def test_the_source_is_not_moved_from_the_node_that_makes_the_copy():
+    cluster = served_template()
+    cluster.write(clone(cluster, asked="b"))
+    with pytest.raises(Refused) as refusal:
+        moved(cluster, "b")
+    assert refusal.value.code == "VOLUME_BUSY"
+
+
+def test_the_source_may_move_from_another_node():
+    cluster = served_template()
+    cluster.write(clone(cluster, asked="a"))
+    assert moved(cluster, "b").move
+
+
+def test_the_source_may_be_rebuilt_if_the_node_that_makes_the_copy_is_dead():
+    cluster = served_template()
+    cluster.write(clone(cluster, asked="b"))
+    cluster.run("a")
+    cluster.kill("b")
+    assert moved(cluster, "b").move
+
+
+@pytest.mark.parametrize(("is_rebuild", "begins"), [(False, False), (True, True)])
+def test_a_drain_waits_for_the_copy_and_a_rebuild_does_not(is_rebuild, begins):
+    cluster = served_template()
+    cluster.write(clone(cluster, asked="b"))
+    arguments = (cluster.view, cluster.volume, "b", cluster.random_id)
+    assert bool(rebuilding.begin_move(*arguments, is_replacement=is_rebuild)) == begins
+
+
+@pytest.mark.parametrize(
+    ("nodes", "first"), [((), "a"), (("b", "a"), "a"), (("b", "d"), "b")], ids=str
+)
+def test_a_node_that_the_source_is_leaving_makes_the_copy_only_if_no_other_can(nodes, first):
+    cluster = served_template()
+    cluster.write(moved(cluster, "b"))
+    assert clone(cluster, asked="b", nodes=nodes).nodes[0] == first

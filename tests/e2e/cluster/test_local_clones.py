@@ -15,7 +15,15 @@ from repl.disk.replica.seed import is_seed_file
 from tests.e2e.snapshots import steps
 from tests.support import seeding, stepping
 from tests.support.daemon import MIB, wait_for
-from tests.support.listing import DEADLINE_S, ctl, error_of, listed, wait_all_up, wait_healthy
+from tests.support.listing import (
+    DEADLINE_S,
+    ctl,
+    error_of,
+    listed,
+    wait_all_up,
+    wait_healthy,
+    wait_listed,
+)
 from tests.support.nodes import Nodes
 from tests.support.own_filesystem import OwnFilesystem
 from tests.support.released import RELEASE_0_5, released_tree
@@ -309,6 +317,49 @@ def test_a_clone_whose_disk_fails_before_its_first_generation_is_undone(tmp_path
             nodes[late].thaw()
             assert refusal.result()["code"] == "DISK_UNUSABLE"
         assert "new" not in listed(nodes[late])
+
+
+@contextlib.contextmanager
+def waiting_to_copy(node):
+    """Let the node's seeds wait before their data. Yield a wait until one does."""
+    (node.folder / "waits").write_text("copy")
+    try:
+        yield lambda: wait_for((node.folder / "waiting").exists)
+    finally:
+        (node.folder / "waits").unlink()
+
+
+@slow
+def test_a_drain_moves_the_source_only_after_its_clone_is_made(tmp_path):
+    with cluster(tmp_path, "ext4", 3, lambda nodes: seeding.let_halt(nodes["alpha"])) as nodes:
+        alpha = nodes["alpha"]
+        content = take(nodes)
+        with waiting_to_copy(alpha) as wait_until_it_waits:
+            ctl(alpha, "clone", "db@then", "new", "--background")
+            wait_until_it_waits()
+            assert alpha.ctl("node", "drain", "alpha", "--replicas", "--timeout=10").returncode
+            assert "alpha" in listed(alpha, "db")["nodes"]
+        for name in ("db", "new"):
+            wait_listed(alpha, name, lambda each: "alpha" not in each["nodes"], DEADLINE_S)
+            assert_each_replica_has(nodes, name, content)
+
+
+@slow
+def test_a_clone_whose_source_has_left_its_node_is_undone(tmp_path):
+    with cluster(tmp_path, "ext4", 3, lambda nodes: seeding.let_halt(nodes["beta"])) as nodes:
+        alpha, beta, gamma = nodes
+        take(nodes)
+        words = ("clone", "db@then", "new", "--nodes=beta,gamma")
+        with waiting_to_copy(beta) as wait_until_it_waits:
+            ctl(alpha, "resync", "db", "pause")
+            ctl(alpha, "move", "db", "--from=beta", "--background")
+            ctl(alpha, *words, "--background")
+            wait_until_it_waits()
+            ctl(alpha, "resync", "db", "resume")
+            beta.wait_logged("CLONE_NOT_LOCAL")
+        wait_listed(gamma, "new", lambda each: "replctl delete new" in each["next"])
+        assert error_of(alpha, *words[:3])["code"] == "SNAPSHOT_FAILED"
+        assert "new" not in listed(alpha)
 
 
 @slow

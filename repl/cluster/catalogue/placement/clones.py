@@ -6,7 +6,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from repl.cluster.catalogue.model.entries import CREATION_VALID_S, NodeState, Trouble, VolumeEntry
+from repl.cluster.catalogue.model.entries import (
+    CREATION_VALID_S,
+    Catalogue,
+    NodeState,
+    Trouble,
+    VolumeEntry,
+)
 from repl.cluster.catalogue.model.reports import SEEDS_LEVEL, ClusterView
 from repl.cluster.catalogue.placement import placement
 from repl.messages.errors import Refused
@@ -56,6 +62,29 @@ def no_place_at_source(view: ClusterView, volume: VolumeEntry, holders: Sequence
     return Refused(what, "\n".join(lines), Advice(*steps), code="NO_PLACE")
 
 
+def made_from(view: ClusterView, origin: VolumeEntry, node: str) -> str:
+    """Return the name of an unfinished copy that needs the node's replica of `origin`, or ""."""
+    for each in view.catalogue.live:
+        is_copying = each.creation is not None and bool(each.creation.source_id)
+        if is_copying and each.source_name == origin.name and each.nodes[0] == node:
+            return each.name
+    return ""
+
+
+def require_source_here(catalogue: Catalogue, volume: VolumeEntry, node: str) -> None:
+    """Raise Refused if the source has left the node that is to copy it. No wait changes that."""
+    origin = catalogue.named(volume.source_name)
+    if origin is None or origin.replica_on(node) is None:
+        why = f"{node} no longer has a replica of {volume.source_name}"
+        what = f"{volume.source} is not copied."
+        raise Refused(what, why, _start_again(volume.name), code="SNAPSHOT_FAILED")
+
+
+def _start_again(name: str) -> Advice:
+    delete = Step("delete the unfinished copy", f"replctl delete {name} --confirm {name}")
+    return Advice(delete, "then make it again")
+
+
 def stalled_by(view: ClusterView, volume: VolumeEntry) -> tuple[str, Trouble] | None:
     """Return the node whose failed replica keeps a copy from being finished, with that trouble.
 
@@ -73,13 +102,8 @@ def stalled_by(view: ClusterView, volume: VolumeEntry) -> tuple[str, Trouble] | 
         needed = 1 if first is not None and first.is_whole else 2
     for node, report in zip(volume.nodes[:needed], reports, strict=False):
         if report is not None and report.has_failed:
-            name = volume.name
             why = f"the copy of {volume.source} cannot be finished: its disk on {node} has failed"
-            advice = Advice(
-                Step("delete the unfinished copy", f"replctl delete {name} --confirm {name}"),
-                "then make it again",
-            )
-            return node, Trouble("DISK_UNUSABLE", why, advice, is_final=True)
+            return node, Trouble("DISK_UNUSABLE", why, _start_again(volume.name), is_final=True)
     return None
 
 

@@ -24,7 +24,7 @@ from repl.cluster.catalogue.model.entries import (
     VolumeEntry,
 )
 from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView, ReplicaReport
-from repl.cluster.catalogue.placement import placement, split_moves
+from repl.cluster.catalogue.placement import clones, placement, split_moves
 from repl.cluster.catalogue.placement.placement import RandomId
 from repl.cluster.catalogue.placement.stalls import Stall
 from repl.messages.errors import ReplError
@@ -481,12 +481,14 @@ def begin_move(
     *,
     is_replacement: bool,
 ) -> VolumeEntry | Trouble | None:
-    """Begin to give a replica a new place. Return None if it must wait for other moves."""
+    """Begin to give a replica a new place. Return None if it must wait for a move or a clone."""
     staying = volume.nodes_without(leaving)
     if (trouble := _attempts_ended(volume, leaving, is_replacement)) is not None:
         return trouble
     if not is_replacement and (error := placement.stranded_by(view, volume, leaving)):
         return _trouble_of(error)
+    if not is_replacement and clones.made_from(view, volume, leaving):
+        return None
     able = placement.candidates_beside(view, volume, staying)
     old = next(each for each in volume.replicas if each.node == leaving)
     disk, drain = placement.disk_in_place(view, volume, old), view.drain_of(leaving, old.folder)

@@ -226,8 +226,12 @@ def _with_source(view: ClusterView, order: NewVolume, volume: VolumeEntry, asked
     """Return the nodes that a copy needs. The first has the snapshot, and makes the data."""
     able = sorted(placement.candidates(view, volume, ""), key=lambda node: node != asked)
     firsts = [node for node in (*order.nodes, *able) if node in order.source_nodes]
-    if firsts and len({firsts[0], *order.nodes}) <= order.replicas:
-        return list(dict.fromkeys([firsts[0], *order.nodes]))
+    if fitting := [node for node in firsts if len({node, *order.nodes}) <= order.replicas]:
+        origin = view.catalogue.named(volume.source_name)
+        move = None if origin is None else origin.move or origin.relocation
+        # A replica that is moving away may be gone before the copy is made.
+        first = min(fitting, key=lambda node: move is not None and node == move.leaving)
+        return list(dict.fromkeys([first, *order.nodes]))
     if not firsts and order.source_nodes:
         raise clones.no_place_at_source(view, volume, order.source_nodes)
     holders = " or ".join(order.source_nodes)
@@ -505,6 +509,10 @@ def move(
     if volume.is_shrinking and not is_lost:
         advice = f"wait, or take that back:  replctl set {name} replicas=3"
         raise Refused(what, "it is changing to two replicas", advice, code="VOLUME_BUSY")
+    if not is_lost and (copy := clones.made_from(view, volume, leaving)):
+        why = f"{leaving} is copying it to {copy}"
+        advice = f"wait until that has ended:  replctl list {copy}"
+        raise Refused(what, why, advice, code="VOLUME_BUSY")
     ordered = Move(leaving, newcomer, is_lost, is_ordered=True)
     if to == leaving:
         return replace(volume, relocation=ordered, excluded="", setbacks=())

@@ -32,6 +32,7 @@ from repl.api.status import failover_blockers, is_in_sync, is_verify_awaited
 from repl.attach.registry import Folder
 from repl.cluster.catalogue.model.entries import Trouble, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.placement import clones
 from repl.cluster.catalogue.placement.handovers import Exchange, Handover
 from repl.cluster.catalogue.placement.homing import Homing, Sight, may_take
 from repl.cluster.catalogue.requests import answers as live
@@ -360,6 +361,8 @@ class Duties:
         status = await self._volumes.workers[name].ask_volume()
         needs_copy = bool(source) and not duty_decision.has_copy(entry, status)
         if needs_copy:
+            if entry.source_name not in self._reloader.config.volumes:
+                clones.require_source_here(self._reconciler.copy.catalogue, entry, self._node)
             await host_jobs.run(site, CopySnapshot(name, source, entry.creation.source_id))
             status = await self._volumes.workers[name].ask_volume()
         volume_id = int(status.get("volume_id") or "0", 16)
