@@ -122,6 +122,7 @@ class Parts:
             self.process_pause,
             self.snapshots,
             verify,
+            self.verification.zeroes,
             sizes,
             holder,
             self.provisional,

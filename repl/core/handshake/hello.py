@@ -22,6 +22,8 @@ from repl.core.wire import Fields, PeerError
 PROTOCOL_VERSION = 3
 #: Which rules of failover this release keeps. Those of level 1 came with release 0.6.
 FAILOVER_LEVEL = 1
+#: The same for stored digests. Level 1 keeps the durability rule, and knows `VerifyStep.LOST`.
+DIGESTS_LEVEL = 1
 #: A lineage on the wire has at most this many entries; `lineage.extend` keeps far fewer.
 LINEAGE_MAX = 256
 COUNTER_MAX = 1 << 48
@@ -81,6 +83,8 @@ class Hello:
     doubt: int = 0
     #: Whether the sender knows the requests about stored digests.
     digests: bool = False
+    #: The sender's `DIGESTS_LEVEL`.
+    digests_level: int = 0
     #: Whether the sender knows the frames of snapshots, and the mark of a rollback.
     snapshots: bool = False
     #: Whether the sender keeps clients away from a standby.
@@ -184,6 +188,7 @@ def build(
         size_is_open=record.size_is_open,
         verifies=verifies,
         digests=digests,
+        digests_level=DIGESTS_LEVEL if digests else 0,
         is_exact=is_exact,
         doubt=doubt,
         snapshots=snapshots,
@@ -349,6 +354,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["doubt"] = hello.doubt
     if hello.digests:
         body["digests"] = True
+    if hello.digests_level:
+        body["digests_level"] = hello.digests_level
     if hello.snapshots:
         body["snapshots"] = True
     if hello.standbys:
@@ -426,6 +433,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         is_exact=fields.flag("exact") if fields.has("exact") else None,
         doubt=fields.number("doubt") if fields.has("doubt") else 0,
         digests=fields.has("digests") and fields.flag("digests"),
+        digests_level=fields.number("digests_level") if fields.has("digests_level") else 0,
         snapshots=fields.has("snapshots") and fields.flag("snapshots"),
         standbys=fields.has("standbys") and fields.flag("standbys"),
         moves=fields.has("moves") and fields.flag("moves"),

@@ -60,6 +60,13 @@ class Wiring(Protocol):
         """Whether a wait for a permit or a claim still names the peer."""
 
 
+class Teller(Protocol):
+    """Tells a newcomer of its zeroes. `Zeroes` implements it, and describes the methods."""
+
+    def are_known_to(self, newcomer: Peer) -> bool: ...
+    def tell(self, newcomer: Peer) -> None: ...
+
+
 class Moves(Feature):
     """The move in `Placement.move`, if any."""
 
@@ -76,6 +83,7 @@ class Moves(Feature):
         process_pause: ProcessPause,
         snapshots: Snapshots,
         verify: VerifyState,
+        zeroes: Teller,
         sizes: GrowthState,
         holder: HolderState,
         provisional: Provisional,
@@ -88,6 +96,7 @@ class Moves(Feature):
         self._process_pause = process_pause
         self._snapshots = snapshots
         self._verify = verify
+        self._zeroes = zeroes
         self._sizes = sizes
         self._holder = holder
         self._provisional = provisional
@@ -262,7 +271,10 @@ class Moves(Feature):
             if self._why_no_swap(guest) is not None:
                 self._call_off()
         elif _is_copied(guest) and volume.now >= self._retry_at_s and not self._why_no_swap(guest):
-            self._procedure.start(self._swap(guest))
+            if self._zeroes.are_known_to(guest):
+                self._procedure.start(self._swap(guest))
+            else:
+                self._zeroes.tell(guest)
         self._procedure.advance()
 
     def _replace_unlisted_zeroes(self, newcomer: Peer) -> None:

@@ -117,6 +117,8 @@ class Source:
         self._unreadable: list[Span] = []
         #: The offsets of the damaged blocks that the target could not supply.
         self._lost: set[int] = set()
+        #: How often a newcomer has been sent zeroes for such blocks.
+        self.zeroed_chunks = 0
         #: Reservations that were requested and not yet released, whether granted or not.
         self._reserved: list[Reservation] = []
         #: DIGEST frames that await a reply: sequence number → (offset, length).
@@ -496,6 +498,7 @@ class Source:
             if self._is_newcomer:
                 # A blank newcomer has nothing to keep, and its digests would call its zeroes right.
                 chunk.parts += [(offset, bytes(length)) for offset, length in spans]
+                self.zeroed_chunks += 1
             self.chunk_read(number, 0, None)
             if is_postponed:
                 heal(spans, _ignore)
@@ -514,6 +517,11 @@ class Source:
     def _is_newcomer(self) -> bool:
         """Whether the target is that of a move. A third replica may have the only good copy."""
         return self._peer.is_guest and self._peer is not self._volume.third
+
+    @property
+    def lost_blocks(self) -> frozenset[int]:
+        """The offsets of the blocks that this resync has given up."""
+        return frozenset(self._lost)
 
     def has_lost_outside(self, ranges: Differences) -> bool:
         """Return whether this resync has given up a block that none of these ranges has."""

@@ -12,9 +12,11 @@ proven damage in place of a good copy.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 
 from repl.core.model import verify_jobs as jobs
+from repl.core.model.coverage import mask_of
 from repl.core.model.damage import Seen
 from repl.core.model.differences import Span, overlapping
 from repl.core.model.states import Phase
@@ -75,6 +77,8 @@ class LocalReplica:
             self._prepare_write(request, is_valid, then, source)
         elif step is VerifyStep.SAVE:
             self._save(request.spans, lambda: then(VerifyResult()))
+        elif step is VerifyStep.LOST:
+            self._list_zeroes(request, is_valid, then)
         elif step is VerifyStep.ADOPT and self.digests.is_target:
             self._save(request.spans, partial(self._leave_out, request, is_valid, then))
         else:
@@ -118,14 +122,29 @@ class LocalReplica:
             then(DECLINED)
             return
         # The source sends its list only after the resync, and may be gone by then.
-        node_id = self._volume.record.node_id
-        for span in request.spans:
-            self.on_seen(Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]}))
+        self._list(request.spans)
         self._volume.intents.mark_for_unlinked(request.spans)
         if self._volume.third is not None:
             # That node may lack the blocks too. A resync from here must then tell it of the loss.
             _mark_dirty(self._volume.third, request.spans)
         self.digests.carry_out(request, is_valid, then)
+
+    def _list_zeroes(
+        self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then
+    ) -> None:
+        """Keep the zeroes rule on a newcomer. Its snapshots must not save the zeroes as data."""
+        if not self.digests.is_target:
+            then(DECLINED)
+            return
+        self._list(request.spans)
+        every_block = mask_of(request.offset, [(request.offset, request.length)])
+        adoption = replace(request, step=VerifyStep.ADOPT, detail=every_block)
+        self.digests.carry_out(adoption, is_valid, then)
+
+    def _list(self, spans: list[Span]) -> None:
+        node_id = self._volume.record.node_id
+        for span in spans:
+            self.on_seen(Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]}))
 
     def _save(self, spans: list[Span], then: Callable[[], None]) -> None:
         """Call `then` when the snapshots no longer read these blocks from the backing."""

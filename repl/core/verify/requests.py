@@ -61,6 +61,9 @@ class VerifyStep(enum.IntEnum):
     WANTED = 11
     #: Have the snapshots save the blocks. It needs `Hello.saves`.
     SAVE = 12
+    #: To a newcomer: list the blocks, which are zeroes for lost ones, and store the given digests
+    #: for the whole range. It needs `Hello.digests_level`.
+    LOST = 13
 
 
 _HASHING = (VerifyStep.DIGEST, VerifyStep.SCAN, VerifyStep.EXAMINE)
@@ -180,7 +183,7 @@ def _is_possible(request: VerifyRequest) -> bool:
         )
     if not 0 < request.length <= PIECE_BYTES_MAX or not request.spans:
         return False
-    if step is VerifyStep.ADOPT:
+    if step in (VerifyStep.ADOPT, VerifyStep.LOST):
         return len(request.data) == -(-request.length // BLOCK_BYTES) * STORED_BYTES
     return step in (VerifyStep.READ, VerifyStep.SAVE) or len(request.data) == span_bytes(
         request.spans

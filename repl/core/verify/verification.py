@@ -45,6 +45,7 @@ from repl.core.verify.sectors import Sectors
 from repl.core.verify.state import VerifyState
 from repl.core.verify.sweep import Sweep
 from repl.core.verify.urgent import Urgent
+from repl.core.verify.zeroes import Zeroes
 from repl.core.wire import Frame, PeerError, Type, decode_body
 from repl.messages.wording.reasons import operator
 
@@ -93,6 +94,7 @@ class Verification(Feature):
         self._alone.replicas.on_term_ended = partial(self._on_term_ended, self._alone)
         self._links = Links(volume, self.replica, writes, self._on_term_ended)
         self.urgent = Urgent(volume, self._links, self._alone, self._activate, self._note)
+        self.zeroes = Zeroes(volume, self.replica)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
         self.checked_reads = CheckedReads(volume, self.state, self.urgent, self._note)
         writes.heals.healer = PartialWrites(volume, self.state, lambda: self.findings, self.urgent)
@@ -263,9 +265,11 @@ class Verification(Feature):
 
     def on_frame(self, peer: Peer, frame: Frame) -> None:
         """Handle a frame of a comparison. Raises `PeerError` if it breaks the protocol."""
-        if peer.is_guest and peer is not self._volume.third:
-            return
         kind = frame[0]
+        if peer.is_guest and peer is not self._volume.third:
+            if kind is Type.VERIFY_ANSWER:
+                self.zeroes.on_answer(peer, frame)
+            return
         link = self._links.to(peer)
         if link is None or not (peer.phase in AGREED and link.pair.peer_verifies):
             raise PeerError(f"{kind.name}: not expected now")
@@ -324,12 +328,13 @@ class Verification(Feature):
         """Compare with another node from now on. A newcomer is a copy of this replica."""
         volume = self._volume
         self._links.on_peer_changed(peer)
+        self.zeroes.forget()
         if peer.connected and volume.third is None:
             self._change(self.findings.void(volume.wall_clock_s, volume.record.node_id))
             self._has_new_peer = bool(self.state.damaged)
 
     def _examine_zeroes(self) -> None:
-        """Keep the zeroes rule: have a newcomer list its zeroes, and store the right digests."""
+        """Check the damage with a new peer. One of release 0.5 learns only so of its zeroes."""
         pair = self._pair
         if pair is not None and pair.peer.is_established and pair.check_term() and pair.is_leader:
             self._has_new_peer = False

@@ -213,3 +213,16 @@ def test_a_block_that_is_lost_before_a_replacement_stays_lost(trio: Trio) -> Non
     assert_unreadable(alpha, UNSAMPLED)
     found = verify(gamma, "--heal", exit_status=10)
     assert (found["lost_bytes"], found["differing_bytes"]) == (4096, 4096)
+
+
+@pytest.mark.slow
+def test_a_newcomer_that_is_left_alone_at_once_serves_no_zeroes(trio: Trio) -> None:
+    alpha, beta, gamma = trio.alpha, trio.beta, trio.gamma
+    start_covered(trio.pair(alpha, beta))
+    beta.stop()
+    damage(alpha, UNSAMPLED)
+    begin_move(alpha, beta, gamma, is_replacement=True)
+    wait_move(alpha, "done")
+    alpha.kill()
+    gamma.promote("r0", "--peer-dead", "alpha")
+    assert_unreadable(gamma, UNSAMPLED)

@@ -6,15 +6,20 @@
 from __future__ import annotations
 
 import json
+import random
 import sys
 from collections.abc import Callable
+from unittest import mock
 
 from repl.core import queries
-from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
+from repl.core.handshake import hello
+from repl.core.membership.promotion import PromoteRequest
+from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, paired
 from tests.sim.healing.checker import disk_of, work_of
 from tests.sim.ledger import OpKind
+from tests.sim.node import Node
 from tests.sim.violation import Rule, Violation
 
 
@@ -134,6 +139,18 @@ class Rebuild(Moving):
         self.pair.until(lambda: self.newcomer.serving)
         self.pair.primary = self.newcomer
 
+    def kill_at_the_swap(self, *nodes: Node) -> None:
+        """Cut the power of these nodes as soon as the newcomer has stored its join."""
+        self.pair.until(lambda: self.newcomer.core.state.commits.stored.lineage)
+        for node in nodes:
+            node.lose_power(Loss.ALL, random.Random(0))
+
+    def force_newcomer(self) -> None:
+        self.pair.scenario.run(10.0)
+        self.pair.world.promote(self.newcomer, PromoteRequest(self.staying.name, lose_data=True))
+        self.pair.until(lambda: self.newcomer.serving)
+        self.pair.primary = self.newcomer
+
     def expect_failed_read(self) -> None:
         if self.pair.fetch().lost != [(AT, BLOCK_BYTES)]:
             raise Violation(Rule.READ_DAMAGE, f"a read of the lost byte {AT} does not fail")
@@ -174,9 +191,64 @@ def an_unreadable_block_loses_its_digest(rebuild: Rebuild) -> None:
 
 
 @rebuild_case
-def the_newcomer_becomes_primary_before_a_background_pass(rebuild: Rebuild) -> None:
+def the_staying_node_dies_at_the_swap(rebuild: Rebuild) -> None:
     rebuild.pair.checker.plant(rebuild.staying, AT, 1)
-    with seeds.without_background_passes():
+    rebuild.send_zeroes()
+    rebuild.kill_at_the_swap(rebuild.staying)
+    rebuild.force_newcomer()
+    rebuild.expect_failed_read()
+
+
+@rebuild_case
+def both_nodes_lose_power_at_the_swap(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    rebuild.send_zeroes()
+    rebuild.kill_at_the_swap(rebuild.staying, rebuild.newcomer)
+    rebuild.newcomer.start()
+    rebuild.force_newcomer()
+    rebuild.expect_failed_read()
+
+
+@rebuild_case
+def the_staying_node_of_an_unreadable_block_dies_at_the_swap(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.spoil(rebuild.staying, AT)
+    rebuild.send_zeroes()
+    rebuild.kill_at_the_swap(rebuild.staying)
+    rebuild.force_newcomer()
+    rebuild.expect_failed_read()
+
+
+@rebuild_case
+def the_zeroes_are_sent_again_after_the_newcomer_was_told(rebuild: Rebuild) -> None:
+    pair = rebuild.pair
+    pair.checker.plant(rebuild.staying, AT, 1)
+    rebuild.send_zeroes()
+    pair.until(lambda: pair.checker.stored(rebuild.newcomer, AT))
+    source = rebuild.staying.core.state.guest.source
+    rebuild.staying.turn(lambda: source.skip(AT, BLOCK_BYTES))
+    rebuild.kill_at_the_swap(rebuild.staying)
+    rebuild.force_newcomer()
+    rebuild.expect_failed_read()
+
+
+@rebuild_case
+def a_client_writes_the_block_while_the_newcomer_is_told(rebuild: Rebuild) -> None:
+    pair = rebuild.pair
+    pair.checker.plant(rebuild.staying, AT, 1)
+    rebuild.send_zeroes()
+    pair.until(lambda: rebuild.newcomer.core.damaged)
+    rebuild.newcomer.held.add("reads")
+    (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 1.0)
+    if not op.acked:
+        raise Violation(Rule.CONVERGENCE, "the write waits for the newcomer")
+    rebuild.newcomer.release()
+    rebuild.expect_equal_copy()
+
+
+@rebuild_case
+def an_older_newcomer_becomes_primary_before_a_background_pass(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    with seeds.without_background_passes(), mock.patch.object(hello, "DIGESTS_LEVEL", 0):
         rebuild.send_zeroes()
         rebuild.finish()
         rebuild.pair.scenario.run(1.0)

@@ -1,0 +1,119 @@
+"""Telling the newcomer of a replacement which of its blocks are only zeroes for lost ones.
+
+It lists them as its own damage, and stores the digests of their right content. The swap waits for
+that, because the newcomer can be promoted from then on. See the zeroes rule in
+`docs/internals/moves.md`.
+
+No reservation is needed, so no client waits for the newcomer. A digest is sent in the turn in which
+it is known to be valid, and the newcomer watches for changes before it applies a later frame.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Final
+
+from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.core.model.procedure import Awaited, Procedure, Steps
+from repl.core.model.verify_jobs import VerifyResult
+from repl.core.state.volume_state import Peer, ResyncObserver, VolumeState
+from repl.core.verify.pair import Pair
+from repl.core.verify.replica import LocalReplica
+from repl.core.verify.requests import PIECE_BYTES_MAX, VerifyRequest, VerifyStep, stored_of
+from repl.core.wire import Frame
+
+#: The least time between the beginnings of two attempts.
+RETRY_S: Final = 0.5
+
+
+class Zeroes:
+    """The staying node's side. The newcomer's is `LocalReplica._list_zeroes`."""
+
+    def __init__(self, volume: VolumeState, replica: LocalReplica) -> None:
+        self._volume = volume
+        self._replica = replica
+        self._pair: Pair | None = None
+        self._procedure = Procedure()
+        self._retry_at_s = 0.0
+        #: The resync of whose zeroes the newcomer has been told, and its `zeroed_chunks` then.
+        self._told: tuple[ResyncObserver, int] | None = None
+
+    def are_known_to(self, newcomer: Peer) -> bool:
+        """Return whether the newcomer knows all its zeroes, or its release cannot be told."""
+        source = newcomer.source
+        assert source is not None and newcomer.their_hello is not None
+        if not (source.zeroed_chunks and newcomer.their_hello.digests_level):
+            return True
+        return self._told == (source, source.zeroed_chunks)
+
+    def tell(self, newcomer: Peer) -> None:
+        """Begin or continue to tell a newcomer whose copy is complete. Call it in each turn."""
+        if self._pair is None or self._pair.peer is not newcomer:
+            self.forget()
+            self._pair = Pair(newcomer, self._replica)
+            self._pair.on_term_ended = self._procedure.abort
+        if not self._pair.check_term():
+            return
+        if not self._procedure.is_running and self._volume.now >= self._retry_at_s:
+            self._retry_at_s = self._volume.now + RETRY_S
+            self._procedure.start(self._tell(self._pair))
+        self._procedure.advance()
+
+    def on_answer(self, guest: Peer, frame: Frame) -> None:
+        """Handle a guest's VERIFY_ANSWER. Raises `PeerError`."""
+        if self._pair is not None and self._pair.peer is guest:
+            self._pair.on_answer(frame)
+
+    def forget(self) -> None:
+        """Forget the newcomer."""
+        if self._pair is not None:
+            self._pair.end_term()
+        self._pair = None
+        self._told = None
+
+    def _tell(self, pair: Pair) -> Steps:
+        source = pair.peer.source
+        assert source is not None
+        zeroed_chunks = source.zeroed_chunks
+        for span, mask in self._pieces_with(source.lost_blocks):
+            is_taken: Awaited[bool] = Awaited()
+            examination = VerifyRequest(VerifyStep.EXAMINE, *span, BLOCK_BYTES)
+            pair.ask(
+                examination, partial(_send, pair, examination, mask, is_taken), is_remote=False
+            )
+            yield is_taken
+            if not is_taken.value:
+                return
+        stored: Awaited[VerifyResult] = Awaited()
+        pair.ask(VerifyRequest(VerifyStep.STORE), stored.set, is_remote=True)
+        yield stored
+        if not stored.value.is_declined:
+            self._told = (source, zeroed_chunks)
+
+    def _pieces_with(self, blocks: Iterable[int]) -> list[tuple[Span, int]]:
+        """Return ranges that hold these blocks, each with the mask of those that are in it."""
+        # A bit of `uncovered` is cleared only by the digests of all its blocks.
+        bit_bytes = 1 << self._volume.coverage.uncovered.block_shift
+        unit_bytes = min(max(bit_bytes, BLOCK_BYTES), PIECE_BYTES_MAX)
+        found: list[tuple[Span, int]] = []
+        for offset in sorted(blocks):
+            start = offset - offset % unit_bytes
+            end = min(start + unit_bytes, self._volume.size_bytes)
+            mask = 0
+            if found and sum(found[-1][0]) >= start and end - found[-1][0][0] <= PIECE_BYTES_MAX:
+                (start, _length), mask = found.pop()
+            found.append(((start, end - start), mask | 1 << (offset - start) // BLOCK_BYTES))
+        return found
+
+
+def _send(
+    pair: Pair, examination: VerifyRequest, mask: int, is_taken: Awaited[bool], here: VerifyResult
+) -> None:
+    digests = [stored_of(here, block) for block in range(examination.units)]
+    if not all(digests):
+        is_taken.set(False)  # `Moves` has a block without a digest copied again
+        return
+    offset = examination.offset
+    request = VerifyRequest(VerifyStep.LOST, offset, examination.length, mask, b"".join(digests))
+    pair.ask(request, lambda there: is_taken.set(not there.is_declined), is_remote=True)
