@@ -107,10 +107,13 @@ class Background:
     def _visit(self, extents: int) -> None:
         assert self.checks is not None
         size_bytes, ranges = self._volume.size_bytes, list[Difference]()
+        digests = self.checks.replicas.replica.digests
         for number in range(extents.bit_length()):
             start = self._offset + number * EXTENT_BYTES
             end = min(start + EXTENT_BYTES, size_bytes)
-            if extents >> number & 1 and max(start, self._cursor) < end:
+            is_wanted = extents >> number & 1 and max(start, self._cursor) < end
+            # One of three replicas may have asked, which does not know the third one's release.
+            if is_wanted and digests.may_pass_over(start >> EXTENT_SHIFT):
                 if ranges and ranges[-1].end == start:
                     start = ranges.pop().start
                 ranges.append(Difference(start, end, end - start))

@@ -267,12 +267,23 @@ class Digests:
             1 << extent - first
             for extent, uncovered in coverage.uncovered_extents(first, first + extents)
             if self._is_due(extent, uncovered)
+            and self.may_pass_over(extent)
             and not (is_alone and not self._has_sole_copy(extent, uncovered))
         )
         shift = coverage.uncovered.block_shift
         behind = coverage.uncovered.next_run(offset + requests.WINDOW_BYTES >> shift)
         next_offset = volume.size_bytes if behind is None else behind[0] << shift
         return VerifyResult(mask.to_bytes(extents // 8, "little"), next_offset)
+
+    def may_pass_over(self, extent: int) -> bool:
+        """Return whether the background pass may take the digests of an extent now.
+
+        A node of release 0.5 does not keep the durability rule, so it gets none under an intent.
+        """
+        hellos = [peer.their_hello for peer in self._volume.others()]
+        if all(hello is None or hello.digests_level for hello in hellos):
+            return True
+        return not self._has_intent(*self._coverage.span_of(extent))
 
     def _is_due(self, extent: int, uncovered: int) -> bool:
         if not self._hot.must_wait(extent, uncovered, self._volume.now):

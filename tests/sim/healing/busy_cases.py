@@ -10,10 +10,12 @@ import json
 import random
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from unittest import mock
 
 from repl.core.model import guards
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.replication.receiver import Receiver
 from repl.core.verify import digests, hot_extents
 from tests.sim.disk import BLOCK_BYTES, Loss
 from tests.sim.geometry import MIB
@@ -21,6 +23,7 @@ from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, paired
 from tests.sim.healing.checker import work_of
 from tests.sim.ledger import OpKind
+from tests.sim.node import Node
 from tests.sim.snapshots import seeds as snapshots
 from tests.sim.verifying.seeds import run_order
 from tests.sim.violation import Rule, Violation
@@ -67,6 +70,16 @@ class Busy:
         run_order(self.pair.scenario, [self.pair.primary], VerifyOrder())
         assert self.pair.primary.core.coverage.guards.ranges[0][:2] == (AT - 4096, AT + 8192)
 
+    def make_older(self, node: Node) -> None:
+        """Let a node take digests like release 0.5, until its next start."""
+        own = node.core.verification.digests
+        own._end_when_durable = own._end_batch
+        own._is_due = lambda extent, _uncovered: not own._has_intent(extent * MIB, MIB)
+        for other in self.nodes:
+            if other is not node:
+                peer = other.core.state.peers[node.name]
+                peer.their_hello = replace(peer.their_hello, digests_level=0)
+
     def restart(self, loss: Loss) -> None:
         """Cut the power of both nodes. The checkers judge the digests at each start."""
         for node in self.nodes:
@@ -111,6 +124,18 @@ def lose_the_power_in_a_guarded_range(busy: Busy) -> None:
     busy.guard()
     busy.run(3.0)  # the checkpoints that would sync the next write have passed
     busy.cover_again()
+    busy.restart(Loss.ALL)
+
+
+@case
+def lose_the_power_in_a_guarded_range_of_an_older_peer(busy: Busy) -> None:
+    busy.guard()
+    busy.make_older(busy.pair.secondary)
+    busy.run(3.0)
+    with mock.patch.object(Receiver, "sync"):  # the power fails before its next periodic sync
+        busy.write(AT)
+        busy.run(3.0, busy.has_digests)
+        busy.run(1.0, lambda: busy.pair.secondary.core.state.commits.idle)
     busy.restart(Loss.ALL)
 
 

@@ -51,6 +51,13 @@ def test_a_block_that_was_hot_gets_its_digest_beside_one_that_still_is(busy: Bus
     assert busy.run(15.0, busy.has_digests)
 
 
+def test_beside_an_older_leader_digests_wait_until_the_intent_is_cleared(busy: Busy) -> None:
+    busy.make_older(busy.pair.primary)
+    busy.write(AT)
+    assert not busy.run(10.0, busy.has_digests)
+    busy.pair.until(busy.has_digests)
+
+
 def is_urgent(busy: Busy) -> bool:
     return busy.pair.primary.core.verification._background._is_urgent(0)
 

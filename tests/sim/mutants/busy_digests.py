@@ -47,6 +47,14 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.STALE_DIGEST,
     ),
     _bug(
+        "give-an-older-peer-digests-under-an-intent",
+        "lose_the_power_in_a_guarded_range_of_an_older_peer",
+        "Digests.may_pass_over",
+        "hello is None or hello.digests_level",
+        "True",
+        Rule.STALE_DIGEST,
+    ),
+    _bug(
         "hide-a-write-from-a-narrow-watch",
         "write_before_the_batch",
         "Coverage.on_change",
