@@ -292,7 +292,7 @@ class Urgent:
             if link is not None and link.pair.check_term() and link.pair.is_leader:
                 self._on_started()
                 link.checks.check(span, aim, on_checked)
-            elif is_awaited and not volume.failed and not self._has_missed(link, aim):
+            elif is_awaited and not volume.failed and not self._has_missed(link):
                 # A member reconnects, a resync starts or ends, or this node is being promoted.
                 self._postponed.append(attempt)
             else:
@@ -311,12 +311,12 @@ class Urgent:
 
         attempt()
 
-    def _has_missed(self, link: Link | None, aim: Aim) -> bool:
-        """Return whether a mismatch need not wait for a peer, because an earlier check has.
+    def _has_missed(self, link: Link | None) -> bool:
+        """Return whether a check need not wait for a peer, because an earlier check has.
 
         Such a peer can stay away for days, and one read may need hundreds of checks.
         """
-        return aim.on_concluded is not None and link in self._missed
+        return link is not None and link in self._missed and _is_missing(link)
 
 
 def _is_missing(link: Link) -> bool:

@@ -146,6 +146,18 @@ def only_the_first_read_waits_for_a_crashed_peer(pair: Pair) -> None:
 
 
 @case
+def only_the_first_read_of_listed_damage_waits_for_a_crashed_peer(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    pair.secondary.crash()
+    pair.fetch()
+    began_s = pair.world.clock.now_s
+    expect(pair.fetch().lost, Rule.READ_DAMAGE, "the second read does not fail")
+    waited_s = pair.world.clock.now_s - began_s
+    expect(waited_s < pair.world.timeouts.peer_timeout_s / 2, Rule.CONVERGENCE, "it waits too")
+
+
+@case
 def a_read_waits_again_for_a_peer_that_has_been_back(pair: Pair) -> None:
     pair.secondary.crash()
     pair.checker.plant(pair.primary, 0, 1)
