@@ -153,18 +153,18 @@ groups:
           next: "replctl verify {{ $labels.volume }} --heal"
 
       - alert: ReplReadsUnhealed
-        expr: repl_read_check_unhealed_blocks > 0
+        expr: repl_read_check_unhealed_blocks > 0 and ignoring (role) repl_volume_role{role="primary"} == 1
         labels: {severity: critical}
         annotations:
           summary: "Clients of {{ $labels.volume }} read damaged blocks that no peer could heal"
           next: "replctl status {{ $labels.volume }}"
 
       - alert: ReplChecksumMismatch
-        expr: repl_read_check_agreed_blocks > 0
+        expr: repl_read_check_agreed_blocks > 0 or (repl_read_check_unhealed_blocks > 0 unless ignoring (role) repl_volume_role{role="primary"} == 1)
         labels: {severity: warning}
         annotations:
-          summary: "Blocks of {{ $labels.volume }} fail their checksums, and are the same on all replicas"
-          next: "replctl verify {{ $labels.volume }}"
+          summary: "Blocks of {{ $labels.volume }} fail their checksums on {{ $labels.instance }}"
+          next: "replctl verify {{ $labels.volume }} --heal"
 
       - alert: ReplDiskCorrupting
         expr: repl_volume_disk_corrupting == 1

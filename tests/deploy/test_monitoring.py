@@ -122,6 +122,14 @@ TROUBLES = {
         {(*DAMAGE, "healed_bytes"): lambda m: m // 9, (*DAMAGE, "is_repeated"): True},
     ),
     "unhealed": (("ReplReadsUnhealed",), {(*VOLUME, "read_check", "unhealed_blocks"): 1}),
+    "unhealed on a former primary": (
+        ("ReplChecksumMismatch",),
+        {
+            (*VOLUME, "role"): "secondary",
+            (*VOLUME, "read_check", "unhealed_blocks"): 1,
+            (*VOLUME, "findings"): [finding("damaged")],
+        },
+    ),
     "mismatch": (
         ("ReplChecksumMismatch",),
         {
