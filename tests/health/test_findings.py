@@ -109,3 +109,26 @@ def test_one_cause_with_a_step_for_each_volume_is_told_once():
     }
     (message,) = folding.messages(listed | {"volumes": [*listed["volumes"], other]})
     assert message["next"].endswith("replctl verify VOL")
+
+
+@pytest.mark.parametrize(
+    ("damaged_bytes", "lost_bytes", "is_advised"),
+    [
+        pytest.param(0, 0, True, id="no proof"),
+        pytest.param(8192, 0, False, id="all is proven"),
+        pytest.param(4096, 0, False, id="a heal comes first"),
+        pytest.param(8192, 8192, False, id="all is lost"),
+        pytest.param(4096, 4096, True, id="no proof beside a loss"),
+    ],
+)
+def test_a_repair_is_advised_only_for_differences_without_a_proof(
+    damaged_bytes, lost_bytes, is_advised
+):
+    verify = {
+        "differing_bytes": 8192,
+        "range_count": 2,
+        "lost_bytes": lost_bytes,
+        "damage": {"beta": {"damaged_bytes": damaged_bytes}},
+    }
+    found = health.of_volume(read_volume(recorded.volume(verify=verify)))
+    assert any("--repair" in str(each.advice) for each in found) == is_advised

@@ -24,20 +24,28 @@ def _integrity(volume: VolumeStatus) -> Findings:
             yield Finding(level, cause, what, step, "; ".join(filter(None, (what, volume["why"]))))
     if differences := describe_differences(volume):
         show = Step("see the ranges", f"replctl verify {name} --show")
-        step = Advice(
-            show,
-            Step(
-                "then overwrite them from the node that is right",
-                f"replctl verify {name} --repair --from NODE",
-                loses="what the other replica has there",
-            ),
+        repair = Step(
+            "then overwrite them from the node that is right",
+            f"replctl verify {name} --repair --from NODE",
+            loses="what the other replica has there",
         )
+        step = Advice(show, repair) if _needs_repair(volume) else Advice(show)
         if run and run["state"] == "running":
             step = Advice(f"wait for the {run['kind']} to end", show)
         yield Finding(DEGRADED, "replicas-differ", differences, step)
     if run and (run["kind"], run["state"]) == ("verify", "stopped"):
         what = f"To continue the {progress.run_name(run)}:  {progress.resume_command(name, run)}"
         yield Finding(NOTE, "verify-stopped", what)
+
+
+def _needs_repair(volume: VolumeStatus) -> bool:
+    """Return whether an operator must choose a replica now.
+
+    A heal comes first, because a repair would also overwrite the ranges with proven damage.
+    """
+    if (found := volume.get("verify")) is None or _describe_damage(volume):
+        return False
+    return found["differing_bytes"] > found["lost_bytes"]
 
 
 def _disks(volume: VolumeStatus) -> Findings:
