@@ -120,6 +120,11 @@ class CheckedReads:
         if self.is_on and self._volume.now >= self._heals_listed_s:
             self._check_unawaited(blocks)
 
+    def on_listed(self) -> None:
+        """Forget the blocks that are now listed as damaged. Reads no longer get them unchecked."""
+        if self._agreed or self._unhealed:
+            self._forget(filter(self._is_settled, [*self._agreed, *self._unhealed]))
+
     def tick(self) -> None:
         """Check the remembered blocks again. A peer may be back, or they may have changed."""
         if not (self._agreed or self._unhealed):

@@ -594,6 +594,7 @@ class Verification(Feature):
             for start, end, _ in volume.listed:
                 volume.commits.pins.admits(start, end - start, None)
             self.replica.exempt()
+            self.checked_reads.on_listed()
             if volume.listed:
                 volume.commits.request()
 

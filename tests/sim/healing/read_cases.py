@@ -172,6 +172,18 @@ def a_read_waits_again_for_a_peer_that_has_been_back(pair: Pair) -> None:
 
 
 @case
+def listing_a_block_ends_its_finding_at_once(pair: Pair) -> None:
+    pair.lose_secondary()
+    pair.checker.plant(pair.primary, AT, 1)
+    read(pair.scenario)
+    with mock.patch.object(checked_reads, "RETRY_S", float("inf")):
+        seeds._order(pair.scenario, pair.primary, VerifyOrder(is_alone=True))
+        pair.until(lambda: pair.primary.core.damaged)
+    counts = pair.primary.core.verification.state.reads
+    expect(not counts.unhealed_blocks, Rule.UNHEALED, "the finding stays")
+
+
+@case
 def a_write_ends_the_finding(pair: Pair) -> None:
     pair.lose_secondary()
     pair.checker.plant(pair.primary, AT, 1)
