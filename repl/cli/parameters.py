@@ -108,6 +108,13 @@ def _directory(path: str) -> str:
     return os.path.normpath(absolute(path))
 
 
+def not_empty(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
+    """Refuse an empty option, as from a script's unset variable. It would count as left out."""
+    if value == "":
+        raise click.BadParameter("it is empty")
+    return value
+
+
 VOLUME = Name("volume")
 NODE = Name("node")
 NODES = Names("node")
