@@ -131,3 +131,9 @@ def test_the_command_passes_on_the_ids_that_the_cluster_lists(store):
     assert error_of(lost_volume.choose_in_cluster, client, store, "latest", "db").choices == [
         foreign
     ]
+
+
+def test_a_deleted_copy_that_has_continued_its_backup_does_not_hide_that(store, choose):
+    own = back_up(store, "db", "new")
+    copy = back_up(store, "db", "old", [own])
+    assert error_of(choose, "db@latest", "db", DELETED).choices == [copy, own]

@@ -281,3 +281,73 @@ def test_retention_goes_on_over_the_old_backups_without_a_new_day_of_grace(store
     volume.turn(after_s=3600, keep={"last": 2}, first_name=renames.first_name([renamed], "shop"))
     assert published(store) == ["b", "c"]
     assert len(store.index()) == 2
+
+
+def renamed_at(volume_id, name, **until_s):
+    """Return the fate of a volume that gave up its former names so long after `LATER_S`."""
+    former_names = tuple(FormerName(each, LATER_S + at_s) for each, at_s in until_s.items())
+    return Fate(name, volume_id, former_names=former_names)
+
+
+@pytest.fixture
+def returned(store):
+    """The backup of a volume that was renamed aside for a restored copy, and then back."""
+    real = back_up(store, "db", "v1").manifest
+    record(store, renamed_at("v1", "old", db=0))
+    back_up(store, "db", "v2", continues=[real], made_at_s=LATER_S + 10)
+    record(store, Fate("db", "v2", is_deleted=True), renamed_at("v1", "db", db=0, old=20))
+    return real
+
+
+def test_a_volume_that_takes_its_name_back_from_a_deleted_copy_is_restored(store, returned):
+    assert running(store) == {"db": [returned.id]}
+
+
+@pytest.mark.usefixtures("returned")
+def test_the_backup_of_that_copy_does_not_pass_for_the_latest(store):
+    with pytest.raises(choosing.NoLatest):
+        choosing.named(reopened(store), "db@latest")
+
+
+def test_a_restore_after_the_last_rename_still_takes_the_place_of_the_volume(store):
+    lost = back_up(store, "db", "v1").manifest
+    record(store, renamed_at("v1", "shop", db=0))
+    restored = back_up(store, "shop", "v2", continues=[lost], made_at_s=LATER_S + 10).manifest
+    assert running(store) == {"shop": [restored.id]}
+
+
+def test_a_rename_after_the_restore_of_lost_disks_makes_no_forks_compete(store):
+    lost = back_up(store, "db", "v1").manifest
+    restored = back_up(store, "db", "v2", continues=[lost]).manifest
+    record(
+        store,
+        fate("v1", "db", "shop", is_deleted=True),
+        fate("v2", "db", "shop", origin_id="v1", origin_name="shop"),
+    )
+    assert choosing.named(reopened(store), "shop@latest").id == restored.id
+
+
+def test_a_copy_that_gives_a_name_back_leaves_the_running_volume_its_backups(store):
+    real = back_up(store, "db", "v1").manifest
+    copy = back_up(store, "test", "v2", continues=[real]).manifest
+    store.write(f"backups/{copy.id}", dataclasses.replace(copy, succeeds=[real.id]).encode())
+    record(store, renamed_at("v1", "db", db=0, test=3), renamed_at("v2", "test", test=1, db=4))
+    assert running(store) == {"db": [real.id], "test": [copy.id]}
+
+
+UNDELETED = (Fate("db", "v1", is_deleted=True), Fate("db", "v3", False, "v1", "db"))
+
+
+def test_a_volume_that_is_undeleted_in_place_of_its_restored_copy_is_restored(store):
+    real = back_up(store, "db", "v1").manifest
+    back_up(store, "db", "v2", continues=[real])
+    record(store, Fate("db", "v2", is_deleted=True), *UNDELETED)
+    assert running(store) == {"db": [real.id]}
+
+
+def test_an_undeleted_volume_that_was_restored_elsewhere_and_deleted_stays_deleted(store):
+    real = back_up(store, "db", "v1").manifest
+    record(store, *UNDELETED)
+    back_up(store, "db", "v4", continues=[real])
+    record(store, Fate("db", "v4", is_deleted=True))
+    assert running(store) == {}

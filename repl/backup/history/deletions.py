@@ -19,6 +19,8 @@ from repl.messages.fates import Fate
 
 DELETIONS: Final = "deletions"
 UNDELETIONS: Final = "undeletions"
+#: It sorts after the id of every backup.
+_NOW: Final = "~"
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +29,8 @@ class Successor:
 
     tag: str
     name: str
+    #: It has run after each backup up to this id. Release 0.5 does not record that.
+    after: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +52,7 @@ class DeletionMarks:
                 deleted[tag] = ""
             if each.origin_id:
                 known = successors.setdefault(self.tag(each.origin_id), [])
-                known.insert(0, Successor(tag, each.name))
+                known.insert(0, Successor(tag, each.name, _NOW))
         return DeletionMarks(self.tag, deleted, successors)
 
     def is_deleted(self, backup: Manifest) -> bool:
@@ -75,7 +79,11 @@ class DeletionMarks:
         """
         if not self.is_deleted(backup):
             return [backup.volume]
-        names = []
+        return sorted({each.name for each in self.waiting_heirs(backup, backed_up)})
+
+    def waiting_heirs(self, backup: Manifest, backed_up: Collection[str]) -> list[Successor]:
+        """Return the running volumes without a backup that undeletes have made of this one's."""
+        found = []
         seen = set(backed_up)
         pending = [Successor(self.tag(backup.volume_id), backup.volume)]
         while pending:
@@ -88,8 +96,8 @@ class DeletionMarks:
                 if each.tag in self.deleted:
                     pending.append(Successor(each.tag, name))
                 else:
-                    names.append(name)
-        return sorted(set(names))
+                    found.append(Successor(each.tag, name, each.after))
+        return found
 
 
 def load(store: Store) -> DeletionMarks:
@@ -100,7 +108,9 @@ def load(store: Store) -> DeletionMarks:
     successors = defaultdict(list)
     for key in store.backend.keys(UNDELETIONS):
         origin, _, tag = key.partition("/")[2].partition(".")
-        successors[origin].append(Successor(tag, str(store.note(key).get("volume", ""))))
+        note = store.note(key)
+        name = str(note.get("volume", ""))
+        successors[origin].append(Successor(tag, name, str(note.get("after", ""))))
     return DeletionMarks(store.tag, deleted, dict(successors))
 
 
@@ -112,13 +122,14 @@ def record(store: Store, fates: Sequence[Fate]) -> None:
     last_ids = _last_backups(store, names)
     undeleted = {key.rpartition(".")[2] for key in store.backend.keys(UNDELETIONS)}
     concerned = _with_successors(store.tag, {*last_ids, *undeleted}, fates)
+    newest_id = max(last_ids.values(), default="")
     # The undeletes come first, so that an interruption leaves no running volume marked as deleted.
     for each in fates:
         origin = store.tag(each.origin_id)
         if each.origin_id and origin in concerned:
             key = f"{UNDELETIONS}/{origin}.{store.tag(each.volume_id)}"
             if not store.note(key):
-                _write(store, key, {"volume": each.name})
+                _write(store, key, {"volume": each.name, "after": newest_id})
     _rename_successors(store, fates)
     for each in fates:
         tag = store.tag(each.volume_id)
@@ -137,8 +148,8 @@ def _rename_successors(store: Store, fates: Sequence[Fate]) -> None:
         return
     for key in list(store.backend.keys(UNDELETIONS)):
         fate = renamed.get(key.rpartition(".")[2])
-        if fate is not None and store.note(key).get("renamed_s", 0) < fate.renamed_s:
-            _write(store, key, {"volume": fate.name, "renamed_s": fate.renamed_s})
+        if fate is not None and (note := store.note(key)).get("renamed_s", 0) < fate.renamed_s:
+            _write(store, key, note | {"volume": fate.name, "renamed_s": fate.renamed_s})
 
 
 def _write(store: Store, key: str, fields: dict[str, Any]) -> None:

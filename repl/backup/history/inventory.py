@@ -29,8 +29,12 @@ def take_census(heads: list[Manifest], marks: DeletionMarks) -> Census:
     A volume that was undeleted and has no backup yet gets that of its origin, under its own name.
     """
     backed_up = {marks.tag(each.volume_id) for each in heads}
+
+    def was_undeleted_since(older: Manifest, backup: Manifest) -> bool:
+        return any(each.after >= backup.id for each in marks.waiting_heirs(older, backed_up))
+
     by_name: defaultdict[str, list[Manifest]] = defaultdict(list)
-    for each in heads:
+    for each in lines.without_descent(heads, was_undeleted_since):
         by_name[each.volume].append(each)
     claimants: defaultdict[str, list[Manifest]] = defaultdict(list)
     deleted = []

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from repl.backup.store.manifest import Manifest, SetMember
@@ -56,8 +58,39 @@ def heads_of(store: Store, backups: Iterable[Manifest]) -> list[Manifest]:
 
 
 def _heads(store: Store, lines: Iterable[Iterable[Manifest]]) -> list[Manifest]:
-    heads = filter(None, (head_of(store, each) for each in lines))
-    return sorted(heads, key=lambda each: each.id, reverse=True)
+    found = filter(None, (head_of(store, each) for each in lines))
+    heads = sorted(found, key=lambda each: each.id, reverse=True)
+    return without_descent(heads, partial(_was_renamed_since, store))
+
+
+def without_descent(
+    heads: list[Manifest], has_outlived: Callable[[Manifest, Manifest], bool]
+) -> list[Manifest]:
+    """Return the heads, of which none succeeds the backup of another volume that ran after it.
+
+    A volume that was restored from such a backup is only a copy, and has not taken its place.
+    has_outlived: takes the older backup, and the one that descends from it.
+    """
+    by_id = {each.id: each for each in heads}
+    result = []
+    for head in heads:
+        older = (by_id[each] for each in head.succeeds if each in by_id)
+        void = {it.id for it in older if it.volume_id != head.volume_id and has_outlived(it, head)}
+        result.append(replace(head, succeeds=[it for it in head.succeeds if it not in void]))
+    return result
+
+
+def _was_renamed_since(store: Store, older: Manifest, backup: Manifest) -> bool:
+    """Return whether the volume of `older` was renamed after another volume's backup."""
+    # The lines before and after the restore of a lost volume have different ids, and equal marks.
+    renames = _renames_of(store, older) - _renames_of(store, backup)
+    return any(renamed_s >= backup.made_at_s for _name, renamed_s in renames)
+
+
+def _renames_of(store: Store, backup: Manifest) -> set[tuple[str, int]]:
+    line = store.tag(backup.line)
+    marks = (each for each in store.rename_marks() if each.line == line and not each.through)
+    return {(each.present, each.renamed_s) for each in marks}
 
 
 def indexed_heads(store: Store, entries: Iterable[Entry]) -> list[Manifest]:

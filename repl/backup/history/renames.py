@@ -96,8 +96,12 @@ def _continued(
     """Return the last backups of the volume's predecessors that had one of its former names.
 
     A later volume of that name is no predecessor, even if its backup was restored onto this one.
+    Neither is a volume that still runs.
     """
-    family = _with_origins(store, fate, fates)
+    origins = _origins(store, fates)
+    family = _with_origins(store.tag(fate.volume_id), origins)
+    running = (store.tag(each.volume_id) for each in fates if not each.is_deleted)
+    of_others = {tag for each in running for tag in _with_origins(each, origins)} - family
     of_family = [each for each in heads if store.tag(each.volume_id) in family]
     ids = {older for each in of_family for older in (each.id, *each.succeeds)}
     until_s = {each.name: each.until_s for each in fate.former_names if each.name != fate.name}
@@ -105,18 +109,23 @@ def _continued(
         each
         for each in heads
         if each.id in ids and each.volume_id != fate.volume_id
+        if store.tag(each.volume_id) not in of_others
         if each.volume in until_s and each.made_at_s <= until_s[each.volume]
     ]
 
 
-def _with_origins(store: Store, fate: Fate, fates: Sequence[Fate]) -> set[str]:
-    """Return the tags of a volume, and of the deleted ones from which undeletes have made it."""
+def _origins(store: Store, fates: Sequence[Fate]) -> dict[str, str]:
+    """Return, by the tag of each undeleted volume, that of the deleted one."""
     origins = {store.tag(e.volume_id): store.tag(e.origin_id) for e in fates if e.origin_id}
     for key in store.backend.keys(UNDELETIONS):
         origin, _, successor = key.partition("/")[2].partition(".")
         origins[successor] = origin
+    return origins
+
+
+def _with_origins(tag: str, origins: dict[str, str]) -> set[str]:
+    """Return the tags of a volume, and of the deleted ones from which undeletes have made it."""
     family: set[str] = set()
-    tag = store.tag(fate.volume_id)
     while tag and tag not in family:
         family.add(tag)
         tag = origins.get(tag, "")

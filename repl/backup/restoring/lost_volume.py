@@ -86,6 +86,9 @@ def choose(
     forks = choosing.read_forks(store, name)
     if forks.unreadable:
         raise forks.unreadable[0].damage
+    if own := [each for each in forks.heads if inventory.is_of(each, volume_ids or ())]:
+        # A copy that was restored from it, as in a rehearsal, was backed up and then deleted.
+        raise _foreign(name, lines.contenders(forks.heads)[0], own)
     raise _no_copy(store, name, lines.contenders(forks.heads))
 
 
