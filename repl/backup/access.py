@@ -101,7 +101,7 @@ def resolve(
         location = absolute(location)
     files = (key_file or named.get("key_file"), credentials_file or named.get("credentials_file"))
     key, credentials = (Path(absolute(str(each))) if each else None for each in files)
-    return StoreAccess(location, key, credentials, name, partial(_fates_if_known, client))
+    return StoreAccess(location, key, credentials, name, partial(fates_if_known, client))
 
 
 def known_fates(client: Client) -> list[Fate]:
@@ -109,7 +109,8 @@ def known_fates(client: Client) -> list[Fate]:
     return JsonReader().read(list[Fate], client.run(FateList())["volumes"], "volumes")
 
 
-def _fates_if_known(client: Client) -> list[Fate]:
+def fates_if_known(client: Client) -> list[Fate]:
+    """Like `known_fates`, but return none if the daemon cannot tell."""
     with contextlib.suppress(ReplError):  # a store needs no daemon, and release 0.4 has no fates
         return known_fates(client)
     return []

@@ -24,6 +24,7 @@ from repl.api.client import Client
 from repl.api.commands import SnapshotDelete, SnapshotList
 from repl.api.standby import RESTORED_STEM, SALVAGED_STEM
 from repl.attach.client.extents import data_extents
+from repl.backup.access import fates_if_known
 from repl.backup.history import carried, choosing, descent
 from repl.backup.history.inventory import Inventory
 from repl.backup.observer import Observer
@@ -116,7 +117,8 @@ class ClusterRestore:
         self.settings = SettingsRestore(client, store, observer, can_mark=can_mark)
         #: The restored volumes that are not in service yet, which may move to free space.
         self._movable: list[str] = []
-        self.inventory = Inventory(store)
+        # A store that is named only by its path hears of a deletion at its next backup.
+        self.inventory = Inventory(store, fates_if_known(client))
 
     def _order(
         self, kind: type[commands.OrderCommand], name: str, timeout_s: float | None, **more: Any

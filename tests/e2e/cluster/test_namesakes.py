@@ -112,3 +112,17 @@ def test_a_clone_is_repeated_only_for_the_snapshot_that_it_has_copied(tmp_path):
         ctl(alpha, "snapshot", "delete", "db", "nightly")
         ctl(alpha, "snapshot", "create", "db", "nightly")
         assert code_of(alpha, "clone", "db@nightly", "test") == "VOLUME_EXISTS"
+
+
+def test_a_store_that_was_not_told_of_a_deletion_does_not_fill_the_namesake(tmp_path):
+    unnamed = str(tmp_path / "unnamed")
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha = nodes["alpha"]
+        ctl(alpha, "backup", "init", unnamed, "--no-key")
+        create(nodes, "db")
+        write(nodes, "db")
+        ctl(alpha, "backup", "create", "db", unnamed)
+        ctl(alpha, "delete", "db", "--confirm", "db")
+        create(nodes, "db")
+        ctl(alpha, "backup", "restore", "--all", unnamed)
+        assert not any(read(nodes, "db"))
