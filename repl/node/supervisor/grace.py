@@ -24,7 +24,10 @@ WASTEBASKET: Final = "wastebasket"
 
 
 def snapshots_of(volume: str) -> str:
-    """Return the subject that stands for a volume's scheduled snapshots."""
+    """Return the subject that stands for a volume's scheduled snapshots.
+
+    volume: its id, which outlasts a rename and an import. Its name does if that is not known.
+    """
     return f"snapshots.{volume}"
 
 

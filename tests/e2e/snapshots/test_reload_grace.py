@@ -34,6 +34,17 @@ def test_a_weaker_schedule_names_the_snapshots_and_they_stay(served):
     assert old in steps.holders(alpha)
 
 
+def test_a_reload_that_also_renames_the_volume_is_refused_for_a_limit_below_the_snapshots(served):
+    alpha = served.alpha
+    steps.write(alpha, (0, 2 * MIB))
+    steps.create(alpha, "monday")
+    steps.write(alpha, (0, 2 * MIB))
+    alpha.ctl_ok("demote", "r0")
+    write_options(alpha, 'snapshot_size = "1MiB"')
+    alpha.write_config(alpha.config_text().replace("[volumes.r0]", "[volumes.data]"))
+    assert steps.code_of(alpha, Reload(), "") == "SNAPSHOTS_AT_STAKE"
+
+
 def test_a_limit_below_the_snapshots_is_refused_until_they_are_deleted(served):
     alpha = served.alpha
     steps.write(alpha, (0, 2 * MIB))

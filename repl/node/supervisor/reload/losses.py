@@ -52,8 +52,11 @@ class Loss:
 async def of_reload(before: Config, after: Config, volumes: SupervisedVolumes) -> list[Loss]:
     """Return what would go after a grace. Raises Refused if snapshots would go at once."""
     losses = [await _of_wastebasket(before, after)]
+    # A volume that the reload renames is known by its backing.
+    by_backing = {each.backing: each for each in before.volumes.values()}
     for name, new in after.volumes.items():
-        if (old := before.volumes.get(name)) is not None and not new.entry_id:
+        old = before.volumes.get(name) or by_backing.get(new.backing)
+        if old is not None and not new.entry_id:
             losses.append(await _of_snapshots(old, new, volumes))
     return [each for each in losses if each is not None]
 
@@ -92,7 +95,7 @@ async def _of_wastebasket(before: Config, after: Config) -> Loss | None:
 async def _of_snapshots(
     old: VolumeSettings, new: VolumeSettings, volumes: SupervisedVolumes
 ) -> Loss | None:
-    name = new.name
+    name = old.name
     if name not in volumes.workers:
         return None
     worker = volumes.workers[name]
@@ -102,7 +105,6 @@ async def _of_snapshots(
     is_weaker = snapshots.is_weaker(new.snapshots, old.snapshots)
     if not (is_smaller or is_weaker):
         return None
-    subject = grace.snapshots_of(name)
     remedy = f"put the former snapshot settings of {name} back"
     try:
         listing = await worker.run(SnapshotList())
@@ -110,7 +112,7 @@ async def _of_snapshots(
         cause = (error.why or error.what).rstrip(".")
         things = f"snapshots of {name} that cannot be listed now ({cause})"
         # No refusal, because `snapshot_size = 0` is the way to open it without its snapshots.
-        return Loss(subject, GRACE_S, things, remedy, may_be_at_once=is_smaller)
+        return Loss(grace.snapshots_of(new.name), GRACE_S, things, remedy, is_smaller)
     held = [each for each in listing["snapshots"] if listing["node"] in each["nodes"]]
     displaced = snapshots.displaced(held, listing["summary"]["used_bytes"], limit_bytes)
     if is_smaller and displaced:
@@ -124,6 +126,7 @@ async def _of_snapshots(
         )
     sooner = snapshots.sooner(old.snapshots, new.snapshots, listing["snapshots"], int(time.time()))
     names = [f"{name}@{each}" for each in sooner]
+    subject = grace.snapshots_of(listing["volume_id"])
     return Loss(subject, GRACE_S, _listed(names), remedy) if names else None
 
 

@@ -334,25 +334,27 @@ class NodeSnapshots:
                     if name not in done:  # or it would return after an operator has deleted it
                         await self._take([subject], name, period)
         finally:
-            listed = (await worker.run(SnapshotList()))["snapshots"]
-            for name in await self._expired(subject.settings, listed):
+            listing = await worker.run(SnapshotList())
+            for name in await self._expired(subject.settings, listing):
                 # One that is in use goes with the next.
                 with _unless("SNAPSHOT_IN_USE", "NO_SUCH_SNAPSHOT"):
                     await worker.run(SnapshotDelete(name=name))
 
-    async def _expired(self, volume: VolumeSettings, listed: list[Message]) -> list[str]:
+    async def _expired(self, volume: VolumeSettings, listing: Message) -> list[str]:
         """Return the surplus snapshots that no grace of a reload covers."""
+        listed = listing["snapshots"]
         names = surplus(volume.snapshots, listed)
-        if not names or volume.entry_id:  # `replctl set` asks before it lowers a count
+        if not names:
             return names
-        try:
-            subject = grace.snapshots_of(volume.name)
-            waiting = await file_work.run(grace.load, self._state_dir, subject)
-        except OSError:
-            return []  # they go with the next
-        now = grace.Moment.now()
-        covered = {each["name"] for each in listed if waiting.covers(each["made_at_s"], now)}
-        return [name for name in names if name not in covered]
+        for subject in map(grace.snapshots_of, (listing["volume_id"], volume.name)):
+            try:
+                waiting = await file_work.run(grace.load, self._state_dir, subject)
+            except OSError:
+                return []  # they go with the next
+            now = grace.Moment.now()
+            covered = {each["name"] for each in listed if waiting.covers(each["made_at_s"], now)}
+            names = [name for name in names if name not in covered]
+        return names
 
 
 def volumes_of(volume: str, command: SnapshotCreate) -> list[str]:
