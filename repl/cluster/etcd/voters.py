@@ -8,6 +8,7 @@ client the new voters.
 from __future__ import annotations
 
 import asyncio
+import enum
 import math
 import re
 import time
@@ -54,7 +55,16 @@ class _BehindError(EtcdError):
     """The voter answers and names a leader, but does not store the entries of the log in time."""
 
 
-def leaving_notes(voters: Sequence[VoterStatus], node: str) -> list[str]:
+class Absence(enum.Enum):
+    """For how long a request expects a node's machine to be away."""
+
+    REBOOT = enum.auto()
+    #: Its replicas have left, but it may get new ones.
+    OPEN = enum.auto()
+    FOR_GOOD = enum.auto()
+
+
+def leaving_notes(voters: Sequence[VoterStatus], node: str, absence: Absence) -> list[str]:
     """Return what an operator must know of the votes before the machine of `node` is shut down."""
     down = [each["name"] or each["endpoint"] for each in voters if not each["usable"]]
     if node not in (each["name"] for each in voters):
@@ -62,7 +72,10 @@ def leaving_notes(voters: Sequence[VoterStatus], node: str) -> list[str]:
     lost = {*down, node}
     move = "on a node without a vote:  replctl cluster vote --from"
     if 2 * len(lost) < len(voters):
-        return [f"{node} has a vote. If it leaves for good, run {move} {node}"]
+        if absence is Absence.REBOOT:
+            return []
+        when = "To move its vote" if absence is Absence.FOR_GOOD else "If it leaves for good"
+        return [f"{node} is still a voter of etcd. {when}, run {move} {node}"]
     other = next(each for each in down if each != node)
     return [
         f"Warning: keep the voter of {node} running. That of {other} is down, so etcd would lose "

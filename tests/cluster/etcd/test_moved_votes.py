@@ -91,5 +91,11 @@ def test_stored_voters_count_only_for_their_configuration(tmp_path):
 )
 def test_drain_names_the_vote_that_has_to_move(names, down, advised):
     listed = [{"name": each, "endpoint": "", "usable": each not in down} for each in names]
-    notes = voters.leaving_notes(listed, "a")
+    notes = voters.leaving_notes(listed, "a", voters.Absence.FOR_GOOD)
     assert "".join(each.rpartition("--from ")[2] for each in notes) == advised
+
+
+@pytest.mark.parametrize(("down", "is_warned"), [("", False), ("b", True)])
+def test_drain_for_a_reboot_tells_of_the_votes_only_if_the_majority_is_at_stake(down, is_warned):
+    listed = [{"name": each, "endpoint": "", "usable": each not in down} for each in "abc"]
+    assert bool(voters.leaving_notes(listed, "a", voters.Absence.REBOOT)) == is_warned

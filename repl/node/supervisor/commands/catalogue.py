@@ -32,7 +32,7 @@ from repl.cluster.catalogue.requests import (
 from repl.cluster.catalogue.requests.consequences import ChangeSettings, Seen
 from repl.cluster.catalogue.requests.effects import Lag
 from repl.cluster.catalogue.views import cut_off, overview
-from repl.cluster.etcd.voters import leaving_notes
+from repl.cluster.etcd.voters import Absence, leaving_notes
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
 from repl.health import folding
@@ -79,6 +79,13 @@ def _on_current(
 ) -> Callable[[ClusterView], VolumeEntry]:
     """Return a function that decides on the entry which this very volume has in a view."""
     return lambda view: decide(view, orders.find(view, target.name, target.id))
+
+
+_ABSENCES: Final = {
+    NodeState.DRAINED: Absence.REBOOT,
+    NodeState.EVACUATED: Absence.OPEN,
+    NodeState.REMOVED: Absence.FOR_GOOD,
+}
 
 
 @handles(commands.ClusterList)
@@ -532,7 +539,8 @@ async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
     _view, lags = await ordering.wait(
         participant, command.wait_s, lambda view: effects.of_node_state(view, node, state)
     )
-    notes = [] if state is NodeState.ACTIVE else leaving_notes(participant.host.voters(), node)
+    absence = _ABSENCES.get(state)
+    notes = leaving_notes(participant.host.voters(), node, absence) if absence else []
     return ordering.progress(lags, is_changed) | {"notes": notes}
 
 
