@@ -285,11 +285,15 @@ def replace(session: Session, machine: str, folder: Path) -> None:
     _list_bundles(session, folder, described, [new, *others])
     session.say(f"On the new {name}, run:  replctl cluster join {name}.tgz")
     if peer := described.peer_of(new):
-        session.say(
-            f"Only if you have added or changed volumes in /{FRAGMENTS} since `cluster init`: "
-            f"join with --no-start, copy that directory from {peer.name}, correct `peers` in it, "
-            "and join again."
-        )
+        names = directory.volumes_in_files(folder, described, peer)
+        # The bundle may also bring back a volume that was removed.
+        if names is None or names or described.volumes:
+            defined = f"The files of {peer.name} define {', '.join(names)}. " if names else ""
+            session.say(
+                f"{defined}If you have changed the volumes in /{FRAGMENTS} since `cluster init`: "
+                f"join with --no-start, copy that directory from {peer.name}, correct `peers` in "
+                "it, and join again."
+            )
     for each in others:
         session.say(
             f"On {each.name}, which needs the new address:  "

@@ -131,6 +131,16 @@ def replace(folder: Path, name: str, addresses: Sequence[str]) -> tuple[Cluster,
         return cluster, new.address != lost.address or has_new_paths
 
 
+def volumes_in_files(folder: Path, cluster: Cluster, node: Machine) -> list[str] | None:
+    """Return the volumes that a node's files define; None if etcd cannot tell."""
+    if not cluster.has_voters:
+        return None
+    from repl.cluster.setup import membership
+
+    tls = _voter_tls(folder, node)
+    return asyncio.run(membership.volumes_in_files(cluster.voters, tls, node.name))
+
+
 def _current_voters(folder: Path, cluster: Cluster) -> tuple[Machine, ...]:
     """Return the voters, as etcd lists them if a vote has moved and any voter answers.
 

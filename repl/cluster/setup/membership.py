@@ -193,6 +193,20 @@ async def names_in_catalogue(voters: Sequence[Machine], tls: TlsFiles) -> set[st
                 return {e.name for e in etcd.entries.values() if isinstance(e, VolumeEntry)}
 
 
+async def volumes_in_files(voters: Sequence[Machine], tls: TlsFiles, node: str) -> list[str] | None:
+    """Return the volumes that a node's files define, by its last report; None if not known."""
+    async with connected(voters, tls) as client:
+        etcd = EtcdCatalogue(client, FailoverSettings().prefix)
+        try:
+            await etcd.poll()
+            await etcd.read_reports()
+        except EtcdError:
+            return None
+    if (report := etcd.reports.get(node)) is None:
+        return None
+    return sorted(name for name, each in report.replicas.items() if not each.replica_id)
+
+
 def needs_voters(what: str, error: EtcdError) -> Refused:
     """Return the refusal of a change that etcd cannot make without another voter."""
     return Refused(
