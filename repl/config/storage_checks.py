@@ -13,6 +13,8 @@ from repl.config.kinds import BLOCK_BYTES, SIZE_BYTES_MIN
 from repl.config.settings import Config, VolumeSettings
 from repl.system.backing_layers import Layer, layers_of, overlap
 
+_WHILE_STALE = "Let DRBD finish its resync and check again, or adopt the other node's backing"
+
 
 @dataclass(slots=True)
 class _Findings:
@@ -78,6 +80,13 @@ def _content_warning(volume: VolumeSettings, size_bytes: int) -> str:
         content = read_content(volume.backing)
     except OSError:
         return ""  # `repld` reports a backing that it cannot read, and this user may lack access
+    # DRBD may still be running, so no command that erases its metadata is named here.
     if objection := content.objection(volume.name, size_bytes):
-        return f"{objection.cause}, so `volume adopt` would refuse it. {objection.advice}"
-    return content.drbd_warning(size_bytes)
+        advice = objection.advice if objection.code != "ADOPT_STALE" else _WHILE_STALE
+        return f"{objection.cause}, so `volume adopt` would refuse it. {advice}"
+    if not content.drbd_warning(size_bytes):
+        return ""
+    return (
+        f"{volume.backing} carries DRBD's metadata. Leave that until the volume is adopted: "
+        "`volume adopt` and the event BACKING_DRBD then say how to erase it"
+    )

@@ -126,3 +126,10 @@ def test_header_that_exceeds_its_own_backing_prevents_no_adoption(backing):
     CONTENTS["gpt"](backing)
     os.truncate(backing, 2 * MIB)
     assert adopt(backing, MIB) == {"BACKING_LARGER"}
+
+
+@pytest.mark.parametrize("flags", [UP_TO_DATE, OUTDATED])
+def test_config_check_names_no_command_that_erases_a_running_drbds_metadata(backing, flags, capsys):
+    drbd(flags=flags)(backing)
+    warnings = warnings_of_config_check(backing, DATA_BYTES, capsys)
+    assert "DRBD" in warnings and "wipefs" not in warnings
