@@ -9,6 +9,7 @@ The findings depend only on the status. The daemon publishes them as `findings`,
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
@@ -78,6 +79,8 @@ _OF_A_MISSING_REPLICA: Final = (
 )
 #: The failover blockers that say no more than that a voter cannot be used.
 VOTER_BLOCKERS: Final = ("VOTER_DOWN", "VOTER_BEHIND")
+#: Until a node has been down for this long, the advice does not take it for lost.
+REBOOT_S = 600.0
 
 
 def of_volume(volume: VolumeStatus) -> list[Finding]:
@@ -270,9 +273,15 @@ def _step_for_down(cluster: ClusterStatus, node: ListedNode) -> Advice:
             Step(f"start {name}", node=name),
             Step("if it runs", "systemctl status repld repl-voter", node=name),
         )
-    if node["state"] != "removed":
-        step += Step("if it is lost", f"replctl node remove {name}", loses=f"what only {name} has")
-    return step
+    since_s = node.get("down_since_s")
+    may_be_rebooting = since_s is not None and 0 <= time.time() - since_s < REBOOT_S
+    if node["state"] == "removed" or may_be_rebooting:
+        return step
+    return Advice(
+        step,
+        Step("if it is lost, replace it", f"replctl cluster replace {name} --dir DIR"),
+        Step("or go on without it", f"replctl node remove {name}", loses=f"what only {name} has"),
+    )
 
 
 def _silent_node_of(cluster: ClusterStatus, voter: VoterStatus) -> str:

@@ -21,6 +21,7 @@ from tests.health.outages import (
 @pytest.fixture(autouse=True)
 def _today(monkeypatch):
     monkeypatch.setattr("repl.health.remarks.time", SimpleNamespace(time=lambda: NOW_S))
+    monkeypatch.setattr("repl.health.health.time", SimpleNamespace(time=lambda: NOW_S))
 
 
 @pytest.fixture
@@ -40,8 +41,14 @@ def test_machine_that_is_off_is_told_once(prose):
     assert prose(Scene(without_alpha("db"), without_alpha("web"), off=["alpha"])) == [
         "DEGRADED  alpha is down since 09:06; 2 volumes have one copy.",
         "Next  start alpha; if it runs, on alpha:  systemctl status repld repl-voter   "
-        "if it is lost (this loses what only alpha has):  replctl node remove alpha",
+        "if it is lost, replace it:  replctl cluster replace alpha --dir DIR   "
+        "or go on without it (this loses what only alpha has):  replctl node remove alpha",
     ]
+
+
+def test_machine_that_may_be_rebooting_is_not_given_up(prose, monkeypatch):
+    monkeypatch.setattr("repl.health.health.time", SimpleNamespace(time=lambda: NOW_S - 300))
+    assert "node remove" not in " ".join(prose(Scene(without_alpha("db"), off=["alpha"])))
 
 
 def test_witness_that_is_off_is_told_once(prose):
