@@ -150,7 +150,8 @@ def _event(volume: VolumeStatus, finding: Finding, node: str) -> _Event:
 def _describe_service(volumes: list[VolumeStatus]) -> str:
     """Say "service is up" only if this node knows that each volume is in use."""
     for words, preposition, is_well in (
-        ("no known primary", "for", _is_served),
+        ("no known primary", "for", _may_be_served),
+        ("this node cannot see whether its peer is primary", "for", _is_served),
         ("this node sees no client", "of", _is_used),
     ):
         if names := [each["name"] for each in volumes if not is_well(each)]:
@@ -162,6 +163,12 @@ def _describe_service(volumes: list[VolumeStatus]) -> str:
 def _is_used(volume: VolumeStatus) -> bool:
     forwarded = (forwarding := volume.get("forwarding")) and forwarding["peer_clients"]
     return bool(volume["clients"] or forwarded) or primary_services(volume) == "running"
+
+
+def _may_be_served(volume: VolumeStatus) -> bool:
+    """Return whether the volume is served, or a node that this one does not see may serve it."""
+    is_out_of_sight = not all(map(is_connected, volume["peers"])) or bool(volume.get("replicas"))
+    return _is_served(volume) or is_out_of_sight
 
 
 def _is_served(volume: VolumeStatus) -> bool:

@@ -134,7 +134,7 @@ TEXTS = {
     "a takeover by a node that is primary no more": (
         status(taken_over("a") | {"role": "secondary", "serving": False}),
         "DEGRADED alpha lost contact with beta 28 s ago.\n"
-        "1 volume has lost redundancy; no known primary.",
+        "1 volume has lost redundancy; this node cannot see whether its peer is primary.",
     ),
     "a withdrawal": (
         status(cut_off() | {"fitness": {"successor": "beta"}}),
@@ -168,7 +168,8 @@ TEXTS = {
     ),
     "many without a primary": (
         status(away(), *map(cut_off, "abcd")),
-        "5 of 5 volumes have lost redundancy; no known primary for a, b and 2 more.\n"
+        "5 of 5 volumes have lost redundancy; this node cannot see whether its peer is primary "
+        "for a, b and 2 more.\n"
         "Next only for a, b, c and d: if beta is stopped: replctl promote r0 --peer-dead beta",
     ),
     "another trouble besides": (
