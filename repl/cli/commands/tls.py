@@ -150,11 +150,15 @@ def renew(
         is_rotating = pki.is_rotating(folder)
     prints = {name: fingerprint_of_pem(made[known[name].certificate]) for name in chosen}
     _list_files(session, folder, made, fingerprints=prints)
-    for name in filter(prints.__contains__, nodes):
-        session.say(f"If its peer pins {name}, first add the fingerprint {prints[name]} there.")
-    if any(name in nodes for name in chosen):
+    if renewed := [name for name in nodes if name in chosen]:
         session.say("Copy each node's .crt and .key to it, and run there:  replctl config reload")
-    session.say("Copy each client's folder to that client.")
+        session.say(
+            "Only if a node's [peers.NAME] has a `fingerprint`, first add the new one there:"
+        )
+    for name in renewed:
+        session.say(f"  {name}  {prints[name]}")
+    if len(renewed) < len(chosen):
+        session.say("Copy each client's folder to that client.")
     if is_rotating:
         session.say(f"When all have theirs:  {_rotate_command(folder)} --finish")
 
