@@ -7,7 +7,7 @@ import os
 import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import PurePosixPath
 from typing import Any, Final
@@ -55,6 +55,15 @@ class ServiceSettings:
     def attaches_own_volume(self) -> bool:
         """Whether it makes a block device of the volume that lists it."""
         return self.kind in ("mount", "device") and not self.volume
+
+    def runs_like(self, other: ServiceSettings) -> bool:
+        """Return whether the two differ at most in their time limits."""
+        return other == replace(
+            self,
+            start_timeout_s=other.start_timeout_s,
+            stop_timeout_s=other.stop_timeout_s,
+            monitor_timeout_s=other.monitor_timeout_s,
+        )
 
     def to_entry(self) -> dict[str, Any]:
         """Return the table that `parse_service` reads as these settings."""

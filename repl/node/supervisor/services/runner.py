@@ -337,8 +337,11 @@ class Runner:
             return
         self._group.names = list(other_mounts(settings))
         same = 0
-        while same < min(len(old), len(settings)) and old[same].settings == settings[same]:
+        while same < min(len(old), len(settings)) and old[same].settings.runs_like(settings[same]):
+            old[same].settings = settings[same]
             same += 1
+        if any(each in self._started for each in old[:same]):
+            self._leftovers.save([each.settings for each in self._started])
         self.services = old[:same] + [self._make(each) for each in settings[same:]]
         if same < len(old):
             kept = self._kept if self._must_restart else old

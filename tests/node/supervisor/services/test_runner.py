@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from repl.config.services import parse_service
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import runner
 from repl.node.supervisor.services.backoff import Backoff
@@ -32,6 +33,27 @@ async def test_services_start_in_order_survive_a_pause_and_stop_in_reverse(stage
     await leave(opened)
     assert (opened.state, stage.take_calls()) == (State.STOPPED, ["stop c", "stop b", "stop a"])
     assert stage.events == ["SERVICE_STARTED"] * 3 + ["SERVICE_STOPPED"] * 3
+
+
+def test_new_time_limit_restarts_nothing_not_even_after_a_crash(stage):
+    patient = {"service": stage.entry("a"), "stop_timeout_s": 120}
+
+    @in_loop
+    async def changed():
+        opened = stage.open("a", "b")
+        await serve(opened)
+        opened.change([parse_service(patient), opened.services[1].settings])
+        await opened.await_start()
+        assert opened.services[0].settings.stop_timeout_s == 120
+        assert stage.take_calls() == ["start a", "start b"]
+
+    @in_loop
+    async def restarted():
+        await serve(stage.open(patient, "b"))
+
+    changed()
+    restarted()
+    assert not any(call.startswith("stop") for call in stage.calls())
 
 
 @pytest.mark.parametrize("trouble", ["fail-start-b", "hang-start-b"])
