@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from shlex import quote
 from typing import Final
 from urllib.parse import urlsplit
 
 from repl.messages.sanitize import one_line
 from repl.messages.steps import Advice, Step, Steps
+from repl.system.tls.files import TlsFiles
 
 #: After one of these answers the request has had no effect, and a new login may help.
 NEEDS_LOGIN: Final = re.compile("user name is empty|invalid auth token|revision .* is old")
@@ -45,6 +47,23 @@ def joined(errors: Mapping[str, EtcdError]) -> EtcdError:
         endpoints.setdefault(str(error).removeprefix(f"{endpoint}: "), []).append(endpoint)
     text = "; ".join(f"{', '.join(group)}: {reason}" for reason, group in endpoints.items())
     return EtcdError(text, max((error.remedy for error in errors.values()), key=str, default=""))
+
+
+def with_access(
+    remedy: Steps, endpoints: Sequence[str], files: TlsFiles | None, *, has_login: bool
+) -> Advice:
+    """Put the step that lets `etcdctl` reach the voters before the first step that runs it."""
+    steps = Advice(remedy).steps
+    first = next((n for n, each in enumerate(steps) if each.command.startswith("etcdctl ")), None)
+    if first is None:
+        return Advice(remedy)
+    values = {"ENDPOINTS": ",".join(sorted(endpoints))}
+    if files is not None:
+        values |= {"CACERT": files.authority, "CERT": files.certificate, "KEY": files.key}
+    if has_login:  # only root may run these commands, and etcdctl asks for its password
+        values["USER"] = "root"
+    words = (f"ETCDCTL_{name}={quote(value)}" for name, value in values.items())
+    return Advice(*steps[:first], Step("for etcdctl", f"export {' '.join(words)}"), *steps[first:])
 
 
 def space_remedy(revision: int) -> Advice:

@@ -35,6 +35,7 @@ from repl.cluster.etcd import causes
 from repl.cluster.etcd.causes import EtcdError
 from repl.config.failover import Login
 from repl.messages.sanitize import one_line
+from repl.messages.steps import Advice, Steps
 from repl.system.tls.files import TlsFiles
 
 #: A read asks the next voter too after this time, or a tenth of `patience_s` if that is longer.
@@ -86,6 +87,8 @@ class EtcdClient:
         self._endpoints = list(endpoints)
         self._cluster_ids: dict[str, str] = {}
         self._context = context
+        #: The files of that context, which the advised `etcdctl` commands need too.
+        self.tls_files: TlsFiles | None = None
         self._revision = 0
         self._login: Login | None = None
         #: By endpoint: the token, the last login, and a refused login with the end of its pause.
@@ -104,6 +107,11 @@ class EtcdClient:
         """Ask these voters from now on. They must be members of the same etcd cluster."""
         kept = [each for each in self._endpoints if each in endpoints]
         self._endpoints = kept + [each for each in endpoints if each not in kept]
+
+    def with_access(self, remedy: Steps) -> Advice:
+        """Return advice whose `etcdctl` commands reach the voters as this client does."""
+        has_login = self._login is not None
+        return causes.with_access(remedy, self._endpoints, self.tls_files, has_login=has_login)
 
     def use_login(self, login: Login | None) -> None:
         """Log in as this user from now on, where a voter asks for a login."""
@@ -364,6 +372,7 @@ class EtcdClient:
                 token or path == _LOGIN_PATH
             ):
                 error = causes.refusal(endpoint, path, message, self._revision)
+                error.remedy = self.with_access(error.remedy)
                 if causes.NEEDS_LOGIN.search(message):
                     raise _NoLoginError(str(error), error.remedy)
                 raise error

@@ -44,15 +44,15 @@ class VoterState:
     revision: int
     database_bytes: int
 
-    def alarm(self) -> ProblemStatus | None:
+    def alarm(self, client: EtcdClient) -> ProblemStatus | None:
         """Return the problem if etcd has raised an alarm."""
         if not self.alarms:
             return None
         why = f"etcd refuses writes because of its alarm {', '.join(sorted(self.alarms))}"
         remedy = CORRUPT_REMEDY if "CORRUPT" in self.alarms else space_remedy(self.revision)
-        return problem_status("VOTER_ALARM", why, remedy)
+        return problem_status("VOTER_ALARM", why, client.with_access(remedy))
 
-    def filling(self, endpoint: str, quota_bytes: int) -> ProblemStatus | None:
+    def filling(self, client: EtcdClient, endpoint: str, quota_bytes: int) -> ProblemStatus | None:
         """Return the problem if the database is nearly full, and has raised no alarm yet."""
         if self.alarms or self.database_bytes < FILLING_SHARE * quota_bytes:
             return None
@@ -60,7 +60,7 @@ class VoterState:
             f"the database of the voter {endpoint} has {units.format_size(self.database_bytes)}, "
             f"and etcd grants no claim once it has {units.format_size(quota_bytes)}"
         )
-        return problem_status("VOTER_FILLING", why, space_remedy(self.revision))
+        return problem_status("VOTER_FILLING", why, client.with_access(space_remedy(self.revision)))
 
 
 async def read_state(client: EtcdClient, endpoint: str) -> VoterState:

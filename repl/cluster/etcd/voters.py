@@ -256,7 +256,8 @@ class VoterWatch:
             self._quota_due_s[endpoint] = time.monotonic() + QUOTA_INTERVAL_S
             if quota_bytes := await read_quota_bytes(self._client, endpoint):
                 self._quotas[endpoint] = quota_bytes
-        warning = view.filling(endpoint, self._quotas.get(endpoint, QUOTA_DEFAULT_BYTES))
+        quota_bytes = self._quotas.get(endpoint, QUOTA_DEFAULT_BYTES)
+        warning = view.filling(self._client, endpoint, quota_bytes)
         if warning is not None and self._warnings.get(endpoint) is None:
             text = f"etcd is nearly full: {warning['why']}; {warning['next']}"
             self._emit("VOTER_FILLING", text, endpoint=endpoint)
@@ -295,7 +296,8 @@ class VoterWatch:
             down = {each: why for each, why in down.items() if each not in behind}
             found += [self._down_blocker(down)] if down else []
             found += [self._behind_blocker(behind)] if behind else []
-        if alarm := next(filter(None, (view.alarm() for view in self._views.values())), None):
+        alarms = (view.alarm(self._client) for view in self._views.values())
+        if alarm := next(filter(None, alarms), None):
             found.append(Blocker("VOTER_ALARM", alarm["why"], Advice.from_json(alarm)))
         if (membership := self._membership_blocker()) is not None:
             found.append(membership)
@@ -364,7 +366,7 @@ class VoterWatch:
 
     def _membership_blocker(self) -> Blocker | None:
         views, wanted = self._views, len(self._endpoints)
-        fix: Steps = (
+        fix = self._client.with_access(
             "make [failover] endpoints list each voter of one cluster:  etcdctl member list"
         )
         clusters: dict[str, list[str]] = {}
@@ -380,7 +382,7 @@ class VoterWatch:
                 fix = Advice(
                     "repeat an interrupted `replctl cluster vote`", Step("or", "etcdctl member add")
                 )
-                return Blocker("VOTERS_TOO_FEW", why, Advice(fix))
+                return Blocker("VOTERS_TOO_FEW", why, self._client.with_access(fix))
             if count != wanted:
                 why = f"etcd has {count} voters, but [failover] endpoints lists {wanted}"
                 return Blocker("VOTERS_DIFFER", why, Advice(fix))

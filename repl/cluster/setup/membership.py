@@ -67,6 +67,7 @@ async def connected(voters: Sequence[Machine], tls: TlsFiles) -> AsyncIterator[E
     context = ssl.create_default_context(cafile=tls.authority)
     context.load_cert_chain(tls.certificate, tls.key)
     client = EtcdClient([each.client_url for each in voters], context)
+    client.tls_files = tls
     try:
         yield client
     finally:

@@ -102,4 +102,5 @@ async def _find_problem(cluster: Cluster, machine: Machine, tls: TlsFiles) -> Pr
             why = f"its voter does not keep up with the others: {error}"
             return problem_status("VOTER_BEHIND", why, fix)
         quota_bytes = await voter_state.read_quota_bytes(client, url)
-    return state.alarm() or state.filling(url, quota_bytes or voter_state.QUOTA_DEFAULT_BYTES)
+    quota_bytes = quota_bytes or voter_state.QUOTA_DEFAULT_BYTES
+    return state.alarm(client) or state.filling(client, url, quota_bytes)

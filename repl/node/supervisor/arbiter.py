@@ -76,6 +76,7 @@ class EtcdArbiter:
         context, login = _read_credentials(settings, node)
         endpoints = [str(each) for each in settings.endpoints]
         self.client = EtcdClient(endpoints, context, _patience_s(settings))
+        self.client.tls_files = settings.tls_files(node)
         self.client.use_login(login)
         self._meter = PositionMeter(self.client)
         self._shared = SharedReads[_Asked](self._start_reads)
@@ -127,6 +128,7 @@ class EtcdArbiter:
 
         async def commit() -> None:
             self.client.patience_s = _patience_s(config.failover)
+            self.client.tls_files = config.failover.tls_files(self._node)
             self.client.use_context(context)
             self.client.use_login(login)
 

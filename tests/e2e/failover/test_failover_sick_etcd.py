@@ -1,8 +1,9 @@
 """An etcd that runs but would grant no claim: a disk hangs, it is full, or it wants a login."""
 
 import json
+import os
 import re
-import shlex
+import subprocess
 import tarfile
 
 import pytest
@@ -10,7 +11,7 @@ import pytest
 from tests.e2e.failover_checks import events, failover_status
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import wait_for
-from tests.support.etcd import Voters, enabling_authentication, wait_ready
+from tests.support.etcd import ETCD, Voters, enabling_authentication, wait_ready
 from tests.support.ledger_client import LedgerClient
 from tests.support.own_filesystem import OwnFilesystem
 from tests.support.small_disk import needs_loop
@@ -31,12 +32,12 @@ def blocker(node, code):
     return wait_for(found, deadline_s=60, what=f"{node.name} reports {code}")
 
 
-def follow(voters, advice):
-    """Run the `etcdctl` commands of an advice."""
-    commands = re.findall(r"etcdctl (.+?)(?:;|  |$)", advice)
+def follow(advice):
+    """Run the commands of an advice as they are printed."""
+    commands = re.findall(r":  ((?:export|etcdctl) .+?)(?:   |$)", advice)
     assert commands, advice
-    for command in commands:
-        voters.etcdctl(*shlex.split(command))
+    path = f"{ETCD.parent}:{os.environ['PATH']}"
+    subprocess.run(["sh", "-ec", "\n".join(commands)], check=True, env={"PATH": path})
 
 
 @needs_loop
@@ -92,7 +93,7 @@ def test_full_etcd_is_announced_and_named_and_the_advice_ends_the_freeze(
             lambda v: v["alone"] and "etcdctl compact" in v["next"], "names the remedy"
         )
         assert frozen["health"]["level"] == "critical"
-        follow(voters, frozen["next"])
+        follow(frozen["next"])
         primary.wait_volume(lambda v: v["health"]["level"] == "degraded", "continues")
         client.wait_acknowledged(20)
     assert_no_error_reached(client)
