@@ -152,6 +152,9 @@ def test_a_disk_is_emptied_onto_its_own_node_and_replaced():
         old = str(backing_on(alpha).parent)
         error = error_of(beta, "disk", "drain", "alpha", old)
         assert error["code"] == "NO_PLACE" and listed(beta, "db")["in_sync"]
+        assert not any(
+            disk["drained"] for node in cluster_of(beta)["nodes"] for disk in node["disks"]
+        )
         follow(nodes, error["next"])
         assert backing_on(alpha).parent == alpha.more_disks[0]
         assert backing_on(alpha).read_bytes().startswith(DATA) and beta.volume("db")["serving"]

@@ -529,6 +529,26 @@ def begin_move(
     return None
 
 
+def why_nothing_leaves(
+    view: ClusterView, node: str, path: str, random_id: RandomId
+) -> Trouble | None:
+    """Return the trouble if a drained disk has replicas, all sound, and no place for any."""
+    outcomes = []
+    for volume in view.catalogue.live:
+        replica = volume.replica_on(node)
+        if replica is None or replica.folder != path:
+            continue
+        report = view.report_of(volume.name, replica)
+        is_sound = view.is_up(node) and report is not None and not report.is_unusable
+        if not is_sound or volume.move or volume.relocation or volume.creation:
+            return None
+        outcome = begin_move(view, volume, node, random_id, is_replacement=False)
+        if not isinstance(outcome, Trouble) or outcome.code != "NO_PLACE":
+            return None
+        outcomes.append(outcome)
+    return next(iter(outcomes), None)
+
+
 def _sender_of(view: ClusterView, volume: VolumeEntry, leaving: str = "") -> str:
     """Return the node that fills the newcomer: of the running move, or of one from `leaving`."""
     staying = volume.nodes_without(volume.move.leaving if volume.move else leaving)

@@ -29,6 +29,8 @@ async def set_disk(call: Call, command: commands.DiskOrder) -> JsonObject:
     is_drain, is_changed = isinstance(command, commands.DiskDrain), False
     drain = DrainedDisk(path, command.in_place) if isinstance(command, commands.DiskDrain) else None
     decide = partial(orders.set_disk, node=node, path=path, drain=drain)
+    if is_drain and not command.only_wait:
+        await previews.require_place(participant, decide, path)
     if isinstance(command, commands.DiskDrain) and command.dry_run:
         return (await previews.of_drain(participant, decide, path)).as_result()
     if command.only_wait:

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 
 from repl.cluster.catalogue.model.entries import NodeEntry, NodeState, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.placement import rebuilding
 from repl.cluster.catalogue.requests import consequences
 from repl.cluster.catalogue.requests.consequences import (
     CancelMove,
@@ -22,7 +23,8 @@ from repl.cluster.catalogue.requests.consequences import (
     Untouched,
 )
 from repl.cluster.catalogue.requests.preview import Preview
-from repl.node.supervisor.catalogue.copy import require_fitting
+from repl.messages.errors import Refused
+from repl.node.supervisor.catalogue.copy import random_id, require_fitting
 from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.catalogue.survey import survey
 from repl.node.supervisor.commands import ordering
@@ -140,6 +142,18 @@ async def _drained(
     view, entry = await rehearse(participant, decide)
     catalogue = replace(view.catalogue, nodes={**view.catalogue.nodes, entry.name: entry})
     return replace(view, catalogue=catalogue), entry
+
+
+async def require_place(
+    participant: Participant, decide: Callable[[ClusterView], NodeEntry], path: str
+) -> None:
+    """Refuse the drain of a disk that could move nothing, and would only degrade its volumes."""
+    view, node = await _drained(participant, decide)
+    if participant.copy.view().drain_of(node.name, path) is not None:
+        return
+    if trouble := rebuilding.why_nothing_leaves(view, node.name, path, random_id):
+        what = f"Cannot drain {path} on {node.name}."
+        raise Refused(what, trouble.why, trouble.advice, code=trouble.code)
 
 
 async def of_drain(
