@@ -281,6 +281,15 @@ class DeleteSnapshot:
         parts.snapshots.delete(number, self.name)
 
 
+class RetryFetches:
+    """End the wait after a failed fetch of a snapshot, because an operator has made a repair."""
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.snapshots.exchange.retry_now()
+        parts.snapshots.is_due = True
+        parts.state.answer(number, granted())
+
+
 @dataclass(frozen=True)
 class RollBack:
     """The caller must first check that the volume has no client."""

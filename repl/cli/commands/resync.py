@@ -57,6 +57,8 @@ def resync(
     With --full --from NODE, compare this node's whole replica with NODE's and fetch the blocks that
     differ. On a terminal it asks first. To compare without overwriting, use `replctl verify`.
 
+    `resume` also makes this node try again at once to fetch the snapshots that it lacks.
+
     A pause or a limit lasts until it is changed or repld exits. After a restart the configured
     limit applies again. With three replicas, give it on the primary or on the resync's target.
     """

@@ -105,10 +105,7 @@ def _keeps_lacking(volume: VolumeStatus, missing: MissingSnapshotsStatus) -> Fin
         what = f"{missing['count']} snapshots have {copies}: {node} has not fetched them"
     step = Advice(
         Step(f"free space for snapshots on {node}, or repair their disk", node=node),
-        Step(
-            "then have it try again",
-            f"replctl snapshot create {name} trial && replctl snapshot delete {name} trial",
-        ),
+        Step("then have it try again", f"replctl resync {name} resume", node=node),
         Step(
             "or delete the snapshot",
             f"replctl snapshot delete {name} {missing['newest']}",

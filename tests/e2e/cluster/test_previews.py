@@ -79,8 +79,7 @@ def test_a_snapshot_that_keeps_lacking_degrades_the_volume_until_the_advice_is_f
     assert status["snapshots"]["missing"] == [{"node": "beta", "count": 1, "newest": "monday"}]
     wait_listed(alpha, "db", lambda volume: volume["level"] == "degraded")
     obstacle.unlink()
-    for number in (1, 2):
-        follow(pair, status["findings"][0]["next"], number)
+    follow(pair, status["findings"][0]["next"])
     wait_listed(alpha, "db", lambda volume: volume["level"] == "ok")
     assert holders(alpha) == {"monday": ["alpha", "beta"]}
 

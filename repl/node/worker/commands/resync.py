@@ -26,8 +26,12 @@ async def pause(call: Call, command: ResyncPause) -> JsonObject:
 
 @handles(ResyncResume)
 async def resume(call: Call, command: ResyncResume) -> JsonObject:
+    await call.ask(actions.RetryFetches())
     settings = call.volume.query(queries.throttle_settings)
-    return await _set_throttle(call, replace(settings, paused=False, by=command.by, since_s=0))
+    result = await _set_throttle(call, replace(settings, paused=False, by=command.by, since_s=0))
+    if not settings.paused and call.served.status()["snapshots"]["lacking_here"]:
+        result["reason"] = f"{call.here} tries again to fetch the snapshots that it lacks."
+    return result
 
 
 @handles(ResyncLimit)
