@@ -110,7 +110,7 @@ def _has_local_users(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
     """Return whether a client or a device would keep the node from giving up the primary role."""
     report = view.serving_reports(volume).get(node)
     # A holder's device follows the primary.
-    return report is not None and bool(report.user) and not report.holder
+    return report is not None and bool(report.use.user) and not report.use.holder
 
 
 def _is_movable(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
