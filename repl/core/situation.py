@@ -181,11 +181,25 @@ def _of_a_refusal(other: Peer, cause: Reason) -> list[Reason]:
     if cause.name == "unrelated" and (sides := account.unrelated_sides(other)):
         # One replica of a pair would only be resynced by its partner again.
         return [reason("unrelated", advice=account.choices(volume, sides))]
+    if cause.name == "newer-is-inconsistent" and _is_primary(remaining):
+        # The handshake was with that primary's partner, and has seen no primary.
+        broken = cause.fields["node"]
+        advice = volume.reason("serving-pair-or-newer", node=broken, primary=remaining.name)
+        return [reason(cause.name, node=broken, advice=advice)]
     is_unheard = remaining.phase in _AWAY and not _has_unfit_replica(remaining)
     whole = _with_all_steps(other, cause)
     if is_unheard and cause.name in _OF_INCONSISTENCY:
         return [remaining.reason("may-have-better-replica"), reason("otherwise"), whole]
     return [whole]
+
+
+def _is_primary(other: Peer) -> bool:
+    if other.is_established:
+        return other.status.role == "primary"
+    if other.their_hello is not None:
+        return other.their_hello.is_primary
+    sighting = recent_sighting(other)
+    return sighting is not None and sighting.replica.is_primary
 
 
 def _with_all_steps(other: Peer, cause: Reason) -> Reason:

@@ -251,13 +251,25 @@ def _inconsistency(mine: Hello, theirs: Hello) -> Decision | None:
             # No client was promised any data in the newer generations, so they can be discarded.
             action = Action.YIELD if mine is broken else Action.AWAIT_YIELD
             return Decision(action, reason("newer-answered-nothing", node=broken.node))
-        return _refuse(reason("newer-is-inconsistent", volume=mine.volume, node=broken.node))
+        advice = _newer_or_older(broken, whole_copy)
+        return _refuse(reason("newer-is-inconsistent", node=broken.node, advice=advice))
     if relation is Relation.UNRELATED:
         return None
     if relation is Relation.EQUAL or broken.everything_suspect:
         whole = broken.everything_suspect
         return _copy(mine is broken, whole, reason("inconsistent-equal", node=broken.node))
     return None
+
+
+def _newer_or_older(broken: Hello, whole_copy: Hello) -> Reason:
+    """Return the steps that keep either replica. They never leave two primaries."""
+    volume = broken.volume
+    node = broken.node
+    if not whole_copy.is_primary:
+        return reason("newer-or-older", volume=volume, node=node)
+    if len(whole_copy.lineage[0].members) > 1:
+        return reason("serving-pair-or-newer", volume=volume, node=node, primary=whole_copy.node)
+    return reason("serving-or-newer", volume=volume, node=node, primary=whole_copy.node)
 
 
 def _history(mine: Hello, theirs: Hello) -> Decision:

@@ -87,10 +87,19 @@ def unrelated_sides(other: Peer) -> Sides:
         groups[0][remaining.name] = replicas[remaining.name]
     elif theirs.is_primary and len(theirs.lineage[0].members) > 1:
         groups[1][remaining.name] = ShownReplica(0, theirs.lineage)
+    elif _is_partner(replicas.get(remaining.name), theirs):
+        groups[1][remaining.name] = replicas[remaining.name]
     else:
         return ()
     names = _names_by_id(volume, replicas)
     return tuple(sorted(_describe(group, groups, names) for group in groups))
+
+
+def _is_partner(shown: ShownReplica | None, other: ShownReplica) -> bool:
+    """Return whether a node has shown a consistent replica in the generation of `other`."""
+    if shown is None or shown.inconsistent or not shown.lineage:
+        return False
+    return shown.lineage[0].id == other.lineage[0].id
 
 
 def _has_split(other: Peer) -> bool:

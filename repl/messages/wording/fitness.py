@@ -34,7 +34,7 @@ TEMPLATES: dict[str, Template | str] = {
             "space), and run",
             _RESTART,
         ),
-        StepsOf("resort", "then serve it as it is", loses="the damaged blocks"),
+        StepsOf("resort", "then", loses="the damaged blocks"),
     ),
     "peer-lacks-writes": "{peer} lacks what was acknowledged here since",
     "no-other-replica": "there is no other replica",

@@ -15,6 +15,23 @@ from repl.messages.wording import (
 
 _HALF_COPIED = "replctl promote {volume} --lose-data {volume} --accept-half-copied"
 _BRING_CONSISTENT = Step("bring a consistent replica back", where="a consistent replica")
+_COPY_BOTH = Step("copy both backings first", where="both backings")
+_KEEP_SERVING = Step(
+    "then, to keep the data that {primary} serves",
+    DISCARD,
+    node="{node}",
+    loses="the writes that only {node} has",
+)
+_STOP_SERVING = "or, to keep the data of {node} with its damage, stop the clients"
+_SERVE_NEWER = (
+    Step(
+        "then",
+        _HALF_COPIED,
+        node="{node}",
+        loses="the writes that only {primary} has, and files may be damaged",
+    ),
+    Step("then follow", STATUS, node="{node}"),
+)
 _OVERWRITE_RESIZED = Step(
     "then copy what you need, and overwrite a replica",
     DISCARD,
@@ -98,15 +115,7 @@ TEMPLATES: dict[str, Template | str] = {
     "newer-answered-nothing": "The replica on {node} is inconsistent, and acknowledged no write by "
     "itself. It follows its peer.",
     "newer-is-inconsistent": Template(
-        "The replica on {node} has newer writes but is inconsistent.",
-        Step("copy both backings first", where="both backings"),
-        Step(
-            "then, to keep the newer one with its damage",
-            _HALF_COPIED,
-            node="{node}",
-            loses=HALF_COPIED_LOSS,
-        ),
-        Step("or, to go back to the older one", DISCARD, node="{node}", loses="the newer writes"),
+        "The replica on {node} has newer writes but is inconsistent.", StepsOf("advice")
     ),
     "inconsistent-equal": "The replica on {node} is inconsistent; the other one is consistent.",
     "forced-beside-a-primary": "{peer} was promoted as it was while {node} was primary, which "
@@ -133,6 +142,33 @@ TEMPLATES: dict[str, Template | str] = {
     "→ replctl splitbrain show {volume}",
     "unanswered-fork": "{node} acknowledged no write by itself, and follows its peer.",
     # The advice of those rules.
+    "newer-or-older": Template(
+        "",
+        _COPY_BOTH,
+        Step(
+            "then, to keep the newer one with its damage",
+            _HALF_COPIED,
+            node="{node}",
+            loses=HALF_COPIED_LOSS,
+        ),
+        Step("or, to go back to the older one", DISCARD, node="{node}", loses="the newer writes"),
+    ),
+    "serving-or-newer": Template(
+        "",
+        _COPY_BOTH,
+        _KEEP_SERVING,
+        Step(_STOP_SERVING, "replctl demote {volume}", node="{primary}"),
+        *_SERVE_NEWER,
+    ),
+    # Without the pause, the primary's secondary would take over from it.
+    "serving-pair-or-newer": Template(
+        "",
+        _COPY_BOTH,
+        _KEEP_SERVING,
+        Step(_STOP_SERVING, "replctl failover pause {volume}", node="{primary}"),
+        Step("then", "replctl demote {volume}", node="{primary}"),
+        *_SERVE_NEWER,
+    ),
     "overwrite-older": Template(
         "",
         Step("{older}'s replica is the older one, so copy what you need of it", node="{older}"),

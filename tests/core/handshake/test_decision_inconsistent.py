@@ -28,3 +28,11 @@ def test_two_inconsistent_copies_are_refused() -> None:
     low = replace(hello(LOW, HIGH, COMMON), inconsistent=True)
     high = replace(hello(HIGH, LOW, COMMON), inconsistent=True)
     assert decide(low, high).rule == "both-inconsistent"
+
+
+def test_a_primary_is_demoted_before_the_newer_inconsistent_copy_is_forced() -> None:
+    low = replace(hello(LOW, HIGH, newer(MINE_ID, True, LOW)), inconsistent=True)
+    high = replace(hello(HIGH, LOW, COMMON), is_primary=True)
+    steps = [(step.node, step.command) for step in decide(low, high).cause.advice]
+    forced = (low.node, "replctl promote r0 --lose-data r0 --accept-half-copied")
+    assert steps.index((high.node, "replctl demote r0")) < steps.index(forced)
