@@ -106,6 +106,16 @@ def test_the_advice_after_a_death_in_a_move_depends_on_the_newcomer(newcomer, pr
     assert forced == ([promoted] if promoted else [])
 
 
+@pytest.mark.parametrize("heir", ["b", "c"])
+def test_after_a_power_cut_in_a_move_the_advice_has_the_option_that_the_heir_needs(heir):
+    scene = in_sync()
+    scene.order_move()
+    scene.states = {"b": {}, "c": {}, heir: {"is_whole": True, "promotion": "PROMOTE_CACHE_LOST"}}
+    scene.down = "a"
+    *_, force = rebuilding.stranded(scene.view, scene.volume).advice
+    assert (force.node, force.command.split()[3]) == (heir, "--lose-data")
+
+
 @pytest.mark.parametrize(("down", "does_end"), [("", False), ("a", True)])
 def test_a_lone_newcomer_ends_its_move_unless_the_old_pair_runs(down, does_end):
     scene = in_sync()

@@ -27,6 +27,9 @@ DOWN_AFTER_S: Final = 10.0
 LATE_AFTER_S: Final = 6.0
 #: The state of a directory that has replicas, and is not in `[cluster] backings`.
 UNLISTED: Final = "unlisted"
+#: The refusals of a promotion that `--peer-dead` lifts, and those that need `--lose-data`.
+NEEDS_PEER_DEAD: Final = ("PROMOTE_NO_EVIDENCE", "PROMOTE_RELEASED")
+NEEDS_LOSE_DATA: Final = ("PROMOTE_OUTDATED", "PROMOTE_CACHE_LOST")
 #: The `feature_level` from which a node runs volumes with three replicas.
 THREE_REPLICAS_LEVEL: Final = 2
 #: The one from which it follows a rename.

@@ -23,7 +23,12 @@ from repl.cluster.catalogue.model.entries import (
     Trouble,
     VolumeEntry,
 )
-from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView, ReplicaReport
+from repl.cluster.catalogue.model.reports import (
+    DOWN_AFTER_S,
+    NEEDS_LOSE_DATA,
+    ClusterView,
+    ReplicaReport,
+)
 from repl.cluster.catalogue.placement import clones, placement, split_moves
 from repl.cluster.catalogue.placement.placement import RandomId
 from repl.cluster.catalogue.placement.stalls import Stall
@@ -613,16 +618,31 @@ def stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
             why,
             Step(f"bring back {dead}, because {to} does not have the data yet", node=dead),
         )
-    advice = Advice(
+    heir = to if newcomer.is_whole else move.leaving
+    return Trouble("MOVE_BLOCKED", why, _return_or_force(name, dead, heir, reports[heir]))
+
+
+def _return_or_force(name: str, dead: str, heir: str, report: ReplicaReport | None) -> Advice:
+    """Return the advice for a dead primary, with the option that its heir accepts."""
+    if report is not None and report.takeover.promotion in NEEDS_LOSE_DATA:
+        return Advice(
+            Step(f"bring back {dead}", node=dead),
+            Step(
+                "or power it off, and then",
+                f"replctl promote {name} --lose-data {name}",
+                node=heir,
+                loses=f"any writes that only {dead} has",
+            ),
+        )
+    return Advice(
         Step(f"bring back {dead}", node=dead),
         Step(
             "or power it off, and then",
             f"replctl promote {name} --peer-dead {dead}",
-            node=to if newcomer.is_whole else move.leaving,
+            node=heir,
             loses="any write that it acknowledged alone",
         ),
     )
-    return Trouble("MOVE_BLOCKED", why, advice)
 
 
 def should_give_way(view: ClusterView, volume: VolumeEntry | None, node: str, peer: str) -> bool:

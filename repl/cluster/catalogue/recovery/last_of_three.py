@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from repl.cluster.catalogue.model.reports import ClusterView, ReplicaReport
-from repl.cluster.catalogue.recovery.survivors import (
+from repl.cluster.catalogue.model.reports import (
     NEEDS_LOSE_DATA,
     NEEDS_PEER_DEAD,
-    Condition,
-    Survivor,
+    ClusterView,
+    ReplicaReport,
 )
+from repl.cluster.catalogue.recovery.survivors import Condition, Survivor
 
 
 def best_of(whole: Mapping[str, ReplicaReport]) -> str:

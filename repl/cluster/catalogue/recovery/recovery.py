@@ -16,16 +16,16 @@ from typing import Any, Final
 
 from repl.cluster.catalogue.model import groups
 from repl.cluster.catalogue.model.entries import NodeState, Standby, Trouble, VolumeEntry
-from repl.cluster.catalogue.model.reports import ClusterView, ReplicaReport
+from repl.cluster.catalogue.model.reports import (
+    NEEDS_LOSE_DATA,
+    NEEDS_PEER_DEAD,
+    ClusterView,
+    ReplicaReport,
+)
 from repl.cluster.catalogue.model.wastebasket import Kept, Worth
 from repl.cluster.catalogue.placement import rebuilding
 from repl.cluster.catalogue.recovery import last_of_three, restoring, survivors
-from repl.cluster.catalogue.recovery.survivors import (
-    NEEDS_LOSE_DATA,
-    NEEDS_PEER_DEAD,
-    Condition,
-    Survivor,
-)
+from repl.cluster.catalogue.recovery.survivors import Condition, Survivor
 from repl.messages.errors import Refused
 from repl.messages.steps import Advice, Step
 from repl.messages.wording import HALF_COPIED_LOSS

@@ -13,9 +13,6 @@ from repl.cluster.catalogue.model.reports import UNLISTED, ClusterView, ReplicaR
 from repl.cluster.catalogue.model.wastebasket import Kept, Worth
 from repl.config import disk_marks
 
-#: The refusals of a promotion that `--peer-dead` lifts, and those that need `--lose-data`.
-NEEDS_PEER_DEAD: Final = ("PROMOTE_NO_EVIDENCE", "PROMOTE_RELEASED")
-NEEDS_LOSE_DATA: Final = ("PROMOTE_OUTDATED", "PROMOTE_CACHE_LOST")
 #: The states of a disk that has this node's mark, and so is mounted.
 _MOUNTED: Final = (disk_marks.OK, disk_marks.READ_ONLY)
 #: The errors of a replica that an unmounted or dead disk explains.
