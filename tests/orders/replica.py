@@ -472,7 +472,8 @@ class Replica:
                 self.primary_s = None
                 self.link._promote()
         except Refused as error:
-            self.world.checks.on_failed_switch(self)
+            if self.settings.start:
+                self.world.checks.on_failed_switch(self)
             raise ReplError("The switch failed.", error.why, code="SWITCH_FAILED") from None
         self.services.holds -= 1
         return {}

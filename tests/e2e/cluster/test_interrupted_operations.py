@@ -129,3 +129,16 @@ def test_the_new_primary_dies_in_a_switch(nodes, ledger, step):
         pool.submit(primary.ctl, "switch", VOLUME, "--drop-clients", deadline_s=DEADLINE_S)
     wait_healthy(primary, VOLUME, DEADLINE_S)
     assert_backings_equal(nodes, VOLUME, count=2)
+
+
+def test_a_move_continues_after_the_new_primary_has_died_in_its_switch(nodes):
+    primary, secondary = create_pair(nodes)
+    stepping.arm(secondary.folder, 1)
+    ctl(primary, "move", VOLUME, f"--from={primary.name}", "--to=gamma", "--background")
+    wait_for(lambda: stepping.halted_at(secondary.folder), DEADLINE_S, "the worker halts")
+    stepping.disarm(secondary.folder)
+    secondary.kill()
+    wait_for(lambda: primary.events("SWITCH_FAILED"), DEADLINE_S, "the switch fails")
+    assert wait_serving(nodes, VOLUME) is primary
+    secondary.start()
+    assert set(wait_healthy(primary, VOLUME)["nodes"]) == {secondary.name, "gamma"}

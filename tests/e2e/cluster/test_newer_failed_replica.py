@@ -1,4 +1,4 @@
-"""A failed replica returns with newer writes, after an operator has forced an older one to serve."""
+"""A failed replica returns with newer writes, after an older one was forced to serve."""
 
 import contextlib
 import itertools

@@ -12,7 +12,13 @@ from repl.cluster.catalogue.model.entries import (
     VolumeEntry,
 )
 from repl.cluster.catalogue.placement.handovers import Switch
-from repl.node.supervisor.catalogue.duty_decision import Facts, State, has_good_replica, state_of
+from repl.node.supervisor.catalogue.duty_decision import (
+    Facts,
+    State,
+    has_good_replica,
+    has_interrupted_users,
+    state_of,
+)
 
 FIRST = PlacedReplica("a", 1, "/srv/r0.img")
 SECOND = PlacedReplica("b", 2, "/srv/r0.img")
@@ -133,3 +139,16 @@ def test_a_creation_ends_before_a_handover():
 )
 def test_the_primary_follows_a_holder_only_to_a_good_replica(status, follows):
     assert has_good_replica(status, "b") == follows
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "is_final"),
+    [
+        ({"services": {"entries": [{"service": "mount:/srv"}]}}, "SWITCH_FAILED", True),
+        ({"services": {"entries": [{"service": "mount:/srv"}]}}, "TIMED_OUT", False),
+        ({"holder": {"node": "c"}}, "SWITCH_FAILED", True),
+        ({"services": {"entries": []}, "holder": None}, "SWITCH_FAILED", False),
+    ],
+)
+def test_a_failed_switch_is_final_only_if_it_has_interrupted_a_user(status, code, is_final):
+    assert has_interrupted_users(status, code) is is_final

@@ -115,7 +115,7 @@ class Duties:
         #: By volume: the running duty, and why the last one has failed.
         self.running: dict[str, Duty] = {}
         self.troubles: dict[str, Trouble] = {}
-        #: The volumes whose services a switch has stopped in vain. Only an order repeats that.
+        #: The volumes whose users a switch has interrupted in vain. Only an order repeats that.
         self.failed_switches: set[str] = set()
         self._retry_s: dict[str, float] = {}
         self._idle_imports = imports.IdleImports()
@@ -152,7 +152,7 @@ class Duties:
                 self.troubles.pop(name, None)
         elif state is State.HANDOVER_DUE:
             assert handover is not None
-            self._hand_over(name, handover)
+            self._hand_over(status, handover)
         else:
             assert facts is not None
             self._begin_for_replica(name, state, facts)
@@ -207,13 +207,14 @@ class Duties:
             case _:
                 assert_never(state)
 
-    def _hand_over(self, name: str, handover: Handover) -> None:
+    def _hand_over(self, status: VolumeStatus, handover: Handover) -> None:
+        name = status["name"]
         if not self._may_switch():
             return
         if isinstance(handover, Exchange):
             self._begin(name, Duty.EXCHANGE, partial(self._make_follower, name, handover.secondary))
         else:
-            self._begin(name, Duty.HAND_OVER, partial(self._step_aside, name, handover.to))
+            self._begin(name, Duty.HAND_OVER, partial(self._step_aside, status, handover.to))
 
     def _may_switch(self) -> bool:
         return sum(duty in SWITCHES for duty in self.running.values()) < SWITCHES_MAX
@@ -272,8 +273,7 @@ class Duties:
                 why = f"{error.what.rstrip('.')}: {error.why}"
                 is_stuck = duty in _FINAL and error.code not in _PASSING
                 advice: Steps = error.advice
-                if duty is Duty.HAND_OVER and not isinstance(error, Refused):  # it had begun
-                    self.failed_switches.add(name)
+                if duty is Duty.HAND_OVER and name in self.failed_switches:
                     advice = f"remove that cause, then:  replctl switch {name}"
                 self.troubles[name] = Trouble(error.code, why, advice, is_stuck)
                 self._retry_s[name] = time.monotonic() + RETRY_PAUSE_S
@@ -292,12 +292,18 @@ class Duties:
     async def _switch(self, name: str, to: str) -> None:
         await self._run(commands.Switch(to=to, by=BY), name)
 
-    async def _step_aside(self, name: str, to: str) -> None:
+    async def _step_aside(self, status: VolumeStatus, to: str) -> None:
         """Switch for a drain or a move, unless the new primary would lose the follower."""
+        name = status["name"]
         await self._volumes.follower_links.require_working(
             self._volumes.workers[name].last_volume()
         )
-        await self._switch(name, to)
+        try:
+            await self._switch(name, to)
+        except ReplError as error:
+            if duty_decision.has_interrupted_users(status, error.code):
+                self.failed_switches.add(name)
+            raise
 
     async def _make_follower(self, name: str, node: str) -> None:
         await self._run(commands.MakeFollower(node=node, by=BY), name)

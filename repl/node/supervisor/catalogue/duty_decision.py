@@ -105,6 +105,13 @@ def is_switch_pending(status: VolumeStatus, handover: Handover | None) -> bool:
     return handover is not None and all(peer["role"] != "primary" for peer in status["peers"])
 
 
+def has_interrupted_users(status: VolumeStatus, code: str) -> bool:
+    """Return whether a switch that ended with this error has interrupted services or a holder."""
+    services = status.get("services")
+    has_users = bool(services and services["entries"]) or bool(status.get("holder"))
+    return code == "SWITCH_FAILED" and has_users
+
+
 def has_good_replica(status: VolumeStatus, node: str) -> bool:
     """Return whether the primary may follow a holder to that node, if the pair is in sync."""
     replicas = status.get("replicas")
