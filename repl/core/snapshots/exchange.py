@@ -26,6 +26,7 @@ from repl.core.model.snapshot_index import ANCHOR, BACKUP, DELETED_MAX, IMAGE, S
 from repl.core.model.snapshot_jobs import SnapshotResult
 from repl.core.model.states import AGREED
 from repl.core.snapshots.copy_state import Comparison, CopyStates, Damage
+from repl.core.snapshots.dialogue import Dialogue
 from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.listing import DAMAGED_MAX, LISTED_MAX, SnapshotListing, listing_from
 from repl.core.snapshots.state import SnapshotState
@@ -68,10 +69,10 @@ class Exchange:
         self._keeper = keeper
         self._urgent = urgent
         self.peer: Peer | None = next(iter(volume.peers.values()), None)
-        #: The last listing of the peer. It is current only while `is_current`.
-        self.theirs = SnapshotListing()
-        self._heard_on = self._heard_from = 0
-        self.their_room_bytes = 0
+        self._with_peer = Dialogue()
+        self._with_guest = Dialogue()
+        #: The node id of the replica that has sent `theirs`, or 0.
+        self._heard_from = 0
         #: The peer's last HELLO was from a release without snapshots.
         self.is_peer_old = False
         #: The ids of the snapshots that NBD clients have open here.
@@ -83,8 +84,6 @@ class Exchange:
         #: The id of the last verify for which this node has checked its snapshots.
         self.checked = 0
         self._deleted: tuple[int, ...] = ()
-        #: The connection, the listing and the room that the peer was last told.
-        self._told: tuple[int, SnapshotListing, int] = (0, SnapshotListing(), 0)
         self._fetch = Procedure()
         #: The snapshot that is being fetched.
         self.fetched: Snapshot | None = None
@@ -95,11 +94,13 @@ class Exchange:
         self._retry_at_s, self._retry_s = 0.0, RETRY_S
         self._losses = 0
         self.needs_anchor = False
-        #: Like `theirs`, `_heard_on`, `their_room_bytes` and `_told`, for a newcomer.
-        self._guests, self._guest_heard_on, self._guest_room_bytes = SnapshotListing(), 0, 0
-        self._guest_told = self._told
 
     # Queries.
+
+    @property
+    def theirs(self) -> SnapshotListing:
+        """The last listing of the peer. It is current only while `is_current`."""
+        return self._with_peer.listing
 
     @property
     def damaged(self) -> set[int]:
@@ -119,7 +120,7 @@ class Exchange:
     @property
     def is_current(self) -> bool:
         """Whether `theirs` is from the present connection."""
-        return self.peer is not None and self._heard_on == self.peer.connection_number
+        return self._with_peer.is_current(self.peer)
 
     def known(self, *, also_stale: bool = False) -> list[Snapshot]:
         """Return the named snapshots of this node, its peer and its follower, oldest first."""
@@ -184,16 +185,18 @@ class Exchange:
         """Return what the peer or the follower offers for a fetch."""
         return self.theirs if source is self.peer else self.of_follower
 
+    def _dialogue_with(self, peer: Peer) -> Dialogue:
+        return self._with_guest if peer.is_guest else self._with_peer
+
     def room_bytes_of(self, peer: Peer) -> int:
         """Return the space for snapshots that the peer or the guest has reported last."""
-        return self._guest_room_bytes if peer.is_guest else self.their_room_bytes
+        return self._dialogue_with(peer).room_bytes
 
     @property
     def of_guest(self) -> SnapshotListing | None:
-        """The listing that a newcomer has sent on its present connection."""
-        guest = self._volume.guest
-        is_current = guest is not None and self._guest_heard_on == guest.connection_number
-        return self._guests if is_current else None
+        """The listing that the guest has sent on its present connection."""
+        dialogue = self._with_guest
+        return dialogue.listing if dialogue.is_current(self._volume.guest) else None
 
     def lacking_on_guest(self) -> list[str]:
         """Return the names of the snapshots that a newcomer needs before the peer may leave."""
@@ -270,19 +273,18 @@ class Exchange:
             for each in self.known(also_stale=True):
                 if index.find(each.id) is None and each.kind != BACKUP:
                     self._keeper.on_lost_elsewhere(each)
-            self.theirs, self._heard_from = replace(self.theirs, snapshots=()), 0
+            self._with_peer.listing = replace(self.theirs, snapshots=())
+            self._heard_from = 0
 
     def on_peer_changed(self, peer: Peer) -> None:
         """Keep the snapshots alike with another node from now on."""
         if self._volume.third is None:
             self._forget_other_replica(peer)
         self._remember_deleted(self.theirs.deleted)
-        self.peer, self.is_peer_old = peer, False
-        is_heard = self._guest_heard_on == peer.connection_number
-        self._heard_from = peer.node_id if is_heard else 0
-        self.theirs = self._guests if is_heard else SnapshotListing()
-        self._heard_on, self.their_room_bytes = self._guest_heard_on, self._guest_room_bytes
-        self._guest_heard_on = 0
+        self.peer = peer
+        self.is_peer_old = False
+        self._with_peer.take_over(self._with_guest, peer)
+        self._heard_from = peer.node_id if self.is_current else 0
 
     def retry_now(self) -> None:
         """End the wait after a failed fetch, because its cause may be gone."""
@@ -290,19 +292,15 @@ class Exchange:
 
     def on_listing(self, peer: Peer, body: dict[str, Any]) -> None:
         """Handle SNAPSHOTS. Raises `PeerError`."""
-        room_bytes = Fields("SNAPSHOTS", body).number("room_bytes")
-        if peer.is_guest:
-            self._guest_room_bytes = room_bytes
-            if "snapshots" in body and peer.phase in AGREED:
-                self._guests, self._guest_heard_on = listing_from(body), peer.connection_number
-                self._relay_deletions()
+        dialogue = self._dialogue_with(peer)
+        dialogue.room_bytes = Fields("SNAPSHOTS", body).number("room_bytes")
+        if "snapshots" not in body or peer.phase not in AGREED:
             return
-        self.their_room_bytes = room_bytes
-        if "snapshots" in body and peer.phase in AGREED:
-            self.theirs, self._heard_on = listing_from(body), peer.connection_number
+        dialogue.hear(peer, listing_from(body))
+        if not peer.is_guest:
             self._heard_from = peer.node_id
             self._volume.outbox.changed = True
-            self._relay_deletions()
+        self._relay_deletions()
 
     def _relay_deletions(self) -> None:
         """Pass deletions on between the peer and the third replica, which are not connected.
@@ -473,13 +471,11 @@ class Exchange:
     def _tell(self) -> None:
         guest = self._volume.guest
         if self.peer is not None and self.is_expected:
-            self._told = self._tell_one(self.peer, self._told)
+            self._tell_one(self.peer, self._with_peer)
         if guest is not None and guest.mirroring and self._state.keeps_snapshots:
-            self._guest_told = self._tell_one(guest, self._guest_told)
+            self._tell_one(guest, self._with_guest)
 
-    def _tell_one(
-        self, peer: Peer, before: tuple[int, SnapshotListing, int]
-    ) -> tuple[int, SnapshotListing, int]:
+    def _tell_one(self, peer: Peer, dialogue: Dialogue) -> None:
         keeper, index = self._keeper, self._keeper.index
         all_ids = tuple(each.id for each in index.snapshots)
         doubts_all = self._doubts_all or self._volume.record.everything_suspect
@@ -499,11 +495,7 @@ class Exchange:
         )
         room_bytes = max(0, keeper.limit_bytes - keeper.holdings.used_bytes)
         room_bytes -= room_bytes % ROOM_STEP_BYTES
-        told = (peer.connection_number, mine, room_bytes)
-        if told != before:
-            body = {} if before[:2] == told[:2] else mine.to_json()
-            peer.send_control(Type.SNAPSHOTS, body | {"room_bytes": room_bytes})
-        return told
+        dialogue.tell(peer, mine, room_bytes)
 
     def _offered(self) -> tuple[Snapshot, ...]:
         """Return the snapshots to list. An image is among them only as the target of a rollback.
