@@ -5,6 +5,7 @@ The second half plays the peer that breaks the protocol, in every phase of a con
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from dataclasses import replace
 from typing import Any
@@ -260,6 +261,22 @@ def a_hello(draw: st.DrawFn) -> Hello:
 def test_a_hello_reads_back_as_it_was_written(hello: Hello) -> None:
     payload = encode_body(hellos.to_json(hello))
     assert hellos.from_json(decode_body(Type.HELLO, payload)) == hello
+
+
+#: Other releases read these, so a field of `Hello` that gets a new name must keep its key.
+HELLO_KEYS = """
+    protocol node volume node_id volume_id size_bytes block_shift lineage is_primary cache_lost
+    inconsistent everything_suspect outdated known_zeroes has_dirt known_peer_id tokens base_from
+    base_to discarded_id arbiter lease_ms forwards can_grow size_is_open verifies exact doubt
+    digests digests_level snapshots standbys moves follows shares_holds failover_level wanted_vouch
+    vouch three to_third dismisses_former only_asks saves voided_holder may_create wanted_volume_id
+    crashed checks_blank resumable seed_id
+"""
+
+
+def test_the_fields_of_a_hello_keep_their_keys() -> None:
+    no_defaults: dict[str, Any] = {field.name: 7 for field in dataclasses.fields(Hello)}
+    assert list(hellos.to_json(Hello(**no_defaults))) == HELLO_KEYS.split()
 
 
 @pytest.mark.covers("field/unchecked-sizes")

@@ -6,7 +6,10 @@ durable volume record, because the sync-first rule forbids showing a generation 
 
 from __future__ import annotations
 
+import dataclasses
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -33,9 +36,13 @@ _LINE_KEYS = ("line", "parent_line", "root_line")
 _ANYWHERE = Placement()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """One node's state. `base_*` and `tokens` come from its record of the other node."""
+    """One node's state. `base_*` and `tokens` come from its record of the other node.
+
+    Each field is sent under its name, unless `_KEYS` has another. A field with a default is left
+    out while it has that value. So the default is what a release that lacks the field means.
+    """
 
     protocol: int
     node: str
@@ -47,8 +54,6 @@ class Hello:
     lineage: Lineage
     is_primary: bool
     cache_lost: bool
-    #: None if the sender is an older version, which also ignores this field in our hello.
-    crashed: bool | None
     inconsistent: bool
     everything_suspect: bool
     outdated: bool
@@ -89,36 +94,38 @@ class Hello:
     snapshots: bool = False
     #: Whether the sender keeps clients away from a standby.
     standbys: bool = False
+    #: Whether the sender can be a newcomer, and knows RETIRE.
+    moves: bool = False
+    #: Whether the sender can be a follower, and knows LEVEL.
+    follows: bool = False
+    #: Whether the sender keeps the marks of a second holder.
+    shares_holds: bool = False
+    #: The sender's `FAILOVER_LEVEL`.
+    failover_level: int = 0
+    #: What the sender asks of the follower, and what the follower has promised the receiver.
+    wanted_vouch: Vouch = Vouch.NONE
+    vouch: Vouch = Vouch.NONE
+    #: Whether the sender's settings have three replicas. The receiver's may lag behind.
+    has_three: bool = False
+    #: Whether the sender has three replicas, and the receiver is not its peer.
+    is_to_third: bool = False
+    #: Whether the former member of the sender's provisional generation is to store `outdated`.
+    dismisses_former: bool = False
+    #: Whether the sender would be no source for that third node now, even if it is primary.
+    only_asks: bool = False
+    #: Whether the sender knows the request to save blocks before a repair.
+    saves: bool = False
     #: As in the volume record. None if the sender's version knows no holders.
     voided_holder: int | None = None
     #: As in the sender's `Placement`. They are sent only while they can decide something.
     may_create: bool = True
     wanted_volume_id: int = 0
-    #: Whether the sender can be a newcomer, and knows RETIRE.
-    moves: bool = False
-    #: Whether the sender knows the request to save blocks before a repair.
-    saves: bool = False
+    #: None if the sender is an older version, which also ignores this field in our hello.
+    crashed: bool | None = None
     #: Whether the sender keeps the blank-space rule. Release 0.2 zeroes new space without a check.
     checks_blank: bool = False
     #: As in the sender's record of the other node. None if its release resumes no copy.
     is_copy_resumable: bool | None = None
-    #: Whether the sender can be a follower, and knows LEVEL.
-    follows: bool = False
-    #: Whether the sender's settings have three replicas. The receiver's may lag behind.
-    has_three: bool = False
-    #: Whether the sender has three replicas, and the receiver is not its peer.
-    is_to_third: bool = False
-    #: Whether the sender would be no source for that third node now, even if it is primary.
-    only_asks: bool = False
-    #: Whether the sender keeps the marks of a second holder.
-    shares_holds: bool = False
-    #: The sender's `FAILOVER_LEVEL`.
-    failover_level: int = 0
-    #: Whether the former member of the sender's provisional generation is to store `outdated`.
-    dismisses_former: bool = False
-    #: What the sender asks of the follower, and what the follower has promised the receiver.
-    wanted_vouch: Vouch = Vouch.NONE
-    vouch: Vouch = Vouch.NONE
     #: The id of the snapshot that the sender's fresh replica equals, or 0.
     seed_id: int = 0
 
@@ -311,149 +318,58 @@ def lineage_from_fields(fields: Fields) -> Lineage:
     return entries
 
 
+#: The fields that have another name on the wire.
+_KEYS = {
+    "is_exact": "exact",
+    "has_three": "three",
+    "is_to_third": "to_third",
+    "is_copy_resumable": "resumable",
+}
+#: How to parse the fields that are neither a flag nor any number.
+_PARSERS: dict[str, Callable[[Fields, str], Any]] = {
+    "node": partial(Fields.text, longest=64),
+    "volume": partial(Fields.text, longest=64),
+    "arbiter": partial(Fields.text, longest=100),
+    "lineage": lambda fields, _key: lineage_from_fields(fields),
+    "tokens": partial(Fields.numbers, most=2),
+    "wanted_vouch": _vouch,
+    "vouch": _vouch,
+    "voided_holder": _holder_number,
+}
+_PARSERS_BY_TYPE = {"int": Fields.number, "bool": Fields.flag, "bool | None": Fields.flag}
+
+
 def to_json(hello: Hello) -> dict[str, Any]:
     """Return the body of a HELLO frame."""
-    body = {
-        "protocol": hello.protocol,
-        "node": hello.node,
-        "volume": hello.volume,
-        "node_id": hello.node_id,
-        "volume_id": hello.volume_id,
-        "size_bytes": hello.size_bytes,
-        "block_shift": hello.block_shift,
-        "lineage": [generation_to_json(entry) for entry in hello.lineage],
-        "is_primary": hello.is_primary,
-        "cache_lost": hello.cache_lost,
-        "inconsistent": hello.inconsistent,
-        "everything_suspect": hello.everything_suspect,
-        "outdated": hello.outdated,
-        "known_zeroes": hello.known_zeroes,
-        "has_dirt": hello.has_dirt,
-        "known_peer_id": hello.known_peer_id,
-        "tokens": list(hello.tokens),
-        "base_from": hello.base_from,
-        "base_to": hello.base_to,
-    }
-    if hello.discarded_id:
-        body["discarded_id"] = hello.discarded_id
-    if hello.arbiter:
-        body["arbiter"] = hello.arbiter
-    if hello.lease_ms:
-        body["lease_ms"] = hello.lease_ms
-    if hello.forwards is not None:
-        body["forwards"] = hello.forwards
-    if hello.can_grow:
-        body["can_grow"] = True
-    if hello.size_is_open:
-        body["size_is_open"] = True
-    if hello.verifies:
-        body["verifies"] = True
-    if hello.is_exact is not None:
-        body["exact"] = hello.is_exact
-    if hello.doubt:
-        body["doubt"] = hello.doubt
-    if hello.digests:
-        body["digests"] = True
-    if hello.digests_level:
-        body["digests_level"] = hello.digests_level
-    if hello.snapshots:
-        body["snapshots"] = True
-    if hello.standbys:
-        body["standbys"] = True
-    if hello.moves:
-        body["moves"] = True
-    if hello.follows:
-        body["follows"] = True
-    if hello.shares_holds:
-        body["shares_holds"] = True
-    if hello.failover_level:
-        body["failover_level"] = hello.failover_level
-    if hello.wanted_vouch is not Vouch.NONE:
-        body["wanted_vouch"] = hello.wanted_vouch.value
-    if hello.vouch is not Vouch.NONE:
-        body["vouch"] = hello.vouch.value
-    if hello.has_three:
-        body["three"] = True
-    if hello.is_to_third:
-        body["to_third"] = True
-    if hello.dismisses_former:
-        body["dismisses_former"] = True
-    if hello.only_asks:
-        body["only_asks"] = True
-    if hello.saves:
-        body["saves"] = True
-    if hello.voided_holder is not None:
-        body["voided_holder"] = hello.voided_holder
-    if not hello.may_create:
-        body["may_create"] = False
-    if hello.wanted_volume_id:
-        body["wanted_volume_id"] = hello.wanted_volume_id
-    if hello.crashed is not None:
-        body["crashed"] = hello.crashed
-    if hello.checks_blank:
-        body["checks_blank"] = True
-    if hello.is_copy_resumable is not None:
-        body["resumable"] = hello.is_copy_resumable
-    if hello.seed_id:
-        body["seed_id"] = hello.seed_id
+    body = {}
+    for field in dataclasses.fields(Hello):
+        value = getattr(hello, field.name)
+        if value != field.default:
+            body[_KEYS.get(field.name, field.name)] = _value_to_json(value)
     return body
+
+
+def _value_to_json(value: object) -> object:
+    match value:
+        case tuple():
+            return [_value_to_json(each) for each in value]
+        case Generation():
+            return generation_to_json(value)
+        case Vouch():
+            return value.value
+    return value
 
 
 def from_json(body: dict[str, Any]) -> Hello:
     """Parse the body of a HELLO frame; raise `PeerError` on a missing or impossible field."""
     fields = Fields("HELLO", body)
-    hello = Hello(
-        protocol=fields.number("protocol"),
-        node=fields.text("node", 64),
-        volume=fields.text("volume", 64),
-        node_id=fields.number("node_id"),
-        volume_id=fields.number("volume_id"),
-        size_bytes=fields.number("size_bytes"),
-        block_shift=fields.number("block_shift"),
-        lineage=lineage_from_fields(fields),
-        is_primary=fields.flag("is_primary"),
-        cache_lost=fields.flag("cache_lost"),
-        crashed=fields.flag("crashed") if fields.has("crashed") else None,
-        inconsistent=fields.flag("inconsistent"),
-        everything_suspect=fields.flag("everything_suspect"),
-        outdated=fields.flag("outdated"),
-        known_zeroes=fields.flag("known_zeroes"),
-        has_dirt=fields.flag("has_dirt"),
-        known_peer_id=fields.number("known_peer_id"),
-        tokens=fields.numbers("tokens", 2),
-        base_from=fields.number("base_from"),
-        base_to=fields.number("base_to"),
-        discarded_id=fields.number("discarded_id") if fields.has("discarded_id") else 0,
-        arbiter=fields.text("arbiter", 100) if fields.has("arbiter") else "",
-        lease_ms=fields.number("lease_ms") if fields.has("lease_ms") else 0,
-        forwards=fields.flag("forwards") if fields.has("forwards") else None,
-        can_grow=fields.has("can_grow") and fields.flag("can_grow"),
-        size_is_open=fields.has("size_is_open") and fields.flag("size_is_open"),
-        verifies=fields.has("verifies") and fields.flag("verifies"),
-        is_exact=fields.flag("exact") if fields.has("exact") else None,
-        doubt=fields.number("doubt") if fields.has("doubt") else 0,
-        digests=fields.has("digests") and fields.flag("digests"),
-        digests_level=fields.number("digests_level") if fields.has("digests_level") else 0,
-        snapshots=fields.has("snapshots") and fields.flag("snapshots"),
-        standbys=fields.has("standbys") and fields.flag("standbys"),
-        moves=fields.has("moves") and fields.flag("moves"),
-        follows=fields.has("follows") and fields.flag("follows"),
-        shares_holds=fields.has("shares_holds") and fields.flag("shares_holds"),
-        failover_level=fields.number("failover_level") if fields.has("failover_level") else 0,
-        wanted_vouch=_vouch(fields, "wanted_vouch"),
-        vouch=_vouch(fields, "vouch"),
-        has_three=fields.has("three") and fields.flag("three"),
-        is_to_third=fields.has("to_third") and fields.flag("to_third"),
-        only_asks=fields.has("only_asks") and fields.flag("only_asks"),
-        dismisses_former=fields.has("dismisses_former") and fields.flag("dismisses_former"),
-        saves=fields.has("saves") and fields.flag("saves"),
-        checks_blank=fields.has("checks_blank") and fields.flag("checks_blank"),
-        is_copy_resumable=fields.flag("resumable") if fields.has("resumable") else None,
-        voided_holder=_holder_number(fields, "voided_holder"),
-        may_create=not fields.has("may_create") or fields.flag("may_create"),
-        wanted_volume_id=fields.number("wanted_volume_id") if fields.has("wanted_volume_id") else 0,
-        seed_id=fields.number("seed_id") if fields.has("seed_id") else 0,
-    )
+    values: dict[str, Any] = {}
+    for field in dataclasses.fields(Hello):
+        key = _KEYS.get(field.name, field.name)
+        if fields.has(key) or field.default is dataclasses.MISSING:
+            parse = _PARSERS.get(field.name) or _PARSERS_BY_TYPE[str(field.type)]
+            values[field.name] = parse(fields, key)
+    hello = Hello(**values)
     if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:
         raise PeerError(f"HELLO: a lease of {hello.lease_ms} ms is out of range")
     if not hello.node_id:
