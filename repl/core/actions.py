@@ -186,7 +186,7 @@ class TakePlacement:
     def apply(self, parts: Parts, number: int) -> None:
         before = parts.state.placement
         placement.place(parts.state, parts.generations, self.placement, self.peer)
-        # A volume has one guest. Each of the two features removes its own before the other adds.
+        # A volume has one extra node. Each feature removes its own before the other adds one.
         parts.third.on_placed()
         parts.moves.on_placed(before.move)
         parts.third.on_placed()

@@ -39,11 +39,11 @@ def follower_of_writes(parts: Parts) -> str:
 
 
 def newcomer_of_writes(parts: Parts) -> str:
-    """Return the guest if it is being filled, and is sent client writes meanwhile; otherwise ""."""
-    guest = parts.state.guest
-    if guest is None or guest.source is None or not guest.mirroring:
+    """Return the extra node if it is being filled and is sent client writes meanwhile, or ""."""
+    extra = parts.state.extra
+    if extra is None or extra.source is None or not extra.mirroring:
         return ""
-    return guest.name if guest.source.is_keeping_up else ""
+    return extra.name if extra.source.is_keeping_up else ""
 
 
 def receivers_in_sync(parts: Parts) -> list[str]:

@@ -69,7 +69,7 @@ class Parts:
         self.roles = Roles(
             state, self.writes, self.checkpoints, self.process_pause, self.generations
         )
-        #: Those of the peer and of the guest, by name.
+        #: Those of the peer and of the extra node, by name.
         self.sessions: dict[str, Session] = {}
         #: The same as a list. A change makes a new one, so a loop over it survives the change.
         self.session_list: list[Session] = []
@@ -158,7 +158,7 @@ class Parts:
         self.polled_after_peers = self._polled_at(PollTime.AFTER_PEERS)
         #: Whether a feature may need a poll. While it is false, a turn asks none of them.
         self.has_rare_work = True
-        self.on_guest_changed()
+        self.on_extra_changed()
         state.hooks, state.health = self, self.fitness.state
 
     def _polled_at(self, time: PollTime) -> list[Feature]:
@@ -193,8 +193,8 @@ class Parts:
 
     # `moves.Wiring`, where these methods are described.
 
-    def on_guest_changed(self) -> None:
-        peers = {peer.name: peer for peer in self.state.peers_and_guest()}
+    def on_extra_changed(self) -> None:
+        peers = {peer.name: peer for peer in self.state.peers_and_extra()}
         for name in [name for name in self.sessions if name not in peers]:
             del self.sessions[name]
         for name, peer in peers.items():
@@ -251,7 +251,7 @@ class Parts:
             self.failover.on_record_stored()
 
     def on_handshake_agreed(self, peer: Peer) -> None:
-        if peer.is_guest:
+        if peer.is_extra:
             self.lease.ping(peer)
             return
         for feature in self.features:
@@ -288,11 +288,11 @@ class Parts:
             feature.on_becoming_target()
 
     def on_resync_done(self, peer: Peer) -> None:
-        if not peer.is_guest or peer is self.state.third:
+        if not peer.is_extra or peer is self.state.third:
             self.generations.join(peer)
 
     def on_peer_in_sync(self, peer: Peer) -> None:
-        for feature in () if peer.is_guest else self.features:
+        for feature in () if peer.is_extra else self.features:
             feature.on_peer_in_sync(peer)
         self.sessions[peer.name].established()
         if self.failover is not None and self.state.placement.volume_id:

@@ -73,12 +73,12 @@ def refusal_code(parts: Parts, peer: str) -> str:
 
 
 def wanted_peers(parts: Parts) -> list[str]:
-    """Return the nodes that are to be connected now: the peer, and perhaps the guest."""
+    """Return the nodes that are to be connected now: the peer, and perhaps the extra node."""
     state = parts.state
     wants_vouch = state.third is not None and state.contact.vouches.wanted is not Vouch.NONE
     wants_third = state.may_serve_third or parts.third.is_asked or wants_vouch
-    is_wanted = state.guest is not None and (parts.moves.wants_guest or wants_third)
-    return [each.name for each in state.peers_and_guest() if is_wanted or not each.is_guest]
+    is_wanted = state.extra is not None and (parts.moves.wants_extra or wants_third)
+    return [each.name for each in state.peers_and_extra() if is_wanted or not each.is_extra]
 
 
 def accepted_peers(parts: Parts) -> list[str]:
@@ -103,7 +103,7 @@ def hello_of(parts: Parts, peer: str) -> Hello | None:
 def is_replicating_to(parts: Parts, peer: str) -> bool:
     """Return whether the connection has proved usable: it is in sync, or copies to a newcomer."""
     found = parts.sessions[peer].peer if peer in parts.sessions else None
-    return found is not None and (found.is_established or (found.is_guest and found.mirroring))
+    return found is not None and (found.is_established or (found.is_extra and found.mirroring))
 
 
 def move(parts: Parts, link_why: str) -> dict[str, Any] | None:

@@ -176,7 +176,7 @@ class Rest:
     def _is_sound(self) -> bool:
         volume = self._volume
         forwards = self._parts.introduction.forwards
-        if len(volume.peers) != 1 or volume.guest is not None or forwards or volume.failed:
+        if len(volume.peers) != 1 or volume.extra is not None or forwards or volume.failed:
             return False
         peer, fitness = self._peer, volume.health.report
         if (

@@ -299,9 +299,9 @@ def _resync(session: Session, behind_bytes: int) -> dict[str, Any] | None:
 
 def move_status(parts: Parts, link_why: str = "") -> dict[str, Any] | None:
     """Return the `move` object. `link_why` says why the newcomer is not connected."""
-    move, guest = parts.moves.status(link_why), parts.state.guest
-    if move is not None and move["progress"] is not None and guest is not None:
-        move["progress"] |= _pace(parts.sessions[guest.name])
+    move, extra = parts.moves.status(link_why), parts.state.extra
+    if move is not None and move["progress"] is not None and extra is not None:
+        move["progress"] |= _pace(parts.sessions[extra.name])
     return move
 
 

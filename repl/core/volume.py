@@ -93,7 +93,7 @@ class Volume:
         budget: Budget | None = None,
     ) -> None:
         placement = placement or Placement()
-        if placement.move is not None and not placement.move.guest_in(record):
+        if placement.move is not None and not placement.move.extra_in(record):
             maps.dirty.pop(placement.move.leaving, None)
         policy = failover or FailoverPolicy()
         uses_lease = bool(policy.arbiter_id) or isinstance(provider, AskOperator)
@@ -168,8 +168,8 @@ class Volume:
             state.cancel_resume()
         # After an unclean close, the remaining write intents become dirty bits for every peer
         # outside the in-sync set. Members get a crash-recovery resync instead.
-        for peer in state.peers_and_guest():
-            if (peer.is_guest or not peer.is_member) and state.record.lineage:
+        for peer in state.peers_and_extra():
+            if (peer.is_extra or not peer.is_member) and state.record.lineage:
                 peer.mark_intents_in(state.maps.dirty[peer.name], hot=False)
             elif peer.is_member and (was_eager or trust is Trust.UNPROVEN or is_few_and_dated):
                 # These blocks are compared whichever node is the source, and whatever it knows.
@@ -261,8 +261,8 @@ class Volume:
         box = state.outbox
         if state.commits.is_due:
             self.parts.eagerness.check()
-            if state.guest is not None and state.intents.has_cleared:
-                resuming.before_intents_are_cleared(state.guest)
+            if state.extra is not None and state.intents.has_cleared:
+                resuming.before_intents_are_cleared(state.extra)
             box.commit = state.commits.take(state.record)
         if state.failed:
             # After a disk failure, cancel all queued I/O to the replica and all client replies.
@@ -582,7 +582,7 @@ class Volume:
         """Close the connection to the peer, if there is one."""
         if peer in self._sessions and self._sessions[peer].peer.connected:
             self._sessions[peer].peer.drop(reason)
-        elif peer == self.guest_name:
+        elif peer == self.extra_name:
             self.state.outbox.drop.append((peer, reason, Ending.CHOSEN))
 
     def peer_broke_protocol(self, peer: str, error: PeerError) -> None:
@@ -688,14 +688,14 @@ class Volume:
         return tuple(self.state.peers)
 
     @property
-    def guest_name(self) -> str:
+    def extra_name(self) -> str:
         """The newcomer of a move or the third replica's node, or ""."""
-        guest = self.state.guest
-        return "" if guest is None else guest.name
+        extra = self.state.extra
+        return "" if extra is None else extra.name
 
     @property
     def has_follower(self) -> bool:
-        """Whether clients wait for the guest. No other guest's connection may hold them back."""
+        """Whether clients wait for the extra node. Otherwise its link may not hold them back."""
         third = self.state.third
         return third is not None and third.is_named
 

@@ -4,7 +4,7 @@ from typing import Any, TypeAlias
 from repl.core.model.lane import Grant
 from repl.lane.types import ClientTerms, Geometry
 
-#: Streams below `LINKS` go to the peer and to the guest. The others, up to `STREAMS`, are clients.
+#: Streams below `LINKS` go to the peer and the extra node. The rest, up to `STREAMS`, are clients.
 LINKS: int
 STREAMS: int
 RANGES_MAX: int

@@ -162,13 +162,13 @@ typedef struct {
     uint64_t number;
     PyObject *credit;
     PyObject *peer;
-    PyObject *guest;
+    PyObject *extra;
 } Writes;
 
 static bool take_writes(Grant *grant, PyObject *source)
 {
     static Field fields[] = {
-        FIELD(Writes, number), FIELD(Writes, credit), FIELD(Writes, peer), FIELD(Writes, guest),
+        FIELD(Writes, number), FIELD(Writes, credit), FIELD(Writes, peer), FIELD(Writes, extra),
         FIELDS_END,
     };
     Writes writes;
@@ -178,7 +178,7 @@ static bool take_writes(Grant *grant, PyObject *source)
         return false;
     grant->may_write = true;
     grant->number = writes.number;
-    return take_link(&grant->links[0], writes.peer) && take_link(&grant->links[1], writes.guest);
+    return take_link(&grant->links[0], writes.peer) && take_link(&grant->links[1], writes.extra);
 }
 
 static bool take_inbound(Inbound *inbound, PyObject *source)

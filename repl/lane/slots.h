@@ -9,7 +9,7 @@
 #include <stdint.h>
 
 enum {
-    /* A stream is one socket. The first two go to the peer and to the guest. */
+    /* A stream is one socket. The first two go to the peer and to the extra node. */
     LINKS = 2,
     CLIENTS = 32,
     STREAMS = LINKS + CLIENTS,

@@ -93,7 +93,7 @@ def repair(frame):
 
 
 def _conversations():
-    """What a guest sends its host, and what a host sends its guest."""
+    """What a forwarder sends its host, and what a host sends its forwarder."""
 
     def forward(number, command, offset, length, payload=None):
         request = Request(None, command, 0, b"", offset, length, payload)
@@ -106,7 +106,7 @@ def _conversations():
     offer = messages.Offer(9, 7, SIZE_BYTES, doubts)
     both.beta.gateway.receive(offer)
     (join,) = both.beta.gateway.take().send
-    of_guest = [
+    of_forwarder = [
         *(forward(2, NBD_CMD_WRITE, 65536, 32, data), forward(3, NBD_CMD_TRIM, 0, 8192), Heard(1)),
         *(forward(4, NBD_CMD_FLUSH, 0, 0), Forward(7, status, False, 0, 512), messages.Ping(1)),
         *(messages.Join(term, 8, doubts, account), forward(5, NBD_CMD_WRITE, 0, 32, data)),
@@ -118,7 +118,7 @@ def _conversations():
         *(messages.Welcome(join.session, (FIRST,), account), Reply(4, RequestResult([data]))),
         *(messages.End(), Reply(5, block_status({1: [(512, 3)]}))),
     ]
-    return [[encoded(message) for message in each] for each in (of_host, of_guest)]
+    return [[encoded(message) for message in each] for each in (of_host, of_forwarder)]
 
 
 @cache

@@ -33,7 +33,7 @@ NOW_S = 100.0
 PAUSE_S = 0.5
 GENERATION = 7
 PEER = 0
-GUEST = 1
+EXTRA = 1
 CLIENT = _native.LINKS
 FUA = 1
 
@@ -50,12 +50,12 @@ READS = NOTHING._replace(may_read=True)
 
 def writes(
     peer: LinkGrant | None = None,
-    guest: LinkGrant | None = None,
+    extra: LinkGrant | None = None,
     credit: Credit = Credit(),  # noqa: B008
     **changes: Any,
 ) -> Grant:
     """Return the grant of a primary. Without a link, it is alone."""
-    grant = READS._replace(writes=WriteGrant(0, credit, peer, guest), blocks=BLOCKS)
+    grant = READS._replace(writes=WriteGrant(0, credit, peer, extra), blocks=BLOCKS)
     return grant._replace(**changes)
 
 

@@ -19,10 +19,10 @@ from tests.lane.stepping import (
     BLOCKS,
     CLIENT,
     COLD,
+    EXTRA,
     FRAME_BYTES,
     FUA,
     GENERATION,
-    GUEST,
     LINK,
     NOTHING,
     NOW_S,
@@ -395,7 +395,7 @@ def test_a_long_write_is_logged_with_its_last_frame() -> None:
 
 
 @pytest.mark.parametrize("is_awaited", [True, False])
-def test_a_write_waits_for_a_guest_only_if_that_is_awaited(is_awaited: bool) -> None:
+def test_a_write_waits_for_an_extra_node_only_if_that_is_awaited(is_awaited: bool) -> None:
     lane = Lane(writes(None, LINK._replace(is_awaited=is_awaited)))
     slot = lane.write()
     lane.round()
@@ -412,7 +412,7 @@ def test_an_impossible_ack_is_declined(watermarks: tuple[int, int, int]) -> None
 
 
 def test_an_ack_on_a_link_without_a_grant_is_declined() -> None:
-    assert not Lane(writes(LINK)).rules.ack(GUEST, 0, 0, 0)
+    assert not Lane(writes(LINK)).rules.ack(EXTRA, 0, 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -456,7 +456,7 @@ def test_a_report_stops_before_a_write_that_the_local_disk_lacks() -> None:
 
 def test_a_frame_needs_the_grant_for_its_link() -> None:
     assert Lane(writes(LINK)).frame(1) is None
-    assert Lane(frames()).frame(1, link=GUEST) is None
+    assert Lane(frames()).frame(1, link=EXTRA) is None
 
 
 def test_a_frame_of_an_unusual_size_is_declined() -> None:
@@ -549,7 +549,7 @@ def test_a_flush_asks_the_follower_to_sync_and_waits_for_it() -> None:
     lane = Lane(writes(None, LINK._replace(sent_seq=3, acked_seq=3)))
     lane.flush()
     assert lane.round() == ["send"]
-    lane.rules.ack(GUEST, 3, 3, 0)
+    lane.rules.ack(EXTRA, 3, 3, 0)
     assert lane.round() == ["reply"]
 
 

@@ -322,16 +322,16 @@ class Replica:
         return time.monotonic() >= target.resync[1]
 
     def _move(self):
-        settings, guest = self.settings, self._reach(self.settings.newcomer)
-        if guest is None or settings.is_move_cancelled:
+        settings, newcomer = self.settings, self._reach(self.settings.newcomer)
+        if newcomer is None or settings.is_move_cancelled:
             return
-        if decision.decide(self._hello(guest), guest._hello(self)).action not in (
+        if decision.decide(self._hello(newcomer), newcomer._hello(self)).action not in (
             decision.SOURCE_ACTIONS
         ):
             return
         is_due = self.link is not None or (settings.is_replacement and self.record.alone)
-        if self._has_copied_to(guest) and is_due and self._may_continue():
-            self._new_generation(guest, origin=Origin.JOINED)
+        if self._has_copied_to(newcomer) and is_due and self._may_continue():
+            self._new_generation(newcomer, origin=Origin.JOINED)
             moved = self.record.begin_move(settings.peers[0], settings.newcomer)
             self._commit(moved.confirm_move())
 

@@ -293,7 +293,7 @@ class Mover:
 
     def _stage(self) -> str:
         staying = self.staying
-        core, guest = staying.core, staying.core.state.guest
+        core, extra = staying.core, staying.core.state.extra
         if swap_id := core.record.move_generation:
             if not staying.laws.record.move_generation:
                 return "created"
@@ -307,9 +307,9 @@ class Mover:
             return "released" if self._world.other(staying).laws.record.released else "asked"
         if core.parts.moves._is_frozen:
             return "frozen"
-        if guest is None or not guest.mirroring:
+        if extra is None or not extra.mirroring:
             return ""
-        is_half = guest.progress.done_bytes and not guest.source.is_complete
+        is_half = extra.progress.done_bytes and not extra.source.is_complete
         return HALF_COPIED if is_half and HALF_COPIED in self.on_stage else "copying"
 
 

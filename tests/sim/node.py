@@ -481,7 +481,7 @@ class Node:
 
         def close() -> None:
             self.client_port.abandon()
-            for peer in self.core.state.peers_and_guest():
+            for peer in self.core.state.peers_and_extra():
                 self.core.drop_peer(peer.name, "this node is stopping")
             self._on_closed = closed
             self.core.close()

@@ -41,7 +41,7 @@ CONDITIONS: dict[str, Callable[[Node], object]] = {
     "snapshot": lambda node: node.core.snapshots.keeper.index.snapshots,
     "doubt": lambda node: node.core.snapshots.keeper.index.doubted,
     "rollback": lambda node: node.core.snapshots.state.is_rolling_back,
-    "move": lambda node: node.core.state.guest,
+    "move": lambda node: node.core.state.extra,
     "holder": lambda node: node.core.record.hold.node,
     "rest": lambda node: node.core.is_resting,
 }

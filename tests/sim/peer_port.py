@@ -112,7 +112,7 @@ class PeerPort:
                     node.step(f"gets {kind.name} from {self._peer}")
                     if verbose and kind not in _DULL:
                         node.say(f"  ← {kind.name} {seq} {offset}")
-                    if session.connected and not (volume.failed or session.is_guest):
+                    if session.connected and not (volume.failed or session.is_extra):
                         node.note(kind)
                 volume.peer_frames(self._peer, run)
         except PeerError as error:

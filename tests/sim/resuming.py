@@ -42,7 +42,7 @@ class Resuming:
             return
         cut = [node.name for node in (staying, newcomer) if self._choice.random() < 0.5]
         source = self._cover.restarted(staying, staying.name in cut, self._choice)
-        if source.volume.guest_name != newcomer.name:
+        if source.volume.extra_name != newcomer.name:
             return
         target = self._cover.restarted(newcomer, newcomer.name in cut, self._choice)
         if source.volume.size_bytes != target.volume.size_bytes:

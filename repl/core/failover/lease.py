@@ -62,7 +62,7 @@ class Lease:
     def tick(self) -> None:
         """Send the pings that are due, and start the peer-loss rule for reads that wait."""
         volume = self._volume
-        for peer in () if volume.lease.is_resting else volume.peers_and_guest():
+        for peer in () if volume.lease.is_resting else volume.peers_and_extra():
             if volume.now - self._pinged_s[peer.name] >= self._ping_interval_s(peer):
                 self.ping(peer)
         self.update()
@@ -85,7 +85,7 @@ class Lease:
     def update(self) -> None:
         """Hold or release reads. Call it when a lease may have ended, or the members changed."""
         volume = self._volume
-        for peer in volume.peers_and_guest():
+        for peer in volume.peers_and_extra():
             self._renew(peer)
         givers = [peer for peer in volume.members() if self._needs(peer)]
         ends_s = min((self._ends_s[peer.name] for peer in givers), default=math.inf)

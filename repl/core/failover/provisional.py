@@ -138,9 +138,9 @@ class Provisional(Feature):
 
     def _close_line(self) -> None:
         """Close the former member's old connection, so that it dials again."""
-        guest = self._volume.guest
-        if self._is_line_open and guest is not None and not guest.connected:
-            self._volume.outbox.drop.append((guest.name, self._news.why, Ending.CHOSEN))
+        extra = self._volume.extra
+        if self._is_line_open and extra is not None and not extra.connected:
+            self._volume.outbox.drop.append((extra.name, self._news.why, Ending.CHOSEN))
         self._is_line_open = False
 
     # The evidence: the arbiter's record, or the former member's word.
@@ -187,7 +187,7 @@ class Provisional(Feature):
         """Take the former member's word from its HELLO. A resync would end its right too soon."""
         volume, theirs = self._volume, peer.their_hello
         assert theirs is not None
-        if not (peer.is_guest and former_member.is_asked_here(volume)):
+        if not (peer.is_extra and former_member.is_asked_here(volume)):
             return False
         is_as_left = _is_former_member(volume.record.lineage, theirs.node_id, theirs.lineage)
         if decision.action is Action.REFUSE or not is_as_left:

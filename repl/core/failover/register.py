@@ -669,7 +669,7 @@ class RegisterArbiter:
             self._rewrite()
 
     def on_status(self, peer: Peer, fields: Fields) -> None:
-        if fields.has("armed_at") and not peer.is_guest:
+        if fields.has("armed_at") and not peer.is_extra:
             self._lent = peer.connection_number, LentArming.from_frame(fields)
         if fields.has("blockers"):
             keeps = fields.has("keeps_forcing_rule") and fields.flag("keeps_forcing_rule")

@@ -38,7 +38,7 @@ def dismiss(state: FitnessState, peer: Peer, *, may_grant: bool = True) -> None:
     volume = peer.volume
     body = (
         _why(state, peer)
-        | (_grant(state, volume) if may_grant and not peer.is_guest else {})
+        | (_grant(state, volume) if may_grant and not peer.is_extra else {})
         | {"alone": volume.record.alone}
     )
     reason = f"this node refuses it: {body['sentence']}"
@@ -84,7 +84,7 @@ def take_grant(peer: Peer, fields: Fields) -> bool:
         return False
     if volume.is_changing_role or volume.is_changing_generation:
         return False
-    if record.is_follower or peer.is_guest:
+    if record.is_follower or peer.is_extra:
         return False
     if fields.number("grants") != record.generation.id or not peer.is_member:
         return False

@@ -103,7 +103,7 @@ class Fitness(Feature):
 
     def on_status(self, peer: Peer, fields: Fields) -> None:
         self.examination.on_status(peer, fields)
-        if not peer.is_guest:
+        if not peer.is_extra:
             self.giving_way.on_status(fields)
 
     def after_goodbye(self, peer: Peer, fields: Fields) -> None:

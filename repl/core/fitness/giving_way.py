@@ -246,7 +246,7 @@ class GivingWay:
         """
         volume, theirs = self._volume, peer.their_hello
         assert theirs is not None
-        if peer.is_guest:
+        if peer.is_extra:
             dismissal.dismiss(self._state, peer)
             return
         self._knock = None

@@ -1,7 +1,7 @@
 """The third node of a volume with three replicas: who talks to it, and when it becomes the peer.
 
-Each node has one peer, and the remaining node is its guest. Only a primary sends data to its guest.
-Any other node talks to its guest only to learn whether that has taken the volume over.
+Each node has one peer, and the remaining node is its extra node. Only a primary sends data there.
+Any other node talks to its extra node only to learn whether that has taken the volume over.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ _FOLLOWING: Final = TARGET_ACTIONS | {Action.YIELD}
 class Wiring(Protocol):
     """What this feature needs of the other parts. `Parts` implements it."""
 
-    def on_guest_changed(self) -> None:
-        """The guest has come or gone."""
+    def on_extra_changed(self) -> None:
+        """The extra node has come or gone."""
 
     def mark_pending_for(self, third: Peer) -> None:
         """Mark as dirty the changes that have their write intents, and no bit for this node."""
@@ -59,7 +59,7 @@ class Wiring(Protocol):
         """A node has become the third one, of whose frames no second log has told so far."""
 
     def on_peer_changed(self, peer: Peer) -> None:
-        """The guest and the peer have changed places."""
+        """The extra node and the peer have changed places."""
 
 
 class Third(Feature):
@@ -101,7 +101,7 @@ class Third(Feature):
         if third is not None and third.name not in others and not volume.needs_third:
             self._remove(third)
         wanted = next((name for name in others if name not in volume.peers), "")
-        if wanted and volume.guest is None:
+        if wanted and volume.extra is None:
             self._add(wanted)
 
     def _add(self, name: str) -> None:
@@ -111,9 +111,9 @@ class Third(Feature):
         else:
             kept = (self._peer.name, *volume.unlinked_names)
             volume.change_record(peer_names.with_newcomer(volume.record, name, *kept))
-            volume.add_guest(name, is_third=True)
+            volume.add_extra(name, is_third=True)
         volume.change_record(volume.record.with_peer_name(self._peer.name))
-        self._wiring.on_guest_changed()
+        self._wiring.on_extra_changed()
         self._wiring.on_third_linked()
 
     def _may_replace_peer(self) -> bool:
@@ -139,7 +139,7 @@ class Third(Feature):
         unlinked.release(third)
         # A move changes the peer without this name, so it must not outlast the third node.
         volume.change_record(volume.record.with_peer_name(""))
-        self._wiring.on_guest_changed()
+        self._wiring.on_extra_changed()
 
     @property
     def is_asked(self) -> bool:
@@ -288,8 +288,8 @@ class Third(Feature):
             # The next resync with the new peer clears these.
             former.mark_intents_in(volume.maps.dirty[former.name], hot=False)
             volume.maps.dirty[former.name].merge(volume.maps.remaining)
-        resuming.before_guest_becomes_peer(volume.third)
-        volume.swap_peer_and_guest()
+        resuming.before_extra_becomes_peer(volume.third)
+        volume.swap_peer_and_extra()
         volume.change_record(volume.record.with_peer_name(self._peer.name))
         volume.commits.request(with_maps=True)
         self._wiring.on_peer_changed(self._peer)

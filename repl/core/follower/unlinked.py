@@ -27,7 +27,7 @@ def release(third: Peer) -> None:
         volume.unlink_third()
     else:
         volume.set_base(name, 0)
-        volume.remove_guest()
+        volume.remove_extra()
 
 
 def forget_unwanted(volume: VolumeState) -> None:

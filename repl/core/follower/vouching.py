@@ -44,7 +44,7 @@ class Vouching(Feature):
         """Remove the mark of this generation if the peer may not keep the recording rule."""
         volume = self._volume
         record = volume.record
-        if peer.is_guest or record.fresh or not record.generation.records_grants:
+        if peer.is_extra or record.fresh or not record.generation.records_grants:
             return
         is_unmarked_there = any(
             entry.id == record.generation.id and not entry.records_grants

@@ -1,7 +1,7 @@
 """One node's gateway: it keeps each client request until a primary has answered it.
 
 On the primary, the gateway is the host. It gives its own clients' requests and its peer's to the
-local volume. On the other node it is the guest, and forwards over the link. While there is neither
+local volume. On the other node it is the forwarder, and uses the link. While there is neither
 a local primary nor a session, requests wait. The rules that comments name are defined in
 docs/internals/forwarding.md.
 
@@ -104,7 +104,7 @@ class Gateway:
         self._flush: Job | None = None
         #: A write has completed since the gateway's last flush began.
         self._has_unsynced = True
-        # As the guest.
+        # As the forwarder.
         self._session = self._last_session = 0
         self._heard = self._heard_sent = 0
         self.forwarded_total = self.replayed_total = 0
@@ -222,7 +222,7 @@ class Gateway:
 
     @property
     def is_in_session(self) -> bool:
-        """Whether the two gateways work together, as host and guest."""
+        """Whether the two gateways work together, as host and forwarder."""
         return self.route is _PEER or self._hosting.is_open
 
     @property
@@ -516,7 +516,7 @@ class Gateway:
                 self._absence.has_new_writer = True
         self._start_kept()
 
-    # As the guest.
+    # As the forwarder.
 
     def _ask_to_join(self) -> None:
         offer, view = self._peer_offer, self.view

@@ -14,8 +14,8 @@ from repl.core.wire import PeerError
 class Hosting:
     """One session in which this node is the host.
 
-    It outlives the session. The claims keep guarding the guest's replays, and `writes` tells the
-    guest later which of them were started.
+    It outlives the session. The claims keep guarding the forwarder's replays, and `writes` tells
+    the forwarder later which of them were started.
     """
 
     def __init__(self, session: int, order: WriteOrder) -> None:
@@ -39,7 +39,7 @@ class Hosting:
         return tuple(number for number, _, _ in doubts.writes if number not in self.writes)
 
     def reserve(self, replays: Iterable[Doubt]) -> tuple[int, ...]:
-        """Claim the ranges of the guest's replays. Return the numbers of those that are taken."""
+        """Claim the ranges of the replays. Return the numbers of those that are taken."""
         taken = []
         for number, offset, length in replays:
             entry = GatewayEntry(number, None, None, True, offset, length)
@@ -50,7 +50,7 @@ class Hosting:
         return tuple(taken)
 
     def accept(self, forward: Forward) -> GatewayEntry:
-        """Return the entry for a request of the guest. Raises PeerError."""
+        """Return the entry for a request of the forwarder. Raises PeerError."""
         entry = self.writes.get(forward.number)
         if entry is None:
             return GatewayEntry(
@@ -71,7 +71,7 @@ class Hosting:
             self._forget(entry)
 
     def reply(self, entry: GatewayEntry, result: object, effects: Effects) -> None:
-        """Send a reply. A write keeps its claim until the guest has heard it."""
+        """Send a reply. A write keeps its claim until the forwarder has heard it."""
         entry.op = None  # frees the payload
         if entry.writes:
             self._answered.append(entry)
@@ -79,7 +79,7 @@ class Hosting:
         effects.send.append(Reply(entry.number, result))
 
     def on_heard(self, count: int) -> None:
-        """Release the writes whose replies the guest has. Raises PeerError."""
+        """Release the writes whose replies the forwarder has. Raises PeerError."""
         if not 0 <= count - self._heard <= len(self._answered):
             raise PeerError(f"the peer has heard {count} replies, which cannot be")
         while self._heard < count:
@@ -124,11 +124,11 @@ class Hosting:
 
     @property
     def has_claims(self) -> bool:
-        """Whether a write of the guest holds its range."""
+        """Whether a write of the forwarder holds its range."""
         return any(entry.claimed for entry in self.writes.values())
 
     def release_claims(self) -> None:
         """Stop guarding the replays of a session that has ended."""
-        assert not self.is_open, "range-claim rule: the guest may still replay"
+        assert not self.is_open, "range-claim rule: the forwarder may still replay"
         for entry in self.writes.values():
             self._order.release(entry)

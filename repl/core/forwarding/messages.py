@@ -1,8 +1,9 @@
 """The messages between the gateways of two nodes.
 
 They travel on the link, which keeps their order and may break at any moment. The gateway of the
-primary is the host, and the other one is the guest. A session begins with four messages: `Offer`,
-`Join`, `Welcome` and `Ready`. It ends with `End`, with an `Offer` of either node, or with the link.
+primary is the host, and the other one is the forwarder. A session begins with four messages:
+`Offer`, `Join`, `Welcome` and `Ready`. It ends with `End`, with an `Offer` of either node, or with
+the link.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ class Doubts:
     """The sender's writes in doubt."""
 
     writes: tuple[Doubt, ...]
-    #: The id of the session in which the sender was last a guest, if it has given no request to
+    #: The id of the session in which the sender was last a forwarder, if it has given no request to
     #: any primary since. Otherwise 0.
     session: int
 
@@ -75,7 +76,7 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The guest has acted on the host's account, and has sent all that it replays."""
+    """The forwarder has acted on the host's account, and has sent all that it replays."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +107,7 @@ class Settled:
 
 @dataclass(frozen=True, slots=True)
 class AskHeard:
-    """A write waits on the host for the guest's next `Heard`."""
+    """A write waits on the host for the forwarder's next `Heard`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +122,7 @@ class Ping:
 
 @dataclass(slots=True, eq=False)
 class Forward:
-    """A request of the guest. `writes` says whether it changes the given range."""
+    """A request of the forwarder. `writes` says whether it changes the given range."""
 
     number: int
     op: object
@@ -140,7 +141,7 @@ class Reply:
 
 @dataclass(slots=True, eq=False)
 class Heard:
-    """The guest has received the first `count` replies to writes in this session."""
+    """The forwarder has received the first `count` replies to writes in this session."""
 
     count: int
 

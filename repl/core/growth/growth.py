@@ -134,7 +134,7 @@ class Growth(Feature):
 
     def on_handshake_recorded(self, peer: Peer, theirs: Hello) -> None:
         if self._command is None:  # a command may still ask about a node that a move has retired
-            for gone in self.state.peer_bytes.keys() - self._volume.peers_and_guest():
+            for gone in self.state.peer_bytes.keys() - self._volume.peers_and_extra():
                 del self.state.peer_bytes[gone]
         self._on_peer_size(peer, theirs.size_bytes)
 

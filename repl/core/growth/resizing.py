@@ -182,7 +182,7 @@ class Resizing:
         volume, before_bytes = self._volume, self._volume.size_bytes
         assert self._is_prepared(size_bytes), "zero-first rule: the new space is not prepared"
         self._blank = None
-        for peer in volume.peers_and_guest():
+        for peer in volume.peers_and_extra():
             if not self._survives_resize(peer):
                 peer.drop("this replica's size changes: the handshake begins anew")
 

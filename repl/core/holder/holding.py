@@ -278,7 +278,7 @@ class Holding(Feature):
             if not _knows_holders(peer):
                 return refused("PEER_TOO_OLD", peer.reason("keeps-no-holders"))
         if wanted.second is not None:
-            for peer in volume.peers_and_guest():
+            for peer in volume.peers_and_extra():
                 if peer.their_hello is not None and not _shares_holds(peer):
                     return refused("PEER_TOO_OLD", peer.reason("keeps-one-holder"))
         return granted()

@@ -129,7 +129,7 @@ class LaneAccess:
                 names[index] = peer.name
                 links[index] = self._link_grant(peer)
         writes = WriteGrant(
-            number=self._writes.number, credit=conditions.credit, peer=links[0], guest=links[1]
+            number=self._writes.number, credit=conditions.credit, peer=links[0], extra=links[1]
         )
         grant = self._grant(conditions, busy, may_read=True, writes=writes)
         return Permit(grant, tuple(epoch), (names[0], names[1]), None)
@@ -195,10 +195,10 @@ class LaneAccess:
         )
 
     def _linked_peers(self) -> tuple[Peer | None, Peer | None]:
-        return next(iter(self._volume.peers.values()), None), self._volume.guest
+        return next(iter(self._volume.peers.values()), None), self._volume.extra
 
     def _link_grant(self, peer: Peer) -> LinkGrant:
-        asks_for_receipts = peer.is_member and not peer.is_guest and not self._writes.is_eager
+        asks_for_receipts = peer.is_member and not peer.is_extra and not self._writes.is_eager
         wake_acked_seq = peer.awaiting.first_seq
         if peer.source is not None and peer.source.awaited_seq:
             wake_acked_seq = min(wake_acked_seq or peer.sent_seq, peer.source.awaited_seq)

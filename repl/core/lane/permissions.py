@@ -37,13 +37,13 @@ def against_writes(parts: Parts) -> Decline | None:
         return Decline.GENERATION
     if writes.replies.recovering_members:
         return Decline.MEMBER
-    for peer in volume.peers_and_guest():
+    for peer in volume.peers_and_extra():
         if peer.phase is Phase.JOINING or (peer.is_named and not peer.is_in_sync):
             return Decline.MEMBER
     awaited = volume.named()
     if len(awaited) + 1 < len(volume.record.generation.members):
         return Decline.MEMBER
-    if volume.guest is not None and volume.guest.is_named and volume.guest not in awaited:
+    if volume.extra is not None and volume.extra.is_named and volume.extra not in awaited:
         return Decline.MEMBER
     if writes.slots.waiting:
         return Decline.INTENT_SLOTS
@@ -81,6 +81,6 @@ def is_sent_writes(peer: Peer) -> bool:
     """Return whether a client's write goes to this node now. Otherwise it is marked dirty."""
     if not peer.mirroring:
         return False
-    if peer.is_named or not peer.is_guest:
+    if peer.is_named or not peer.is_extra:
         return True
     return peer.source is not None and peer.source.is_keeping_up

@@ -163,7 +163,7 @@ class Session:
             identity.mark_superseded(volume)
         returns = has_newer_generation or was in (Phase.ESTABLISHED, Phase.JOINING)
         peer.move(Phase.DOWN)
-        if not peer.is_guest:
+        if not peer.is_extra:
             self._writes.lost(peer)
         if returns:
             peer.absence.since_s = volume.now
@@ -208,7 +208,7 @@ class Session:
         """Handle STATUS: record the peer's role, disk state and resync settings."""
         self.peer.status = self.peer.status.updated(fields)
         self.token_renewal.on_status(fields)
-        if fields.has("notice") and not self.peer.is_guest:
+        if fields.has("notice") and not self.peer.is_extra:
             text = fields.text("notice", NOTICE_CHARACTERS_MAX)
             self._volume.outbox.add_message(Notice(self.peer.name, text))
         self._volume.outbox.changed = True
@@ -245,7 +245,7 @@ class Session:
         if fields.has("ailment"):
             peer.absence.refusal_code = fields.text("ailment", 40)
         has_gone_on = any(fields.has(key) and fields.flag(key) for key in ("alone", "primary"))
-        if has_gone_on and not peer.is_guest:
+        if has_gone_on and not peer.is_extra:
             identity.mark_superseded(self._volume)
         for feature in self._features:
             feature.on_goodbye(peer)

@@ -301,15 +301,15 @@ class Generations:
             return
         if not volume.is_primary and promotion.join_refusal(volume) is not None:
             return  # an operator must first confirm, by promoting, that no newer replica is left
-        if not volume.hooks.may_join(peer) or (peer.is_guest and volume.is_provisional):
+        if not volume.hooks.may_join(peer) or (peer.is_extra and volume.is_provisional):
             return
-        if peer.is_guest and (volume.is_changing_role or volume.unconfirmed_peers):
+        if peer.is_extra and (volume.is_changing_role or volume.unconfirmed_peers):
             return
-        if peer.is_guest and not (volume.record.alone or self._is_secondary_in_sync()):
+        if peer.is_extra and not (volume.record.alone or self._is_secondary_in_sync()):
             return
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
-        if peer.is_guest and volume.record.alone:
+        if peer.is_extra and volume.record.alone:
             # The new-partner rule, ahead of the join. If that is cut short, the former peer would
             # still count as possibly newer, and as the third node it could not consent any more.
             volume.change_record(volume.record.set_answered(True))
@@ -321,7 +321,7 @@ class Generations:
 
     def _is_still_joining(self, peer: Peer) -> bool:
         """Return whether a join goes on. That of a follower ends if the secondary is lost."""
-        if peer.is_guest and not self._is_secondary_in_sync():
+        if peer.is_extra and not self._is_secondary_in_sync():
             peer.drop("the secondary is not in sync: the join begins anew")
         return peer.phase is Phase.JOINING
 
@@ -355,7 +355,7 @@ class Generations:
     def _extend_with(self, peer: Peer) -> None:
         volume = self._volume
         current = volume.record.generation
-        if peer.is_guest:
+        if peer.is_extra:
             self._extend(current.members, current.primary, Origin.JOINED, "", False, peer.node_id)
             return
         # Build the set from the `Peer`s, not the old set, to retire the ids of replaced disks.
@@ -373,7 +373,7 @@ class Generations:
         self._end()
         if peer.phase is Phase.JOINING:
             self.announce(peer)
-        if peer.is_guest:
+        if peer.is_extra:
             for member in self._volume.established_members():
                 self.announce(member)
         # It is safe to thaw before the peer confirms. Writes follow the announcement in the stream,
@@ -434,7 +434,7 @@ class Generations:
         peer.on_confirmed()
         if peer.phase is Phase.JOINING:
             assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits would be lost"
-            if not peer.is_guest:
+            if not peer.is_extra:
                 volume.intents.clear_suspects()
                 volume.change_record(volume.record.confirm_join())
                 volume.commits.empty(MapName.REMAINING)
@@ -613,7 +613,7 @@ class Generations:
 
     def _renew_stored(self, then: Step) -> None:
         for peer in self._volume.others():
-            if peer.mirroring and (peer.is_named or not peer.is_guest):
+            if peer.mirroring and (peer.is_named or not peer.is_extra):
                 self.announce(peer)
         self._end(then)
 

@@ -40,7 +40,7 @@ class Handover:
         peer.absence.has_stopped = fields.has("compares") and not compares
         peer.absence.will_resume = fields.has("resumes") and fields.flag("resumes")
         leaves = peer.on_this_connection(lambda: self._leaves(peer, outdated, compares))
-        if peer.is_guest:
+        if peer.is_extra:
             peer.drop("the follower leaves")  # it has no vote, so its word grants nothing
             if compares and peer.is_follower:
                 # It reconnects at once, and invalidates its replica only if it has been dropped.

@@ -96,7 +96,7 @@ def has_newer_generation(peer: Peer) -> bool:
     mine, theirs = peer.volume.record, peer.their_hello
     if peer.phase is not Phase.HANDSHAKE or theirs is None or theirs.fresh or mine.fresh:
         return False
-    return not peer.is_guest and relate(mine.lineage, theirs.lineage) in _PEER_IS_NEWER
+    return not peer.is_extra and relate(mine.lineage, theirs.lineage) in _PEER_IS_NEWER
 
 
 def shows_other_replica(peer: Peer) -> bool:
@@ -164,7 +164,7 @@ def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
     record = volume.record
     # A primary peer that is due to discard its generation may acknowledge a write before it acts on
     # the decision. It then keeps the generation and continues without this node.
-    if not peer.is_guest:
+    if not peer.is_extra:
         volume.contact.superseded = decision.action in AWAITED and theirs.is_primary
         volume.contact.handshakes_decided += 1
     if decision.action in UNRECORDED:
@@ -245,7 +245,7 @@ class ContactTimes:
         """Record contact: this replica has every write that the peer acknowledged."""
         peer = self._peer
         self._in_contact = True
-        if not peer.is_guest:
+        if not peer.is_extra:
             peer.volume.contact.was_made = True
         known = peer.volume.record.peer(peer.name)
         if known.contact_lost_s:
@@ -297,7 +297,7 @@ def on_peer_decision(peer: Peer, action: Action, token: int) -> None:
     if token:
         older = [each for each in known.tokens if each != token]
         volume.update_peer(replace(known, tokens=(token, *older)[:TOKENS_KEPT]))
-    is_holder = action not in UNRECORDED and not peer.is_guest
+    is_holder = action not in UNRECORDED and not peer.is_extra
     if volume.record.released and is_holder and not removed_members(volume):
         volume.change_record(volume.record.end_handover())
 

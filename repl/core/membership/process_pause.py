@@ -52,7 +52,7 @@ class ProcessPause:
     def on_pause_ended(self, pause_s: float) -> None:
         """Handle a process pause of `pause_s` seconds, at the start of the first turn after it."""
         volume = self._volume
-        for peer in volume.peers_and_guest():
+        for peer in volume.peers_and_extra():
             # The peer only seemed silent or slow, because this node was not listening.
             peer.live.excuse(pause_s)
             peer.progress.excuse(pause_s)

@@ -276,7 +276,7 @@ class Roles:
             or self._volume.is_primary
         ):
             return
-        if peer.is_guest or not self._has_no_successor():
+        if peer.is_extra or not self._has_no_successor():
             return
         if peer.phase is Phase.ESTABLISHED and not self._volume.record.is_primary:
             if judge(self._volume, _RESUMING).verdict.ok:

@@ -131,13 +131,13 @@ class WriteGrant(NamedTuple):
     credit: Credit
     #: None for a node that is sent nothing. The core marks the writes dirty for it afterwards.
     peer: LinkGrant | None
-    guest: LinkGrant | None
+    extra: LinkGrant | None
 
 
 class FrameGrant(NamedTuple):
     """The permission to apply, sync and acknowledge the primary's WRITE frames."""
 
-    #: 0 for the peer's connection, and 1 for the guest's.
+    #: 0 for the peer's connection, and 1 for the extra node's.
     link: int
     #: The core still holds earlier frames back, so none may begin.
     must_wait: bool
@@ -266,7 +266,7 @@ class Journal(NamedTuple):
     covered: int
     syncs_begun: int
     syncs_ended: int
-    #: The fields of a `LinkNews` for the peer and for the guest, and those of a `FrameNews`.
+    #: The fields of a `LinkNews` for the peer and for the extra node, and those of a `FrameNews`.
     links: tuple[tuple[object, ...] | None, tuple[object, ...] | None]
     frames: tuple[object, ...] | None
     #: The writes that wait for their intents, and for a save. The core prepares both.

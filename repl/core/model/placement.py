@@ -27,7 +27,7 @@ class Move:
         """Return which of the two nodes is the peer."""
         return self.newcomer if self.is_swapped_in(record) else self.leaving
 
-    def guest_in(self, record: VolumeRecord) -> str:
+    def extra_in(self, record: VolumeRecord) -> str:
         """Return the other one, or "" once the move is done."""
         if not self.is_swapped_in(record):
             return self.newcomer
@@ -83,10 +83,10 @@ class Placement:
         """With three replicas, return all nodes for which a replica starts with a dirty bitmap."""
         return (*self.linked_in(record), *self.unlinked_in(record))
 
-    def guest_in(self, record: VolumeRecord) -> str:
+    def extra_in(self, record: VolumeRecord) -> str:
         """Return the node that is linked to this one without being its peer, or ""."""
         if self.move is not None:
-            return self.move.guest_in(record)
+            return self.move.extra_in(record)
         return "".join(self.linked_in(record)[1:])
 
     def first_line(self, generation_id: int) -> Line:

@@ -1,7 +1,7 @@
 """Moving or replacing the peer's replica, on the node whose replica stays.
 
-The rest of the core knows one peer. The third node is the **guest**: the newcomer until the swap,
-and from then on the leaving node, until the newcomer has confirmed its join. The rules that
+The rest of the core knows one peer. The third node is the **extra node**: the newcomer until the
+swap, and from then on the leaving node, until the newcomer has confirmed its join. The rules that
 comments name are in `docs/internals/moves.md`.
 """
 
@@ -47,11 +47,11 @@ _UNANNOUNCED: Final = (Phase.HANDSHAKE, Phase.SOURCE_STARTING, Phase.SOURCE)
 class Wiring(Protocol):
     """What a move needs of the other parts. `Parts` implements it."""
 
-    def on_guest_changed(self) -> None:
-        """The guest has come or gone."""
+    def on_extra_changed(self) -> None:
+        """The extra node has come or gone."""
 
     def on_peer_changed(self, peer: Peer) -> None:
-        """The guest and the peer have changed places."""
+        """The extra node and the peer have changed places."""
 
     def on_retire_stored(self, peer: Peer) -> bool:
         """Return whether an exchange of three replicas has taken this RETIRE_STORED."""
@@ -119,9 +119,9 @@ class Moves(Feature):
         return next(iter(self._volume.peers.values()))
 
     @property
-    def _guest(self) -> Peer | None:
+    def _extra(self) -> Peer | None:
         """The third node of the move. A third replica is not this feature's concern."""
-        return self._volume.guest if self._volume.third is None else None
+        return self._volume.extra if self._volume.third is None else None
 
     # The settings.
 
@@ -132,51 +132,51 @@ class Moves(Feature):
         if move is None or not move.is_swapped_in(record):
             is_kept = record.moved_to in volume.peers
             volume.change_record(record.confirm_move() if is_kept else record.forget_move())
-            if self._guest is not None and not resuming.is_tracked(self._guest):
-                volume.set_base(self._guest.name, 0)
-            elif self._guest is not None:
+            if self._extra is not None and not resuming.is_tracked(self._extra):
+                volume.set_base(self._extra.name, 0)
+            elif self._extra is not None:
                 # The zeroes rule: the last process knew for which of these it had sent zeroes.
                 for start, end, _ in guards.ranges_of(record.guarded):
-                    self._guest.mark_dirty(start, end - start)
+                    self._extra.mark_dirty(start, end - start)
 
     def on_placed(self, before: Move | None) -> None:
-        """Give the volume the guest that its new placement asks for."""
+        """Give the volume the extra node that its new placement asks for."""
         volume, move = self._volume, self._volume.placement.move
         names = [None if each is None else (each.leaving, each.newcomer) for each in (before, move)]
         if names[0] == names[1]:
-            guest, is_same = volume.guest, before == move
+            extra, is_same = volume.extra, before == move
             if (
-                guest is not None
-                and guest.source is not None
+                extra is not None
+                and extra.source is not None
                 and self._verify.damaged
                 and not is_same
             ):
                 # Only a replacement proves the loss of the blocks for which it sends zeroes.
-                guest.drop("the move has changed: the handshake begins anew")
+                extra.drop("the move has changed: the handshake begins anew")
             return
         self._call_off()
         self._retry_at_s, self._retry_s, self._was_slow = 0.0, RETRY_S, False
-        if self._guest is not None:
-            self._dismiss(self._guest)
-        if move is not None and (name := move.guest_in(volume.record)):
+        if self._extra is not None:
+            self._dismiss(self._extra)
+        if move is not None and (name := move.extra_in(volume.record)):
             volume.change_record(peer_names.with_newcomer(volume.record, name, self._peer.name))
             self._objection = None
-            volume.add_guest(name)
+            volume.add_extra(name)
             volume.hooks.ask_for_polls()
-            self._wiring.on_guest_changed()
+            self._wiring.on_extra_changed()
 
-    def _dismiss(self, guest: Peer) -> None:
+    def _dismiss(self, extra: Peer) -> None:
         volume = self._volume
         if volume.record.move_generation:
-            newcomers.say_retired(guest)
+            newcomers.say_retired(extra)
             volume.change_record(volume.record.confirm_move())
-        guest.drop("the move has ended")
-        volume.set_base(guest.name, 0)
-        volume.remove_guest()
-        self._wiring.on_guest_changed()
+        extra.drop("the move has ended")
+        volume.set_base(extra.name, 0)
+        volume.remove_extra()
+        self._wiring.on_extra_changed()
 
     @property
-    def wants_guest(self) -> bool:
+    def wants_extra(self) -> bool:
         """Whether the newcomer is to be connected now, or a leaving node that may take over."""
         volume, move = self._volume, self._volume.placement.move
         if self._is_undecided:
@@ -187,9 +187,9 @@ class Moves(Feature):
 
     @property
     def _is_undecided(self) -> bool:
-        """Whether the guest is the leaving node, and may still take over."""
+        """Whether the extra node is the leaving node, and may still take over."""
         volume = self._volume
-        is_swapped = self._guest is not None and bool(volume.record.move_generation)
+        is_swapped = self._extra is not None and bool(volume.record.move_generation)
         return is_swapped and former_member.may_take_over(volume)
 
     def _why_no_copy(self) -> Reason | None:
@@ -205,16 +205,16 @@ class Moves(Feature):
     # `Feature`, where these methods are described.
 
     def refuse_connection(self, name: str) -> bool:
-        volume, guest = self._volume, self._volume.guest
+        volume, extra = self._volume, self._volume.extra
         if any(name == each.name for each in volume.others()):
             return False
-        if guest is not None and guest.name == name and self.wants_guest:
+        if extra is not None and extra.name == name and self.wants_extra:
             return False
         volume.outbox.drop.append((name, "it is not the peer now", Ending.CHOSEN))
         return True
 
     def refuse_decision(self, peer: Peer, decision: Decision) -> bool:
-        if peer is not self._guest:
+        if peer is not self._extra:
             return False
         if self._volume.record.move_generation:
             self._on_leaving_node_met(peer, decision)
@@ -255,26 +255,26 @@ class Moves(Feature):
 
     @property
     def needs_poll(self) -> bool:
-        return self._guest is not None
+        return self._extra is not None
 
     def poll(self) -> None:
-        volume, guest = self._volume, self._volume.guest
-        assert guest is not None
+        volume, extra = self._volume, self._volume.extra
+        assert extra is not None
         if volume.record.move_generation:
-            self._settle(guest)
+            self._settle(extra)
             return
-        if guest.connected and not self.wants_guest:
-            guest.drop("the move does not continue now")
-        self._replace_unlisted_zeroes(guest)
-        self._replace_unproven_zeroes(guest)
+        if extra.connected and not self.wants_extra:
+            extra.drop("the move does not continue now")
+        self._replace_unlisted_zeroes(extra)
+        self._replace_unproven_zeroes(extra)
         if self._procedure.is_running:
-            if self._why_no_swap(guest) is not None:
+            if self._why_no_swap(extra) is not None:
                 self._call_off()
-        elif _is_copied(guest) and volume.now >= self._retry_at_s and not self._why_no_swap(guest):
-            if self._zeroes.are_known_to(guest):
-                self._procedure.start(self._swap(guest))
+        elif _is_copied(extra) and volume.now >= self._retry_at_s and not self._why_no_swap(extra):
+            if self._zeroes.are_known_to(extra):
+                self._procedure.start(self._swap(extra))
             else:
-                self._zeroes.tell(guest)
+                self._zeroes.tell(extra)
         self._procedure.advance()
 
     def _replace_unlisted_zeroes(self, newcomer: Peer) -> None:
@@ -298,23 +298,23 @@ class Moves(Feature):
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         """Tell the newcomer of a new generation, which all later frames carry."""
-        volume, guest = self._volume, self._guest
+        volume, extra = self._volume, self._extra
         if (old.moved_to, old.move_generation) != (new.moved_to, new.move_generation):
             volume.outbox.changed = True
-        if guest is None or not guest.connected or old.generation.id == new.generation.id:
+        if extra is None or not extra.connected or old.generation.id == new.generation.id:
             return
-        if guest.phase is Phase.SOURCE and volume.is_primary:
-            self._generations.announce(guest)
+        if extra.phase is Phase.SOURCE and volume.is_primary:
+            self._generations.announce(extra)
         else:
-            guest.drop("the generation has changed: the handshake begins anew")
+            extra.drop("the generation has changed: the handshake begins anew")
 
     # The swap.
 
-    def _why_no_swap(self, guest: Peer) -> Reason | None:
+    def _why_no_swap(self, newcomer: Peer) -> Reason | None:
         volume, peer, move = self._volume, self._peer, self._volume.placement.move
         assert move is not None
-        if not _is_copied(guest):
-            return guest.reason("newcomer-behind")
+        if not _is_copied(newcomer):
+            return newcomer.reason("newcomer-behind")
         if move.is_replacement and not peer.is_established:
             is_rival = peer.phase is Phase.SPLIT_BRAIN or identity.has_newer_generation(peer)
             if peer.is_member or is_rival or volume.contact.superseded:
@@ -325,17 +325,17 @@ class Moves(Feature):
             return volume.reason("move-awaits-switch")
         elif volume.listed:
             return volume.reason("move-needs-repair")
-        elif lacking := self._snapshots.exchange.lacking_on_guest():
-            return guest.reason("newcomer-lacks-snapshots", names=lacking)
-        elif not volume.hooks.may_join(guest):
-            return guest.reason("newcomer-forgets-marks")
+        elif lacking := self._snapshots.exchange.lacking_on_newcomer():
+            return newcomer.reason("newcomer-lacks-snapshots", names=lacking)
+        elif not volume.hooks.may_join(newcomer):
+            return newcomer.reason("newcomer-forgets-marks")
         is_changing = volume.is_changing_generation and not self._is_frozen
         is_changing = is_changing or self._holder.has_command
         is_held = (
             volume.unconfirmed_peers or volume.lease.reads_wait or self._wiring.awaits_permit()
         )
         sizes = self._sizes
-        is_growing = not sizes.served_bytes == volume.record.size_bytes == sizes.size_of(guest)
+        is_growing = not sizes.served_bytes == volume.record.size_bytes == sizes.size_of(newcomer)
         if is_changing or is_held or is_growing or volume.full or self._snapshots.is_working:
             return reason("changing")
         return None
@@ -408,7 +408,7 @@ class Moves(Feature):
         self._generations.swap(newcomer, leaving, is_provisional=is_provisional)
 
     def _change_places(self) -> None:
-        self._volume.swap_peer_and_guest()
+        self._volume.swap_peer_and_extra()
         self._wiring.on_peer_changed(self._peer)
 
     def _call_off(self) -> None:
@@ -492,41 +492,41 @@ class Moves(Feature):
 
     def status(self, link_why: str = "") -> dict[str, Any] | None:
         """Return the `move` object. `link_why` says why the newcomer is not connected."""
-        volume, move, guest = self._volume, self._volume.placement.move, self._volume.guest
+        volume, move, extra = self._volume, self._volume.placement.move, self._volume.extra
         if move is None:
             return None
         stored, progress = volume.commits.stored, None
         state, why = "waiting", quoted()
         if move.is_swapped_in(stored) and not stored.move_generation:
             state = "done"
-        elif guest is None or move.is_swapped_in(stored) or move.is_swapped_in(volume.record):
+        elif extra is None or move.is_swapped_in(stored) or move.is_swapped_in(volume.record):
             why = volume.reason("join-unconfirmed", peer=move.newcomer)
         elif move.is_cancelled:
             state = "cancelled"
         elif (cause := self._why_no_copy()) is not None:
             why = cause
-        elif guest.phase is not Phase.SOURCE or guest.source is None:
-            why = self._objection or _why_away(guest, link_why)
+        elif extra.phase is not Phase.SOURCE or extra.source is None:
+            why = self._objection or _why_away(extra, link_why)
         else:
-            remaining_bytes = guest.source.remaining_bytes
-            progress = guest.progress.forecast(remaining_bytes, volume.now) | {
+            remaining_bytes = extra.source.remaining_bytes
+            progress = extra.progress.forecast(remaining_bytes, volume.now) | {
                 # Earlier connections have copied a part, which this one's progress does not count.
                 "done_bytes": max(0, volume.size_bytes - remaining_bytes),
-                "rate_limit_bytes_per_s": volume.throttle.limit(guest.status.throttle),
+                "rate_limit_bytes_per_s": volume.throttle.limit(extra.status.throttle),
             }
-            cause = self._why_no_swap(guest) if _is_copied(guest) else None
+            cause = self._why_no_swap(extra) if _is_copied(extra) else None
             if cause is None or cause.name == "newcomer-lacks-snapshots":
                 state = "copying"
-            why = cause or (guest.reason("newcomer-slow") if self._was_slow else why)
+            why = cause or (extra.reason("newcomer-slow") if self._was_slow else why)
         names = {"from": move.leaving, "to": move.newcomer}
         return names | {"state": state, "why": why.why, "progress": progress}
 
 
-def _is_copied(guest: Peer) -> bool:
-    return guest.source is not None and guest.source.is_complete
+def _is_copied(newcomer: Peer) -> bool:
+    return newcomer.source is not None and newcomer.source.is_complete
 
 
-def _why_away(guest: Peer, link_why: str) -> Reason:
-    if guest.absence.refusal:
-        return guest.reason("peer-refuses", refusal=guest.absence.refusal)
-    return quoted(link_why) if link_why else guest.reason("away")
+def _why_away(newcomer: Peer, link_why: str) -> Reason:
+    if newcomer.absence.refusal:
+        return newcomer.reason("peer-refuses", refusal=newcomer.absence.refusal)
+    return quoted(link_why) if link_why else newcomer.reason("away")

@@ -15,16 +15,16 @@ REFUSED: Final = "NEWCOMER_REFUSED"
 RETIRED: Final = "REPLICA_RETIRED"
 
 
-def objection(guest: Peer, decision: Decision) -> Reason | None:
+def objection(newcomer: Peer, decision: Decision) -> Reason | None:
     """Return why this newcomer is not resynced. Its handshake must never change this replica."""
-    volume, theirs = guest.volume, guest.their_hello
+    volume, theirs = newcomer.volume, newcomer.their_hello
     assert theirs is not None
     if decision.action is Action.REFUSE:
         return decision.cause
     if not theirs.moves:
-        return guest.reason("cannot-move")
+        return newcomer.reason("cannot-move")
     if theirs.arbiter != volume.arbiter_id:
-        return guest.reason("newcomer-other-arbiter")
+        return newcomer.reason("newcomer-other-arbiter")
     is_known = any(peer.node_id == theirs.node_id for peer in volume.peers.values())
     is_larger = theirs.size_bytes > volume.size_bytes and not theirs.fresh
     is_resumed = theirs.fresh and decision.action is Action.RESYNC_SOURCE
@@ -32,14 +32,14 @@ def objection(guest: Peer, decision: Decision) -> Reason | None:
     is_rewound = decision.action is Action.AWAIT_YIELD and bool(theirs.lineage[0].former)
     is_overwritten = decision.action is Action.FULL_SOURCE or is_resumed or is_rewound
     if is_known or is_larger or not is_overwritten:
-        return guest.reason("newcomer-not-blank")
+        return newcomer.reason("newcomer-not-blank")
     return None
 
 
-def refuse(guest: Peer, cause: Reason) -> None:
+def refuse(newcomer: Peer, cause: Reason) -> None:
     """Close the newcomer's connection, and tell it why."""
-    guest.drop(cause.why)
-    guest.send_control(Type.GOODBYE, {"code": REFUSED, "sentence": cause.why[:500]})
+    newcomer.drop(cause.why)
+    newcomer.send_control(Type.GOODBYE, {"code": REFUSED, "sentence": cause.why[:500]})
 
 
 def on_retire(peer: Peer) -> None:

@@ -178,7 +178,7 @@ class Checkpoints:
         if not volume.intents.any_ended(number):
             return
         self._checkpointing = True
-        awaited = [each for each in volume.others() if each.is_named or not each.is_guest]
+        awaited = [each for each in volume.others() if each.is_named or not each.is_extra]
         mirrors = [peer for peer in awaited if peer.mirroring]
         clear_on_peers = [self._clear_on_peer_later(peer) for peer in mirrors]
         barrier = self._slots_barrier = Barrier(

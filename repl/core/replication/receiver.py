@@ -167,18 +167,18 @@ class Receiver:
             self.queued_seq = seq
         self._last_seq = seq
         volume.received_writes += index - first
-        if volume.guest is not None:
+        if volume.extra is not None:
             for frame in frames[first:index]:
-                self._log_for_guest(frame[1], frame[2], frame[3])
+                self._log_for_extra(frame[1], frame[2], frame[3])
         return index
 
-    def _log_for_guest(self, seq: int, offset: int, length: int) -> None:
-        """Remember a change that the guest may lack. This node may become its source."""
+    def _log_for_extra(self, seq: int, offset: int, length: int) -> None:
+        """Remember a change that the extra node may lack. This node may become its source."""
         volume = self._volume
         if volume.third is not None:
             self._second_log.entries.append((seq, offset, length))
-        elif volume.guest is not None:
-            volume.guest.mark_unsent(offset, length)
+        elif volume.extra is not None:
+            volume.extra.mark_unsent(offset, length)
 
     def begin_second_log(self) -> None:
         """Record that the third node is a new one, for which no frame so far was logged."""
@@ -301,9 +301,9 @@ class Receiver:
             self._unsynced.add_all(spans)
             if volume.third is not None:
                 self._second_log.entries.extend(news.entries)
-            elif volume.guest is not None:
+            elif volume.extra is not None:
                 for offset, length in spans:
-                    volume.guest.mark_unsent(offset, length)
+                    volume.extra.mark_unsent(offset, length)
         self.applied_seq = news.applied_seq
         self._received_seq = news.received_seq
         self._lane_sync_seq = news.sync_wanted_seq
@@ -454,7 +454,7 @@ class Receiver:
                 self._volume.coverage.on_hole_zeroed(offset, length)
             self._queue(job)
             return
-        self._log_for_guest(seq, offset, length)
+        self._log_for_extra(seq, offset, length)
         if kind in _RESYNC:
             self.on_resynced(seq, offset, length)
         else:

@@ -67,7 +67,7 @@ class Trims:
         volume = self._volume
         if volume.gate.is_on or volume.intents.unlinked:
             return True
-        return not all(peer.is_established for peer in volume.peers_and_guest())
+        return not all(peer.is_established for peer in volume.peers_and_extra())
 
     def on_surveyed(self, op: Op, parts: list[Span]) -> None:
         """Continue a trim, of whose range only these ascending parts hold data.

@@ -162,8 +162,8 @@ class ClientWrites:
             elif must_know and peer.keeps_log:
                 write.holds += 1
                 peer.unreceived.append(peer.sent_seq, write)
-        if volume.guest is not None:
-            _replicate_to_guest(volume.guest, write)
+        if volume.extra is not None:
+            _replicate_to_extra(volume.extra, write)
         assert write.waiting >= len(volume.record.lineage[0].members), (
             "all-members rule: one is not waited for"
         )
@@ -449,12 +449,12 @@ class ClientWrites:
         A peer may have reported them already, so no log has them.
         """
         self._volume.lane.recall()
-        guest = self._volume.guest
+        extra = self._volume.extra
         for write in self._applying.values():
             for peer in self._volume.peers.values():
                 peer.mark_dirty(write.intent_offset, write.intent_bytes)
-            if guest is not None:
-                guest.mark_unsent(write.intent_offset, write.intent_bytes)
+            if extra is not None:
+                extra.mark_unsent(write.intent_offset, write.intent_bytes)
 
     def abandon(self) -> None:
         """Drop all requests without a reply, after a forced step-down or a disk failure."""
@@ -678,16 +678,16 @@ def replicate(peer: Peer, write: Write, flags: int) -> None:
             peer.ask_sync()
 
 
-def _replicate_to_guest(guest: Peer, write: Write) -> None:
-    """Send a write to the guest, or mark it for later. Only a follower is waited for."""
-    source = guest.source
+def _replicate_to_extra(extra: Peer, write: Write) -> None:
+    """Send a write to the extra node, or mark it for later. Only a follower is waited for."""
+    source = extra.source
     payload_bytes = write.length if write.kind is _WRITE else 0
-    if guest is guest.volume.third and (guest.is_named or guest.phase is Phase.JOINING):
-        replicate(guest, write, 0)
-    elif source is None or not guest.mirroring:
-        guest.mark_dirty(write.intent_offset, write.intent_bytes)
+    if extra is extra.volume.third and (extra.is_named or extra.phase is Phase.JOINING):
+        replicate(extra, write, 0)
+    elif source is None or not extra.mirroring:
+        extra.mark_dirty(write.intent_offset, write.intent_bytes)
     elif source.takes_write(write.offset, write.length, payload_bytes):
-        replicate(guest, write, 0)
+        replicate(extra, write, 0)
 
 
 def _mark_for_absent(peer: Peer, write: Write) -> None:

@@ -85,7 +85,7 @@ class Pace:
     @property
     def priority(self) -> ResyncPriority:
         """The priority in effect. A move beside a peer that is in sync restores no redundancy."""
-        is_newcomer = self._peer.is_guest and self._volume.third is None
+        is_newcomer = self._peer.is_extra and self._volume.third is None
         if is_newcomer and self._volume.established_members():
             return ResyncPriority.CLIENTS
         return self._volume.throttle.own.priority

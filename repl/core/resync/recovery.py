@@ -81,8 +81,8 @@ def owed_by_source(target: Peer) -> list[Bitmap]:
     """Return the bitmaps that this node, as a source, must add to its dirty bitmap."""
     volume = target.volume
     remaining, suspect = volume.maps.remaining, volume.intents.suspect
-    if volume.third is not None and (target.is_guest or not volume.record.crashed):
-        # Only a crash loses the logs, and the start after it has marked the intents for the guest.
+    if volume.third is not None and (target.is_extra or not volume.record.crashed):
+        # Only a crash loses the logs, and the next start has marked the intents for the extra node.
         return [remaining]
     return [remaining] if is_exact(target) else [remaining, suspect]
 

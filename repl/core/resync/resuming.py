@@ -55,29 +55,29 @@ def revisit_listed(target: Peer) -> None:
         target.mark_dirty(start, end - start)
 
 
-def before_guest_becomes_peer(guest: Peer) -> None:
+def before_extra_becomes_peer(extra: Peer) -> None:
     """Mark the writes that a resync's target has not applied.
 
     A checkpoint that has begun does not wait for it, and `before_intents_are_cleared` will no
     longer be about this node.
     """
-    if guest.source is None or guest.is_named:
+    if extra.source is None or extra.is_named:
         return
-    for seq, offset, length in guest.recent:
-        if seq > guest.acked_seq:
-            guest.mark_unsent(offset, length)
+    for seq, offset, length in extra.recent:
+        if seq > extra.acked_seq:
+            extra.mark_unsent(offset, length)
 
 
-def before_intents_are_cleared(guest: Peer) -> None:
-    """Make the commit that clears write intents store all that the guest may lack.
+def before_intents_are_cleared(extra: Peer) -> None:
+    """Make the commit that clears write intents store all that the extra node may lack.
 
-    No checkpoint waits for a guest. A write that it has applied is under its own intents. One that
-    it has not applied needs a dirty bit, once this node's intent is gone.
+    No checkpoint waits for an extra node. A write that it has applied is under its own intents. One
+    that it has not applied needs a dirty bit, once this node's intent is gone.
     """
-    volume = guest.volume
-    for seq, offset, length in reversed(guest.recent):
-        if seq <= guest.acked_seq:
+    volume = extra.volume
+    for seq, offset, length in reversed(extra.recent):
+        if seq <= extra.acked_seq:
             break
         if not volume.intents.bitmap.all_in(offset, length):
-            guest.mark_unsent(offset, length)
+            extra.mark_unsent(offset, length)
     volume.commits.request(with_maps=True)

@@ -359,7 +359,7 @@ class Source:
     def on_carried(self, entries: list[tuple[int, int, int]], acked_seq: int) -> None:
         """Take the writes (seq, offset, length) that the lane has sent, as if each was launched."""
         self._written_s = self._volume.now
-        is_newcomer = self._peer.is_guest and not self._peer.is_named
+        is_newcomer = self._peer.is_extra and not self._peer.is_named
         for seq, offset, length in entries:
             if self._chunks:
                 self._invalidate_chunks(offset, length)
@@ -516,7 +516,7 @@ class Source:
     @property
     def _is_newcomer(self) -> bool:
         """Whether the target is that of a move. A third replica may have the only good copy."""
-        return self._peer.is_guest and self._peer is not self._volume.third
+        return self._peer.is_extra and self._peer is not self._volume.third
 
     @property
     def lost_blocks(self) -> frozenset[int]:
@@ -583,7 +583,7 @@ class Source:
             return False
         if not self._dirty.any_in(offset, length):
             return True
-        if peer.is_guest:
+        if peer.is_extra:
             return False  # only its own bitmap may tell of a write that it lacks
         return peer.missed.blocks is not None and not peer.missed.blocks.any_in(offset, length)
 
@@ -709,7 +709,7 @@ class Source:
     def _done(self, offset: int, length: int) -> None:
         before_bytes = self._dirty.set_bytes
         self._dirty.clear(offset, length)
-        if self._peer.is_guest or self._volume.third is not None:
+        if self._peer.is_extra or self._volume.third is not None:
             self._keep_unsent(offset, length)
         done_bytes = max(0, before_bytes - self._dirty.set_bytes)
         self._peer.progress.done(done_bytes, self._volume.now)
@@ -791,7 +791,7 @@ class Source:
 
     def _end_crash_recovery(self) -> None:
         peer, volume = self._peer, self._volume
-        if not peer.is_guest:
+        if not peer.is_extra:
             volume.change_record(volume.record.finish_crash_recovery())
             volume.intents.clear_suspects()
             volume.commits.empty(MapName.REMAINING)

@@ -256,18 +256,18 @@ class Cuts:
 
     def _equal_newcomer(self) -> Peer | None:
         """Return a newcomer whose stream leads to this replica's content. No cut waits for it."""
-        guest = self._volume.guest
-        if guest is None or guest.source is None or self._exchange.of_guest is None:
+        extra = self._volume.extra
+        if extra is None or extra.source is None or self._exchange.of_extra is None:
             return None
-        if guest is self._volume.third:
+        if extra is self._volume.third:
             return None  # it fetches snapshots once it is in sync
-        return guest if guest.source.is_complete else None
+        return extra if extra.source.is_complete else None
 
     def on_answer(self, peer: Peer, fields: Fields) -> None:
         """Handle CUT_ANSWER."""
         snapshot_id, error = fields.number("id"), fields.text("error")
         if self._snapshot is not None and self._snapshot.id == snapshot_id:
-            answer = self._followers_answer if peer.is_guest else self._answer
+            answer = self._followers_answer if peer.is_extra else self._answer
             answer.set(error)
 
     def _verdict(self, snapshot: Snapshot, error: str, answered: Awaited[str]) -> Verdict:
@@ -310,8 +310,8 @@ class Cuts:
             assert exchange.peer is not None
             is_leader = volume.is_primary or volume.record.node_id < exchange.peer.node_id
             is_needed = exchange.needs_anchor or exchange.theirs.needs_anchor
-            if exchange.of_guest is not None and self._equal_newcomer() is not None:
-                is_needed |= exchange.of_guest.needs_anchor
+            if exchange.of_extra is not None and self._equal_newcomer() is not None:
+                is_needed |= exchange.of_extra.needs_anchor
             is_needed |= exchange.of_third.needs_anchor
             if is_needed and is_leader and self.judge("", ANCHOR).ok:
                 self.take(CutOrder("", ANCHOR, self._on_anchored))

@@ -70,7 +70,7 @@ class Exchange:
         self._urgent = urgent
         self.peer: Peer | None = next(iter(volume.peers.values()), None)
         self._with_peer = Dialogue()
-        self._with_guest = Dialogue()
+        self._with_extra = Dialogue()
         #: The node id of the replica that has sent `theirs`, or 0.
         self._heard_from = 0
         #: The peer's last HELLO was from a release without snapshots.
@@ -172,7 +172,7 @@ class Exchange:
     @property
     def of_third(self) -> SnapshotListing:
         """The listing that the third replica has sent on its present connection, or none."""
-        listing = self.of_guest if self._volume.third is not None else None
+        listing = self.of_extra if self._volume.third is not None else None
         return listing or _NO_LISTING
 
     @property
@@ -186,21 +186,21 @@ class Exchange:
         return self.theirs if source is self.peer else self.of_follower
 
     def _dialogue_with(self, peer: Peer) -> Dialogue:
-        return self._with_guest if peer.is_guest else self._with_peer
+        return self._with_extra if peer.is_extra else self._with_peer
 
     def room_bytes_of(self, peer: Peer) -> int:
-        """Return the space for snapshots that the peer or the guest has reported last."""
+        """Return the space for snapshots that the peer or the extra node has reported last."""
         return self._dialogue_with(peer).room_bytes
 
     @property
-    def of_guest(self) -> SnapshotListing | None:
-        """The listing that the guest has sent on its present connection."""
-        dialogue = self._with_guest
-        return dialogue.listing if dialogue.is_current(self._volume.guest) else None
+    def of_extra(self) -> SnapshotListing | None:
+        """The listing that the extra node has sent on its present connection."""
+        dialogue = self._with_extra
+        return dialogue.listing if dialogue.is_current(self._volume.extra) else None
 
-    def lacking_on_guest(self) -> list[str]:
+    def lacking_on_newcomer(self) -> list[str]:
         """Return the names of the snapshots that a newcomer needs before the peer may leave."""
-        listing, doubted = self.of_guest or SnapshotListing(), self._keeper.index.doubted
+        listing, doubted = self.of_extra or SnapshotListing(), self._keeper.index.doubted
         # A doubted copy will do only where this node has no better one to give.
         held = {each.id for each in listing.snapshots} - {*listing.doubted}.difference(doubted)
         # It cannot fetch a suspect copy, and that stays when the peer leaves.
@@ -283,7 +283,7 @@ class Exchange:
         self._remember_deleted(self.theirs.deleted)
         self.peer = peer
         self.is_peer_old = False
-        self._with_peer.take_over(self._with_guest, peer)
+        self._with_peer.take_over(self._with_extra, peer)
         self._heard_from = peer.node_id if self.is_current else 0
 
     def retry_now(self) -> None:
@@ -297,7 +297,7 @@ class Exchange:
         if "snapshots" not in body or peer.phase not in AGREED:
             return
         dialogue.hear(peer, listing_from(body))
-        if not peer.is_guest:
+        if not peer.is_extra:
             self._heard_from = peer.node_id
             self._volume.outbox.changed = True
         self._relay_deletions()
@@ -319,7 +319,7 @@ class Exchange:
         ids = fields.number("id"), fields.number("base")
         index = self._keeper.index
         # Only a node without any copy asks for a doubted one. A newcomer waits for a better one.
-        unfit = {ids[1], *(self._undecided() if peer.is_guest else ())}
+        unfit = {ids[1], *(self._undecided() if peer.is_extra else ())}
         is_held = all(map(index.find, ids)) and not unfit.intersection(ids, index.doubted)
 
         bytes_max = min(wire.PAYLOAD_BYTES_MAX, self._volume.link_load.piece_bytes(peer.name))
@@ -424,7 +424,7 @@ class Exchange:
             return
         deleted, unnamed = {*self._deleted, *self.theirs.deleted}, {self._state.image_id}
         is_fetched = self.is_current and (keeper.is_fetching or self.theirs.is_fetching)
-        if is_fetched or (self.of_guest is not None and self.of_guest.is_fetching):
+        if is_fetched or (self.of_extra is not None and self.of_extra.is_fetching):
             anchors = [each.id for each in index.snapshots if each.kind == ANCHOR]
             unnamed.update(anchors[-1:])
         dropped = [
@@ -469,11 +469,11 @@ class Exchange:
         return renamed
 
     def _tell(self) -> None:
-        guest = self._volume.guest
+        extra = self._volume.extra
         if self.peer is not None and self.is_expected:
             self._tell_one(self.peer, self._with_peer)
-        if guest is not None and guest.mirroring and self._state.keeps_snapshots:
-            self._tell_one(guest, self._with_guest)
+        if extra is not None and extra.mirroring and self._state.keeps_snapshots:
+            self._tell_one(extra, self._with_extra)
 
     def _tell_one(self, peer: Peer, dialogue: Dialogue) -> None:
         keeper, index = self._keeper, self._keeper.index
@@ -487,7 +487,7 @@ class Exchange:
             self.in_use,
             keeper.is_fetching,
             self.needs_anchor,
-            peer.is_guest and peer is not self._volume.third,
+            peer.is_extra and peer is not self._volume.third,
             tuple(sorted(self.damaged))[-DAMAGED_MAX:],
             self.checked,
             self._damaged_beside(peer),

@@ -65,7 +65,7 @@ class Lacks:
     def _lacking_on_follower(self) -> list[tuple[str, Snapshot]]:
         """Only the primary hears of the follower's snapshots, and only it can supply them."""
         follower = self._volume.third
-        listing = self._exchange.of_guest
+        listing = self._exchange.of_extra
         if follower is None or listing is None or not follower.is_established:
             return []
         here = {each.id for each in self._keeper.index.snapshots}

@@ -98,7 +98,7 @@ class Feature:
         """Whether something runs that needs a timer."""
         return False
 
-    # A connection, from its start to its end. The peer may be the guest, unless stated otherwise.
+    # A connection, from start to end. The peer may be the extra node, unless stated otherwise.
 
     def refuse_connection(self, name: str) -> bool:
         """Close this node's new connection if the feature does not want it, and return True."""
@@ -129,7 +129,7 @@ class Feature:
         """The decision has accepted the peer as a replica of this volume."""
 
     def on_handshake_agreed(self, peer: Peer) -> None:
-        """The handshake with the peer, not the guest, has ended. A resync of some kind begins."""
+        """The handshake with the peer, not the extra node, has ended. Some resync begins."""
 
     def on_becoming_target(self) -> None:
         """A resync is about to make this replica inconsistent."""
@@ -157,4 +157,4 @@ class Feature:
         """Take the feature's fields of the GOODBYE that has ended the connection."""
 
     def on_peer_changed(self, peer: Peer) -> None:
-        """This node has become the peer, and the former peer the guest."""
+        """This node has become the peer, and the former peer the extra node."""

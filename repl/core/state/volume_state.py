@@ -282,15 +282,15 @@ class VolumeState:
         self.peers: dict[str, Peer] = {}
         #: The node that is linked to this one without being its peer: the third node of a move, or
         #: the third replica. It has no vote.
-        self.guest: Peer | None = None
-        #: The guest if it is a third replica, and otherwise None.
+        self.extra: Peer | None = None
+        #: The extra node if it is a third replica, and otherwise None.
         self.third: Peer | None = None
-        self._guests_added = 0
-        guest_name = placement.guest_in(record)
+        self._extras_added = 0
+        extra_name = placement.extra_in(record)
         unlinked_names = placement.unlinked_in(record)
         for peer_name in maps.dirty:
-            if peer_name == guest_name:
-                self._make_guest(peer_name, is_third=bool(placement.others))
+            if peer_name == extra_name:
+                self._make_extra(peer_name, is_third=bool(placement.others))
             elif peer_name in unlinked_names:
                 self.intents.unlinked[peer_name] = maps.dirty[peer_name]
             else:
@@ -347,7 +347,7 @@ class VolumeState:
         if new.size_bytes != old.size_bytes:
             self.size_bytes = new.size_bytes
             self.outbox.resized = self.outbox.changed = True
-            for peer in self.peers_and_guest():
+            for peer in self.peers_and_extra():
                 if peer.missed.blocks is not None:
                     peer.missed.blocks.resize(new.size_bytes, self.maps.remaining.block_shift)
         self.hooks.on_record_stored(old, new)
@@ -444,7 +444,7 @@ class VolumeState:
     def set_role(self, role: Role) -> None:
         """Switch the role in memory. Only `Roles` does that."""
         self.is_primary = role is Role.PRIMARY
-        self.outbox.changed = True  # the role decides whether the worker connects to a guest
+        self.outbox.changed = True  # the role decides whether the worker connects to an extra node
         self.syncs.unsynced.add_unknown()  # a former process, or the peer, may have written
 
     @property
@@ -515,7 +515,7 @@ class VolumeState:
 
         Only a primary has such a handshake with both other replicas.
         """
-        levels = [each.terms.failover_level for each in self.peers_and_guest()]
+        levels = [each.terms.failover_level for each in self.peers_and_extra()]
         return all(level >= 1 for level in (self.failover_level, *levels))
 
     @property
@@ -563,36 +563,36 @@ class VolumeState:
 
     def send_status(self) -> None:
         """Send this node's role, disk state and resync settings to all connected peers."""
-        for peer in self.peers_and_guest():
+        for peer in self.peers_and_extra():
             if peer.phase is not Phase.DOWN:
                 peer.send_status({})
 
-    def peers_and_guest(self) -> list[Peer]:
+    def peers_and_extra(self) -> list[Peer]:
         """Return all nodes that may have a connection."""
         peers = list(self.peers.values())
-        return peers if self.guest is None else [*peers, self.guest]
+        return peers if self.extra is None else [*peers, self.extra]
 
-    def add_guest(self, name: str, *, is_third: bool = False) -> None:
-        """Take a guest, for which the record must have an entry."""
+    def add_extra(self, name: str, *, is_third: bool = False) -> None:
+        """Take an extra node, for which the record must have an entry."""
         like = self.maps.remaining
         self.maps.dirty[name] = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
-        self._make_guest(name, is_third=is_third)
+        self._make_extra(name, is_third=is_third)
         self.outbox.changed = True
 
-    def _make_guest(self, name: str, *, is_third: bool) -> None:
-        assert self.guest is None and name not in self.peers
+    def _make_extra(self, name: str, *, is_third: bool) -> None:
+        assert self.extra is None and name not in self.peers
         # Parts that outlive a move tell connections apart by their numbers alone.
-        self._guests_added += 1
-        self.guest = Peer(self, name, self._guests_added << 32)
-        self.third = self.guest if is_third else None
+        self._extras_added += 1
+        self.extra = Peer(self, name, self._extras_added << 32)
+        self.third = self.extra if is_third else None
 
-    def remove_guest(self) -> None:
-        """Forget the guest, which must be disconnected and have no base."""
-        guest, self.guest = self.guest, None
+    def remove_extra(self) -> None:
+        """Forget the extra node, which must be disconnected and have no base."""
+        extra, self.extra = self.extra, None
         self.third = None
-        assert guest is not None and not guest.connected
-        assert not self.record.peer(guest.name).base_to, "bitmap-base rule: no bitmap is kept"
-        del self.maps.dirty[guest.name]
+        assert extra is not None and not extra.connected
+        assert not self.record.peer(extra.name).base_to, "bitmap-base rule: no bitmap is kept"
+        del self.maps.dirty[extra.name]
         self.outbox.changed = True
 
     @property
@@ -604,14 +604,14 @@ class VolumeState:
         """Forget the third node, which must be disconnected, but go on marking changes for it."""
         third = self.third
         assert third is not None and not third.connected
-        self.guest = self.third = None
+        self.extra = self.third = None
         self.intents.unlinked[third.name] = self.maps.dirty[third.name]
         self.outbox.changed = True
 
     def link_third(self, name: str) -> None:
         """Take an unlinked node as the third one, with its dirty bitmap."""
         del self.intents.unlinked[name]
-        self._make_guest(name, is_third=True)
+        self._make_extra(name, is_third=True)
         self.outbox.changed = True
 
     def forget_unlinked(self, name: str) -> None:
@@ -620,15 +620,15 @@ class VolumeState:
         del self.intents.unlinked[name]
         del self.maps.dirty[name]
 
-    def swap_peer_and_guest(self) -> None:
-        """Make the guest the peer, and the disconnected peer the guest."""
-        guest = self.guest
-        assert guest is not None and len(self.peers) == 1
-        self.guest = self.peers.popitem()[1]
-        assert not self.guest.connected
-        self.peers[guest.name] = guest
+    def swap_peer_and_extra(self) -> None:
+        """Make the extra node the peer, and the disconnected peer the extra node."""
+        extra = self.extra
+        assert extra is not None and len(self.peers) == 1
+        self.extra = self.peers.popitem()[1]
+        assert not self.extra.connected
+        self.peers[extra.name] = extra
         if self.third is not None:
-            self.third = self.guest
+            self.third = self.extra
         self.outbox.changed = True
 
     # Output.
@@ -764,9 +764,9 @@ class Peer:
         return self.phase is not Phase.DOWN
 
     @property
-    def is_guest(self) -> bool:
+    def is_extra(self) -> bool:
         """Whether this node is linked without being the peer. It then has no vote."""
-        return self.volume.guest is self
+        return self.volume.extra is self
 
     @property
     def shows_data(self) -> bool:

@@ -103,7 +103,7 @@ class Links:
         return next((link for link in self.all if link.pair.peer is peer), None)
 
     def on_peer_changed(self, peer: Peer) -> None:
-        """Let the peer and the guest change places."""
+        """Let the peer and the extra node change places."""
         former = self.peer
         assert former is not None
         if self._volume.third is None:

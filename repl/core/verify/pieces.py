@@ -283,7 +283,7 @@ class _Check(Check):
     def _is_leaving_out(self) -> bool:
         """Whether a replica will be in sync without the blocks that stay lost."""
         volume, move = self._replicas.volume, self._replicas.volume.placement.move
-        is_replacing = volume.guest is not None and move is not None and move.is_replacement
+        is_replacing = volume.extra is not None and move is not None and move.is_replacement
         is_copying = any(
             peer.source is not None and not peer.is_established for peer in volume.others()
         )

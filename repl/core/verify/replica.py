@@ -164,7 +164,7 @@ class LocalReplica:
 
     @property
     def _newcomer(self) -> Peer | None:
-        return self._volume.guest if self._volume.third is None else None
+        return self._volume.extra if self._volume.third is None else None
 
     def _unreached_by(self, step: VerifyStep, source: Peer) -> Peer | None:
         """Return the node that needs a resync of the blocks which this replica gets from `source`.
@@ -174,7 +174,7 @@ class LocalReplica:
         """
         volume = self._volume
         if volume.third is None:
-            return volume.guest
+            return volume.extra
         remaining = next(each for each in volume.others() if each is not source)
         if step is VerifyStep.REPAIR:
             return None if remaining.is_established else remaining

@@ -266,7 +266,7 @@ class Verification(Feature):
     def on_frame(self, peer: Peer, frame: Frame) -> None:
         """Handle a frame of a comparison. Raises `PeerError` if it breaks the protocol."""
         kind = frame[0]
-        if peer.is_guest and peer is not self._volume.third:
+        if peer.is_extra and peer is not self._volume.third:
             if kind is Type.VERIFY_ANSWER:
                 self.zeroes.on_answer(peer, frame)
             return

@@ -60,9 +60,9 @@ class Zeroes:
             self._procedure.start(self._tell(self._pair))
         self._procedure.advance()
 
-    def on_answer(self, guest: Peer, frame: Frame) -> None:
-        """Handle a guest's VERIFY_ANSWER. Raises `PeerError`."""
-        if self._pair is not None and self._pair.peer is guest:
+    def on_answer(self, extra: Peer, frame: Frame) -> None:
+        """Handle an extra node's VERIFY_ANSWER. Raises `PeerError`."""
+        if self._pair is not None and self._pair.peer is extra:
             self._pair.on_answer(frame)
 
     def forget(self) -> None:

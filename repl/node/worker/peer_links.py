@@ -127,10 +127,10 @@ class PeerLinks:
         # A peer that was removed from the cluster while this node was down has no link.
         to_peer = self._links.get("".join(core.peer_names))
         status = of_core(LinkAdvice()) if to_peer is None else to_peer.status(of_core, cut_by)
-        to_guest, replicas = self._links.get(core.guest_name), status["replicas"]
-        if to_guest is not None and replicas is not None and replicas["third"] is not None:
-            to_guest.describe_third(replicas["third"], cut_by)
-        elif to_guest is not None:
-            why = f"{cut_by} disconnected the volume" if cut_by else to_guest.why_apart()
+        to_extra, replicas = self._links.get(core.extra_name), status["replicas"]
+        if to_extra is not None and replicas is not None and replicas["third"] is not None:
+            to_extra.describe_third(replicas["third"], cut_by)
+        elif to_extra is not None:
+            why = f"{cut_by} disconnected the volume" if cut_by else to_extra.why_apart()
             status["move"] = cast(MoveStatus, core.query(queries.move, why))
         return status

@@ -314,7 +314,7 @@ class ServedVolume:
         self._engine.command(
             actions.TakePlacement(settings.placement, "".join(settings.peer_names))
         )
-        self._links.reconfigure(settings, keep=(*core.peer_names, core.guest_name))
+        self._links.reconfigure(settings, keep=(*core.peer_names, core.extra_name))
         self._point_forwarding()
         present = core.query(queries.throttle_settings)
         throttle = replace(present, priority=ResyncPriority(settings.volume.resync_priority))

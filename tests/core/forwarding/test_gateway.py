@@ -121,7 +121,7 @@ def test_generation_that_the_peer_knows_does_not_cover_its_absence(both):
         ("a", 2, True, {"b": "superseded", "c": "superseded"}),
     ],
 )
-@pytest.mark.parametrize("returns_as", ["guest", "host"])
+@pytest.mark.parametrize("returns_as", ["forwarder", "host"])
 def test_node_that_was_away_replays_only_what_is_safe(
     both, client, block, restarts, closed, returns_as
 ):

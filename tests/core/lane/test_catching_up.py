@@ -117,10 +117,10 @@ def test_the_secondary_counts_the_frame_as_unsynced(script: Script) -> None:
     assert unsynced.written_bytes == before + SPAN[1]
 
 
-def _fold_beside(script: Script, node: Node, **guests: object) -> None:
+def _fold_beside(script: Script, node: Node, **extras: object) -> None:
     """Let the lanes carry a write. This core has further nodes just while it folds that."""
     fold = node.core.lane.fold
-    facts = {name: property(lambda _state, it=guest: it) for name, guest in guests.items()}
+    facts = {name: property(lambda _state, it=extra: it) for name, extra in extras.items()}
 
     def fold_beside(journal: Journal) -> None:
         with mock.patch.multiple(type(node.core.state), create=True, **facts):
@@ -137,15 +137,15 @@ def test_the_secondary_logs_the_frame_for_a_third_replica(script: Script) -> Non
 
 
 def test_the_secondary_marks_the_frame_for_a_newcomer(script: Script) -> None:
-    guest = mock.Mock()
-    _fold_beside(script, script.world.beta, guest=guest)
-    guest.mark_unsent.assert_called_once_with(*SPAN)
+    extra = mock.Mock()
+    _fold_beside(script, script.world.beta, extra=extra)
+    extra.mark_unsent.assert_called_once_with(*SPAN)
 
 
 def test_a_resync_to_a_lagging_newcomer_skips_the_write(script: Script) -> None:
-    guest = mock.Mock(mirroring=True)
-    _fold_beside(script, script.world.alpha, guest=guest)
-    guest.source.skip.assert_called_once_with(*SPAN)
+    extra = mock.Mock(mirroring=True)
+    _fold_beside(script, script.world.alpha, extra=extra)
+    extra.source.skip.assert_called_once_with(*SPAN)
 
 
 def test_the_write_counts_as_missed_by_an_absent_peer(script: Script) -> None:

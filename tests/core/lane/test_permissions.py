@@ -140,16 +140,16 @@ def test_frames_are_refused_on_a_resync_target_that_saves_old_blocks(
     assert _permit(world.beta.core).refusal is why
 
 
-def test_writes_are_refused_beside_a_named_guest_that_no_flush_awaits(
+def test_writes_are_refused_beside_a_named_extra_that_no_flush_awaits(
     world: World, force: Force
 ) -> None:
     state = world.alpha.core.state
     awaited = state.named()
-    guest = SimpleNamespace(
+    extra = SimpleNamespace(
         phase=Phase.ESTABLISHED, is_named=True, is_in_sync=True, mirroring=False
     )
     force(state, "named", lambda: awaited)
-    force(state, "guest", guest)
+    force(state, "extra", extra)
     assert _permit(world.alpha.core).refusal is Decline.MEMBER
 
 
@@ -216,10 +216,10 @@ def test_a_newcomer_is_sent_writes_while_it_keeps_up(
     is_mirroring: bool, is_keeping_up: bool, is_sent: bool
 ) -> None:
     source = SimpleNamespace(is_keeping_up=is_keeping_up)
-    guest: Any = SimpleNamespace(
-        mirroring=is_mirroring, is_named=False, is_guest=True, source=source
+    extra: Any = SimpleNamespace(
+        mirroring=is_mirroring, is_named=False, is_extra=True, source=source
     )
-    assert is_sent_writes(guest) == is_sent
+    assert is_sent_writes(extra) == is_sent
 
 
 def _trims(volume: Volume, unit_bytes: int = 4096) -> object:

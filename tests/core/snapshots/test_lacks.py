@@ -23,7 +23,7 @@ class Scene:
             peer=SimpleNamespace(name="beta", is_established=True),
             is_current=True,
             needs_anchor=False,
-            of_guest=None,
+            of_extra=None,
             theirs=SimpleNamespace(snapshots=held["beta"], is_fetching=False, needs_anchor=False),
             known=lambda: [self.snapshot],
             is_only_suspect=lambda _snapshot_id: False,
@@ -34,7 +34,7 @@ class Scene:
         """Add gamma, which holds no snapshot. Return its listing."""
         self.volume.third = SimpleNamespace(name="gamma", is_established=is_in_sync)
         listing = SimpleNamespace(snapshots=(), is_fetching=False, needs_anchor=False)
-        self.exchange.of_guest = self.exchange.of_third = self.exchange.of_follower = listing
+        self.exchange.of_extra = self.exchange.of_third = self.exchange.of_follower = listing
         return listing
 
     def fetch(self, *, needs_anchor=False):

@@ -224,7 +224,7 @@ def the_zeroes_are_sent_again_after_the_newcomer_was_told(rebuild: Rebuild) -> N
     pair.checker.plant(rebuild.staying, AT, 1)
     rebuild.send_zeroes()
     pair.until(lambda: pair.checker.stored(rebuild.newcomer, AT))
-    source = rebuild.staying.core.state.guest.source
+    source = rebuild.staying.core.state.extra.source
     rebuild.staying.turn(lambda: source.skip(AT, BLOCK_BYTES))
     rebuild.kill_at_the_swap(rebuild.staying)
     rebuild.force_newcomer()

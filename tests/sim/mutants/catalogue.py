@@ -1758,7 +1758,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "swap-without-the-snapshots",
         "Moves._why_no_swap",
-        "self._snapshots.exchange.lacking_on_guest()",
+        "self._snapshots.exchange.lacking_on_newcomer()",
         "[]",
         Rule.SNAPSHOT_KEPT,
         features="moves,snapshots",
@@ -1793,7 +1793,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "leave-the-newcomer-zeroes-for-an-unlisted-block",
         "Moves.poll",
-        "self._replace_unlisted_zeroes(guest)",
+        "self._replace_unlisted_zeroes(extra)",
         "pass",
         Rule.SPREAD,
         case="a_client_writes_a_part_of_the_block",
@@ -1811,7 +1811,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "swap-with-zeroes-for-a-block-without-a-digest",
         "Moves.poll",
-        "self._replace_unproven_zeroes(guest)",
+        "self._replace_unproven_zeroes(extra)",
         "pass",
         Rule.CONVERGENCE,
         case="a_listed_block_loses_its_digest",
@@ -1829,7 +1829,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "swap-before-the-newcomer-knows-its-zeroes",
         "Moves.poll",
-        "self._zeroes.are_known_to(guest)",
+        "self._zeroes.are_known_to(extra)",
         "True",
         Rule.READ_DAMAGE,
         case="the_staying_node_dies_at_the_swap",
@@ -1907,8 +1907,8 @@ MUTANTS: tuple[Mutant, ...] = (
     # Resuming a copy.
     mutant(
         "resume-without-the-writes-of-another-primary",
-        "Receiver._log_for_guest",
-        "volume.guest is not None",
+        "Receiver._log_for_extra",
+        "volume.extra is not None",
         "False",
         *DATA,
         features="moves",
@@ -1924,7 +1924,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "clear-the-intent-of-a-write-on-its-way-to-the-newcomer",
         "before_intents_are_cleared",
-        "seq <= guest.acked_seq",
+        "seq <= extra.acked_seq",
         "True",
         *DATA,
         features="moves",

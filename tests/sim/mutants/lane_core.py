@@ -125,9 +125,9 @@ MUTANTS: tuple[Mutant, ...] = (
         unit_tests=_PERMISSIONS,
     ),
     mutant(
-        "lane-may-write-beside-a-guest-that-no-flush-awaits",
+        "lane-may-write-beside-an-extra-node-that-no-flush-awaits",
         "against_writes",
-        "volume.guest not in awaited",
+        "volume.extra not in awaited",
         "False",
         unit_tests=_PERMISSIONS,
     ),
@@ -521,7 +521,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "lane-leaves-no-marks-for-a-newcomer",
         "Receiver.on_carried",
-        "volume.guest.mark_unsent(offset, length)",
+        "volume.extra.mark_unsent(offset, length)",
         "pass",
         unit_tests=_CATCHING_UP,
     ),

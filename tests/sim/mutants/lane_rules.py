@@ -493,7 +493,7 @@ MUTANTS: tuple[Mutant, ...] = (
         unit_tests=_RULES,
     ),
     mutant(
-        "lane-sends-nothing-to-the-guest",
+        "lane-sends-nothing-to-the-extra-node",
         "rules_clients.c:begin_write",
         "link < LINKS",
         "link < 1",

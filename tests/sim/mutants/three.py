@@ -32,7 +32,7 @@ def _advice_bug(name: str, case: str, edit: Edit, rule: Rule) -> Mutant:
 
 
 _FOLLOWER_MAY_BE_PROMOTED = Edit("_follower_refusal", "not volume.record.is_follower", "True")
-_ANY_NODE_SERVES_ITS_GUEST = Edit(
+_ANY_NODE_SERVES_ITS_EXTRA = Edit(
     "VolumeState.may_serve_third", "return is_serving and", "return not is_serving or"
 )
 _ANY_NODE_MAY_LEAD = Edit("Third._objection", "may_lead and is_free", "is_free")
@@ -244,9 +244,9 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     # One source, and forks.
     _bug(
-        "secondary-serves-its-guest",
+        "secondary-serves-its-extra-node",
         "the_secondary_does_not_resync_the_follower",
-        _ANY_NODE_SERVES_ITS_GUEST,
+        _ANY_NODE_SERVES_ITS_EXTRA,
         _ANY_NODE_MAY_LEAD,
     ),
     _bug(
@@ -315,7 +315,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "no-second-log",
         "a_takeover_sends_the_follower_the_last_write",
         Edit(
-            "Receiver._log_for_guest",
+            "Receiver._log_for_extra",
             "self._second_log.entries.append((seq, offset, length))",
             "pass",
         ),
@@ -325,8 +325,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a_node_passes_on_what_a_resync_has_brought",
         Edit(
             "Receiver._numbered",
-            "self._log_for_guest(seq, offset, length)",
-            "kind in _RESYNC or self._log_for_guest(seq, offset, length)",
+            "self._log_for_extra(seq, offset, length)",
+            "kind in _RESYNC or self._log_for_extra(seq, offset, length)",
         ),
     ),
     _bug(
@@ -346,21 +346,21 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     # Intents.
     _bug(
-        "no-marks-for-a-guest-that-becomes-the-peer",
-        "a_guest_becomes_the_peer_while_intent_slots_are_freed",
-        Edit("before_guest_becomes_peer", "seq > guest.acked_seq", "False"),
+        "no-marks-for-an-extra-node-that-becomes-the-peer",
+        "an_extra_node_becomes_the_peer_while_intent_slots_are_freed",
+        Edit("before_extra_becomes_peer", "seq > extra.acked_seq", "False"),
     ),
     _bug(
-        "no-marks-for-the-guest-after-a-crash",
+        "no-marks-for-the-extra-node-after-a-crash",
         "a_secondary_that_crashes_compares_its_intents_with_the_follower",
-        Edit("Volume._open", "(peer.is_guest or not peer.is_member)", "not peer.is_named"),
+        Edit("Volume._open", "(peer.is_extra or not peer.is_member)", "not peer.is_named"),
     ),
     _bug(
         "follower-is-exact",
         "a_primary_that_crashes_compares_its_intents_with_the_follower",
         Edit(
             "Volume._open",
-            "(peer.is_guest or not peer.is_member)",
+            "(peer.is_extra or not peer.is_member)",
             "not (peer.is_member or (peer.is_follower and state.record.is_primary))",
         ),
         Edit("Volume._open", "state.third is not None and has_crashed", "False"),

@@ -150,7 +150,7 @@ def _place(stage: Stage, *nodes: Node) -> Script:
 def _drop(stage: Stage, primary: Node, secondary: Node, follower: Node) -> Script:
     """Exclude the follower, and retire it once the primary has let go of it."""
     yield from _place(stage, primary, secondary)
-    yield lambda: stage.is_up(primary) and not primary.core.guest_name
+    yield lambda: stage.is_up(primary) and not primary.core.extra_name
     yield lambda: stage.is_up(secondary) and primary.core.state.peers[secondary.name].is_in_sync
     if stage.is_up(follower):
         follower.stop()

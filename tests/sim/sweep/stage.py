@@ -343,7 +343,7 @@ def _outline_node(node: Node) -> tuple[object, ...]:
     if not node.running:
         return _outline(node.stored_facts())
     state = node.core.state
-    peers = [(each.name, each.phase, each.status.role) for each in state.peers_and_guest()]
+    peers = [(each.name, each.phase, each.status.role) for each in state.peers_and_extra()]
     tasks = state.role_task, state.generation_change, sorted(node.core.parts.writes.freezes.reasons)
     return _outline(node.laws.record), _outline(state.record), node.is_armed, peers, tasks
 

@@ -512,7 +512,7 @@ def replies_go_on_when_the_secondary_stores_a_removal_late(three: Three) -> None
     three.delay(a, b, 1.0)
     three.world.trio.place(a, (b.name,))
     three.write(a)
-    three.until(lambda: not a.core.guest_name)
+    three.until(lambda: not a.core.extra_name)
 
 
 @case
@@ -525,7 +525,7 @@ def a_member_that_is_removed_stays_until_it_has_made_way(three: Three) -> None:
     if a.core.peer_names != (b.name,):
         raise Violation(Rule.FOLLOWER, "the settings have replaced a member")
     a.command(commands.Exchange())
-    three.until(lambda: a.core.peer_names == (c.name,) and not a.core.guest_name)
+    three.until(lambda: a.core.peer_names == (c.name,) and not a.core.extra_name)
     three.write(a)
 
 
@@ -537,7 +537,7 @@ def a_primary_that_is_alone_replaces_a_dead_peer(three: Three) -> None:
     three.power_off(b)
     three.write(a)
     three.world.trio.place(a, (c.name,))
-    three.until(lambda: a.core.peer_names == (c.name,) and not a.core.guest_name)
+    three.until(lambda: a.core.peer_names == (c.name,) and not a.core.extra_name)
 
 
 def _promote_the_follower(three: Three, offset: int = AT) -> None:
@@ -605,17 +605,17 @@ def members_that_return_follow_a_follower_that_was_promoted_and_demoted(three: T
 
 
 @case
-def a_guest_becomes_the_peer_while_intent_slots_are_freed(three: Three) -> None:
+def an_extra_node_becomes_the_peer_while_intent_slots_are_freed(three: Three) -> None:
     a, c = three.a, three.c
     three.stop(c)
     three.write(a)
     three.stop(three.b)
     three.run(IDLE_S)
     c.start()
-    guest = a.core.state.third
-    # The join waits until a round that does not include the guest is freeing slots.
+    third = a.core.state.third
+    # The join waits until a round that does not include the third replica is freeing slots.
     with mock.patch.object(a.core.parts.generations, "join"):
-        three.until(lambda: guest.source is not None and guest.source.is_complete)
+        three.until(lambda: third.source is not None and third.source.is_complete)
         three.delay(a, c, 2.0)
         three.crowd_intents(a)
         three.until(lambda: a.core.parts.checkpoints._slots_barrier is not None)
@@ -629,12 +629,12 @@ def a_follower_joins_while_intent_slots_are_freed(three: Three) -> None:
     three.write(three.a)
     three.run(IDLE_S)
     three.c.start()
-    guest = three.a.core.state.third
-    three.until(lambda: guest.source is not None and guest.source.waits_for_own_sync)
+    third = three.a.core.state.third
+    three.until(lambda: third.source is not None and third.source.waits_for_own_sync)
     three.crowd_intents(three.a)
-    three.until(lambda: guest.phase is Phase.JOINING)
+    three.until(lambda: third.phase is Phase.JOINING)
     three.delay(three.a, three.c, 1.0)
-    three.until(lambda: guest.is_in_sync)
+    three.until(lambda: third.is_in_sync)
 
 
 def _write_only_to(three: Three, receiver: Node, other: Node) -> None:

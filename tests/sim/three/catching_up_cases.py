@@ -164,7 +164,7 @@ def _exclude_follower(three: Three) -> None:
     three.run(IDLE_S)
     _unlink_on(three, a, b)
     _unlink_on(three, b, a)
-    three.until(lambda: a.core.guest_name == NEWCOMER)
+    three.until(lambda: a.core.extra_name == NEWCOMER)
 
 
 def _take_back(three: Three) -> None:
@@ -220,7 +220,7 @@ def marks_for_the_leaving_replica_outlive_the_intents_and_a_power_cut(three: Thr
     a, b = three.a, three.b
     _exclude_follower(three)
     for member, other in ((a, b), (b, a)):
-        three.world.trio.place(member, (other.name,), three.c.name)  # a guest stores all maps
+        three.world.trio.place(member, (other.name,), three.c.name)  # an extra node stores all maps
     three.write(a, MIB)
     three.run(IDLE_S)
     for node in (a, b):

@@ -305,7 +305,7 @@ def a_repair_of_the_primary_reaches_a_replica_that_was_leaving(three: Damaged) -
     three.verify()
     three.run(IDLE_S)
     three.world.trio.place(a, (b.name,), c.name)
-    three.until(lambda: not a.core.guest_name)
+    three.until(lambda: not a.core.extra_name)
     three.verify(source=b.name)
     three.world.trio.place_all()
     three.until(lambda: three.world.trio.is_in_sync)

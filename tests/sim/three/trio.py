@@ -51,7 +51,7 @@ class Trio:
         self._returns = Returns(world)
         #: (node, its peer) wherever the settings have dropped a node's peer.
         self.dropped_peers: set[tuple[str, str]] = set()
-        #: Each node's peer and guest, when its status was last asked for.
+        #: Each node's peer and extra node, when its status was last asked for.
         self._links: dict[str, tuple[str, ...]] = {}
         #: By primary and observer: the observer's last declined handshake at that promotion.
         self._sightings: dict[tuple[str, str], Sighting | None] = {}
@@ -180,7 +180,7 @@ class Trio:
             return not rest.running
         if rest.port_to(node.peer).connected:
             return False
-        return bool(rest.running and node.core.guest_name) or not self._is_ahead(rest, node)
+        return bool(rest.running and node.core.extra_name) or not self._is_ahead(rest, node)
 
     def _is_ahead(self, other: Node, node: Node) -> bool:
         known = {entry.id for entry in node.core.record.lineage}
@@ -189,7 +189,7 @@ class Trio:
     def completed(self, node: Node, request: PromoteRequest) -> PromoteRequest:
         """Add the third node to a `--peer-dead` of the peer, if that node is down too."""
         rest = self.rest_of(node)
-        if request.peer_dead != node.peer or rest.running or not node.core.guest_name:
+        if request.peer_dead != node.peer or rest.running or not node.core.extra_name:
             return request
         return replace(request, peer_dead=f"{node.peer},{rest.name}")
 
@@ -283,20 +283,20 @@ class Trio:
                 raise Violation(Rule.FOLLOWER, text)
 
     def _check_sources(self) -> None:
-        """Each node has one source at most. Its guest's source is primary, and no follower."""
+        """Each node has one source at most. Its extra node's source is primary, and no follower."""
         for node in self._world.every.values():
             others = node.core.state.others() if node.running else []
             if sum(each.receiving and not _is_sending(each) for each in others) > 1:
                 raise Violation(Rule.FOLLOWER, f"{node.name} takes data from two nodes")
             for each in filter(_is_sending, others):
-                if node.core.record.is_follower or (each.is_guest and not node.core.is_primary):
+                if node.core.record.is_follower or (each.is_extra and not node.core.is_primary):
                     raise Violation(Rule.FOLLOWER, f"{node.name} must not send to {each.name}")
 
     def _ask_for_status(self) -> None:
-        """The status can be built in the very turn in which a node's peer or guest has changed."""
+        """The status can be built in the very turn in which the peer or the extra node changes."""
         for node in self._world.every.values():
             if node.running:
-                links = (*node.core.peer_names, node.core.guest_name)
+                links = (*node.core.peer_names, node.core.extra_name)
                 if self._links.get(node.name) != links:
                     self._links[node.name] = links
                     node.core.status()
@@ -373,8 +373,8 @@ def _is_sending(peer: Peer) -> bool:
 
 
 def _check_covered(cover: Cover, source: Side, target: Side, when: str) -> None:
-    """If `source` became primary and resynced its guest `target`, it would miss no difference."""
-    if source.volume.guest_name != target.node.name or source.volume.record.inconsistent:
+    """If `source` became primary and resynced its extra node `target`, it would miss nothing."""
+    if source.volume.extra_name != target.node.name or source.volume.record.inconsistent:
         return
     if source.node.name not in target.volume.maps.dirty:
         return
@@ -387,6 +387,6 @@ def _check_covered(cover: Cover, source: Side, target: Side, when: str) -> None:
     blocks.merge(source.volume.maps.dirty[target.node.name])
     if not target.volume.record.fresh:
         blocks.merge(target.volume.maps.dirty[source.node.name])
-    if target.volume.guest_name != source.node.name:
+    if target.volume.extra_name != source.node.name:
         target.volume.state.intents.mark_suspects_in(blocks)
     cover.check_blocks(blocks, source, target, f"{when}: {decision.rule}")

@@ -115,9 +115,9 @@ class Damage:
             return
         ranges = target.core.state.listed
         is_whole = target.core.state.peers[target.peer].decision.action is Action.FULL_TARGET
-        # After a crash, a source cannot tell the writes that its guest lacks from its intents.
-        is_guest = self._world.is_spare(target) or target.core.record.is_follower
-        must_spare = self.must_spare and not is_guest
+        # After a crash, a source cannot tell the writes that its extra node lacks from its intents.
+        is_extra = self._world.is_spare(target) or target.core.record.is_follower
+        must_spare = self.must_spare and not is_extra
         may_overwrite = is_whole or (target.keeps_version and not must_spare)
         if may_overwrite:
             return
@@ -149,7 +149,7 @@ class Damage:
         dirty = source.core.maps.dirty[target.name]
         size_bytes = dirty.size_bytes
         spared = source.core.state.listed
-        # The start of a guest's resync is noticed late, so mirrored writes may be on their way.
+        # The start of an extra node's resync is noticed late, so mirrored writes may be in flight.
         (peer,) = (each for each in source.core.state.others() if each.name == target.name)
         mirrored = [(offset, offset + length) for _, offset, length in peer.recent]
         for start, end, _ in spared:

@@ -121,7 +121,7 @@ class OutboxExecutor:
         if box.changed:
             self.ticker.on_volume_changed()
         for name, _reason, _ending in box.drop:
-            if name == self.volume.guest_name:
+            if name == self.volume.extra_name:
                 self.latency.on_connected()  # it may have been the peer until now
         if box.changed or box.answers or box.drop:
             self.pacer.expire_credit()

@@ -92,7 +92,7 @@ class Peers:
             peer.on_window = partial(self._on_window, name)
             self._lane.watch(peer)
             self._pacer.on_connected(name)
-            if name != self._volume.guest_name:
+            if name != self._volume.extra_name:
                 self._latency.on_connected()
             self._volume.peer_up(name)
             peer.start()
@@ -142,7 +142,7 @@ class Peers:
             return
         self._turns.begin()
         volume = self._volume
-        if name != volume.guest_name:
+        if name != volume.extra_name:
             self._latency.on_received(frames, volume.now)
         self._lane.on_python_frames(frames)
         try:
@@ -183,10 +183,10 @@ class Peers:
         for name, jobs in jobs_by_peer.items():
             peer = self.connections.get(name)
             if peer is not None:
-                is_guest = name == volume.guest_name
-                copies = is_guest and not volume.has_follower
+                is_extra = name == volume.extra_name
+                copies = is_extra and not volume.has_follower
                 _send_frames(peer, jobs, self._resync_reader, copies)
-                if not is_guest:
+                if not is_extra:
                     self._latency.on_sent(jobs, volume.now)
 
     def _on_window(self, name: str) -> None:

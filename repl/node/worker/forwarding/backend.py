@@ -34,7 +34,8 @@ from repl.node.worker.forwarding.result import RequestResult
 from repl.system.tls.stream import TlsSocket
 
 #: A batch of forwarded reads moves on in slices of this many, unless only a few would be left. A
-#: whole batch would go round from the client to the guest to the host, and keep one busy at a time.
+#: whole batch would go round from the client to the forwarder to the host, and keep one busy at
+#: a time.
 SLICE_READS: Final = 16
 SLICE_REST_MIN: Final = 4
 
