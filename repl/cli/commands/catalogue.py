@@ -26,6 +26,7 @@ from repl.cli.output import Session, pass_session
 from repl.cli.targets import unchanged
 from repl.cli.terminal import Terminal
 from repl.config.constants import NAME_PATTERN, SNAPSHOT_NAME_PATTERN
+from repl.health.remarks import listed
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, NotConfirmed, Refused, UsageError
 from repl.messages.sanitize import one_line
@@ -120,8 +121,8 @@ def _with_confirmation(
 
 def _entry_id(session: Session, name: str) -> str | None:
     """Return a volume's id from the catalogue, which knows it even if its nodes are down."""
-    listed = orders.request(session.client, commands.ClusterList())["volumes"]
-    return next((each["id"] for each in listed if each["name"] == name), None)
+    volumes = orders.request(session.client, commands.ClusterList())["volumes"]
+    return next((each["id"] for each in volumes if each["name"] == name), None)
 
 
 def finish(session: Session, reply: Reply, sentence: str) -> None:
@@ -142,9 +143,20 @@ def lines(values: tuple[str, ...] | list[str]) -> str:
 
 
 def where(entry: Reply) -> str:
-    primary = f", and {entry['primary']} is primary" if entry["primary"] else ""
-    *first, last = entry["nodes"]
-    return f"on {', '.join(first)} and {last}{primary}"
+    return _on_nodes(entry["nodes"], entry["primary"])
+
+
+def _on_nodes(nodes: list[str], primary: str | None) -> str:
+    return f"on {listed(nodes)}, and {primary} is primary" if primary else f"on {listed(nodes)}"
+
+
+def _where_created(entry: Reply) -> str:
+    """Like `where`, but without the nodes that a degraded creation has gone on without."""
+    if entry["in_sync"] or not entry["primary"]:
+        return where(entry)
+    in_sync = entry["replicas"]["in_sync"] if entry.get("replicas") else []
+    nodes = [node for node in entry["nodes"] if node in in_sync or node == entry["primary"]]
+    return f"so far only {_on_nodes(nodes, entry['primary'])}"
 
 
 @click.command()
@@ -252,7 +264,8 @@ def create(
     else:
         reply = _create(session, source or "", arguments, **waiting)
     entry = reply["entry"]
-    sentence = f"{name} ({units.format_size(entry['size_bytes'])}) is {where(entry)}."
+    place = _where_created(entry) if allow_degraded else where(entry)
+    sentence = f"{name} ({units.format_size(entry['size_bytes'])}) is {place}."
     if "format" in reply:
         sentence += f" It has the data of {source}, read as {reply['format']}."
     if mount and (mkfs or source):

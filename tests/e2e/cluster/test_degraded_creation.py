@@ -25,6 +25,7 @@ def test_the_first_node_that_comes_gets_the_second_replica_and_every_write(secon
         made = ctl(alpha, "create", "db", "4MiB", "--allow-degraded")
         assert made["notes"] and made["entry"]["level"] == "degraded"
         assert not ctl(alpha, "create", "db", "4MiB", "--allow-degraded")["changed"]
+        assert "beta" not in alpha.ctl("create", "db", "4MiB", "--allow-degraded").stderr
         ledger = Ledger(1024, seed=1)
         with LedgerClient(ledger, [alpha.uri("db")], depth=1, reconnect=True) as client:
             client.wait_acknowledged(50)
