@@ -33,7 +33,7 @@ NODE_HEADS: Final = (
     "ADDRESS",
     "ZONE",
     "USED",
-    "ROOM",
+    "AVAILABLE",
     "REPLICAS",
     "PRIMARIES",
     "VOTE",

@@ -9,7 +9,7 @@ from repl.health import usage_view
 from repl.health.finding import CRITICAL, DEGRADED, Findings, from_problem
 from repl.messages import units
 
-HEADS: Final = ("NODE", "DISK", "STATE", "PROMISED", "FREE", "ROOM", "REPLICAS")
+HEADS: Final = ("NODE", "DISK", "STATE", "PROMISED", "FREE", "AVAILABLE", "REPLICAS")
 
 
 def _known(cluster: ClusterStatus) -> list[tuple[str, ListedDisk]]:

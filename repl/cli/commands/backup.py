@@ -213,7 +213,7 @@ def run_for_daemon(session: Session, /, keep: tuple[str, ...], **fields: Any) ->
     session.object(back_up_for_daemon(session.client, MakeBackup(keep=counts, **fields)))
 
 
-_TITLES = ("ID", "VOLUME", "NODE", "TAKEN", "SIZE", "ADDED", "LINE")
+_TITLES = ("ID", "VOLUME", "NODE", "TAKEN", "SIZE", "ADDED", "FORK")
 
 
 @backup.command("list")
@@ -238,7 +238,7 @@ def list_(session: Session, /, **where: Any) -> None:
     for warning in (*(each.why for each in damaged), *warnings):
         session.say(f"Warning: {warning}.")
     if deleted := sorted({each["line"] for each in found if each["is_deleted"]}):
-        session.say(f"These forks (LINE) belong to deleted volumes: {', '.join(deleted)}.")
+        session.say(f"These forks belong to deleted volumes: {', '.join(deleted)}.")
     if not found:
         session.say("The store has no backups. To make one:  replctl backup create VOL STORE")
 
@@ -345,9 +345,9 @@ def _keep_options(command: Function) -> Function:
 @click.option("--delete", metavar="ID", multiple=True, help="Delete this backup. May be repeated.")
 @click.option(
     "--delete-line",
-    metavar="LINE",
+    metavar="FORK",
     multiple=True,
-    help="Delete all backups of this fork. `backup list` shows its id as LINE.",
+    help="Delete all backups of this fork. `backup list` shows its id.",
 )
 @click.option("--dry-run", is_flag=True, help="Only show which backups would be deleted.")
 @click.option(
@@ -373,7 +373,7 @@ def prune(
     """Delete the backups that no --keep rule keeps, and the chunks that no backup needs.
 
     The rules count in UTC, and apply to each volume separately. If a volume's backups have forked,
-    as after a forced promotion, they apply to each fork (LINE in `backup list`) separately. They
+    as after a forced promotion, they apply to each fork separately. They
     always keep the last backup of a fork. Without a rule, every backup is kept. Other backups and
     prunes may run meanwhile.
 

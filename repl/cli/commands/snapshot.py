@@ -163,7 +163,7 @@ def _print_table(session: Session, rows: list[tuple[str, ...]]) -> None:
 
 
 def _row(each: dict[str, Any]) -> tuple[str, ...]:
-    flaw = "damaged" if each["damaged"] else "doubted" if each.get("doubted") else ""
+    flaw = "damaged" if each["damaged"] else "unverified" if each.get("doubted") else ""
     nodes = ", ".join(each["nodes"])
     suspect_on = each.get("suspect_on", [])
     if suspect_on:

@@ -59,7 +59,7 @@ def _interval(text: str) -> int:
 )
 @click.option(
     "--line",
-    metavar="LINE",
+    metavar="FORK",
     default="",
     help="The fork to follow, as `backup list` shows it. By default that of the latest backup.",
 )

@@ -110,7 +110,7 @@ CODES = {
         error="The volume's backups have forked, and each fork has data that the other lacks. "
         "Or the store has only backups of another cluster's volume of that name.",
         remedy="Name a backup by its id. `replctl backup list STORE` shows each backup's fork as "
-        "`LINE`.",
+        "`FORK`.",
     ),
     "LATEST_SUPERSEDED": Code(
         error="A standby of the volume was activated after its newest backup.",

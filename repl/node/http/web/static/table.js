@@ -7,7 +7,7 @@ const SIZE = /^([\d.]+) (B|KiB|MiB|GiB|TiB|PiB|EiB)$/;
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 // Cells that stand for no value.
 const BLANKS = ["-", "unknown"];
-const TITLES = { ID: "ID", ROOM: "Available" };
+const TITLES = { ID: "ID" };
 const collator = new Intl.Collator("en", { numeric: true });
 
 // By a table's id: the head by which the reader has sorted it, and 1 for ascending or -1.
