@@ -629,7 +629,9 @@ class Exchange:
             and hello
             and hello.saves
         ):
-            self._wait()
+            # A copy that has turned out damaged is not compared again, so the others need not wait.
+            if self._copies[snapshot.id].is_comparable:
+                self._wait()
         else:
             self._copies[snapshot.id] = self._copies[snapshot.id].after_mismatch()
 
