@@ -128,8 +128,8 @@ PROOFS = {
     "repl/disk/replica/metadata/file.py::sync_dir": _OPENS,
     "repl/disk/replica/open.py::_finish_creation": _OPENS,
     **dict.fromkeys(
-        (f"repl/disk/replica/findings_file.py::FindingsFile.store{n}" for n in ("", " 2", " 3")),
-        "disk/replica/test_findings_file.py::"
+        (f"repl/disk/replica/results_file.py::ResultsFile.store{n}" for n in ("", " 2", " 3")),
+        "disk/replica/test_results_file.py::"
         "test_content_is_durable_before_its_name_and_the_name_before_the_end",
     ),
     "repl/disk/replica/renaming.py::_rename": (

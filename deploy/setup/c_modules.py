@@ -40,7 +40,7 @@ class Variant:
 
 #: Unlike an installation, both variants have their assertions on.
 ORDINARY = Variant(sysconfig.get_config_var("EXT_SUFFIX"), ("-O2", "-UNDEBUG"))
-#: For sanitize.py. It also makes a signed overflow a finding.
+#: For sanitize.py. It also makes a signed overflow an error.
 SANITIZED = Variant(
     ".sanitized.so",
     (

@@ -3,7 +3,7 @@
 
     .venv/bin/python deploy/setup/sanitize.py -m pytest tests/e2e/replication/test_crashes.py
 
-The arguments are those of `python`. The run fails if any process of it had a finding, even a worker
+The arguments are those of `python`. The run fails on a report of any process, even of a worker
 that its supervisor then restarted.
 
 The interpreter is in a virtual environment of its own, build/sanitized, which uses the packages
@@ -29,7 +29,7 @@ PYTHON = ENVIRONMENT / "bin/python"
 PARTS = Path(__file__).resolve().parent / "sanitized"
 COMMANDS = ("repld", "replctl")
 ASAN_OPTIONS = (
-    "handle_abort=1",  # a failed assertion is a finding too
+    "handle_abort=1",  # a failed assertion is reported too
     "detect_leaks=0",  # Python frees little at its exit
     "verify_asan_link_order=0",  # some tests preload libfaketime
 )
@@ -82,7 +82,7 @@ def _copy_commands() -> None:
 
 
 def run(arguments: list[str]) -> int:
-    """Run the sanitized interpreter, print all findings, and return the exit status."""
+    """Run the sanitized interpreter, print all reports, and return the exit status."""
     with tempfile.TemporaryDirectory(prefix="repl-sanitizers-") as folder:
         os.chmod(folder, 0o1777)  # some tests start daemons as another user
         options = {
@@ -90,14 +90,14 @@ def run(arguments: list[str]) -> int:
             "UBSAN_OPTIONS": f"log_path={folder}/ubsan:print_stacktrace=1:print_summary=1",
         }
         with subprocess.Popen([PYTHON, *arguments], env=os.environ | options) as process:
-            # Ctrl-C reaches the command too, and its findings are still wanted.
+            # Ctrl-C reaches the command too, and its reports are still wanted.
             signal.signal(signal.SIGINT, signal.SIG_IGN)
             status = process.wait()
-        findings = [report.read_text(errors="replace") for report in Path(folder).iterdir()]
-    for finding in findings:
-        print(finding, file=sys.stderr)
-    if findings:
-        print(f"sanitize: FAILED, with {len(findings)} reports (above)", file=sys.stderr)
+        texts = [report.read_text(errors="replace") for report in Path(folder).iterdir()]
+    for text in texts:
+        print(text, file=sys.stderr)
+    if texts:
+        print(f"sanitize: FAILED, with {len(texts)} reports (above)", file=sys.stderr)
         return 1
     return status
 

@@ -908,7 +908,9 @@ class VolumeStatus(TypedDict):
     removed_members: NotRequired[
         Annotated[list[RemovedMemberStatus], "Members that were removed from the configuration."]
     ]
-    verify: NotRequired[Annotated[VerifyStatus | None, "Null until a verify, or a finding."]]
+    verify: NotRequired[
+        Annotated[VerifyStatus | None, "Null until a verify has run or damage is found."]
+    ]
     digests: NotRequired[Annotated[DigestsStatus | None, "Null with `digests = false`."]]
     read_check: NotRequired[Annotated[ReadCheckStatus, "The checks of the clients' reads."]]
     failover: NotRequired[Annotated[FailoverStatus | None, "Null if failover is manual."]]

@@ -17,8 +17,8 @@ _WHILE_STALE = "Let DRBD finish its resync and check again, or adopt the other n
 
 
 @dataclass(slots=True)
-class _Findings:
-    """What is known about one backing. An empty string is no finding."""
+class _Checked:
+    """What is known about one backing. An empty string means that all is well."""
 
     problem: str = ""
     warnings: list[str] = field(default_factory=list)
@@ -35,15 +35,15 @@ def check_storage(found: Config) -> tuple[list[str], list[str]]:
     folders = {each.snapshot_dir for each in found.volumes.values()} - {""}
     missing = check_each(folders, backing_checks.snapshot_dir_problem)
     for name, volume in found.volumes.items():
-        hung = _Findings(
+        hung = _Checked(
             f"the filesystem of {volume.backing} did not respond in {LOOKUP_TIMEOUT_S:g} s"
         )
-        findings = backings.setdefault(name, hung)
-        if findings.problem:
-            problems.append(f"volumes.{name}.backing: {findings.problem}")
+        checked = backings.setdefault(name, hung)
+        if checked.problem:
+            problems.append(f"volumes.{name}.backing: {checked.problem}")
         if problem := missing.get(volume.snapshot_dir):
             problems.append(f"volumes.{name}.snapshot_dir: {problem}")
-        warnings += [f"volume {name}: {warning}" for warning in findings.warnings if warning]
+        warnings += [f"volume {name}: {warning}" for warning in checked.warnings if warning]
     for first, second in itertools.combinations(found.volumes, 2):
         if overlap(backings[first].layers, backings[second].layers):
             problems.append(
@@ -53,25 +53,25 @@ def check_storage(found: Config) -> tuple[list[str], list[str]]:
     return problems, warnings
 
 
-def _check_backing(volume: VolumeSettings) -> _Findings:
+def _check_backing(volume: VolumeSettings) -> _Checked:
     path = volume.backing
     try:
         problem = backing_checks.path_problem(path)
     except PermissionError:
-        return _Findings(warnings=[f"{path} was not checked: this user has no access to it"])
+        return _Checked(warnings=[f"{path} was not checked: this user has no access to it"])
     if problem is not None:
-        return _Findings(f"{problem.cause}. {problem.advice}".rstrip())
+        return _Checked(f"{problem.cause}. {problem.advice}".rstrip())
     size_bytes = backing_checks.size_of(path)
     needed_bytes = volume.size_bytes or SIZE_BYTES_MIN
     if size_bytes is not None and size_bytes < needed_bytes:
-        return _Findings(f"{path} has {size_bytes} bytes; the volume needs {needed_bytes}")
+        return _Checked(f"{path} has {size_bytes} bytes; the volume needs {needed_bytes}")
     if not volume.size_bytes and not os.path.exists(path):
-        return _Findings(f'{path} does not exist, so the volume needs a size:  size = "10G"')
+        return _Checked(f'{path} does not exist, so the volume needs a size:  size = "10G"')
     warnings = [backing_checks.ram_warning("the backing", path), backing_checks.udev_warning(path)]
     if size_bytes is not None:
         whole_bytes = size_bytes - size_bytes % BLOCK_BYTES
         warnings.append(_content_warning(volume, volume.size_bytes or whole_bytes))
-    return _Findings(warnings=warnings, layers=layers_of(path))
+    return _Checked(warnings=warnings, layers=layers_of(path))
 
 
 def _content_warning(volume: VolumeSettings, size_bytes: int) -> str:

@@ -110,7 +110,7 @@ def move(parts: Parts, link_why: str) -> dict[str, Any] | None:
     return status.move_status(parts, link_why)
 
 
-def findings(parts: Parts) -> dict[str, Any] | None:
+def verify_results(parts: Parts) -> dict[str, Any] | None:
     return parts.verification.status(PARTS_MAX)
 
 

@@ -355,7 +355,7 @@ def test_both_nodes_count_the_day_down(wait):
     assert alpha.status()["expiring"] == beta.status()["expiring"] == [group(23 * HOUR_S)]
 
 
-def test_findings_of_a_peer_of_0_4_do_not_hide_the_waiting_backups(wait):
+def test_observations_of_a_peer_of_0_4_do_not_hide_the_waiting_backups(wait):
     alpha = tracking()
     beta = tracking("beta")
     alpha.on_expiring([group(GRACE_S)])

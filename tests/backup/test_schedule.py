@@ -78,7 +78,7 @@ def agreed(alpha, beta):
 
 
 @pytest.mark.parametrize("of_beta", [HOURLY, None])
-def test_both_nodes_show_the_youngest_findings_whatever_the_backups_date(wait, of_beta):
+def test_both_nodes_show_the_youngest_observations_whatever_the_backups_date(wait, of_beta):
     alpha = tracker.Tracker("r0", "alpha", lambda: HOURLY)
     beta = tracker.Tracker("r0", "beta", lambda: of_beta)
     assert agreed(alpha, beta)["last_id"] is None
@@ -97,7 +97,7 @@ def test_both_nodes_show_the_youngest_findings_whatever_the_backups_date(wait, o
 
 
 @pytest.mark.parametrize("is_echoed", [True, False])
-def test_a_slow_report_does_not_bring_back_findings_that_were_replaced(wait, is_echoed):
+def test_a_slow_report_does_not_bring_back_observations_that_were_replaced(wait, is_echoed):
     alpha = tracker.Tracker("r0", "alpha", lambda: HOURLY)
     beta = tracker.Tracker("r0", "beta", lambda: HOURLY)
     alpha.on_found(BackupFound())

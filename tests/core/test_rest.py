@@ -68,7 +68,7 @@ def test_the_time_of_the_last_contact_follows_a_long_rest(resting):
 
 def test_a_verify_that_has_no_sweep_left_keeps_the_volume_awake(resting):
     rest, verification = resting.world.alpha.core.rest, resting.world.alpha.core.verification
-    with mock.patch.object(type(verification.findings), "running", object()):
+    with mock.patch.object(type(verification.results), "running", object()):
         assert not rest.light_tick()
     resting.play("expect not alpha rests yes")
 

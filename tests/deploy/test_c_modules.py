@@ -108,7 +108,7 @@ def test_an_instruction_of_x86_does_not_compile_for_arm64(tree: Path) -> None:
     ],
     ids=["read past a small object", "undefined shift", "failed assertion"],
 )
-def test_a_finding_in_any_process_fails_a_sanitized_run(tree: Path, bug: str, finding: str) -> None:
+def test_a_report_in_any_process_fails_a_sanitized_run(tree: Path, bug: str, finding: str) -> None:
     plant(tree, bug)
     done = python(tree, "deploy/setup/sanitize.py", "-c", ASK_IN_A_CHILD)
     assert done.returncode == 1

@@ -22,7 +22,7 @@ from typing import Final
 from tests.fuzz.grammar import mutated
 from tests.fuzz.targets import TARGETS, Target
 
-#: One input that takes longer, or more memory, is a finding too.
+#: One input that takes longer, or more memory, is a failure too.
 INPUT_TIMEOUT_S: Final = 60
 MEMORY_MIB_MAX: Final = 2048
 #: How often the target's own mutations are used instead of libFuzzer's.

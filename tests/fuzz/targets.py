@@ -35,7 +35,7 @@ class Target:
 
     @property
     def run(self) -> Callable[[bytes], object]:
-        """Run one input; anything that is raised is a finding."""
+        """Run one input; anything that is raised is a failure."""
         found: Callable[[bytes], object] = self._module().run
         return found
 

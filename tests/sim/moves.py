@@ -13,7 +13,7 @@ from repl.core import queries
 from repl.core.failover.forcing import FORCED_WAIT_S
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import PACEMAKER
-from repl.core.model.findings import RunState
+from repl.core.model.verify_results import RunState
 from repl.core.resync import source
 from tests.sim import actions
 from tests.sim.actions import ACTIONS, Values, action
@@ -182,7 +182,7 @@ def _repair_if_advised(scenario: Scenario, node: Node) -> None:
     """A move waits while blocks are listed. An operator heals them, and chooses for the rest."""
     if not node.running or node.stopping or not node.core.state.listed:
         return
-    run = node.core.verification.findings.run
+    run = node.core.verification.results.run
     if run is not None and run.state is RunState.RUNNING:
         return
     if scenario.plan.digests and not (run is not None and run.heals):

@@ -36,7 +36,7 @@ CONDITIONS: dict[str, Callable[[Node], object]] = {
     "resync": lambda node: _phase(node) is Phase.SOURCE,
     "forwarding": lambda node: node.gateway_port and node.clients and not node.core.is_primary,
     "grow": lambda node: node.core.parts.growth.status(),
-    "verify": lambda node: node.core.verification.findings.running,
+    "verify": lambda node: node.core.verification.results.running,
     "damage": lambda node: node.core.state.listed,
     "snapshot": lambda node: node.core.snapshots.keeper.index.snapshots,
     "doubt": lambda node: node.core.snapshots.keeper.index.doubted,

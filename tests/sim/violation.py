@@ -61,7 +61,7 @@ class Rule(enum.Enum):
     BLANK = "blank-space"
     #: A verify lists a block in which the replicas were always equal.
     FALSE_DIFFERENCE = "false-difference"
-    #: A verify passes a damaged block, or findings drop one that is not durably repaired.
+    #: A verify passes a damaged block, or results drop one that is not durably repaired.
     MISSED_DIFFERENCE = "missed-difference"
     #: A repair undoes a write, changes its source, or leaves a difference.
     REPAIR = "repair"

@@ -242,7 +242,7 @@ def _check_alone(
         reply = session.client.run(VerifyStart(**arguments, alone=True), name)
     except (Refused, UsageError):
         raise refusal from None
-    if (run := _findings(reply)["run"]) is None or not run["alone_on"]:
+    if (run := _results(reply)["run"]) is None or not run["alone_on"]:
         raise refusal  # --older-than has spared it
     if is_read := run["state"] == "running":
         session.say(f"{name}: {refusal.why}, so {run['alone_on']} checks only its own replica.")
@@ -346,7 +346,7 @@ def _covers(run: dict[str, Any] | None, ordered: dict[str, Any]) -> bool:
     return all(run.get(key) == ordered.get(key) for key in keys)
 
 
-def _findings(reply: dict[str, Any]) -> VerifyStatus:
+def _results(reply: dict[str, Any]) -> VerifyStatus:
     """Return the `verify` object of a reply, with the fields that an earlier release lacks."""
     return conform(VerifyStatus, reply["verify"])
 
@@ -356,7 +356,7 @@ def _result(name: str, reply: dict[str, Any], given: dict[str, Any]) -> dict[str
 
     With a range, it has only the differences that touch it. With --alone, it has only this node's.
     """
-    found = _findings(reply)
+    found = _results(reply)
     run, ranges = found["run"], found["ranges"]
     is_partial = bool(given.keys() & {"--offset", "--length", "--repair"})
     snapshots = [] if is_partial else found["damaged_snapshots"]

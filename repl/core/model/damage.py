@@ -32,7 +32,7 @@ class Damage:
     found_bytes: int = 0
     healed_bytes: int = 0
     episodes: int = 0
-    #: When damage was last found, and `Findings.verified_number` at that time.
+    #: When damage was last found, and `Results.verified_number` at that time.
     found_s: int = 0
     found_number: int = 0
 

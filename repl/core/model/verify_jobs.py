@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import Span
-from repl.core.model.findings import Findings
+from repl.core.model.verify_results import Results
 from repl.core.wire import DIGEST_BYTES
 
 #: Stands for the digest of a unit that the disk cannot read.
@@ -165,9 +165,9 @@ class Wake:
 
 @dataclass(frozen=True, slots=True)
 class Keep:
-    """Store the findings for the next process."""
+    """Store the results for the next process."""
 
-    findings: Findings
+    results: Results
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from repl.core.model import snapshot_jobs as jobs
-from repl.core.model.findings import VerifyRun
 from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_jobs import SnapshotResult
+from repl.core.model.verify_results import VerifyRun
 from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.keeper import Keeper
 from repl.core.state.volume_state import VolumeState
@@ -57,7 +57,7 @@ class SnapshotCheck:
         return is_mine and has_any and self._exchange.checked != run.id
 
     def poll(self) -> None:
-        run = self._verification.findings.running
+        run = self._verification.results.running
         if run is None or run.cursor < run.end or not self._is_due(run):
             self._procedure.abort()
         elif run.id != self._run_id or not self._procedure.is_running:

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from repl.core.model.coverage import EXTENT_BLOCKS, EXTENT_BYTES, EXTENT_SHIFT, set_blocks
 from repl.core.model.damage import Seen
 from repl.core.model.differences import Difference
-from repl.core.model.findings import VerifyRun
 from repl.core.model.verify_jobs import VerifyResult
+from repl.core.model.verify_results import VerifyRun
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.pieces import Pieces
 from repl.core.verify.requests import WINDOW_BYTES, VerifyRequest, VerifyStep

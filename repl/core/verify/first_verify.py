@@ -10,20 +10,20 @@ from __future__ import annotations
 
 from typing import Final
 
-from repl.core.model.findings import Findings, RunState, VerifyRun
 from repl.core.model.lineage import Origin
 from repl.core.model.record import VolumeRecord
+from repl.core.model.verify_results import Results, RunState, VerifyRun
 
 RATE_BYTES_PER_S: Final = 128 << 20
 
 
-def is_due(record: VolumeRecord, findings: Findings, *, lacks_a_replica: bool) -> bool:
+def is_due(record: VolumeRecord, results: Results, *, lacks_a_replica: bool) -> bool:
     """Return whether the leader is to begin the run now."""
-    if not record.seed_id or record.fresh or findings.verified_s:
+    if not record.seed_id or record.fresh or results.verified_s:
         return False
     if record.lineage[-1].origin is not Origin.FIRST_CONTACT:
         return False  # the other replicas were compared by their full resyncs
-    last = findings.run
+    last = results.run
     if last is None:
         return True
     # A run that has left the third replica out is repeated when that is in sync.

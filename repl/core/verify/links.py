@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from repl.core.model.findings import Findings
+from repl.core.model.verify_results import Results
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.pair import Pair
@@ -16,26 +16,26 @@ from repl.core.verify.trio_check import TrioCheck
 
 
 class Link:
-    """One other node: the checks of its replica against this one, and the findings that it has."""
+    """One other node: the checks of its replica against this one, and the results that it has."""
 
     def __init__(self, peer: Peer, replica: LocalReplica, writes: ClientWrites) -> None:
         self.pair = Pair(peer, replica)
         self.checks = Pieces(self.pair, writes)
-        #: The findings that the node has last sent or been sent, and when this node sent last.
-        self.sent = Findings()
+        #: The results that the node has last sent or been sent, and when this node sent last.
+        self.sent = Results()
         self.sent_s = peer.volume.now
-        #: The last connection on which this node has sent its findings, and received the other's.
+        #: The last connection on which this node has sent its results, and received the other's.
         self.sent_on = 0
         self.heard_on = 0
 
     @property
     def is_heard(self) -> bool:
-        """Whether the node has sent its findings on the present connection."""
+        """Whether the node has sent its results on the present connection."""
         return self.heard_on == self.pair.peer.connection_number
 
     @property
     def has_exchanged(self) -> bool:
-        """Whether both nodes have sent their findings on the present connection."""
+        """Whether both nodes have sent their results on the present connection."""
         return self.is_heard and self.sent_on == self.heard_on
 
 

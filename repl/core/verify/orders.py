@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from repl.core.model.differences import BLOCK_BYTES
-from repl.core.model.findings import TEXT_CHARACTERS_MAX, Findings, RunState, VerifyRun
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.model.verify_results import TEXT_CHARACTERS_MAX, Results, RunState, VerifyRun
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.first_verify import is_first_verify
 from repl.core.verify.pair import Pair
@@ -59,7 +59,7 @@ def _refusal_alone(volume: VolumeState, pair: Pair | None, order: VerifyOrder) -
     return None
 
 
-def plan(volume: VolumeState, findings: Findings, order: VerifyOrder) -> VerifyRun | Verdict:
+def plan(volume: VolumeState, results: Results, order: VerifyOrder) -> VerifyRun | Verdict:
     """Return the run that the order begins, or a verdict if it begins none."""
     size_bytes = volume.size_bytes
     end = order.offset + order.length if order.length else size_bytes
@@ -83,22 +83,22 @@ def plan(volume: VolumeState, findings: Findings, order: VerifyOrder) -> VerifyR
         heals=order.heals,
         alone_id=volume.record.node_id if order.is_alone else 0,
     )
-    last = findings.run
-    age_s = abs(volume.wall_clock_s - findings.verified_s)
-    is_recent = findings.verified_s and age_s < order.older_than_s
-    if findings.running is None and is_recent and _first_to_heal(volume, findings, run) is None:
+    last = results.run
+    age_s = abs(volume.wall_clock_s - results.verified_s)
+    is_recent = results.verified_s and age_s < order.older_than_s
+    if results.running is None and is_recent and _first_to_heal(volume, results, run) is None:
         return granted(reason("verified-lately", age_s=age_s))
-    running = findings.running
+    running = results.running
     if running is not None and not is_first_verify(volume.record, running):
-        return _beside(volume, findings, run, order)
+        return _beside(volume, results, run, order)
     if running is not None and run.is_whole and not (run.source_id or run.alone_id):
         # It takes the place of a clone's first verify, without that one's rate limit.
-        return _continued(volume, findings, replace(run, heals=True))
-    if run.source_id and not any(each.start < end and start < each.end for each in findings.ranges):
+        return _continued(volume, results, replace(run, heals=True))
+    if run.source_id and not any(each.start < end and start < each.end for each in results.ranges):
         return refused("NOTHING_TO_REPAIR", volume.reason("no-difference"))
     is_resumable = last is not None and last.state is RunState.STOPPED and not last.source_id
     if order.resumes and last is not None and is_resumable and last.alone_id == run.alone_id:
-        return _continued(volume, findings, run)
+        return _continued(volume, results, run)
     return run
 
 
@@ -111,10 +111,10 @@ def _node_id(volume: VolumeState, name: str) -> int:
 
 
 def _beside(
-    volume: VolumeState, findings: Findings, run: VerifyRun, order: VerifyOrder
+    volume: VolumeState, results: Results, run: VerifyRun, order: VerifyOrder
 ) -> VerifyRun | Verdict:
     """Leave the work to the run that is running. New limits and `heals` apply to the rest of it."""
-    running = findings.running
+    running = results.running
     assert running is not None
     has_range = bool(order.offset or order.length)
     is_same_range = (run.start, run.end) == (running.start, running.end)
@@ -129,15 +129,15 @@ def _beside(
     rate = run.rate_bytes_per_s or running.rate_bytes_per_s
     until_s = run.until_s or running.until_s
     changed = replace(run, rate_bytes_per_s=rate, until_s=until_s, heals=heals)
-    return _continued(volume, findings, changed)
+    return _continued(volume, results, changed)
 
 
-def _continued(volume: VolumeState, findings: Findings, run: VerifyRun) -> VerifyRun:
+def _continued(volume: VolumeState, results: Results, run: VerifyRun) -> VerifyRun:
     """Return a run with the range and the progress of the last one, and the limits of `run`.
 
     If only `run` heals, it goes back to the first damage that the last one has passed.
     """
-    last = findings.run
+    last = results.run
     assert last is not None
     run = replace(
         run,
@@ -151,13 +151,13 @@ def _continued(volume: VolumeState, findings: Findings, run: VerifyRun) -> Verif
         left_out=last.left_out,
         left_out_from=last.left_out_from,
     )
-    first = None if last.heals else _first_to_heal(volume, findings, run)
+    first = None if last.heals else _first_to_heal(volume, results, run)
     return run if first is None else replace(run, cursor=min(run.cursor, first))
 
 
-def _first_to_heal(volume: VolumeState, findings: Findings, run: VerifyRun) -> int | None:
+def _first_to_heal(volume: VolumeState, results: Results, run: VerifyRun) -> int | None:
     """Return the offset of the first known damage that a run would heal."""
-    for start, end, _ in healable(volume, findings) if run.heals else ():
+    for start, end, _ in healable(volume, results) if run.heals else ():
         if start < run.end and run.start < end:
             return max(start, run.start)
     return None

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span, overlapping
-from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import Fetched
+from repl.core.model.verify_results import Results
 from repl.core.replication.heals import Verdict
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.state import VerifyState
@@ -25,12 +25,12 @@ class PartialWrites:
         self,
         volume: VolumeState,
         state: VerifyState,
-        findings: Callable[[], Findings],
+        results: Callable[[], Results],
         urgent: Urgent,
     ) -> None:
         self._volume = volume
         self._state = state
-        self._findings = findings
+        self._results = results
         self._urgent = urgent
 
     def judge(self, span: Span) -> Verdict:
@@ -69,9 +69,9 @@ class PartialWrites:
 
     def _damage_in(self, bounds: list[tuple[int, int]]) -> list[Span]:
         """Return the damage within these bounds, here and on each replica that is in sync."""
-        findings = self._findings()
+        results = self._results()
         in_sync = [peer for peer in self._volume.named() if peer.is_established]
-        theirs = [findings.damage_of(peer.node_id).ranges for peer in in_sync]
+        theirs = [results.damage_of(peer.node_id).ranges for peer in in_sync]
         return [part for each in (self._state.damaged, *theirs) for part in _within(each, bounds)]
 
 

@@ -1,4 +1,4 @@
-"""The findings of a comparison as events and as a part of the status."""
+"""The results of a comparison as events and as a part of the status."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from repl.core.model.differences import (
     total_bytes,
     union,
 )
-from repl.core.model.findings import Findings, RunState, VerifyRun
 from repl.core.model.progress import STALLED_AFTER_S, Progress
 from repl.core.model.read_check import ReadCheck, ReadCounts
+from repl.core.model.verify_results import Results, RunState, VerifyRun
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.first_verify import is_first_verify
 from repl.messages.wording.reasons import Reason, reason
@@ -38,16 +38,16 @@ def done_bytes(run: VerifyRun) -> int:
 
 
 def status(
-    volume: VolumeState, findings: Findings, progress: Progress, obstacle: str, ranges_max: int
+    volume: VolumeState, results: Results, progress: Progress, obstacle: str, ranges_max: int
 ) -> dict[str, Any]:
     """Return the `verify` object of the status. `obstacle` is why no run could go on now."""
-    parts = _parts(volume, findings)
+    parts = _parts(volume, results)
     return _summary(parts, ranges_max) | {
-        "verified_s": findings.verified_s or None,
-        "run": findings.run and _run_status(volume, findings, progress, obstacle),
+        "verified_s": results.verified_s or None,
+        "run": results.run and _run_status(volume, results, progress, obstacle),
         "lost_bytes": total_bytes(part for part, _nodes, is_lost in parts if is_lost),
         "damage": {
-            name: _damage_status(findings.damage_of(node_id), volume.wall_clock_s)
+            name: _damage_status(results.damage_of(node_id), volume.wall_clock_s)
             for node_id, name in node_names(volume).items()
         },
     }
@@ -106,9 +106,9 @@ def _range(part: Difference) -> dict[str, Any]:
     return {"offset": start, "length": end - start, "differing_bytes": count}
 
 
-def _parts(volume: VolumeState, findings: Findings) -> list[_Part]:
+def _parts(volume: VolumeState, results: Results) -> list[_Part]:
     """Cut the ranges where the proof changes. The caller must not change the list."""
-    listed = Findings(differences=findings.differences, damage=findings.damage, lost=findings.lost)
+    listed = Results(differences=results.differences, damage=results.damage, lost=results.lost)
     return _cut(listed, tuple(node_names(volume).items()), _other_count(volume))
 
 
@@ -121,10 +121,10 @@ def _other_count(volume: VolumeState) -> int:
 
 # Each status needs the parts, and cutting a full list holds up the clients for milliseconds.
 @lru_cache(maxsize=4)
-def _cut(findings: Findings, names: tuple[tuple[int, str], ...], peer_count: int) -> list[_Part]:
-    damage = {name: findings.damage_of(each).ranges for each, name in names}
+def _cut(results: Results, names: tuple[tuple[int, str], ...], peer_count: int) -> list[_Part]:
+    damage = {name: results.damage_of(each).ranges for each, name in names}
     parts: list[tuple[Difference, list[str]]] = []
-    for whole in findings.ranges:
+    for whole in results.ranges:
         inside = {name: overlapping(ranges, *whole[:2]) for name, ranges in damage.items()}
         own = [each for ranges in inside.values() for each in ranges]
         if is_exact(whole) and all(map(is_exact, own)):
@@ -133,17 +133,17 @@ def _cut(findings: Findings, names: tuple[tuple[int, str], ...], peer_count: int
                 nodes = [name for name in inside if overlapping(inside[name], start, end)]
                 parts.append((Difference(start, end, end - start), nodes))
         else:
-            parts += _parts_of_joined(findings, whole, inside)
+            parts += _parts_of_joined(results, whole, inside)
     return [(part, nodes, len(nodes) > peer_count) for part, nodes in sorted(parts)]
 
 
 def _parts_of_joined(
-    findings: Findings, whole: Difference, damage: dict[str, Differences]
+    results: Results, whole: Difference, damage: dict[str, Differences]
 ) -> list[tuple[Difference, list[str]]]:
     """Return each node's damage, the lost blocks and the unproven rest. These may overlap."""
     lost = tuple(
         each
-        for each in overlapping(findings.lost, *whole[:2])
+        for each in overlapping(results.lost, *whole[:2])
         if len(damage) > 1 and all(overlapping(ranges, *each[:2]) for ranges in damage.values())
     )
     parts = [(each, list(damage)) for each in lost]
@@ -151,22 +151,22 @@ def _parts_of_joined(
         for start, end, count in ranges:
             if (count := count - total_bytes(overlapping(lost, start, end))) > 0:
                 parts.append((Difference(start, end, count), [name]))
-    differing_bytes = total_bytes(overlapping(findings.differences, *whole[:2]))
+    differing_bytes = total_bytes(overlapping(results.differences, *whole[:2]))
     if (rest := differing_bytes - total_bytes(part for part, _nodes in parts)) > 0:
         parts.append((Difference(whole.start, whole.end, rest), []))
     return parts
 
 
-def _lost(volume: VolumeState, findings: Findings) -> list[Difference]:
-    return [part for part, _nodes, is_lost in _parts(volume, findings) if is_lost]
+def _lost(volume: VolumeState, results: Results) -> list[Difference]:
+    return [part for part, _nodes, is_lost in _parts(volume, results) if is_lost]
 
 
-def healable(volume: VolumeState, findings: Findings) -> list[Difference]:
+def healable(volume: VolumeState, results: Results) -> list[Difference]:
     """Return the ranges that have damage, and that are not known to be lost."""
-    damaged = union(*(findings.damage_of(each).ranges for each in node_names(volume)))
+    damaged = union(*(results.damage_of(each).ranges for each in node_names(volume)))
     return [
         part
-        for part, _nodes, is_lost in _parts(volume, findings)
+        for part, _nodes, is_lost in _parts(volume, results)
         if not is_lost and overlapping(damaged, part.start, part.end)
     ]
 
@@ -183,13 +183,13 @@ def node_names(volume: VolumeState) -> dict[int, str]:
 
 
 def _run_status(
-    volume: VolumeState, findings: Findings, progress: Progress, obstacle: str
+    volume: VolumeState, results: Results, progress: Progress, obstacle: str
 ) -> dict[str, Any]:
-    run = findings.run
+    run = results.run
     assert run is not None
     remaining_bytes = run.end - run.cursor
     if run.source_id:
-        ahead = (each for each in findings.ranges if run.cursor <= each.start < run.end)
+        ahead = (each for each in results.ranges if run.cursor <= each.start < run.end)
         remaining_bytes = total_bytes(ahead)
     forecast = progress.forecast(remaining_bytes, volume.now)
     if not obstacle and progress.is_stalled(volume.now):
@@ -223,7 +223,7 @@ def _source(volume: VolumeState, run: VerifyRun) -> str | None:
     return node_names(volume).get(run.source_id)
 
 
-def emit_damage(volume: VolumeState, old: Findings, new: Findings) -> None:
+def emit_damage(volume: VolumeState, old: Results, new: Results) -> None:
     """Report the damage that was found or healed since `old`. Each node does that."""
     for node_id, name in node_names(volume).items():
         before, now = old.damage_of(node_id), new.damage_of(node_id)
@@ -240,7 +240,7 @@ def emit_damage(volume: VolumeState, old: Findings, new: Findings) -> None:
         volume.emit("DATA_LOST", bytes=total_bytes(lost), offset=lost[0].start, ranges=ranges)
 
 
-def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
+def emit_changes(volume: VolumeState, old: Results, new: Results) -> None:
     """Report that a run has begun or ended. Each node does that."""
     run = new.run
     if run is None or (old.run and (old.run.id, old.run.state) == (run.id, run.state)):
@@ -280,26 +280,26 @@ def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
         emit_differences(volume, new)
 
 
-def _outcome(volume: VolumeState, findings: Findings, run: VerifyRun) -> Reason:
+def _outcome(volume: VolumeState, results: Results, run: VerifyRun) -> Reason:
     """Say what is left after a run. A self-check speaks only of its own replica."""
     if run.alone_id:
-        count_bytes = total_bytes(findings.damage_of(run.alone_id).ranges)
+        count_bytes = total_bytes(results.damage_of(run.alone_id).ranges)
         node = node_names(volume).get(run.alone_id)
         return reason("damaged" if count_bytes else "no-damage", bytes=count_bytes, on=node)
-    if not (count_bytes := total_bytes(findings.ranges)):
+    if not (count_bytes := total_bytes(results.ranges)):
         return volume.reason("no-difference")
-    is_lost = count_bytes == total_bytes(_lost(volume, findings))
+    is_lost = count_bytes == total_bytes(_lost(volume, results))
     if is_lost and volume.third is not None:
         return reason("lost-of-three", bytes=count_bytes)
     return reason("lost" if is_lost else "differ", bytes=count_bytes)
 
 
-def emit_differences(volume: VolumeState, findings: Findings) -> None:
+def emit_differences(volume: VolumeState, results: Results) -> None:
     """Report that the replicas differ, if they do."""
-    if findings.differences:
-        outcome = volume.reason("differ", bytes=total_bytes(findings.differences))
-        told = reason("differ-from", outcome=outcome, offset=findings.differences[0].start)
-        volume.emit("REPLICAS_DIFFER", told, **_summary(_parts(volume, findings)))
+    if results.differences:
+        outcome = volume.reason("differ", bytes=total_bytes(results.differences))
+        told = reason("differ-from", outcome=outcome, offset=results.differences[0].start)
+        volume.emit("REPLICAS_DIFFER", told, **_summary(_parts(volume, results)))
 
 
 def emit_full_resync(peer: Peer) -> None:

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from repl.core.model.coverage import EXTENT_SHIFT, STORED_BYTES, spans_of
 from repl.core.model.differences import BLOCK_BYTES, Span
-from repl.core.model.findings import TEXT_CHARACTERS_MAX
 from repl.core.model.verify_jobs import VerifyResult
+from repl.core.model.verify_results import TEXT_CHARACTERS_MAX
 from repl.core.state.volume_state import Peer
 from repl.core.wire import DIGEST_BYTES, Frame, PeerError, Type
 

@@ -22,7 +22,7 @@ from repl.core.wire import DIGEST_BYTES
 class Conclusion:
     """The result of one such check, for this node's replica."""
 
-    #: What the findings are to record.
+    #: What the results are to record.
     proven: list[Seen]
     healed_blocks: int
     #: The blocks that still contradict their digests. All replicas have the same content in them.

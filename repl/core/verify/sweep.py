@@ -20,9 +20,9 @@ from typing import Protocol
 
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind, overlapping
-from repl.core.model.findings import VerifyRun
 from repl.core.model.throttle import BURST_S, Throttle, ThrottleSettings
 from repl.core.model.verify_jobs import READS_MAX, VerifyResult
+from repl.core.model.verify_results import VerifyRun
 from repl.core.verify import pieces, requests
 from repl.core.verify.pieces import Aim, PieceOutcome, Pieces
 from repl.core.verify.proof import compare

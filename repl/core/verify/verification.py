@@ -1,9 +1,9 @@
-"""Verify and repair of one volume: the commands, the findings that its nodes share, the status.
+"""Verify and repair of one volume: the commands, the results that its nodes share, the status.
 
-A command only changes the findings, on whichever node it is given, and that node sends them to its
+A command only changes the results, on whichever node it is given, and that node sends them to its
 peer. A primary passes them on between its two receivers.
 
-The leader then does what the findings ask for. So no command is forwarded, and a run goes on
+The leader then does what the results ask for. So no command is forwarded, and a run goes on
 after a restart, a lost link or a change of roles. docs/internals/verify.md gives the rules.
 """
 
@@ -16,17 +16,17 @@ from typing import Any
 
 from repl.core.handshake.decision import Action
 from repl.core.handshake.hello import Hello
-from repl.core.model import findings as stored_form
+from repl.core.model import verify_results as stored_form
 from repl.core.model.coverage import ChangeWatch, Cover
 from repl.core.model.damage import Seen
 from repl.core.model.differences import blocks_of, overlapping, union
-from repl.core.model.findings import PAIR, Findings, VerifyRun, merge, merge_returned
 from repl.core.model.outbox import Op
 from repl.core.model.progress import Progress
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import Fetched, Keep, VerifyOrder, VerifyResult
+from repl.core.model.verify_results import PAIR, Results, VerifyRun, merge, merge_returned
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.feature import Feature, Opening, PollTime
 from repl.core.state.undo import keep_listed
@@ -64,7 +64,7 @@ class Verification(Feature):
         self._volume = volume
         self._writes = writes
         self.state = VerifyState(Sectors(volume))
-        self.findings = Findings()
+        self.results = Results()
         self._is_active = False
         self.count_client_reads: Callable[[], int] = lambda: 0
         #: Whether a node has yet to check its snapshots for a run whose cursor is at its end.
@@ -77,15 +77,15 @@ class Verification(Feature):
         self._progress = Progress(volume.now)
         #: The repaired bytes of the pieces beyond the cursor, by offset.
         self._repaired: dict[int, int] = {}
-        #: The findings that were last stored, and when.
-        self._kept, self._kept_s = self.findings, volume.now
+        #: The results that were last stored, and when.
+        self._kept, self._kept_s = self.results, volume.now
         #: Whether the volume has had three replicas in this process.
         self._has_had_three = False
         #: Whether a newcomer has joined, and this replica's damage is yet to be compared with it.
         self._has_new_peer = False
-        #: The findings whose damage was last told in events, and when.
-        self._told, self._told_s = self.findings, -KEEP_INTERVAL_S
-        self._listed = self.findings.differences, self.findings.damage
+        #: The results whose damage was last told in events, and when.
+        self._told, self._told_s = self.results, -KEEP_INTERVAL_S
+        self._listed = self.results.differences, self.results.damage
         self.replica = LocalReplica(volume, self.state)
         self.replica.on_seen = self._note
         self.digests = self.replica.digests
@@ -97,7 +97,7 @@ class Verification(Feature):
         self.zeroes = Zeroes(volume, self.replica)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
         self.checked_reads = CheckedReads(volume, self.state, self.urgent, self._note)
-        writes.heals.healer = PartialWrites(volume, self.state, lambda: self.findings, self.urgent)
+        writes.heals.healer = PartialWrites(volume, self.state, lambda: self.results, self.urgent)
         self._background = Background(volume, self.count_client_requests, self._note)
 
     @property
@@ -126,11 +126,11 @@ class Verification(Feature):
 
     # For the data path.
 
-    def open(self, findings: Findings) -> None:
-        """Offer comparisons to the peer, and continue with the findings of the last process."""
+    def open(self, results: Results) -> None:
+        """Offer comparisons to the peer, and continue with the results of the last process."""
         self.state.verifies = True
-        self.findings = self._kept = self._told = findings
-        self._list(findings)
+        self.results = self._kept = self._told = results
+        self._list(results)
         self._on_new_run()
 
     def configure_digests(self, is_wanted: bool) -> None:
@@ -214,21 +214,21 @@ class Verification(Feature):
         volume = self._volume
         if (refusal := orders.refusal(volume, self._pair, order)) is not None:
             return refusal
-        if not order.is_alone and (unheard := self._ask_for_findings()):
-            return refused("VOLUME_BUSY", unheard[0].pair.peer.reason("findings-awaited"))
-        planned = orders.plan(volume, self.findings, order)
+        if not order.is_alone and (unheard := self._ask_for_results()):
+            return refused("VOLUME_BUSY", unheard[0].pair.peer.reason("results-awaited"))
+        planned = orders.plan(volume, self.results, order)
         if isinstance(planned, Verdict):
             return planned
         if order.is_trial:
             return granted(volume.reason("run-possible", kind=planned.kind))
-        self._change(self.findings.begin(planned))
+        self._change(self.results.begin(planned))
         self._work()
         if planned.cursor > planned.start:
             return granted(volume.reason("run-continued", kind=planned.kind))
         return granted(volume.reason("run-started", kind=planned.kind))
 
-    def _ask_for_findings(self) -> list[Link]:
-        """Return the links in sync over which no findings have come yet, and ask for them."""
+    def _ask_for_results(self) -> list[Link]:
+        """Return the links in sync over which no results have come yet, and ask for them."""
         links = self._links.all
         unheard = [link for link in links if link.pair.peer.is_established and not link.is_heard]
         for link in unheard:
@@ -237,8 +237,8 @@ class Verification(Feature):
 
     def stop(self, number: int, by: str) -> None:
         """Stop the run. That needs no peer, which learns of it when it is connected."""
-        volume, run = self._volume, self.findings.running
-        self._change(self.findings.stop(volume.wall_clock_s, f"{operator(by)} stopped it"))
+        volume, run = self._volume, self.results.running
+        self._change(self.results.stop(volume.wall_clock_s, f"{operator(by)} stopped it"))
         cause = volume.reason("run-stopped", kind=run.kind) if run else volume.reason("no-run")
         volume.answer(number, granted(cause))
 
@@ -261,7 +261,7 @@ class Verification(Feature):
 
     @property
     def prevents_rest(self) -> bool:
-        return self.prevents_dozing or self.findings.running is not None
+        return self.prevents_dozing or self.results.running is not None
 
     def on_frame(self, peer: Peer, frame: Frame) -> None:
         """Handle a frame of a comparison. Raises `PeerError` if it breaks the protocol."""
@@ -282,21 +282,21 @@ class Verification(Feature):
             link.pair.on_cancel()
         else:
             body = decode_body(kind, frame[6])  # type: ignore[arg-type]
-            self._on_findings(link, stored_form.from_json(body))
+            self._on_results(link, stored_form.from_json(body))
 
-    def _on_findings(self, link: Link, theirs: Findings) -> None:
+    def _on_results(self, link: Link, theirs: Results) -> None:
         volume = self._volume
         has_returned = volume.third is not None and volume.is_primary and not link.is_heard
         if not link.pair.peer_knows_digests:
-            theirs = theirs.with_damage_of(self.findings)
+            theirs = theirs.with_damage_of(self.results)
         link.heard_on = link.pair.peer.connection_number
         link.sent = theirs
         if has_returned:
-            merged = merge_returned(self.findings, theirs)
+            merged = merge_returned(self.results, theirs)
         else:
-            merged = merge(self.findings, theirs, self._replica_count)
-        if merged != self.findings:
-            if merged != replace(self.findings, has_news=False):
+            merged = merge(self.results, theirs, self._replica_count)
+        if merged != self.results:
+            if merged != replace(self.results, has_news=False):
                 self._end_sweep()
             self._change(merged)
         self._publish()
@@ -306,23 +306,23 @@ class Verification(Feature):
         """Forget the damage of the one of three replicas to which a full resync begins."""
         is_full = peer.decision is not None and peer.decision.action is Action.FULL_SOURCE
         if is_full and self._volume.third is not None:
-            self._change(self.findings.without_damage_of(peer.node_id))
+            self._change(self.results.without_damage_of(peer.node_id))
 
     def on_handshake_agreed(self, peer: Peer) -> None:
         """Forget the differences if a full resync begins. Its target keeps them for an undo."""
         decision = peer.decision
         if decision is not None and decision.action in (Action.FULL_SOURCE, Action.FULL_TARGET):
-            if decision.action is Action.FULL_TARGET and self.findings.differences:
+            if decision.action is Action.FULL_TARGET and self.results.differences:
                 keep_listed(self._volume)
             volume, is_source = self._volume, decision.action is Action.FULL_SOURCE
             if not is_source and not volume.record.has_known_content:
                 self.digests.restart()  # the backing may be another one
             if volume.third is None:
                 source_id = volume.record.node_id if is_source else peer.node_id
-                self._change(self.findings.void(volume.wall_clock_s, source_id))
+                self._change(self.results.void(volume.wall_clock_s, source_id))
             elif not is_source:
                 # The remaining replica may differ as before.
-                self._change(self.findings.without_damage_of(volume.record.node_id))
+                self._change(self.results.without_damage_of(volume.record.node_id))
 
     def on_peer_changed(self, peer: Peer) -> None:
         """Compare with another node from now on. A newcomer is a copy of this replica."""
@@ -330,7 +330,7 @@ class Verification(Feature):
         self._links.on_peer_changed(peer)
         self.zeroes.forget()
         if peer.connected and volume.third is None:
-            self._change(self.findings.void(volume.wall_clock_s, volume.record.node_id))
+            self._change(self.results.void(volume.wall_clock_s, volume.record.node_id))
             self._has_new_peer = bool(self.state.damaged)
 
     def _examine_zeroes(self) -> None:
@@ -356,7 +356,7 @@ class Verification(Feature):
 
     def tick(self) -> None:
         """Watch the time limit and the reservations, share the progress, and resume the work."""
-        volume, run = self._volume, self.findings.running
+        volume, run = self._volume, self.results.running
         for checks in self._all_checks:
             if checks:
                 checks.tick()
@@ -369,7 +369,7 @@ class Verification(Feature):
         if volume.now - self._told_s >= KEEP_INTERVAL_S:
             self._tell_damage()
         if run is not None and 0 < run.until_s <= volume.wall_clock_s:
-            self._change(self.findings.stop(volume.wall_clock_s, "its time is up"))
+            self._change(self.results.stop(volume.wall_clock_s, "its time is up"))
         if run is not None and self._obstacle():
             self._progress.begin(volume.now)
         self._progress.measure(volume.now)
@@ -382,29 +382,29 @@ class Verification(Feature):
         volume = self._volume
         third = volume.third
         lacks_a_replica = third is not None and not third.is_established
-        if not first_verify.is_due(volume.record, self.findings, lacks_a_replica=lacks_a_replica):
+        if not first_verify.is_due(volume.record, self.results, lacks_a_replica=lacks_a_replica):
             return
         if orders.refusal(volume, self._pair, VerifyOrder()) or self._checks_for(None) is None:
             return
-        if not self._ask_for_findings():
+        if not self._ask_for_results():
             run = first_verify.new_run(volume.record, volume.wall_clock_s)
-            self._change(self.findings.begin(run))
+            self._change(self.results.begin(run))
 
     def _forget_former_replicas(self) -> None:
         """Take the damage of a third replica off the list when the volume no longer has it."""
         volume = self._volume
         self._has_had_three |= volume.third is not None
-        if not (self._has_had_three and self.findings.damage and volume.is_primary):
+        if not (self._has_had_three and self.results.damage and volume.is_primary):
             return
         present = {*report.node_names(volume), *volume.record.generation.named}
-        for each in self.findings.damage:
+        for each in self.results.damage:
             if each.node_id not in present:
-                self._change(self.findings.without_damage_of(each.node_id))
+                self._change(self.results.without_damage_of(each.node_id))
 
     # The leader's work.
 
     def _work(self) -> None:
-        run = self.findings.running
+        run = self.results.running
         checks = self._checks_for(run)
         self._background.work(checks if run is None and self.state.knows_digests else None)
         self.is_active |= self._background.checks is not None
@@ -419,7 +419,7 @@ class Verification(Feature):
             self._end_sweep()
         elif run.is_whole and not run.source_id and run.end < self._volume.size_bytes:
             self._end_sweep()
-            self._change(self.findings.extend(self._volume.size_bytes))
+            self._change(self.results.extend(self._volume.size_bytes))
         elif self._sweep is not None and not self._sweep.is_over:
             self._sweep.advance()
         elif run.end > self._volume.size_bytes or run.source_id not in self._source_ids():
@@ -428,7 +428,7 @@ class Verification(Feature):
             return
         elif not (checks or (not run.alone_id and any(self._links.checks))):
             # An earlier sweep's repairs must be durable first.
-            known = self.findings.ranges
+            known = self.results.ranges
             only = known if run.source_id else None
             self._sweep = Sweep(checks, run, self.count_client_requests, self, only)
             self.is_active = True
@@ -443,13 +443,13 @@ class Verification(Feature):
 
     def _note_replicas(self, checks: Pieces) -> VerifyRun:
         """Record in the run which replicas it goes on with, and return it."""
-        before = self.findings.running
+        before = self.results.running
         third = self._volume.third
         if third is not None and checks.replicas.lacks_a_replica:
-            self._change(self.findings.leave_out(third.name))
+            self._change(self.results.leave_out(third.name))
         else:
-            self._change(self.findings.include_all(checks.replicas.node_ids))
-        run = self.findings.running
+            self._change(self.results.include_all(checks.replicas.node_ids))
+        run = self.results.running
         assert before is not None and run is not None
         if self._sweep and (self._sweep.checks is not checks or run.cursor != before.cursor):
             self._end_sweep()
@@ -469,13 +469,13 @@ class Verification(Feature):
         if run is not None and run.alone_id:
             is_alone = run.alone_id == volume.record.node_id
         elif pair is not None and pair.check_term() and pair.peer.is_established:
-            return self._checks_in_sync(needs_findings=run is not None) if pair.is_leader else None
+            return self._checks_in_sync(needs_results=run is not None) if pair.is_leader else None
         else:
             has_sole_copies = pair is None or (volume.is_primary and not pair.peer.connected)
             is_alone = run is None and has_sole_copies
         return self._alone if is_alone and self._alone.replicas.check_term() else None
 
-    def _checks_in_sync(self, *, needs_findings: bool) -> Pieces | None:
+    def _checks_in_sync(self, *, needs_results: bool) -> Pieces | None:
         """Return the checks of all replicas that are in sync, if each of them can be asked.
 
         A follower that cannot is either back or dropped within seconds.
@@ -485,7 +485,7 @@ class Verification(Feature):
         third = links.third
         has_follower = third is not None and third.pair.peer.is_named and self._volume.is_primary
         asked = links.all if has_follower else [links.peer]
-        if needs_findings and not all(link.has_exchanged for link in asked):
+        if needs_results and not all(link.has_exchanged for link in asked):
             return None
         checks = links.of_three if has_follower else links.peer.checks
         return checks if checks.replicas.check_term() else None
@@ -497,7 +497,7 @@ class Verification(Feature):
 
     @property
     def _is_checking_snapshots(self) -> bool:
-        run = self.findings.running
+        run = self.results.running
         return run is not None and run.cursor == run.end and self.awaits_snapshots(run)
 
     def _activate(self) -> None:
@@ -505,7 +505,7 @@ class Verification(Feature):
 
     def _note(self, seen: Seen) -> None:
         """List what a check outside a run has found."""
-        self._change(self.findings.note(seen, self._volume.wall_clock_s, self._replica_count))
+        self._change(self.results.note(seen, self._volume.wall_clock_s, self._replica_count))
 
     def _source_ids(self) -> tuple[int, ...]:
         return 0, *self._volume.record.generation.named
@@ -519,7 +519,7 @@ class Verification(Feature):
             self._sweep.is_over, self._sweep = True, None
 
     def _on_term_ended(self, checks: Pieces) -> None:
-        run = self.findings.running
+        run = self.results.running
         if run is None or (self._sweep is not None and self._sweep.checks is checks):
             self._end_sweep()
         if self._background.checks is checks:
@@ -532,29 +532,29 @@ class Verification(Feature):
         passed = [offset for offset in self._repaired if offset < seen.end]
         repaired_bytes = sum(self._repaired.pop(offset) for offset in passed)
         now_s = self._volume.wall_clock_s
-        revised = self.findings.record(seen, repaired_bytes, now_s, self._replica_count)
+        revised = self.results.record(seen, repaired_bytes, now_s, self._replica_count)
         self._change(revised.advance(seen.end, repaired_bytes))
 
     def on_repaired(self, offset: int, count_bytes: int) -> None:
         self._repaired[offset] = self._repaired.get(offset, 0) + count_bytes
 
     def on_swept(self) -> None:
-        run = self.findings.running
+        run = self.results.running
         assert run is not None
         has_read_all = not run.alone_id or self._pair is None
-        at_end = self.findings.advance(run.end, 0)
+        at_end = self.results.advance(run.end, 0)
         if self.awaits_snapshots(run):
             self._change(at_end)  # a later sweep finds nothing to do, and finishes the run
             return
         self._change(at_end.finish(self._volume.wall_clock_s, has_read_all=has_read_all))
 
     def on_sweep_failed(self, reason: str) -> None:
-        self._change(self.findings.stop(self._volume.wall_clock_s, reason))
+        self._change(self.results.stop(self._volume.wall_clock_s, reason))
 
-    # The findings.
+    # The results.
 
-    def _change(self, new: Findings) -> None:
-        old, self.findings = self.findings, new
+    def _change(self, new: Results) -> None:
+        old, self.results = self.results, new
         if new is old:
             return
         self._list(new)
@@ -578,19 +578,19 @@ class Verification(Feature):
         self._publish()
 
     def _tell_damage(self) -> None:
-        if self.findings.damage != self._told.damage:
-            report.emit_damage(self._volume, self._told, self.findings)
-            self._told, self._told_s = self.findings, self._volume.now
+        if self.results.damage != self._told.damage:
+            report.emit_damage(self._volume, self._told, self.results)
+            self._told, self._told_s = self.results, self._volume.now
             self._volume.outbox.changed = True
 
-    def _list(self, findings: Findings) -> None:
+    def _list(self, results: Results) -> None:
         """Guard the differences against resyncs. Known damage must not refute the backing."""
         volume = self._volume
-        self.state.damaged = findings.damage_of(volume.record.node_id).ranges
-        if (findings.differences, findings.damage) != self._listed or not findings.damage:
-            self.digests.guard(union(*(each.ranges for each in findings.damage)))
-        if (findings.differences, findings.damage) != self._listed:
-            volume.listed, self._listed = findings.ranges, (findings.differences, findings.damage)
+        self.state.damaged = results.damage_of(volume.record.node_id).ranges
+        if (results.differences, results.damage) != self._listed or not results.damage:
+            self.digests.guard(union(*(each.ranges for each in results.damage)))
+        if (results.differences, results.damage) != self._listed:
+            volume.listed, self._listed = results.ranges, (results.differences, results.damage)
             for start, end, _ in volume.listed:
                 volume.commits.pins.admits(start, end - start, None)
             self.replica.exempt()
@@ -599,7 +599,7 @@ class Verification(Feature):
                 volume.commits.request()
 
     def _on_new_run(self) -> None:
-        run = self.findings.running
+        run = self.results.running
         self._progress = Progress(self._volume.now)
         self._repaired.clear()
         self.replica.is_in_repair = run is not None and bool(run.source_id)
@@ -611,33 +611,33 @@ class Verification(Feature):
         return bool(run.repaired_bytes) and self._volume.third is None
 
     def _publish(self) -> None:
-        """Send and store the findings if they have changed, mere progress only at intervals."""
-        volume, findings = self._volume, self.findings
-        if _is_due(self._kept, findings, volume.now - self._kept_s >= KEEP_INTERVAL_S):
-            self._kept, self._kept_s = findings, volume.now
-            volume.outbox.add_verify_job(Keep(findings))
+        """Send and store the results if they have changed, mere progress only at intervals."""
+        volume, results = self._volume, self.results
+        if _is_due(self._kept, results, volume.now - self._kept_s >= KEEP_INTERVAL_S):
+            self._kept, self._kept_s = results, volume.now
+            volume.outbox.add_verify_job(Keep(results))
         for link in self._links.all:
             if not (link.pair.peer.is_established and link.pair.peer_verifies):
                 continue
             if link.sent_on != link.pair.peer.connection_number:
-                if not findings.is_blank or link.is_heard:
+                if not results.is_blank or link.is_heard:
                     self._send(link)
-            elif _is_due(link.sent, findings, volume.now - link.sent_s >= SEND_INTERVAL_S):
+            elif _is_due(link.sent, results, volume.now - link.sent_s >= SEND_INTERVAL_S):
                 self._send(link)
 
     def _send(self, link: Link) -> None:
         peer = link.pair.peer
-        link.sent = self.findings
+        link.sent = self.results
         link.sent_s = self._volume.now
         link.sent_on = peer.connection_number
         knows_three = peer.their_hello is not None and peer.their_hello.follows
-        findings = self.findings if knows_three else self.findings.for_a_pair()
-        peer.send_control(Type.VERIFY_STATE, stored_form.to_json(findings))
+        results = self.results if knows_three else self.results.for_a_pair()
+        peer.send_control(Type.VERIFY_STATE, stored_form.to_json(results))
 
     # Status.
 
     def _obstacle(self) -> str:
-        run = self.findings.running
+        run = self.results.running
         order = VerifyOrder()
         if run is not None and run.alone_id == self._volume.record.node_id:
             order = VerifyOrder(is_alone=True)
@@ -652,10 +652,10 @@ class Verification(Feature):
 
     def status(self, ranges_max: int = report.STATUS_RANGES) -> dict[str, Any] | None:
         """Return the `verify` object of the status; None if the volume was never verified."""
-        if self.findings.is_blank:
+        if self.results.is_blank:
             return None
         obstacle = self._obstacle()
-        found = report.status(self._volume, self.findings, self._progress, obstacle, ranges_max)
+        found = report.status(self._volume, self.results, self._progress, obstacle, ranges_max)
         return found | {"damaged_snapshots": self.damaged_snapshots()[:ranges_max]}
 
     def status_fields(self) -> dict[str, Any]:
@@ -667,11 +667,11 @@ class Verification(Feature):
         }
 
 
-def _is_same_run(old: Findings, new: Findings) -> bool:
+def _is_same_run(old: Results, new: Results) -> bool:
     """Return whether `new` differs from `old` only by the progress of a run that goes on."""
     before = old.running
     return before is not None and new.running is not None and new.running.id == before.id
 
 
-def _is_due(last: Findings, now: Findings, is_interval_over: bool) -> bool:
+def _is_due(last: Results, now: Results, is_interval_over: bool) -> bool:
     return now != last and (is_interval_over or not _is_same_run(last, now))

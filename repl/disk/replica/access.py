@@ -16,7 +16,7 @@ from typing import Final
 
 from nbdserver.linux.shortage import is_shortage, require_descriptors
 from repl.disk.replica.digests import digests_path
-from repl.disk.replica.findings_file import FindingsFile
+from repl.disk.replica.results_file import ResultsFile
 from repl.system.files import opened
 
 #: What a worker opens beside its snapshots: its rings, its links, and its first clients.
@@ -26,9 +26,9 @@ AREA_WAIT_S = 2.0
 
 
 def require_state(state_dir: str, name: str, node_id: int, *, keeps_digests: bool) -> None:
-    """Raise a shortage that keeps the findings or the digests from being opened."""
+    """Raise a shortage that keeps the results or the digests from being opened."""
     require_descriptors(SPARE_DESCRIPTORS)
-    _try_file(FindingsFile(state_dir, node_id).path, os.O_RDONLY)
+    _try_file(ResultsFile(state_dir, node_id).path, os.O_RDONLY)
     if keeps_digests:
         _try_file(digests_path(state_dir, name), os.O_RDWR)
 

@@ -52,9 +52,9 @@ class NoRoom(Exception):
 class NotBlank(Exception):
     """The new space holds data, or cannot be read. Both texts are clauses for an operator."""
 
-    def __init__(self, backing: Backing, finding: str, found_bytes: int) -> None:
+    def __init__(self, backing: Backing, flaw: str, found_bytes: int) -> None:
         path, end = backing.path, backing.size_bytes
-        self.why = f"the volume ends at byte {end} of {path}, and the new space {finding}"
+        self.why = f"the volume ends at byte {end} of {path}, and the new space {flaw}"
         self.advice = Advice(
             "use another backing, or save what follows the volume:  "
             f"dd if={quote(path)} of=FILE bs=1M iflag=skip_bytes skip={end}"
@@ -109,8 +109,8 @@ def check_blank(
         return
     found_bytes, error = found
     if error is not None:
-        finding = f"cannot be read at byte {found_bytes} ({error.strerror}), so it may hold data"
-        raise NotBlank(backing, finding, found_bytes)
+        flaw = f"cannot be read at byte {found_bytes} ({error.strerror}), so it may hold data"
+        raise NotBlank(backing, flaw, found_bytes)
     kind, origin = "data", found_bytes
     with contextlib.suppress(OSError):  # the name is only a help
         kind, origin = name_content(backing.path, start, found_bytes)

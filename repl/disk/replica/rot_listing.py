@@ -9,13 +9,13 @@ from __future__ import annotations
 from repl.core.model.coverage import EXTENT_BYTES, EXTENT_SHIFT, Cover, Coverage
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span
-from repl.core.model.findings import NODES_MAX, PAIR
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.verify_jobs import DigestEntry, DigestOffer, StoreDigests
+from repl.core.model.verify_results import NODES_MAX, PAIR
 from repl.disk.replica import digests
-from repl.disk.replica.findings_file import FindingsFile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT
 from repl.disk.replica.open import ReplicaFiles
+from repl.disk.replica.results_file import ResultsFile
 
 
 def list_damage(files: ReplicaFiles, name: str, now_s: int) -> None:
@@ -25,13 +25,13 @@ def list_damage(files: ReplicaFiles, name: str, now_s: int) -> None:
     node_id, size_bytes = files.record.node_id, files.record.size_bytes
     spans = [(at, min(BLOCK_BYTES, size_bytes - at)) for at in sorted(files.damaged)]
     _store_digests(files, name, spans)
-    file = FindingsFile(files.state_dir, node_id)
-    findings, _problem = file.load()
+    file = ResultsFile(files.state_dir, node_id)
+    results, _problem = file.load()
     replica_count = NODES_MAX if files.record.peer_name else PAIR
     for span in spans:
         seen = Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]})
-        findings = findings.note(seen, now_s, replica_count)
-    file.store(findings)
+        results = results.note(seen, now_s, replica_count)
+    file.store(results)
 
 
 def _store_digests(files: ReplicaFiles, name: str, spans: list[Span]) -> None:

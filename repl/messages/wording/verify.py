@@ -17,7 +17,7 @@ TEMPLATES: dict[str, Template | str] = {
     "source-left-out": "the replica on {peer} is not in sync with a primary, so it cannot be read "
     "→ see what it lacks:  replctl status {volume}",
     "other-clone-first": "{node} verifies another new clone first",
-    "findings-awaited": "{peer} has not answered yet → " + AGAIN,
+    "results-awaited": "{peer} has not answered yet → " + AGAIN,
     "out-of-range": "the range does not lie within the {size_bytes} bytes of {volume} → " + _VERIFY,
     "no-difference": f"no difference is known → {_VERIFY}",
     "other-run": "another {kind} of {volume} is running "

@@ -70,7 +70,7 @@ FAULTS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_checkers_notice_a_rule_that_is_taken_out(fault, monkeypatch):
-    patch, finding = FAULTS[fault]
+    patch, message = FAULTS[fault]
     monkeypatch.setattr(*patch)
-    with pytest.raises(AssertionError, match=finding):
+    with pytest.raises(AssertionError, match=message):
         [play(seed, monkeypatch) for seed in range(300)]

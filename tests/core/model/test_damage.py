@@ -4,9 +4,9 @@ from itertools import product
 
 import pytest
 
-from repl.core.model import findings
+from repl.core.model import verify_results
 from repl.core.model.damage import EPISODE_GAP_S, EPISODES_KEPT_S, Damage, Seen
-from repl.core.model.findings import Findings, merge
+from repl.core.model.verify_results import Results, merge
 from tests.core.model.test_differences import AHEAD, FINISHED, RUN
 
 BLOCK = 4096
@@ -64,10 +64,10 @@ def test_a_merge_keeps_news_and_revives_nothing(one, other, on_alpha, on_beta):
 
 
 def test_both_nodes_merge_to_the_same_damage_and_then_rest():
-    for one, other in product([Findings(), AHEAD, *ALONE.values(), LISTED, HEALED], repeat=2):
+    for one, other in product([Results(), AHEAD, *ALONE.values(), LISTED, HEALED], repeat=2):
         merged = merge(one, other)
         assert merged == merge(other, one) == merge(merged, one) == merge(merged, merged)
-        assert findings.from_json(findings.to_json(one)) == one
+        assert verify_results.from_json(verify_results.to_json(one)) == one
         assert merged.damage_of(ALPHA).found_bytes >= one.damage_of(ALPHA).found_bytes
 
 
@@ -89,6 +89,6 @@ def test_one_incident_is_one_episode_until_a_whole_verify_has_ended():
     def run(before, blocks):
         return before.begin(RUN).record(seen(blocks), 0, NOW_S)
 
-    resumed = run(run(Findings(), [0]).stop(NOW_S, "its time is up"), [0, 2])
+    resumed = run(run(Results(), [0]).stop(NOW_S, "its time is up"), [0, 2])
     again = run(resumed.advance(RUN.end, 0).finish(NOW_S), [0, 2, 4])
     assert [each.damage_of(ALPHA).episodes for each in (resumed, again)] == [1, 2]

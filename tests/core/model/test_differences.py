@@ -1,4 +1,4 @@
-"""The bounded list of differences against a plain set of blocks, and the merging of findings."""
+"""The bounded list of differences against a plain set of blocks, and the merging of results."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from repl.core.model import differences, findings
+from repl.core.model import differences, verify_results
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Difference, revise, total_bytes, union
-from repl.core.model.findings import Findings, RunState, VerifyRun, merge
+from repl.core.model.verify_results import Results, RunState, VerifyRun, merge
 from repl.core.wire import PeerError
 
 BLOCKS = 48
 RUN = VerifyRun(7, 0, 0, 8 * BLOCK_BYTES, 0, True, "uid 0", 100)
-RUNNING = Findings().begin(RUN)
+RUNNING = Results().begin(RUN)
 AHEAD = RUNNING.record(Seen(0, BLOCK_BYTES, (1, 2), [(0, BLOCK_BYTES)]), 0, 105).advance(
     BLOCK_BYTES, 0
 )
@@ -38,8 +38,8 @@ def test_list_is_bounded_covers_every_difference_and_counts_exactly(passes, chun
             listed = {n // BLOCK_BYTES for a, b, _ in known for n in range(a, b, BLOCK_BYTES)}
             assert len(known) <= 4
             assert {n for n in truth if n < last} | {n for n in unseen if n >= last} <= listed
-            value = Findings(differences=known)
-            assert findings.from_json(findings.to_json(value)) == value
+            value = Results(differences=known)
+            assert verify_results.from_json(verify_results.to_json(value)) == value
         assert total_bytes(known) == len(truth) * BLOCK_BYTES
         unseen = truth
 
@@ -62,10 +62,10 @@ def test_union_has_each_range_once(one, other, both) -> None:
     assert union(ranges(one), ranges(other)) == union(ranges(other), ranges(one)) == ranges(both)
 
 
-def test_both_nodes_merge_to_the_same_findings() -> None:
+def test_both_nodes_merge_to_the_same_results() -> None:
     stops = [each.stop(110, reason) for each in (RUNNING, AHEAD) for reason in "ab"]
-    rivals = [Findings().begin(replace(RUN, id=8)), FINISHED.begin(RUN), AHEAD.void(130)]
-    for one, other in product([Findings(), RUNNING, AHEAD, FINISHED, *stops, *rivals], repeat=2):
+    rivals = [Results().begin(replace(RUN, id=8)), FINISHED.begin(RUN), AHEAD.void(130)]
+    for one, other in product([Results(), RUNNING, AHEAD, FINISHED, *stops, *rivals], repeat=2):
         assert merge(one, other) == merge(other, one)
 
 
@@ -84,11 +84,11 @@ def test_stop_keeps_the_progress_of_the_other_node_and_yields_to_its_end() -> No
         {"differences": [0, 4096, 8192]},
         {"differences": [1, 4097, 4096]},
         {"number": -1},
-        {"runs": [findings.to_json(RUNNING)["runs"][0] | {"state": 3}]},
-        {"runs": [findings.to_json(RUNNING)["runs"][0] | {"cursor": 1 << 40}]},
-        {"runs": [findings.to_json(RUNNING)["runs"][0] | {"cursor": 1}]},
+        {"runs": [verify_results.to_json(RUNNING)["runs"][0] | {"state": 3}]},
+        {"runs": [verify_results.to_json(RUNNING)["runs"][0] | {"cursor": 1 << 40}]},
+        {"runs": [verify_results.to_json(RUNNING)["runs"][0] | {"cursor": 1}]},
     ],
 )
-def test_impossible_findings_are_refused(change) -> None:
+def test_impossible_results_are_refused(change) -> None:
     with pytest.raises(PeerError):
-        findings.from_json(findings.to_json(AHEAD) | change)
+        verify_results.from_json(verify_results.to_json(AHEAD) | change)

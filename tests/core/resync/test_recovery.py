@@ -9,11 +9,11 @@ import pytest
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model import intents, write_log
 from repl.core.model.differences import Difference
-from repl.core.model.findings import Findings
 from repl.core.model.pins import Trust
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.model.undo import UndoCause
+from repl.core.model.verify_results import Results
 from repl.core.replication import eager
 from repl.core.resync import recovery
 from repl.core.volume import Volume
@@ -246,7 +246,7 @@ def test_full_resync_of_a_refuted_backing_keeps_its_listed_blocks_for_an_undo() 
     pair = scattered_pair()
     pair.cut()
     pair.beta.boot("another", trust=Trust.REFUTED)
-    pair.beta.volume.verification.open(Findings(differences=(Difference(0, BLOCK, BLOCK),)))
+    pair.beta.volume.verification.open(Results(differences=(Difference(0, BLOCK, BLOCK),)))
     meet(pair)
     assert pair.beta.versions == [UndoCause.RESYNC]
 

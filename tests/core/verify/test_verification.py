@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from repl.core import actions
-from repl.core.model.findings import RunState
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.model.verify_results import RunState
 from repl.core.wire import PeerError, Type
 from tests.sim.client import Client, Load
 from tests.sim.geometry import Geometry, applied
@@ -68,10 +68,10 @@ class Rig:
     def finish(self) -> set[int]:
         verifications = [node.core.verification for node in (self.alpha, self.beta)]
         self.until(
-            lambda: all(each.findings.run and not each.findings.running for each in verifications)
+            lambda: all(each.results.run and not each.results.running for each in verifications)
         )
-        assert verifications[0].findings == verifications[1].findings
-        return blocks_of(verifications[0].findings)
+        assert verifications[0].results == verifications[1].results
+        return blocks_of(verifications[0].results)
 
     def find_damage(self, node: Node) -> None:
         self.damage.plant(node, PLACE, Mark.FLIPPED)
@@ -113,7 +113,7 @@ def test_repair_without_space_stops_and_keeps_the_difference(rig: Rig) -> None:
     rig.beta.full = True
     rig.order(rig.alpha, VerifyOrder(source="alpha"))
     assert rig.finish() == {512 << 10}
-    assert rig.alpha.core.verification.findings.run.state is RunState.STOPPED
+    assert rig.alpha.core.verification.results.run.state is RunState.STOPPED
     assert rig.world.established()
 
 
@@ -187,7 +187,7 @@ def test_resumed_verify_says_that_it_continues(rig: Rig) -> None:
     slow = VerifyOrder(rate_bytes_per_s=64 << 10, resumes=True)
     assert rig.order(rig.alpha, slow).reason == "the verify has started"
     verification = rig.alpha.core.verification
-    rig.until(lambda: verification.findings.run.cursor)
+    rig.until(lambda: verification.results.run.cursor)
     rig.alpha.command(actions.StopVerify("root"), lambda _verdict: None)
     rig.finish()
     assert rig.order(rig.alpha, slow).reason == "the verify continues"

@@ -31,7 +31,7 @@ def backing(path):
     opened.close()
 
 
-def finding(backing, size_bytes=GROWN, progress=lambda _remaining: None, suspect_bytes=0):
+def refusal(backing, size_bytes=GROWN, progress=lambda _remaining: None, suspect_bytes=0):
     with pytest.raises(growth.NotBlank) as caught:
         growth.check_blank(backing, size_bytes, progress, suspect_bytes)
     return caught.value
@@ -52,23 +52,23 @@ def test_data_beyond_the_new_size_is_no_obstacle(backing, path):
 @pytest.mark.parametrize("offset", [END, END + MIB + 777, GROWN - 1])
 def test_one_byte_is_found(backing, path, offset):
     put(offset, b"\1", path)
-    assert finding(backing).found_bytes == offset
+    assert refusal(backing).found_bytes == offset
 
 
-def test_a_repeated_check_reads_the_last_finding_first(backing, path):
+def test_a_repeated_check_reads_the_last_flaw_first(backing, path):
     put(END, bytes(growth.REPORT_BYTES) + b"x", path)
-    offset = finding(backing).found_bytes
-    assert finding(backing, progress=pytest.fail, suspect_bytes=offset).found_bytes == offset
+    offset = refusal(backing).found_bytes
+    assert refusal(backing, progress=pytest.fail, suspect_bytes=offset).found_bytes == offset
     put(offset, b"\0", path)
     put(END, b"y", path)
-    assert finding(backing, suspect_bytes=offset).found_bytes == END
+    assert refusal(backing, suspect_bytes=offset).found_bytes == END
 
 
 @pytest.mark.parametrize("origin", [END, END + 63 * 512])
 def test_a_filesystem_is_named_with_its_start(backing, path, origin):
     mkfs(f"mkfs.ext4 -q -F -E offset={origin},nodiscard {path}.new 4M", path)
     put(origin, path.with_suffix(".new").read_bytes()[origin:], path)
-    why = finding(backing).why
+    why = refusal(backing).why
     assert "ext4" in why and why.endswith(str(origin))
 
 
@@ -80,7 +80,7 @@ def test_drbds_metadata_is_named_although_its_bitmap_is_blank(
 ):
     fields = (END // 512, 0x91, 0x8374026B, -2 * MIB // 512)
     put(superblock_at, struct.pack(">Q48xII12xi", *fields), path)
-    assert DRBD_KIND in finding(backing, size_bytes).why
+    assert DRBD_KIND in refusal(backing, size_bytes).why
 
 
 def test_an_unreadable_block_is_not_blank(backing, path, monkeypatch):
@@ -93,5 +93,5 @@ def test_an_unreadable_block_is_not_blank(backing, path, monkeypatch):
         return preadv(fd, buffers, offset)
 
     monkeypatch.setattr(os, "preadv", read)
-    assert finding(backing).found_bytes == bad
+    assert refusal(backing).found_bytes == bad
     backing.sync()

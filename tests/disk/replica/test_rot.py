@@ -15,9 +15,9 @@ from repl.core.model.pins import Trust
 from repl.disk.replica import digests, rot
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import stored_digests_of
-from repl.disk.replica.findings_file import FindingsFile
 from repl.disk.replica.metadata.format import Sample
 from repl.disk.replica.open import open_replica
+from repl.disk.replica.results_file import ResultsFile
 from repl.disk.replica.rot_listing import list_damage
 from repl.messages.errors import Refused
 from tests.disk.replica.power_loss_folder import PowerLossFolder
@@ -281,13 +281,13 @@ def test_no_power_loss_separates_found_damage_from_its_proof(tmp_path, monkeypat
     folder = PowerLossFolder(root)
     with monkeypatch.context() as recording:
         folder.install(recording)
-        recording.setattr(FindingsFile, "store", lambda *_: None)  # the last step
+        recording.setattr(ResultsFile, "store", lambda *_: None)  # the last step
         start(root)
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, lambda _fd: None)
     for left in (*folder.cuts(tmp_path / "cuts"), *folder.cuts_at_the_end(tmp_path / "cuts")):
         files = start(left)
-        damage = FindingsFile(str(left), 1).load()[0].damage_of(1)
+        damage = ResultsFile(str(left), 1).load()[0].damage_of(1)
         assert (damage.ranges, damage.found_bytes) == (((BLOCK, 2 * BLOCK, BLOCK),), BLOCK)
         file = digests.in_state_dir(str(left), "r0")
         assert file.open(7, files.record.digests_serial)

@@ -29,9 +29,9 @@ from nbdserver.export import ExportInfo
 from nbdserver.terms import ReplyStyle, Terms
 from repl.core import actions
 from repl.core.membership.promotion import PromoteRequest
-from repl.core.model.findings import Findings
 from repl.core.model.outbox import Commit
 from repl.core.model.verify_jobs import StoreDigests
+from repl.core.model.verify_results import Results
 from repl.core.verify.orders import VerifyOrder
 from repl.disk.replica import digests
 from repl.disk.replica.metadata.commit import OPENING_COMMIT
@@ -55,7 +55,7 @@ LOSSES = {
     *("DIGESTS_DROPPED", "UNDO_PARTIAL", "UNDO_NOT_KEPT", "METADATA_DAMAGED", "BACKING_DOUBTED"),
 }
 #: What `Worker.describe` must find after any trial, beside the snapshots and the data.
-KEPT = ("has_changes", "is_trusted", "has_undo", "has_findings", "digests_id")
+KEPT = ("has_changes", "is_trusted", "has_undo", "has_results", "digests_id")
 
 
 def content_after(*numbers):
@@ -160,7 +160,7 @@ class Worker:
     async def verify(self):
         await self.do(actions.StartVerify(VerifyOrder(is_alone=True)))
         volume = self.engine.volume
-        await self.until(lambda: volume.verification.findings.running is None or volume.failed)
+        await self.until(lambda: volume.verification.results.running is None or volume.failed)
 
     def describe(self):
         engine = self.engine
@@ -174,7 +174,7 @@ class Worker:
             has_changes=bool(marks) and reading.changes(area, marks[0], marks[-1]) is not None,
             is_trusted=not volume.record.everything_suspect,
             has_undo=engine.files.undo.has_whole_version,
-            has_findings=volume.verification.findings != Findings(),
+            has_results=volume.verification.results != Results(),
             digests_id=volume.record.digests_id,
         )
 
@@ -186,7 +186,7 @@ class Worker:
 
 
 async def prepare(worker):
-    """Make a replica with three snapshots, an undo version, digests and findings."""
+    """Make a replica with three snapshots, an undo version, digests and verify results."""
     await worker.start()
     await worker.do(actions.Promote(PromoteRequest(lose_data=True)))
     for number, name in enumerate(("one", "two", "three")):

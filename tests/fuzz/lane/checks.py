@@ -13,10 +13,10 @@ from itertools import islice
 from typing import Final
 
 from repl.core import actions
-from repl.core.model.findings import RunState
 from repl.core.model.read_check import ReadCheck
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.model.verify_results import RunState
 from repl.disk.replica.digests import TABLE_BYTES, TABLES_OFFSET
 from tests.fuzz.inputs import Choices, claim, parted
 from tests.fuzz.lane import comparison, requests
@@ -32,7 +32,7 @@ STEPS_MAX: Final = 14
 
 
 async def start_verify(pair: Pair) -> None:
-    """Begin a verify, or join one. The first order only makes the primary ask for findings."""
+    """Begin a verify, or join one. The first order only makes the primary ask for results."""
     verdicts: list[Verdict] = []
 
     def is_accepted() -> bool:
@@ -48,7 +48,7 @@ async def cover(pair: Pair) -> None:
     verification, coverage = pair.alpha.volume.verification, pair.alpha.volume.coverage
     while True:
         await start_verify(pair)
-        await pair.until(lambda: verification.findings.run.state is RunState.FINISHED, "a verify")
+        await pair.until(lambda: verification.results.run.state is RunState.FINISHED, "a verify")
         if not coverage.uncovered.count:
             return
 

@@ -223,7 +223,7 @@ class Creation:
         scenario.wait_until_served()
 
         def is_verified() -> bool:
-            return all(node.running and node.core.verification.findings.verified_s for node in pair)
+            return all(node.running and node.core.verification.results.verified_s for node in pair)
 
         deadline_s = world.clock.now_s + CREATION_S
         while not is_verified():

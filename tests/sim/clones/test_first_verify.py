@@ -5,8 +5,8 @@ import contextlib
 import pytest
 
 from repl.core import actions
-from repl.core.model.findings import RunState
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.model.verify_results import RunState
 from tests.sim.clones.cases import creation
 from tests.sim.clones.creation import OTHER_SEED, SEED
 from tests.sim.disk import BLOCK_BYTES
@@ -42,8 +42,8 @@ class Clone:
         assert verdicts[0].ok, verdicts
 
     @property
-    def findings(self):
-        return self.world.alpha.core.verification.findings
+    def results(self):
+        return self.world.alpha.core.verification.results
 
 
 @contextlib.contextmanager
@@ -68,38 +68,38 @@ def test_it_outlives_a_power_cut_of_both_nodes(clone):
     clone.world.power_loss(*clone.world.nodes.values())
     clone.scenario.wait_until_served()
     clone.take_turn()
-    assert clone.findings.verified_s
+    assert clone.results.verified_s
 
 
 def test_it_runs_once(clone):
     clone.take_turn()
     clone.scenario.run(30.0)
-    assert (clone.findings.number, clone.findings.run.state) == (1, RunState.FINISHED)
+    assert (clone.results.number, clone.results.run.state) == (1, RunState.FINISHED)
 
 
 def test_an_operators_verify_does_not_wait_and_heals_in_its_place(clone):
     clone.command(actions.StartVerify(VerifyOrder()))
-    assert clone.findings.verified_s
-    assert (clone.findings.run.heals, clone.findings.run.rate_bytes_per_s) == (True, 0)
+    assert clone.results.verified_s
+    assert (clone.results.run.heals, clone.results.run.rate_bytes_per_s) == (True, 0)
 
 
 def test_it_begins_anew_after_an_operators_verify_of_a_range(clone):
     clone.command(actions.StartVerify(VerifyOrder(length=BLOCK_BYTES)))
-    assert not clone.findings.verified_s
+    assert not clone.results.verified_s
     clone.take_turn()
-    assert clone.findings.verified_s
+    assert clone.results.verified_s
 
 
 def test_an_operators_stop_holds(clone):
     clone.command(actions.StopVerify(""))
     clone.take_turn()
-    assert clone.findings.run.state is RunState.STOPPED
+    assert clone.results.run.state is RunState.STOPPED
 
 
 def test_it_follows_no_full_resync():
     with clone_of(SEED, OTHER_SEED) as clone:
         clone.take_turn()
-        assert clone.findings.run is None
+        assert clone.results.run is None
 
 
 @pytest.mark.slow
@@ -111,8 +111,8 @@ def test_it_is_repeated_for_a_third_replica_that_was_not_in_sync():
         it.finish()
         scenario.run(20.0)
         verification = world.alpha.core.verification
-        assert (verification.findings.number, verification.findings.run.left_out) == (1, ("gamma",))
+        assert (verification.results.number, verification.results.run.left_out) == (1, ("gamma",))
         world.network.isolated.clear()
         scenario.wait_until_served()
         scenario.run(10.0)
-        assert verification.findings.verified_s
+        assert verification.results.verified_s

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, cast
 
 from repl.core.model.coverage import STORED_BYTES
 from repl.core.model.differences import Differences, Span, overlapping
-from repl.core.model.findings import Findings, RunState
 from repl.core.model.read_check import ReadCheck
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched, StoreDigests
+from repl.core.model.verify_results import Results, RunState
 from repl.disk.replica.digests import stored_digests_of
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.healing.disk import TAG_AT, TAGS_MAX, Flaw, FlawedDisk, block_of
@@ -72,7 +72,7 @@ class Checker:
         self.has_chosen = False
         #: The snapshots that existed at the last such choice.
         self._cut_before_choice: frozenset[int] = frozenset()
-        self._findings: dict[str, Findings] = {}
+        self._results: dict[str, Results] = {}
         self._accused: set[tuple[int, int]] = set()
         self._healing_runs: set[int] = set()
         #: The blocks that were listed when the last resync began.
@@ -433,7 +433,7 @@ class Checker:
                 block = block_of(place)
                 newcomer.evened_out.add(block)
                 self._spoiled[newcomer.name].add(block)
-                is_listed = block in blocks_in(source.core.verification.findings.lost)
+                is_listed = block in blocks_in(source.core.verification.results.lost)
                 must_have_digest = is_listed and source.core.coverage.is_on
                 if not (must_have_digest or self.stored(source, block)):
                     # The source cannot tell this hole from data, so the blank block stays covered.
@@ -552,10 +552,10 @@ class Checker:
                     self._spared[resync] = blocks_in(core.state.listed)
                 elif peer.phase is Phase.JOINING:
                     self._even_out(node, target)
-        findings = core.verification.findings
-        if findings is not self._findings.get(node.name):
-            self._findings[node.name] = findings
-            self._check_findings(node, findings)
+        results = core.verification.results
+        if results is not self._results.get(node.name):
+            self._results[node.name] = results
+            self._check_results(node, results)
 
     def _expose_joined(self, node: Node) -> None:
         """A grow can enlarge the map's blocks, and so join a flaw's bit with one that is set."""
@@ -616,24 +616,24 @@ class Checker:
                 return False
         return accused.data.image[span] != source.data.image[span]
 
-    def _check_findings(self, node: Node, findings: Findings) -> None:
+    def _check_results(self, node: Node, results: Results) -> None:
         for each in self._world.replicas.values():
-            for block in blocks_in(findings.damage_of(each.node_id).ranges):
+            for block in blocks_in(results.damage_of(each.node_id).ranges):
                 if (each.node_id, block) not in self._accused:
                     self._accused.add((each.node_id, block))
                     self.reached["listed"] += 1
                     if self._is_behind(each, block, node):
                         self._spoiled[each.name].add(block)  # a resync leaves it out
                     self._check_accused(each, block, f"the list of {node.name}")
-        run = findings.run
+        run = results.run
         is_heal = run is not None and run.heals and not run.alone_id
         if is_heal and run.state is RunState.FINISHED and run.id not in self._healing_runs:
             self._healing_runs.add(run.id)
-            self._check_healed(node, findings)
+            self._check_healed(node, results)
 
-    def _check_healed(self, leader: Node, findings: Findings) -> None:
+    def _check_healed(self, leader: Node, results: Results) -> None:
         """A finished heal leaves no guarded flaw whose block was always good on another node."""
-        run = findings.run
+        run = results.run
         nodes = list(self._world.replicas.values())
         absent = set(run.left_out)
         if self._world.trio is not None:

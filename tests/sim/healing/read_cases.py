@@ -91,7 +91,7 @@ def a_misread_is_only_read_again(pair: Pair) -> None:
     check_reads(pair.primary, ReadCheck.STRICT)
     work_of(pair.primary).reads.misread_share = 1.0
     expect(read(pair.scenario) is Answer.WAIT, Rule.ACCUSED, "the second attempt is not trusted")
-    expect(pair.primary.core.verification.findings.is_blank, Rule.ACCUSED, "something is found")
+    expect(pair.primary.core.verification.results.is_blank, Rule.ACCUSED, "something is found")
 
 
 @case
@@ -222,7 +222,7 @@ def a_block_that_no_replica_has_is_listed(pair: Pair) -> None:
     pair.checker.plant(pair.primary, AT, 1)
     pair.checker.plant(pair.secondary, AT, 2)
     read(pair.scenario)
-    lost = blocks_in(pair.primary.core.verification.findings.lost)
+    lost = blocks_in(pair.primary.core.verification.results.lost)
     expect(lost == {AT}, Rule.READ_DAMAGE, "the block is not listed as lost")
 
 

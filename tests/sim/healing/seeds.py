@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from unittest import mock
 
 from repl.core import actions
-from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.model.verify_results import Results
 from repl.core.verify import background, checked_reads, digests, hot_extents, sweep
 from tests.sim.actions import ACTIONS, action
 from tests.sim.client import Client
@@ -362,9 +362,9 @@ def drill(scenario: Scenario) -> None:
         client.start()
 
 
-def _check_listed(nodes: list[Node], findings: Findings) -> None:
+def _check_listed(nodes: list[Node], results: Results) -> None:
     for node in nodes:
-        listed = blocks_in(findings.damage_of(node.node_id).ranges)
+        listed = blocks_in(results.damage_of(node.node_id).ranges)
         for place, flaw in disk_of(node).flaws.items():
             if not flaw.is_exposed and block_of(place) not in listed:
                 text = f"the verify does not name {node.name} for byte {place}"
@@ -384,7 +384,7 @@ def _uncovered(nodes: list[Node]) -> str:
 
 
 def _come_to_rest(scenario: Scenario) -> None:
-    """The clients stop. The findings become equal and stay so, and nothing is left open."""
+    """The clients stop. The results become equal and stay so, and nothing is left open."""
     nodes, reached = list(scenario.world.replicas.values()), scenario.digests.reached
     for client in scenario.clients:
         client.stop()
@@ -394,12 +394,12 @@ def _come_to_rest(scenario: Scenario) -> None:
 
     def unrest() -> str:
         now_s = scenario.world.clock.now_s
-        if last[0] != reached["findings sent"]:
-            last[:] = reached["findings sent"], now_s
-        first, *others = (replace(e.core.verification.findings, has_news=False) for e in nodes)
+        if last[0] != reached["results sent"]:
+            last[:] = reached["results sent"], now_s
+        first, *others = (replace(e.core.verification.results, has_news=False) for e in nodes)
         if not all(are_alike(scenario, first, other) for other in others):
-            return f"the findings stay different: {first}, {others}"
-        return "the findings are sent again and again" if now_s - last[1] < 5.0 else ""
+            return f"the results stay different: {first}, {others}"
+        return "the results are sent again and again" if now_s - last[1] < 5.0 else ""
 
     _wait(scenario, Rule.CONVERGENCE, unrest)
     with mock.patch.object(background, "PAUSE_S", float("inf")):

@@ -48,8 +48,8 @@ def test_a_target_drops_its_old_digest_of_a_block_that_is_left_out(pair: Pair, f
     pair.secondary.crash()
     pair.secondary.start()
     pair.until(pair.world.established)
-    findings = run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
-    assert [blocks_in(each.ranges) for each in findings.damage] == [{AT}, {AT}]
+    results = run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
+    assert [blocks_in(each.ranges) for each in results.damage] == [{AT}, {AT}]
 
 
 @pytest.mark.parametrize("kind", [OpKind.WRITE, OpKind.ZERO, OpKind.TRIM])
@@ -137,8 +137,8 @@ def test_a_resync_leaves_out_an_unreadable_block_that_its_target_lacks(
     pair.checker.spoil(pair.primary, AT)
     pair.secondary.start()
     pair.until(pair.world.established)
-    findings = run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
-    assert blocks_in(findings.lost) == {AT} and pair.fetch().lost == [(AT, BLOCK_BYTES)]
+    results = run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
+    assert blocks_in(results.lost) == {AT} and pair.fetch().lost == [(AT, BLOCK_BYTES)]
     assert disk_of(pair.primary).bad == {AT}
     assert blocks_in(pair.secondary.core.damaged) == {AT}
 

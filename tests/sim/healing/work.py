@@ -8,11 +8,11 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from repl.core.model.differences import Span
-from repl.core.model.findings import Findings
 from repl.core.model.outbox import CopyJob, SendJob
 from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched, StoreDigests
+from repl.core.model.verify_results import Results
 from repl.core.replication.heals import Verdict
 from repl.core.wire import Type
 from repl.disk.replica.backing import Backing
@@ -51,8 +51,8 @@ class DigestWork:
         self.digests: DigestFile
         self.jobs: VerifyJobs
         self._reader: ResyncReader
-        #: The stored findings, by node id.
-        self._files: dict[int, Findings] = {}
+        #: The stored results, by node id.
+        self._files: dict[int, Results] = {}
         #: A repair's write is reaching the backing, which the checker judges by itself.
         self.is_repairing = False
         #: The disk has no room for a repair, as under a block that it shares with a clone.
@@ -68,7 +68,7 @@ class DigestWork:
         work, verification, backing = node.work, core.verification, cast(Backing, self)
         self.place.step, self.is_repairing = lambda: None, False
         self.digests = _CheckedFile(self.folder, partial(self.checker.on_storing, node))
-        verification.open(self._files.get(node.node_id, Findings()))
+        verification.open(self._files.get(node.node_id, Results()))
         verification.state.read_check = self.reads.mode
         if self.mode != OLDER:
             verification.configure_digests(self.mode == KEEPS)
@@ -138,8 +138,8 @@ class DigestWork:
     def exempt(self, spans: list[Span]) -> None:
         """The simulated store takes no samples."""
 
-    def keep(self, findings: Findings) -> None:
-        self._node.later(0.01, partial(self._files.__setitem__, self._node.node_id, findings))
+    def keep(self, results: Results) -> None:
+        self._node.later(0.01, partial(self._files.__setitem__, self._node.node_id, results))
 
     # The backing.
 
@@ -237,7 +237,7 @@ class DigestWork:
     def on_sending(self, job: SendJob, peer: str) -> SendJob:
         """Return the frame as `PeerPort` is to send it."""
         node, (kind, seq, offset, length, generation, flags, source) = self._node, send_fields(job)
-        self.checker.reached["findings sent"] += kind == Type.VERIFY_STATE
+        self.checker.reached["results sent"] += kind == Type.VERIFY_STATE
         if kind != Type.RESYNC_WRITE:
             return job
         data = source if isinstance(source, bytes) else self._reader.take(source, [])

@@ -47,21 +47,21 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "unlist-a-difference-of-an-absent-replica",
         "two_replicas_do_not_outvote_one_that_is_away",
-        "Findings._differences_after_two_of_three",
+        "Results._differences_after_two_of_three",
         "union(_without(self.differences, proven), found)",
         "found",
     ),
     _bug(
         "count-two-of-three-as-verified",
         "a_verify_says_that_the_follower_was_away",
-        "Findings.finish",
+        "Results.finish",
         " and not run.left_out",
         "",
     ),
     _bug(
         "do-not-go-back-for-the-follower",
         "a_verify_goes_back_for_a_follower_that_returns",
-        "Findings.include_all",
+        "Results.include_all",
         "replace(run, cursor=cursor, ",
         "replace(run, ",
     ),
@@ -75,7 +75,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "take-the-list-of-a-returning-replica",
         "a_self_check_of_the_absent_follower_keeps_the_members_list",
-        "Verification._on_findings",
+        "Verification._on_results",
         "if has_returned:",
         "if False:",
     ),

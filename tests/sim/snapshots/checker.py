@@ -287,7 +287,7 @@ class Checker:
         # A snapshot that is damaged where it is held cannot be fetched.
         damaged = {each for node in nodes for each in node.core.snapshots.exchange.damaged}
         damaged |= self._unverifiable(list(nodes))
-        is_lost = any(node.core.verification.findings.lost for node in nodes)
+        is_lost = any(node.core.verification.results.lost for node in nodes)
         if all(node.snapshots.bytes_max > 1 << 30 for node in nodes) and not is_lost:
             sound = [{k: name for k, name in each.items() if k not in damaged} for each in held]
             if any(each != sound[0] for each in sound) or "" in sound[0].values():
@@ -316,7 +316,7 @@ def _shares_reported_bad_sector(node: Node) -> bool:
     area = node.snapshots.jobs.area
     if area is None or area.is_void:
         return False
-    damage = node.core.verification.findings.damage_of(node.node_id)
+    damage = node.core.verification.results.damage_of(node.node_id)
     for snapshot, (start, end, _) in itertools.product(area.view.index.snapshots, damage.ranges):
         try:
             reading.read(area, snapshot.id, start, end - start)

@@ -13,11 +13,11 @@ from dataclasses import replace
 from typing import Any
 
 from repl.core import actions as commands
-from repl.core.model.findings import Findings, RunState
 from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import Fetched, VerifyOrder
+from repl.core.model.verify_results import Results, RunState
 from repl.core.verify import checked_reads
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.features import plan_of
@@ -86,13 +86,13 @@ class Damaged(Three):
             self.run(0.05)
         assert verdicts[-1].ok, verdicts[-1]
 
-    def result(self, node: Node) -> Findings:
+    def result(self, node: Node) -> Results:
         """Wait for the end of the run, and until the other nodes have heard of it."""
-        self.until(lambda: findings_of(node).run.state is RunState.FINISHED, 60.0)
+        self.until(lambda: results_of(node).run.state is RunState.FINISHED, 60.0)
         self.run(1.0)
-        return findings_of(node)
+        return results_of(node)
 
-    def verify(self, on: Node | None = None, **fields: Any) -> Findings:
+    def verify(self, on: Node | None = None, **fields: Any) -> Results:
         self.begin(VerifyOrder(**fields), on or self.a)
         return self.result(on or self.a)
 
@@ -101,8 +101,8 @@ class Damaged(Three):
         expect(flawed == list(nodes), Rule.UNHEALED, f"flaws on {[each.name for each in flawed]}")
 
 
-def findings_of(node: Node) -> Findings:
-    return node.core.verification.findings
+def results_of(node: Node) -> Results:
+    return node.core.verification.results
 
 
 def expect(is_true: object, rule: Rule, otherwise: str) -> None:
@@ -112,10 +112,10 @@ def expect(is_true: object, rule: Rule, otherwise: str) -> None:
 
 def expect_listed(node: Node, *damaged: Node) -> None:
     """A node lists the block, and names exactly these replicas as damaged."""
-    findings = findings_of(node)
-    named = {each.node_id for each in findings.damage if each.ranges}
-    is_right = blocks_in(findings.ranges) == {AT} and named == {e.node_id for e in damaged}
-    expect(is_right, Rule.MISSED_DIFFERENCE, f"{node.name} has {findings}")
+    results = results_of(node)
+    named = {each.node_id for each in results.damage if each.ranges}
+    is_right = blocks_in(results.ranges) == {AT} and named == {e.node_id for e in damaged}
+    expect(is_right, Rule.MISSED_DIFFERENCE, f"{node.name} has {results}")
 
 
 @contextlib.contextmanager
@@ -256,9 +256,9 @@ def an_exchange_keeps_the_list(three: Damaged) -> None:
 @case
 def a_verify_says_that_the_follower_was_away(three: Damaged) -> None:
     three.lose_follower()
-    findings = three.verify(on=three.b)
-    is_told = findings.run.left_out == (three.c.name,) and not findings.verified_s
-    expect(is_told, Rule.MISSED_DIFFERENCE, f"two of three pass for the volume: {findings}")
+    results = three.verify(on=three.b)
+    is_told = results.run.left_out == (three.c.name,) and not results.verified_s
+    expect(is_told, Rule.MISSED_DIFFERENCE, f"two of three pass for the volume: {results}")
 
 
 @case
@@ -266,12 +266,12 @@ def a_verify_goes_back_for_a_follower_that_returns(three: Damaged) -> None:
     three.rot(three.c)
     three.lose_follower()
     three.begin(VerifyOrder(rate_bytes_per_s=16 * BLOCK_BYTES), three.a)
-    three.until(lambda: findings_of(three.a).run.cursor > AT)
+    three.until(lambda: results_of(three.a).run.cursor > AT)
     three.start_follower()
-    assert findings_of(three.a).running is not None
-    findings = three.verify(rate_bytes_per_s=100 * MIB)
+    assert results_of(three.a).running is not None
+    results = three.verify(rate_bytes_per_s=100 * MIB)
     expect_listed(three.a, three.c)
-    expect(findings.verified_s and not findings.run.left_out, Rule.CONVERGENCE, f"{findings}")
+    expect(results.verified_s and not results.run.left_out, Rule.CONVERGENCE, f"{results}")
 
 
 @case
@@ -441,7 +441,7 @@ def a_target_is_not_accused_of_a_block_that_the_other_target_supplies(three: Dam
     three.start_follower()
     three.run(2.0)
     three.expect_flaws_on()
-    accused = findings_of(three.a).damage_of(three.b.node_id)
+    accused = results_of(three.a).damage_of(three.b.node_id)
     expect(not accused.found_bytes, Rule.ACCUSED, f"the new disk has {accused}")
 
 

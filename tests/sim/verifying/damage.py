@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, cast
 
 from repl.core.handshake.decision import Action
 from repl.core.model.differences import BLOCK_BYTES
-from repl.core.model.findings import Findings
 from repl.core.model.outbox import ApplyJob, Commit
 from repl.core.model.states import Phase
+from repl.core.model.verify_results import Results
 from repl.core.wire import Type
 from repl.disk.replica.backing import Backing
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
@@ -50,10 +50,10 @@ class Damage:
         #: The blocks that were ever damaged, and since when each has differed without a break.
         self._damaged: set[int] = set()
         self._differs_since_s: dict[int, int] = {}
-        #: The first findings that were seen of each run.
-        self._first: dict[int, Findings] = {}
-        #: The stored findings, by node id.
-        self.files: dict[int, Findings] = {}
+        #: The first results that were seen of each run.
+        self._first: dict[int, Results] = {}
+        #: The stored results, by node id.
+        self.files: dict[int, Results] = {}
         #: How long the commit before a repair may take.
         self.preparation_s = (0.002, 0.02, 0.02, 0.3, 2.5)
         #: Both nodes have stored a list that no client writes to.
@@ -168,16 +168,16 @@ class Damage:
                         blocks.update(range(at, block.stop, BLOCK_BYTES))
 
     # covers: drbd/verify
-    def check(self, node: Node, findings: Findings) -> None:
-        """Findings list no block that was never damaged, and lack none that they must know."""
-        listed, run = blocks_of(findings), findings.run
+    def check(self, node: Node, results: Results) -> None:
+        """Results list no block that was never damaged, and lack none that they must know."""
+        listed, run = blocks_of(results), results.run
         if false := listed - self._damaged:
             text = f"{node.name} lists byte {min(false)}, where the replicas were always equal"
             raise Violation(Rule.FALSE_DIFFERENCE, text)
         if run is None:
             return
-        first = self._first.setdefault(run.id, findings)
-        if findings.number > first.number:
+        first = self._first.setdefault(run.id, results)
+        if results.number > first.number:
             self._differs_since_s.clear()  # a full resync has begun, which would end real damage
         self.on_marks_changed()
         if self._world.trio is not None:
@@ -197,9 +197,9 @@ def targets_of(node: Node) -> list[Node]:
     return [node.world.every[peer.name] for peer in others if peer.phase is Phase.SOURCE]
 
 
-def blocks_of(findings: Findings) -> set[int]:
+def blocks_of(results: Results) -> set[int]:
     """The offsets of the listed blocks."""
-    return {at for start, end, _ in findings.differences for at in range(start, end, BLOCK_BYTES)}
+    return {at for start, end, _ in results.differences for at in range(start, end, BLOCK_BYTES)}
 
 
 def _block_of(place: int) -> int:
@@ -228,7 +228,7 @@ class _Disk:
         node, verification = self._node, self._node.core.verification
         backing, done = cast(Backing, self), verification.job_done
         self.jobs = VerifyJobs(self, backing, node.work.disk, done, node.disk_failed)
-        verification.open(self._damage.files.get(node.node_id, Findings()))
+        verification.open(self._damage.files.get(node.node_id, Results()))
         verification.configure_digests(False)
         self._is_preparing, self._exempt_spans = False, 0
         commit_step = node.work._commit_step
@@ -307,10 +307,10 @@ class _Disk:
         self._is_preparing |= len(spans) > self._exempt_spans
         self._exempt_spans = len(spans)
 
-    def keep(self, findings: Findings) -> None:
+    def keep(self, results: Results) -> None:
         node, node_id = self._node, self._node.node_id
-        self._damage.check(node, findings)
-        node.later(0.01, lambda: self._damage.files.update({node_id: findings}))
+        self._damage.check(node, results)
+        node.later(0.01, lambda: self._damage.files.update({node_id: results}))
 
     # The backing.
 
@@ -346,7 +346,7 @@ class _Disk:
 
     def rewrite(self, data, offset: int) -> None:
         self.pwritev([data], offset)
-        # A mend that is lost leaves a bad sector, which no findings have to list.
+        # A mend that is lost leaves a bad sector, which no results have to list.
         for place in range(offset, offset + len(data), SECTOR_BYTES):
             del self._before[place]
         self._damage.on_marks_changed()

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from unittest import mock
 
 from repl.core import actions
-from repl.core.model.findings import Findings, RunState
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.model.verify_results import Results, RunState
 from repl.core.verify import pieces, sweep
 from tests.sim.actions import ACTIONS, action
 from tests.sim.disk import SECTOR_BYTES
@@ -143,7 +143,7 @@ def stall_repair(scenario: Scenario, node: Node, _values) -> None:
     for _ in range(10):
         # Another piece of the same extent. Without its intent, writes would wait for a commit too.
         write(piece_bytes)
-        if primary.running and not primary.core.verification.findings.number:
+        if primary.running and not primary.core.verification.results.number:
             _order(primary, VerifyOrder(length=piece_bytes))
     world.fault(node.name, "hangs in the commit before a repair")
     node.held.add("commits")
@@ -176,47 +176,47 @@ def drill(scenario: Scenario) -> None:
     found.preparation_s = (0.002, 0.02)
     scenario.run(5.0)
     damage(scenario, choice.choice(nodes), (5, choice.getrandbits(30)))
-    findings = run_order(scenario, nodes, VerifyOrder())
-    if blocks_of(findings) != found.differing() | found.unreadable():
-        text = f"listed {sorted(blocks_of(findings))}, damaged {sorted(found.differing())}"
-        missed = found.differing() - blocks_of(findings)
+    results = run_order(scenario, nodes, VerifyOrder())
+    if blocks_of(results) != found.differing() | found.unreadable():
+        text = f"listed {sorted(blocks_of(results))}, damaged {sorted(found.differing())}"
+        missed = found.differing() - blocks_of(results)
         raise Violation(Rule.MISSED_DIFFERENCE if missed else Rule.FALSE_DIFFERENCE, text)
-    if not findings.differences:
+    if not results.differences:
         return
     source = choice.choice(nodes)
     kept = dict(found.marks(source))
-    findings = run_order(scenario, [choice.choice(nodes)], VerifyOrder(source=source.name))
-    if blocks_of(findings) != found.unreadable() or found.differing() - found.unreadable():
-        raise Violation(Rule.REPAIR, f"the repair has left {findings.differences}")
+    results = run_order(scenario, [choice.choice(nodes)], VerifyOrder(source=source.name))
+    if blocks_of(results) != found.unreadable() or found.differing() - found.unreadable():
+        raise Violation(Rule.REPAIR, f"the repair has left {results.differences}")
     if found.marks(source) != kept:
         raise Violation(Rule.REPAIR, f"the repair has changed its source, {source.name}")
 
 
-def are_alike(scenario: Scenario, alpha: Findings, beta: Findings) -> bool:
+def are_alike(scenario: Scenario, alpha: Results, beta: Results) -> bool:
     """Whether two nodes agree. One of an older release shares nothing about damage."""
     if "older" in (scenario.plan.digests or ()):
         beta = replace(beta.with_damage_of(alpha), has_news=alpha.has_news)
     return alpha == beta
 
 
-def run_order(scenario: Scenario, nodes: list[Node], order: VerifyOrder) -> Findings:
-    """Give the order on these nodes at once, and return the findings when all have its end."""
+def run_order(scenario: Scenario, nodes: list[Node], order: VerifyOrder) -> Results:
+    """Give the order on these nodes at once, and return the results when all have its end."""
     replicas = list(scenario.world.replicas.values())
-    before = max(node.core.verification.findings.number for node in replicas)
+    before = max(node.core.verification.results.number for node in replicas)
 
-    def agreed() -> Findings | None:
-        first, *others = (node.core.verification.findings for node in replicas)
+    def agreed() -> Results | None:
+        first, *others = (node.core.verification.results for node in replicas)
         is_agreed = all(are_alike(scenario, first, other) for other in others)
         return first if is_agreed and first.number > before else None
 
     for _ in range(int(DRILL_S)):
-        if all(each.core.verification.findings.number <= before for each in replicas):
+        if all(each.core.verification.results.number <= before for each in replicas):
             for node in nodes:
                 _order(node, order)
         scenario.run(1.0)
-        if (findings := agreed()) and findings.run.state is RunState.FINISHED:
-            if findings.run.left_out:
-                raise Violation(Rule.MISSED_DIFFERENCE, f"a replica is left out: {findings.run}")
-            return findings
+        if (results := agreed()) and results.run.state is RunState.FINISHED:
+            if results.run.left_out:
+                raise Violation(Rule.MISSED_DIFFERENCE, f"a replica is left out: {results.run}")
+            return results
     states = [node.core.verification.status() for node in replicas]
     raise Violation(Rule.CONVERGENCE, f"{order} does not end: {states}")

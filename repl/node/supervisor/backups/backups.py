@@ -42,7 +42,7 @@ from repl.node.ipc import Message
 from repl.node.supervisor.backups import child, reports
 from repl.node.supervisor.backups.keep_log import KeepLog
 from repl.node.supervisor.backups.memory import WAIT_S, Memory
-from repl.node.supervisor.backups.reports import SILENCE, BackupReport, Findings
+from repl.node.supervisor.backups.reports import SILENCE, BackupReport, Observations
 from repl.node.supervisor.backups.tracker import Tracker
 from repl.node.supervisor.remote.peer_calls import PeerHandlers, shortened
 from repl.node.supervisor.services.backoff import Backoff
@@ -210,7 +210,7 @@ class Backups:
         if found.missed_chunks:
             text = f"backup {found.id} has found {found.missed_chunks} chunks changed unnoticed"
             self._emit("BACKUP_DIFFERED", text, id=found.id, chunks=found.missed_chunks)
-        before = self.tracker.findings()
+        before = self.tracker.observations()
         if not self._is_scheduled(found.location):
             if found.is_new and found.store_id == before["store_id"] != "":
                 self.tracker.want_turn()  # it is that store under another path, or a copy of it
@@ -223,9 +223,9 @@ class Backups:
 
     def on_checked(self, told: BackupChecked) -> None:
         if self._is_scheduled(told.location):
-            before = reports.damage_of(self.tracker.findings())
+            before = reports.damage_of(self.tracker.observations())
             self.tracker.on_checked(told)
-            if (damage := reports.damage_of(self.tracker.findings())) and damage != before:
+            if (damage := reports.damage_of(self.tracker.observations())) and damage != before:
                 self._emit("BACKUP_DAMAGED", damage["why"], store=told.location)
 
     def on_expiring(self, told: BackupExpiring) -> None:
@@ -235,9 +235,9 @@ class Backups:
             groups = [conform(ExpiryStatus, each) for each in json.loads(told.groups)]
         except (ValueError, TypeError, RecursionError):
             raise UsageError(f"{told.verb} was not run.", "`groups` is no JSON list") from None
-        known = set(map(_rule_of, self.tracker.findings()["expiring"] or ()))
+        known = set(map(_rule_of, self.tracker.observations()["expiring"] or ()))
         self.tracker.on_expiring(groups)
-        for each in self.tracker.findings()["expiring"] or ():
+        for each in self.tracker.observations()["expiring"] or ():
             if _rule_of(each) not in known:
                 text = describe_expiry(each, time.time())
                 self._emit("BACKUPS_EXPIRING", text, count=each["count"], in_s=each["in_s"])
@@ -267,12 +267,12 @@ class Backups:
         return [conform(ExpiryStatus, each) for each in found["expiring"]]
 
     def _known_store_id(self, store: StoreSettings) -> str | None:
-        known = self.tracker.findings()
+        known = self.tracker.observations()
         return (known["store_id"] or None) if known["place"] == _place(store.url) else None
 
     def _is_scheduled(self, location: str) -> bool:
         """Return whether that is the address of the schedule's store, or there is no schedule."""
-        name = self.tracker.findings()["store"]
+        name = self.tracker.observations()["store"]
         store = self._config().stores.get(name)
         return not name or (store is not None and _place(store.url) == _place(location))
 
@@ -342,7 +342,7 @@ class Backups:
         times = time.time() // schedule.every_s, time.time() // DAY_S
         line, wanted = (
             self._subject().worker.last_volume().get("line"),
-            self.tracker.findings()["wanted"],
+            self.tracker.observations()["wanted"],
         )
         # The secondary prunes by its own rule, so a change there needs a turn too.
         keeps = self._keep_log.token(), self._peers_keep
@@ -367,7 +367,7 @@ class Backups:
 
     def _has_loose_end(self) -> bool:
         """Return whether a turn that has succeeded is to be repeated after a pause."""
-        proof = self.tracker.findings()["proof"]
+        proof = self.tracker.observations()["proof"]
         return proof is not None and (proof["is_waiting"] or bool(proof["damaged"]))
 
     def _is_due(self) -> bool:
@@ -378,8 +378,8 @@ class Backups:
             return False
         if self._tried != self._period(schedule):
             return True
-        is_done = self._has_succeeded and self.tracker.findings()["failure"] is None
-        if is_done and is_expiry_due(self.tracker.findings(), volume_now_s() - self._tried_s):
+        is_done = self._has_succeeded and self.tracker.observations()["failure"] is None
+        if is_done and is_expiry_due(self.tracker.observations(), volume_now_s() - self._tried_s):
             return True
         return (not is_done or self._has_loose_end()) and not self._retry.is_pending
 
@@ -421,14 +421,16 @@ class Backups:
         if self.tracker.theirs["store"] != store or not self.tracker.theirs["knows_lines"]:
             return False
         # Release 0.4 would delete at once what an earlier rule still keeps.
-        is_keep_waiting = self._keep_log.history().earlier or self.tracker.findings()["expiring"]
+        is_keep_waiting = (
+            self._keep_log.history().earlier or self.tracker.observations()["expiring"]
+        )
         if is_keep_waiting and not self.tracker.theirs["keep_token"]:
             return False
         if self._is_period_waiting(schedule) and not self.tracker.theirs["knows_periods"]:
             return False
         # Only the replica that has begun a line has the bookmarks that prove its descent.
         line = volume.get("line")
-        if line and line["parent"] and self.tracker.findings()["line"] != line["id"]:
+        if line and line["parent"] and self.tracker.observations()["line"] != line["id"]:
             return False
         try:
             turn = TakeTurn(store=store, now_s=int(time.time()), every_s=schedule.every_s)
@@ -442,7 +444,9 @@ class Backups:
     def _is_period_waiting(self, schedule: BackupSettings) -> bool:
         """Return whether a former period keeps backups, or the peer has another period."""
         periods = [each.every_s for each in self._keep_log.history().earlier]
-        periods += [each.get("every_s", 0) for each in self.tracker.findings()["expiring"] or ()]
+        periods += [
+            each.get("every_s", 0) for each in self.tracker.observations()["expiring"] or ()
+        ]
         periods.append(self.tracker.theirs["every_s"])
         return any(adds_backups(schedule.every_s, each) for each in periods)
 
@@ -605,11 +609,11 @@ def leads(node: str, volume: VolumeStatus, peer_has_schedule: bool) -> bool:
     return is_first or not peer_has_schedule
 
 
-def is_expiry_due(findings: Findings, since_turn_s: float) -> bool:
+def is_expiry_due(observations: Observations, since_turn_s: float) -> bool:
     """Return whether a turn is needed to delete waiting backups, or to count their day down."""
-    if not findings["expiring"]:
+    if not observations["expiring"]:
         return False
-    has_ended = findings["expiring"][0]["in_s"] == 0
+    has_ended = observations["expiring"][0]["in_s"] == 0
     return since_turn_s >= (EXPIRY_PAUSE_S_MIN if has_ended else EXPIRY_PAUSE_S_MAX)
 
 

@@ -1,4 +1,4 @@
-"""A schedule's findings in `state_dir`, so that a restart does not make its backups look better.
+"""A schedule's observations in `state_dir`, so that a restart does not flatter its backups.
 
 The store has the truth. The file only bridges the time until a turn reaches the store again. It
 also has this node's history of `keep`.
@@ -18,7 +18,7 @@ from repl.api.schema import conform
 from repl.node.supervisor import file_work
 from repl.node.supervisor.backups import reports
 from repl.node.supervisor.backups.keep_log import KeepLog
-from repl.node.supervisor.backups.reports import Findings
+from repl.node.supervisor.backups.reports import Observations
 from repl.node.supervisor.backups.tracker import Tracker
 from repl.system.files import replace_file
 
@@ -47,7 +47,7 @@ class Memory:
         self._path = path_of(state_dir, volume)
         self._tracker = tracker
         self._keep_log = keep_log
-        #: The findings and the number of changes of `keep` that the file has.
+        #: The observations and the number of changes of `keep` that the file has.
         self._token = ""
         self._changes = 0
 
@@ -55,19 +55,19 @@ class Memory:
         """Give the tracker what the file has, unless it is of another volume of that name."""
         with contextlib.suppress(OSError, ValueError, TypeError, KeyError, RecursionError):
             found = json.loads(await self._read())
-            findings = conform(Findings, found["findings"])
-            self._token = findings["token"]
+            observations = conform(Observations, found["findings"])
+            self._token = observations["token"]
             if found["entry_id"] != self._entry_id:
                 return
             if found["format"] == FORMAT_VERSION:
                 self._keep_log.recall(dict(found["keep"]))
             elif found["format"] == FORMAT_OF_0_4:
-                is_same_store = findings["store"] == self._tracker.findings()["store"]
+                is_same_store = observations["store"] == self._tracker.observations()["store"]
                 self._keep_log.is_from_0_4 = is_same_store and not self._keep_log.changes
             else:
                 return
             passed_s = max(time.time() - found["saved_at_s"], 0)
-            self._tracker.recall(reports.aged(findings, passed_s))
+            self._tracker.recall(reports.aged(observations, passed_s))
 
     async def _read(self) -> bytes:
         """Read the file. Wait while the daemon lacks resources, or `save` would replace it."""
@@ -82,22 +82,22 @@ class Memory:
 
     @property
     def is_behind(self) -> bool:
-        """Whether `keep` has changed, or there is a schedule and its findings have."""
+        """Whether `keep` has changed, or there is a schedule and its observations have."""
         if self._changes != self._keep_log.changes:
             return True
-        findings = self._tracker.findings()
-        return bool(findings["store"]) and findings["token"] not in ("", self._token)
+        observations = self._tracker.observations()
+        return bool(observations["store"]) and observations["token"] not in ("", self._token)
 
     async def save(self) -> None:
-        findings = self._tracker.findings()
+        observations = self._tracker.observations()
         fields = {"format": FORMAT_VERSION, "entry_id": self._entry_id, "saved_at_s": time.time()}
         text = json.dumps(
-            fields | {"findings": _as_stored(findings), "keep": self._keep_log.to_json()}
+            fields | {"findings": _as_stored(observations), "keep": self._keep_log.to_json()}
         )
         changes = self._keep_log.changes
         with contextlib.suppress(OSError):
             await file_work.run(self._write, text)
-            self._token = findings["token"]
+            self._token = observations["token"]
             self._changes = changes
 
     def _write(self, text: str) -> None:
@@ -110,10 +110,10 @@ class Memory:
                 await file_work.run(self._path.unlink)
 
 
-def _as_stored(findings: Findings) -> Findings:
-    """Return the findings in the file's format, which has only the text of a failure's advice."""
-    if (failure := findings["failure"]) is None:
-        return findings
+def _as_stored(observations: Observations) -> Observations:
+    """Return the observations in the file's format, where a failure's advice is only text."""
+    if (failure := observations["failure"]) is None:
+        return observations
     failure = failure.copy()
     failure.pop("next_steps", None)
-    return findings | {"failure": failure}
+    return observations | {"failure": failure}

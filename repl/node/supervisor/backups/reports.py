@@ -33,12 +33,12 @@ class ProofReport(TypedDict):
     is_waiting: bool
 
 
-class Findings(TypedDict):
-    """What either node has last learned. The younger findings replace the older on both."""
+class Observations(TypedDict):
+    """What either node has last learned. The younger observations replace the older on both."""
 
-    #: Random. It tells new findings from those that the peer only repeats.
+    #: Random. It tells new observations from those that the peer only repeats.
     token: str
-    #: The tokens of the findings that these were derived from, newest first.
+    #: The tokens of the observations that these were derived from, newest first.
     replaces: list[str]
     found_ago_s: float
     #: The name of the schedule's store, or "" without a schedule.
@@ -67,7 +67,7 @@ class BackupReport(TypedDict):
     #: Whether it works on a scheduled backup or its prune.
     is_busy: bool
     running: BackupRunStatus | None
-    findings: Findings | None
+    findings: Observations | None
     #: False for 0.3, whose backups and prunes ignore lines.
     knows_lines: bool
     #: It changes with the schedule's `keep`. It is "" without a schedule, and from a release up to
@@ -89,23 +89,24 @@ SILENCE: Final[BackupReport] = {
 }
 
 
-def aged(findings: Findings, passed_s: float) -> Findings:
+def aged(observations: Observations, passed_s: float) -> Observations:
     def older(age_s: float | None) -> float | None:
         return None if age_s is None else age_s + passed_s
 
     def sooner(group: ExpiryStatus) -> ExpiryStatus:
         return group | {"in_s": max(group["in_s"] - int(passed_s), 0)}
 
-    if proof := findings["proof"]:
+    if proof := observations["proof"]:
         proof = proof | {
             "checked_age_s": older(proof["checked_age_s"]),
             "proven_age_s": older(proof["proven_age_s"]),
         }
-    return findings | {
-        "found_ago_s": findings["found_ago_s"] + passed_s,
-        "age_s": findings["age_s"] + passed_s,
+    return observations | {
+        "found_ago_s": observations["found_ago_s"] + passed_s,
+        "age_s": observations["age_s"] + passed_s,
         "proof": proof,
-        "expiring": findings["expiring"] and [sooner(each) for each in findings["expiring"]],
+        "expiring": observations["expiring"]
+        and [sooner(each) for each in observations["expiring"]],
     }
 
 
@@ -122,10 +123,10 @@ def fitted(groups: list[ExpiryStatus]) -> list[ExpiryStatus]:
     ]
 
 
-def damage_of(findings: Findings) -> ProblemStatus | None:
-    if not (proof := findings["proof"]) or not proof["damaged"]:
+def damage_of(observations: Observations) -> ProblemStatus | None:
+    if not (proof := observations["proof"]) or not proof["damaged"]:
         return None
-    store, first = findings["store"], proof["examples"].partition(",")[0]
+    store, first = observations["store"], proof["examples"].partition(",")[0]
     return problem_status(
         "BACKUP_DAMAGED",
         f"{proof['damaged']} of its backups cannot be restored whole: {proof['examples']}",
@@ -143,8 +144,8 @@ def damage_of(findings: Findings) -> ProblemStatus | None:
     )
 
 
-def is_news(theirs: Findings, ours: Findings) -> bool:
-    """Return whether the peer's findings replace this node's, which lack a token at first."""
+def is_news(theirs: Observations, ours: Observations) -> bool:
+    """Return whether the peer's observations replace this node's, which lack a token at first."""
     if theirs["store"] != ours["store"] or theirs["token"] in ("", ours["token"]):
         return False
     # An age lacks the time that its report was under way, so descent counts first.
@@ -156,39 +157,38 @@ def is_news(theirs: Findings, ours: Findings) -> bool:
 
 
 def status_of(
-    volume: str, ours: BackupReport, theirs: BackupReport, findings: Findings
+    volume: str, ours: BackupReport, theirs: BackupReport, observations: Observations
 ) -> BackupStatus | None:
     """Return `backup` of the volume's status; None if there is nothing to tell."""
     every_s = ours["every_s"] or theirs["every_s"]
     runs = filter(None, (ours["running"], theirs["running"]))
     running = min(runs, key=lambda run: run["node"], default=None)
-    if not (every_s or running or findings["id"]):
+    if not (every_s or running or observations["id"]):
         return None
     overdue: ProblemStatus | None = None
     limit_s = max(OVERDUE_PERIODS * every_s, OVERDUE_S_MIN)
-    if every_s and findings["age_s"] > limit_s:
-        step = (
-            f"see what keeps it from running:  replctl backup create {volume} {findings['store']}"
-        )
+    if every_s and observations["age_s"] > limit_s:
+        store = observations["store"]
+        step = f"see what keeps it from running:  replctl backup create {volume} {store}"
         overdue = problem_status(
             "BACKUP_OVERDUE",
             f"it has had no backup for more than {describe_duration(limit_s)}",
             "wait for the backup that is running" if running else step,
         )
-    has_one, proof = bool(findings["id"]), findings["proof"] or conform(ProofReport, {})
+    has_one, proof = bool(observations["id"]), observations["proof"] or conform(ProofReport, {})
     checked_s, proven_s = proof["checked_age_s"], proof["proven_age_s"]
     return {
-        "store": findings["store"] or None,
+        "store": observations["store"] or None,
         "every_s": every_s or None,
-        "last_id": findings["id"] or None,
-        "last_made_at_s": findings["made_at_s"] if has_one else None,
-        "last_age_s": int(findings["age_s"]) if has_one else None,
+        "last_id": observations["id"] or None,
+        "last_made_at_s": observations["made_at_s"] if has_one else None,
+        "last_age_s": int(observations["age_s"]) if has_one else None,
         "running": running,
-        "failure": findings["failure"],
+        "failure": observations["failure"],
         "overdue": overdue,
         "checked_age_s": None if checked_s is None else int(checked_s),
         "proven_age_s": None if proven_s is None or not has_one else int(proven_s),
-        "damaged": damage_of(findings),
+        "damaged": damage_of(observations),
         "notice": proof["notice"],
-        "expiring": findings["expiring"] or [],
+        "expiring": observations["expiring"] or [],
     }

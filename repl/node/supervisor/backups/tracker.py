@@ -13,12 +13,12 @@ from repl.messages.expiry import ExpiryStatus
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.backups import reports
-from repl.node.supervisor.backups.reports import SILENCE, BackupReport, Findings, ProofReport
+from repl.node.supervisor.backups.reports import SILENCE, BackupReport, Observations, ProofReport
 from repl.node.supervisor.remote.peer_calls import shortened
 
 #: A running backup tells its progress every second. After this long without, it counts as killed.
 SILENT_S: Final = 10.0
-#: How many of their predecessors findings name. One turn replaces them about ten times.
+#: How many of their predecessors observations name. One turn replaces them about ten times.
 REPLACES_MAX: Final = 16
 EXAMPLES_MAX: Final = 3
 
@@ -36,54 +36,54 @@ class Tracker:
         self.theirs = SILENCE
         #: The backups that run on this node, and when each was last heard of.
         self._runs: dict[str, tuple[BackupRunStatus, float]] = {}
-        self._keep(conform(Findings, {}))
+        self._keep(conform(Observations, {}))
 
-    def findings(self) -> Findings:
-        """Return the findings with their present ages. Those about another store are dropped."""
+    def observations(self) -> Observations:
+        """Return the observations with their present ages. Drop those about another store."""
         schedule = self._schedule()
         store = schedule.store if schedule else self.theirs["store"]
-        if self._findings["store"] != store:
-            self._keep(conform(Findings, {"store": store}))
-        return reports.aged(self._findings, volume_now_s() - self._kept_s)
+        if self._observations["store"] != store:
+            self._keep(conform(Observations, {"store": store}))
+        return reports.aged(self._observations, volume_now_s() - self._kept_s)
 
-    def _keep(self, findings: Findings) -> None:
-        self._findings, self._kept_s = findings, volume_now_s()
+    def _keep(self, observations: Observations) -> None:
+        self._observations, self._kept_s = observations, volume_now_s()
 
-    def _publish(self, findings: Findings) -> None:
-        token, replaces = secrets.token_hex(8), [findings["token"], *findings["replaces"]]
+    def _publish(self, observations: Observations) -> None:
+        token, replaces = secrets.token_hex(8), [observations["token"], *observations["replaces"]]
         self._keep(
-            findings | {"token": token, "replaces": replaces[:REPLACES_MAX], "found_ago_s": 0.0}
+            observations | {"token": token, "replaces": replaces[:REPLACES_MAX], "found_ago_s": 0.0}
         )
 
-    def recall(self, findings: Findings) -> None:
+    def recall(self, observations: Observations) -> None:
         """Take what was known before a restart, unless something has been learned since."""
-        if reports.is_news(findings, self.findings()):
-            self._keep(findings)
+        if reports.is_news(observations, self.observations()):
+            self._keep(observations)
 
     def want_turn(self) -> None:
-        self._publish(self.findings() | {"wanted": secrets.token_hex(4)})
+        self._publish(self.observations() | {"wanted": secrets.token_hex(4)})
 
     def on_checked(self, told: BackupChecked) -> None:
         damaged = told.damaged.split(",") if told.damaged else []
         fields = {"damaged": len(damaged), "examples": ", ".join(damaged[:EXAMPLES_MAX])}
         proof = conform(ProofReport, shortened(vars(told) | fields))
-        self._publish(self.findings() | {"proof": proof})
+        self._publish(self.observations() | {"proof": proof})
 
     def on_expiring(self, groups: list[ExpiryStatus]) -> None:
-        self._publish(self.findings() | {"expiring": reports.fitted(groups)})
+        self._publish(self.observations() | {"expiring": reports.fitted(groups)})
 
     def on_found(self, found: BackupFound, place: str = "") -> None:
         """Take note of the store's newest backup. One that is known already keeps its age."""
-        findings = self.findings()
-        if found.store_id != findings["store_id"]:
-            findings |= {"proof": None, "expiring": None}
-        findings |= {"store_id": found.store_id[:32], "place": place}
-        if found.id and found.id != findings["id"]:
-            findings |= {"age_s": found.age_s, "made_at_s": found.made_at_s}
-        self._publish(findings | {"id": found.id, "line": found.line[:16]})
+        observations = self.observations()
+        if found.store_id != observations["store_id"]:
+            observations |= {"proof": None, "expiring": None}
+        observations |= {"store_id": found.store_id[:32], "place": place}
+        if found.id and found.id != observations["id"]:
+            observations |= {"age_s": found.age_s, "made_at_s": found.made_at_s}
+        self._publish(observations | {"id": found.id, "line": found.line[:16]})
 
     def set_failure(self, failure: ProblemStatus | None) -> None:
-        self._publish(self.findings() | {"failure": failure})
+        self._publish(self.observations() | {"failure": failure})
 
     def on_progress(self, told: BackupProgress) -> None:
         run: BackupRunStatus = {
@@ -105,13 +105,13 @@ class Tracker:
         return {name: run for name, (run, _) in self._runs.items()}
 
     def report(self, is_busy: bool = False, keep_token: str = "") -> BackupReport:
-        schedule, findings = self._schedule(), self.findings()
+        schedule, observations = self._schedule(), self.observations()
         return {
             "store": schedule.store if schedule else "",
             "every_s": schedule.every_s if schedule else 0,
             "is_busy": is_busy,
             "running": next(iter(self.runs().values()), None),
-            "findings": findings if findings["token"] else None,
+            "findings": observations if observations["token"] else None,
             "knows_lines": True,
             "keep_token": keep_token if schedule else "",
             "knows_periods": True,
@@ -119,8 +119,8 @@ class Tracker:
 
     def on_report(self, fields: Message) -> None:
         self.theirs = conform(BackupReport, fields)
-        if (found := self.theirs["findings"]) and reports.is_news(found, self.findings()):
-            ours = self.findings()
+        if (found := self.theirs["findings"]) and reports.is_news(found, self.observations()):
+            ours = self.observations()
             if not self.theirs["knows_lines"]:  # it has dropped these
                 found |= {"proof": ours["proof"], "wanted": ours["wanted"]}
                 found |= {"store_id": ours["store_id"], "place": ours["place"]}
@@ -129,4 +129,4 @@ class Tracker:
             self._keep(found)
 
     def status(self) -> BackupStatus | None:
-        return reports.status_of(self._volume, self.report(), self.theirs, self.findings())
+        return reports.status_of(self._volume, self.report(), self.theirs, self.observations())

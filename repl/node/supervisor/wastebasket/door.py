@@ -26,8 +26,8 @@ from repl.config.settings import VolumeSettings
 from repl.core.model.retirement import is_dispensable, with_ancestor
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import digests_path
-from repl.disk.replica.findings_file import FindingsFile
 from repl.disk.replica.metadata.file import metadata_path
+from repl.disk.replica.results_file import ResultsFile
 from repl.disk.replica.snapshots import directories
 from repl.disk.replica.stamp import BackingKind
 from repl.disk.undo.file import folder_of as undo_folder_of
@@ -104,7 +104,7 @@ def _erase_rest(state_dir: str, folder: str, kept: Kept) -> None:
     alias = files.alias_of(kept)
     with contextlib.suppress(ReplError):
         if (record := files.read_record(folder, kept.name)) is not None:
-            Path(FindingsFile(state_dir, record.node_id).path).unlink(missing_ok=True)
+            Path(ResultsFile(state_dir, record.node_id).path).unlink(missing_ok=True)
     _erase_named(state_dir, alias, files.areas_of(state_dir, kept))
     with contextlib.suppress(FileNotFoundError):
         shutil.rmtree(folder)
@@ -147,7 +147,7 @@ def erase_file_volume(state_dir: str, volume: VolumeSettings, node: str, volume_
         _unlink(opened.backing)
         _erase_named(state_dir, name, files.areas_named(state_dir, volume.snapshot_dir, name, node))
         os.unlink(path)
-    Path(FindingsFile(state_dir, opened.record.node_id).path).unlink(missing_ok=True)
+    Path(ResultsFile(state_dir, opened.record.node_id).path).unlink(missing_ok=True)
     if opened.backing.kind is BackingKind.FILE:
         return f"Deleted {volume.backing} and the metadata of {name}."
     return f"Deleted the metadata of {name}. The device {volume.backing} was not overwritten."

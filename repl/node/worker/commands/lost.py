@@ -27,7 +27,7 @@ READ_S: Final = 20.0
 @handles(LostShow)
 async def show(call: Call, _command: LostShow) -> JsonObject:
     engine, volume = call.data_path, call.volume
-    found = volume.query(queries.findings) or {"ranges": []}
+    found = volume.query(queries.verify_results) or {"ranges": []}
     lost = [(each["offset"], each["length"]) for each in found["ranges"] if each["lost"]]
     offsets = (at for start, length in lost for at in range(start, start + length, BLOCK_BYTES))
     covers = [

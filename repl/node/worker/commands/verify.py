@@ -74,7 +74,7 @@ async def stop(call: Call, command: VerifyStop) -> JsonObject:
 
 @handles(VerifyShow)
 async def show(call: Call, _command: VerifyShow) -> JsonObject:
-    """Return the findings, once this node has stored them."""
+    """Return the results, once this node has stored them."""
     while call.data_path.verify_host.is_storing:
         await asyncio.sleep(STORE_STEP_S)
-    return {"verify": call.volume.query(queries.findings)}
+    return {"verify": call.volume.query(queries.verify_results)}

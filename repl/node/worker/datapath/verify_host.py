@@ -12,14 +12,14 @@ from nbdserver.disk.threads import Done, IoThreads
 from nbdserver.linux.shortage import retrying
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import Span
-from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import READS_MAX, VerifyResult
+from repl.core.model.verify_results import Results
 from repl.core.volume import Volume
 from repl.disk.delta.files import File
 from repl.disk.replica import digests
 from repl.disk.replica.digests import Data, DigestFile, Expected
-from repl.disk.replica.findings_file import FindingsFile
 from repl.disk.replica.open import ReplicaFiles
+from repl.disk.replica.results_file import ResultsFile
 from repl.disk.replica.snapshots.patience import Patience
 from repl.disk.replica.uncached import UncachedReader
 
@@ -41,7 +41,7 @@ class VerifyHost:
         self._volume = volume
         self._files = files
         self._in_turn = in_turn
-        self._file: FindingsFile | None = None
+        self._file: ResultsFile | None = None
         self._digests: DigestFile | None = None
         self._reader: UncachedReader | None = None
         self._reader_lock = threading.Lock()
@@ -55,13 +55,13 @@ class VerifyHost:
         self._end_timer: asyncio.TimerHandle | None = None
 
     def open(self, state_dir: str, *, keeps_digests: bool = True) -> None:
-        """Give the core the findings of the last process. Without this call it does not verify."""
-        self._file = FindingsFile(state_dir, self._files.record.node_id)
-        findings, problem = self._file.load()
+        """Give the core the results of the last process. Without this call it does not verify."""
+        self._file = ResultsFile(state_dir, self._files.record.node_id)
+        results, problem = self._file.load()
         if problem:
             self._volume.note("warning", f"{self._file.path} is ignored: {problem}")
         verification = self._volume.verification
-        verification.open(findings)
+        verification.open(results)
         verification.configure_digests(keeps_digests)
         self._digests = digests.in_state_dir(state_dir, self._volume.name)
         record = self._volume.record
@@ -103,7 +103,7 @@ class VerifyHost:
 
     @property
     def is_storing(self) -> bool:
-        """Whether findings are on their way to the file."""
+        """Whether results are on their way to the file."""
         return self._file_thread is not None and self._file_thread.pending > 0
 
     def in_thread(self, work: Callable[[], VerifyResult], done: Done[VerifyResult]) -> None:
@@ -136,10 +136,10 @@ class VerifyHost:
     def exempt(self, spans: list[Span]) -> None:
         self._files.exempt_from_samples(spans)
 
-    def keep(self, findings: Findings) -> None:
+    def keep(self, results: Results) -> None:
         assert self._file is not None
-        self._file_thread = self._file_thread or IoThreads(self._loop, "findings", 1)
-        self._file_thread.run(retrying, self._file.store, findings, done=self._on_kept)
+        self._file_thread = self._file_thread or IoThreads(self._loop, "results", 1)
+        self._file_thread.run(retrying, self._file.store, results, done=self._on_kept)
 
     def _on_kept(self, _result: None, error: Exception | None) -> None:
         if error is not None and not self._has_warned:

@@ -14,7 +14,6 @@ from typing import Protocol
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import Done
 from repl.core.model.differences import BLOCK_BYTES, Span
-from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import (
     UNREADABLE,
     CheckedBlocks,
@@ -29,6 +28,7 @@ from repl.core.model.verify_jobs import (
     Wake,
     WriteBlocks,
 )
+from repl.core.model.verify_results import Results
 from repl.disk.replica.backing import Backing, is_bad_sector, is_no_space
 from repl.disk.replica.digests import (
     DigestFile,
@@ -49,7 +49,7 @@ class JobHost(Protocol):
     def hole_end(self, offset: int) -> int: ...
     def read(self, offset: int, length: int) -> memoryview: ...
     def exempt(self, spans: list[Span]) -> None: ...
-    def keep(self, findings: Findings) -> None: ...
+    def keep(self, results: Results) -> None: ...
 
 
 class _Check:
@@ -125,7 +125,7 @@ class VerifyJobs:
             elif isinstance(job, Exempt):
                 host.exempt(job.spans)
             elif isinstance(job, Keep):
-                host.keep(job.findings)
+                host.keep(job.results)
             else:
                 host.after(0.0, partial(self._failed, job.reason))
 

@@ -1,4 +1,4 @@
-"""The findings of a verify survive a power loss, and a damaged file stops nothing."""
+"""The results of a verify survive a power loss, and a damaged file stops nothing."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from repl.core.model.findings import Findings
-from repl.disk.replica.findings_file import FindingsFile
+from repl.core.model.verify_results import Results
+from repl.disk.replica.results_file import ResultsFile
 from tests.core.model.test_differences import FINISHED
 
 
 def test_content_is_durable_before_its_name_and_the_name_before_the_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file, synced = FindingsFile(str(tmp_path), 11), []
+    file, synced = ResultsFile(str(tmp_path), 11), []
 
     def fsync(fd: int) -> None:
         synced.append((os.fstat(fd).st_ino, os.path.exists(file.path)))
@@ -25,13 +25,13 @@ def test_content_is_durable_before_its_name_and_the_name_before_the_end(
     state_dir, folder, content = (p.stat().st_ino for p in (tmp_path, *tmp_path.rglob("*")))
     assert synced == [(state_dir, False), (content, False), (folder, True)]
     assert file.load() == (FINISHED, "")
-    assert FindingsFile(str(tmp_path), 12).load() == (Findings(), "")
+    assert ResultsFile(str(tmp_path), 12).load() == (Results(), "")
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b'{"version": 2}', b'{"version": 1}', b"\xff\xfe\0"])
-def test_unusable_file_reads_as_no_findings_with_a_reason(tmp_path: Path, text: bytes) -> None:
-    file = FindingsFile(str(tmp_path), 11)
+def test_unusable_file_reads_as_no_results_with_a_reason(tmp_path: Path, text: bytes) -> None:
+    file = ResultsFile(str(tmp_path), 11)
     file.store(FINISHED)
     Path(file.path).write_bytes(text)
     found, problem = file.load()
-    assert found == Findings() and problem
+    assert found == Results() and problem

@@ -1,6 +1,6 @@
 """What the nodes know of verifying a volume: the differences, the damage, and the latest run.
 
-`Findings` is one immutable value. A node sends all of it to its peer and stores all of it, so every
+`Results` is one immutable value. A node sends all of it to its peer and stores all of it, so every
 copy is consistent in itself: the differences are those of the moment at which the run had reached
 its cursor. An older copy therefore only repeats work. `merge` decides between two copies.
 """
@@ -85,7 +85,7 @@ class VerifyRun:
 
 
 @dataclass(frozen=True, slots=True)
-class Findings:
+class Results:
     """The differences and the latest run. `number` counts the runs, `revision` a run's steps."""
 
     number: int = 0
@@ -119,7 +119,7 @@ class Findings:
 
     def record(
         self, seen: Seen, repaired_bytes: int, now_s: int, replica_count: int = PAIR
-    ) -> Findings:
+    ) -> Results:
         """Replace what is known of a range. One replica alone says nothing of differences."""
         is_alone = len(seen.node_ids) == 1
         is_of_all = len(seen.node_ids) >= replica_count
@@ -154,7 +154,7 @@ class Findings:
             return union(self.differences, found, *[(each,) for each in proven])
         return union(_without(self.differences, proven), found)
 
-    def note(self, seen: Seen, now_s: int, replica_count: int = PAIR) -> Findings:
+    def note(self, seen: Seen, now_s: int, replica_count: int = PAIR) -> Results:
         """Record what was found outside a run."""
         if self._has_listed(seen):
             return self  # this is most reads around damage, and the lists are long
@@ -173,25 +173,25 @@ class Findings:
         """The run, unless it has ended."""
         return self.run if self.run is not None and self.run.state is RunState.RUNNING else None
 
-    def begin(self, run: VerifyRun) -> Findings:
+    def begin(self, run: VerifyRun) -> Results:
         """Replace the latest run."""
         return replace(self, number=self.number + 1, revision=0, run=run)
 
-    def advance(self, cursor: int, repaired_bytes: int) -> Findings:
+    def advance(self, cursor: int, repaired_bytes: int) -> Results:
         """Move the cursor over a range that has been compared, and perhaps repaired."""
         run = self.running
         assert run is not None and run.cursor <= cursor <= run.end, "the cursor only advances"
         run = replace(run, cursor=cursor, repaired_bytes=run.repaired_bytes + repaired_bytes)
         return replace(self, revision=self.revision + 1, run=run)
 
-    def extend(self, end: int) -> Findings:
+    def extend(self, end: int) -> Results:
         """Give the run a larger range, because the volume has grown."""
         run = self.running
         assert run is not None and run.end < end
         run = replace(run, end=end, cursor=run.cursor - run.cursor % BLOCK_BYTES)
         return replace(self, revision=self.revision + 1, run=run)
 
-    def leave_out(self, node: str) -> Findings:
+    def leave_out(self, node: str) -> Results:
         """Record that the run goes on without the replica of a node."""
         run = self.running
         assert run is not None
@@ -199,7 +199,7 @@ class Findings:
         names = tuple(sorted({*run.left_out, node}))[:LEFT_OUT_MAX]
         return self._with_run(replace(run, left_out=names, left_out_from=first))
 
-    def include_all(self, node_ids: tuple[int, ...]) -> Findings:
+    def include_all(self, node_ids: tuple[int, ...]) -> Results:
         """Record that the run goes on with every replica. It goes back to what one has missed."""
         run = self.running
         assert run is not None
@@ -212,10 +212,10 @@ class Findings:
         run = replace(run, cursor=cursor, three_ids=three_ids, left_out=(), left_out_from=0)
         return self._with_run(run)
 
-    def _with_run(self, run: VerifyRun) -> Findings:
+    def _with_run(self, run: VerifyRun) -> Results:
         return self if run == self.run else replace(self, revision=self.revision + 1, run=run)
 
-    def finish(self, now_s: int, *, has_read_all: bool = True) -> Findings:
+    def finish(self, now_s: int, *, has_read_all: bool = True) -> Results:
         """End the run, whose cursor has reached its end. `has_read_all`: every replica."""
         run = self.running
         assert run is not None and run.cursor == run.end, "a run ends at its end"
@@ -228,14 +228,14 @@ class Findings:
             verified_number=self.number if is_verified else self.verified_number,
         )
 
-    def stop(self, now_s: int, reason: str) -> Findings:
+    def stop(self, now_s: int, reason: str) -> Results:
         """End the run where it is, if there is one. Either node may do that."""
         if (run := self.running) is None:
             return self
         reason = reason[:TEXT_CHARACTERS_MAX]
         return replace(self, run=replace(run, state=RunState.STOPPED, ended_s=now_s, reason=reason))
 
-    def void(self, now_s: int, source_id: int = 0) -> Findings:
+    def void(self, now_s: int, source_id: int = 0) -> Results:
         """Forget all but the damage of its source, because a full resync equals the replicas."""
         damage = [d if d.node_id == source_id else replace(d, ranges=()) for d in self.damage]
         if not self.differences and self.running is None and tuple(damage) == self.damage:
@@ -245,7 +245,7 @@ class Findings:
         stopped = replace(stopped, differences=(), damage=tuple(damage), lost=())
         return replace(stopped, number=number, revision=0)
 
-    def without_damage_of(self, node_id: int) -> Findings:
+    def without_damage_of(self, node_id: int) -> Results:
         """Forget the damage of one of three replicas, because it is overwritten or gone."""
         gone = self.damage_of(node_id).ranges
         if not gone:
@@ -254,17 +254,17 @@ class Findings:
         differences = _without(self.differences, filter(is_exact, gone))
         return replace(self, revision=self.revision + 1, damage=damage, differences=differences)
 
-    def for_a_pair(self) -> Findings:
+    def for_a_pair(self) -> Results:
         """Return what a node can read whose release knows only pairs."""
         return replace(self, damage=_kept(list(self.damage), PAIR))
 
     @property
     def is_of_three(self) -> bool:
-        """Whether they have anything that the findings of a pair cannot have."""
+        """Whether they have anything that the results of a pair cannot have."""
         run = self.run
         return len(self.damage) > PAIR or (run is not None and bool(run.three_ids or run.left_out))
 
-    def with_damage_of(self, mine: Findings) -> Findings:
+    def with_damage_of(self, mine: Results) -> Results:
         """Complete the copy of a peer that knows nothing of damage."""
         run, known = self.run, mine.run
         if run is not None and known is not None and run.id == known.id:
@@ -288,8 +288,8 @@ def _kept(damage: list[Damage], count_max: int) -> tuple[Damage, ...]:
     return tuple(sorted(filled[:count_max], key=lambda each: each.node_id))
 
 
-def merge(one: Findings, other: Findings, replica_count: int = PAIR) -> Findings:
-    """Return the findings that both nodes keep. The order of the arguments does not matter."""
+def merge(one: Results, other: Results, replica_count: int = PAIR) -> Results:
+    """Return the results that both nodes keep. The order of the arguments does not matter."""
     older, newer = sorted((one, other), key=_age)
     damage = {each.node_id: each for each in newer.damage}
     for each in older.damage:
@@ -307,7 +307,7 @@ def merge(one: Findings, other: Findings, replica_count: int = PAIR) -> Findings
     return newer
 
 
-def merge_returned(primary: Findings, returned: Findings) -> Findings:
+def merge_returned(primary: Results, returned: Results) -> Results:
     """Merge the copy of one of three replicas that has just connected to the primary.
 
     It may have a later run, and know nothing of what the other two have found meanwhile.
@@ -319,26 +319,26 @@ def merge_returned(primary: Findings, returned: Findings) -> Findings:
     return replace(merged, differences=differences, revision=merged.revision + 1)
 
 
-def _age(findings: Findings) -> tuple[int, int, bool, int, int, bool, str]:
-    run = findings.run
+def _age(results: Results) -> tuple[int, int, bool, int, int, bool, str]:
+    run = results.run
     run_id, state = (0, 0) if run is None else (run.id, run.state)
-    is_finished, is_merged = state == RunState.FINISHED, not findings.has_news
+    is_finished, is_merged = state == RunState.FINISHED, not results.has_news
     # The text only breaks ties, as between two nodes that both stopped a run.
-    return findings.number, run_id, is_finished, findings.revision, state, is_merged, repr(findings)
+    return results.number, run_id, is_finished, results.revision, state, is_merged, repr(results)
 
 
-def to_json(findings: Findings) -> dict[str, Any]:
+def to_json(results: Results) -> dict[str, Any]:
     """Return the body of a VERIFY_STATE frame, which is also the stored form."""
     return {
-        "number": findings.number,
-        "revision": findings.revision,
-        "runs": [_run_to_json(run) for run in [findings.run] if run],
-        "differences": _flat(findings.differences),
-        "verified_s": findings.verified_s,
-        "damage": [asdict(each) | {"ranges": _flat(each.ranges)} for each in findings.damage],
-        "has_news": findings.has_news,
-        "lost": _flat(findings.lost),
-        "verified_number": findings.verified_number,
+        "number": results.number,
+        "revision": results.revision,
+        "runs": [_run_to_json(run) for run in [results.run] if run],
+        "differences": _flat(results.differences),
+        "verified_s": results.verified_s,
+        "damage": [asdict(each) | {"ranges": _flat(each.ranges)} for each in results.damage],
+        "has_news": results.has_news,
+        "lost": _flat(results.lost),
+        "verified_number": results.verified_number,
     }
 
 
@@ -353,12 +353,12 @@ def _flat(differences: Differences) -> list[int]:
     return [number for each in differences for number in each]
 
 
-def from_json(body: dict[str, Any]) -> Findings:
+def from_json(body: dict[str, Any]) -> Results:
     """Parse what `to_json` returned. Raises `PeerError` for a missing or impossible field."""
     fields = Fields("VERIFY_STATE", body)
     runs = [_run_from(each) for each in fields.objects("runs", 1)]
     damage = fields.objects("damage", NODES_MAX) if fields.has("damage") else []
-    return Findings(
+    return Results(
         fields.number("number"),
         fields.number("revision"),
         runs[0] if runs else None,
