@@ -28,11 +28,11 @@ SIZE_BYTES = 1 << 20
 
 @needs_loop
 def test_the_watch_sees_an_error_that_only_a_closed_file_got(tmp_path: Path) -> None:
-    witness = WritebackWatch()
+    watch = WritebackWatch()
     with device_that_writes_nothing(tmp_path / "full", SIZE_BYTES) as device:
         with contextlib.closing(LostWrites.of(device)) as told:
-            witness.take(os.open(device, os.O_RDONLY))
-            assert not witness.saw_loss()
+            watch.take(os.open(device, os.O_RDONLY))
+            assert not watch.saw_loss()
             with open(device, "r+b", buffering=0) as written:
                 written.write(b"n" * 4096)
                 with pytest.raises(OSError, match=os.strerror(errno.EIO)):
@@ -40,18 +40,18 @@ def test_the_watch_sees_an_error_that_only_a_closed_file_got(tmp_path: Path) -> 
             assert told.look()
         drop_cached(device)
         with contextlib.closing(LostWrites.of(device)) as late:
-            assert not late.look(), "the system tells whoever comes later, so no witness is needed"
-        assert witness.saw_loss() and witness.saw_loss()
-        witness.close()
-        assert not witness.saw_loss()
+            assert not late.look(), "the system tells whoever comes later, so no watch is needed"
+        assert watch.saw_loss() and watch.saw_loss()
+        watch.close()
+        assert not watch.saw_loss()
 
 
-def heir(folder: Path, lost_writes: bool, witnesses: list[str]) -> ServedVolume:
+def heir(folder: Path, lost_writes: bool, watched: list[str]) -> ServedVolume:
     given: dict[str, Any] = settings(folder)
     given["volume"]["lost_writes"] = lost_writes
 
     def take(fd: int) -> None:
-        witnesses.append(os.readlink(f"/proc/self/fd/{fd}"))
+        watched.append(os.readlink(f"/proc/self/fd/{fd}"))
 
     return ServedVolume(
         asyncio.get_running_loop(),
@@ -70,23 +70,23 @@ def test_a_replica_with_a_lost_write_fails_and_stays_watched_until_that_is_store
         volume = served(tmp_path)
         volume.open()
         await volume.stop()
-        witnesses: list[str] = []
-        volume = heir(tmp_path, True, witnesses)
+        watched: list[str] = []
+        volume = heir(tmp_path, True, watched)
         volume.open()
         assert volume.status()["disk_state"] == "failed"
-        assert witnesses == []
+        assert watched == []
         async with asyncio.timeout(20.0):
-            while not witnesses:
+            while not watched:
                 volume.poll()
                 await asyncio.sleep(0.01)
         volume.poll()
-        assert witnesses == [str(tmp_path / "r0.img")]
+        assert watched == [str(tmp_path / "r0.img")]
         await volume.stop()
         # Its metadata says so by itself now.
-        volume = heir(tmp_path, False, witnesses)
+        volume = heir(tmp_path, False, watched)
         volume.open()
         assert volume.status()["disk_state"] == "inconsistent"
-        assert len(witnesses) == 2
+        assert len(watched) == 2
         await volume.stop()
 
     asyncio.run(follow())

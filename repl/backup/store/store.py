@@ -541,7 +541,7 @@ class Store:
         tag = self._tag_of_name(volume or "")
         others = {each.id for each in entries if volume and each.volume != tag}
         listed = {key.partition("/")[2] for key in self.records(BACKUPS)}
-        # The index is a second witness, for a backup that a listing leaves out.
+        # The index is a second source, for a backup that a listing leaves out.
         listed.update(filter(self.has_backup, {each.id for each in entries} - listed - others))
         return sorted(listed - others, reverse=True)
 

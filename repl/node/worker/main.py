@@ -250,6 +250,7 @@ class Worker:
             self._loop.call_soon_threadsafe(self._event, Note(level, text[:LINE_CHARACTERS_MAX]))
 
     def _send_watch_fd(self, fd: int) -> None:
+        # This is not a cluster's witness. Earlier releases know the message by that name.
         self._channel.send({"kind": "witness"}, fd)
 
     def _fatal(self, reason: str) -> None:

@@ -239,14 +239,14 @@ def test_a_flipped_pin_under_an_intent_is_damage_and_no_evidence(image):
 def test_a_sample_of_an_older_format_shows_only_a_flipped_bit():
     right = random.Random(1).randbytes(1 << 16)
     sample = Sample(MIB, crc32c(right))
-    witness = rot.Reading(Sample(0, crc32c(b"x"), since=3, after=2), b"x")
+    intact = rot.Reading(Sample(0, crc32c(b"x"), since=3, after=2), b"x")
     for at, bits in ((0, 1), (5000, 16), (65535, 128), (5000, 3)):
         found = bytearray(right)
         found[at] ^= bits
         start = at - at % BLOCK
         blocks = {MIB + start: stored_digests_of(right[start : start + BLOCK])}
         expected = None if bits == 3 else rot.Rot(blocks, is_recognised=True)
-        assert rot.explain([rot.Reading(sample, bytes(found)), witness]) == expected
+        assert rot.explain([rot.Reading(sample, bytes(found)), intact]) == expected
 
 
 def test_a_checksum_that_only_resembles_a_flipped_bit_is_no_damage():
