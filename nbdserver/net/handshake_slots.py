@@ -21,54 +21,54 @@ from typing import Final, Generic, TypeVar
 #: needed.
 HANDSHAKE_GRACE_S: Final = 1.0
 
-Member = TypeVar("Member")
+Client = TypeVar("Client")
 
 
-class HandshakeSlots(Generic[Member]):
+class HandshakeSlots(Generic[Client]):
     """The clients that hold a handshake slot: at most `limit`, unless `reenter` added more."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        #: Maps each origin to its members and their arrival times. Empty origins are removed.
-        self._origins: dict[str, dict[Member, float]] = {}
-        self._origin_of: dict[Member, str] = {}
+        #: Maps each origin to its clients and their arrival times. Empty origins are removed.
+        self._origins: dict[str, dict[Client, float]] = {}
+        self._origin_of: dict[Client, str] = {}
 
     def __len__(self) -> int:
         return len(self._origin_of)
 
-    def enter(self, member: Member, origin: str, now_s: float) -> Member | None:
+    def enter(self, client: Client, origin: str, now_s: float) -> Client | None:
         """Add a new client. Return the client to evict, which may be the new one, or None."""
-        self.reenter(member, origin, now_s)
+        self.reenter(client, origin, now_s)
         if len(self) <= self.limit:
             return None
         most = max(map(len, self._origins.values()))
-        largest = (members for members in self._origins.values() if len(members) == most)
-        oldest = (min(members.items(), key=_arrived_s) for members in largest)
+        largest = (clients for clients in self._origins.values() if len(clients) == most)
+        oldest = (min(clients.items(), key=_arrived_s) for clients in largest)
         evicted, arrived_s = min(oldest, key=_arrived_s)
         if len(self._origins[origin]) == most and now_s - arrived_s < HANDSHAKE_GRACE_S:
-            evicted = member
+            evicted = client
         self.leave(evicted)
         return evicted
 
-    def reenter(self, member: Member, origin: str, now_s: float) -> None:
-        """Give `member` a slot regardless of the limit, unless it already has one."""
-        if member in self._origin_of:
+    def reenter(self, client: Client, origin: str, now_s: float) -> None:
+        """Give `client` a slot regardless of the limit, unless it already has one."""
+        if client in self._origin_of:
             return
-        self._origins.setdefault(origin, {})[member] = now_s
-        self._origin_of[member] = origin
+        self._origins.setdefault(origin, {})[client] = now_s
+        self._origin_of[client] = origin
 
-    def leave(self, member: Member) -> None:
-        """Free the slot of `member`, if it has one."""
-        origin = self._origin_of.pop(member, None)
+    def leave(self, client: Client) -> None:
+        """Free the slot of `client`, if it has one."""
+        origin = self._origin_of.pop(client, None)
         if origin is None:
             return
-        members = self._origins[origin]
-        del members[member]
-        if not members:
+        clients = self._origins[origin]
+        del clients[client]
+        if not clients:
             del self._origins[origin]
 
 
-def _arrived_s(one: tuple[Member, float]) -> float:
+def _arrived_s(one: tuple[Client, float]) -> float:
     return one[1]
 
 

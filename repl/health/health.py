@@ -296,7 +296,7 @@ def _voters(cluster: ClusterStatus) -> Findings:
     spare = {each["name"] for each in cluster["nodes"] if each["up"] and each["state"] == "active"}
     spare -= {node_of_voter(cluster, each) for each in voters}
     # A removed node is not coming back, so its vote needs a step of its own.
-    members = [each["name"] for each in cluster["nodes"] if each["state"] != "removed"]
+    node_names = [each["name"] for each in cluster["nodes"] if each["state"] != "removed"]
     for voter in (each for each in voters if not each["usable"]):
         name = voter_name(voter)
         step = Advice(Step(command="systemctl status repl-voter", node=name))
@@ -314,5 +314,5 @@ def _voters(cluster: ClusterStatus) -> Findings:
             code="VOTER_DOWN",
             subject=name,
             part=_voter_part(voter),
-            follows=(_node_part(node),) if node in members else (),
+            follows=(_node_part(node),) if node in node_names else (),
         )

@@ -29,7 +29,7 @@ def judged_orders(nodes: Nodes, dice: random.Random, done: Counter[str]) -> Iter
     words = ("backup", "create", TABLE, str(folder))
     yield [(dice.choice(nodes.all), dice.uniform(0, latest_s), words) for latest_s in (1, 8)]
     for backup in store.manifests(lambda _: None, TABLE):
-        if not lines.missing_members(store, backup):
+        if not lines.missing_set_members(store, backup):
             table, log = (_rows(store, it.id, nodes.folder / "set.img") for it in backup.members)
             is_fitting = table and log.startswith(table) and len(log) - len(table) <= ROW_BYTES
             assert is_fitting, f"the set {backup.id} has {len(table)=} and {len(log)=}"

@@ -156,7 +156,7 @@ def only_one(
             what = f"The latest backup of {volume} is not known."
             why = f"{each.damage.why}, and may have newer data than any that can be read"
             raise NoLatest(what, why, found, code="BACKUP_DAMAGED")
-    if missing := lines.missing_members(store, found[0]):
+    if missing := lines.missing_set_members(store, found[0]):
         what = f"No backup of {volume} counts as the latest."
         why = (
             f"each backup of its fork is in an incomplete set. That of {found[0].id} lacks "

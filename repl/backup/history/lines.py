@@ -33,7 +33,7 @@ def by_line(backups: Iterable[Manifest]) -> list[list[Manifest]]:
     return list(found.values())
 
 
-def missing_members(store: Store, backup: Manifest) -> list[SetMember]:
+def missing_set_members(store: Store, backup: Manifest) -> list[SetMember]:
     """Return the backups of its set that the store lacks. The set is complete without any."""
     return [each for each in backup.others if store.is_gone(f"{BACKUPS}/{each.id}")]
 
@@ -46,7 +46,7 @@ def head_of(store: Store, line: Iterable[Manifest]) -> Manifest | None:
     """
     newest = None
     for each in line:
-        if not missing_members(store, each):
+        if not missing_set_members(store, each):
             return each
         newest = newest or each
     return newest

@@ -60,7 +60,7 @@ def _passed_over(store: Store, backup: Manifest, line: list[Manifest]) -> list[s
     return [
         f"{each.volume} has the newer backup {each.id}, whose set is incomplete"
         for each in line[:1]
-        if each.id > backup.id and lines.missing_members(store, each)
+        if each.id > backup.id and lines.missing_set_members(store, each)
     ]
 
 

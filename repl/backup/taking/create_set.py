@@ -37,7 +37,7 @@ def create_set(
         _join(store, sources)
     created = _write_nested(sources, write, before_publishing)
     first = created[0].manifest
-    if missing := lines.missing_members(store, first):
+    if missing := lines.missing_set_members(store, first):
         volumes = ",".join(each.volume for each in first.members)
         raise ReplError(
             f"The set {first.set_id} is incomplete.",

@@ -230,7 +230,7 @@ class _Turn:
         heads = lines.indexed_heads(store, entries := store.index_of(name))
         self._known.update(each.id for each in entries)
         self._newest = next((each for each in heads if each.line == self._line), None)
-        if self._newest is not None and lines.missing_members(store, self._newest):
+        if self._newest is not None and lines.missing_set_members(store, self._newest):
             self._newest = None
         self._newest_set = {}
         if self._newest is not None:

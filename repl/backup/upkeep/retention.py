@@ -131,7 +131,7 @@ def backups_of_line(store: Store, volume: str, line: str) -> list[Manifest]:
     return list(store.manifests_of(each.id for each in store.index(volume) if each.line == tag))
 
 
-def with_other_members(store: Store, backups: Sequence[Manifest]) -> list[Manifest]:
+def with_whole_sets(store: Store, backups: Sequence[Manifest]) -> list[Manifest]:
     """Add the readable backups of the lines that share a set with these.
 
     That also finds a set whose first backup was never published, or is deleted already.
@@ -146,7 +146,7 @@ def with_other_members(store: Store, backups: Sequence[Manifest]) -> list[Manife
     return list(found.values())
 
 
-def gone_members(store: Store, backups: Sequence[Manifest]) -> set[str]:
+def gone_set_members(store: Store, backups: Sequence[Manifest]) -> set[str]:
     """Return the ids that the sets of these backups name, and that the store surely lacks."""
     named = {other.id for each in backups for other in each.others}
     unread = named - {each.id for each in backups}
@@ -157,11 +157,11 @@ def sets_around(
     store: Store, backups: Sequence[Manifest], proofs: Mapping[str, proof.BackupProof], now_s: int
 ) -> Sets:
     """Return a line's backups with their sets. `proofs` has those that need not be loaded."""
-    found = with_other_members(store, backups)
+    found = with_whole_sets(store, backups)
     damaged: set[str] = set()
     for volume in sorted({each.volume for each in found}):
         damaged.update((proofs.get(volume) or proof.load(store, volume, now_s)).damaged)
-    return Sets(found, damaged, gone_members(store, found))
+    return Sets(found, damaged, gone_set_members(store, found))
 
 
 def key_of(store: Store, volume: str, root_line: str) -> str:

@@ -146,12 +146,12 @@ def unwanted_backups(
         unwanted.update(ids)
     if keep:
         ruled_lines = {each.line for each in backups}
-        backups = retention.with_other_members(store, backups)
+        backups = retention.with_whole_sets(store, backups)
         proofs = (proof.load(store, it, int(time.time())) for it in {b.volume for b in backups})
         damaged = {backup_id for each in proofs for backup_id in each.damaged}
         if store.damaged():  # a check may have been unable to record all that it has marked
             damaged.update(check_some(store, [each.id for each in backups], (), ()).damaged_backups)
-        gone = unwanted | retention.gone_members(store, backups)
+        gone = unwanted | retention.gone_set_members(store, backups)
         sets = Sets([each for each in backups if each.id not in unwanted], damaged, gone)
         ruled = [each for each in sets.firsts if each.line in ruled_lines]
         unwanted.update(sets.deletable(lines.expired(ruled, keep, sets.uncounted)))

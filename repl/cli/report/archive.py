@@ -45,9 +45,9 @@ class SupportReport:
         with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=6) as archive:
             for name, text in {"README.txt": self._readme(), **self.files}.items():
                 data = text.encode(errors="replace")
-                member = tarfile.TarInfo(f"{folder}/{name}")
-                member.size, member.mtime = len(data), int(time.time())
-                archive.addfile(member, io.BytesIO(data))
+                entry = tarfile.TarInfo(f"{folder}/{name}")
+                entry.size, entry.mtime = len(data), int(time.time())
+                archive.addfile(entry, io.BytesIO(data))
         return packed.getvalue()
 
     def _readme(self) -> str:

@@ -1,7 +1,7 @@
 """A bundle: everything that one machine needs, as a compressed tar archive.
 
 Its paths are those of an installation, so `tar` alone can install a witness. `unpack` trusts
-nothing. It extracts no member, and takes only the description and the certificates. `join` derives
+nothing. It extracts no entry, and takes only the description and the certificates. `join` derives
 the other files from the description again.
 """
 
@@ -61,25 +61,25 @@ def _texts(bundle: Bundle) -> dict[str, str]:
 
 def pack(bundle: Bundle) -> bytes:
     """Return the archive. It lists no directory, so `tar` changes the mode of none."""
-    members = {files.DESCRIPTION: description.encode(bundle.cluster, bundle.machine.name)}
-    members |= bundle.credentials | {name: text.encode() for name, text in _texts(bundle).items()}
+    entries = {files.DESCRIPTION: description.encode(bundle.cluster, bundle.machine.name)}
+    entries |= bundle.credentials | {name: text.encode() for name, text in _texts(bundle).items()}
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as archive:
-        for name, data in members.items():
-            member = tarfile.TarInfo(name)
-            member.size, member.mode = len(data), files.mode_of(name)
-            member.mtime = int(time.time())
-            archive.addfile(member, io.BytesIO(data))
+        for name, data in entries.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode = len(data), files.mode_of(name)
+            entry.mtime = int(time.time())
+            archive.addfile(entry, io.BytesIO(data))
     return packed.getvalue()
 
 
 def unpack(packed: bytes) -> Bundle:
     """Return the bundle in an archive. Raises ValueError with the reason."""
-    members = _members(packed)
-    if files.DESCRIPTION not in members:
+    entries = _entries(packed)
+    if files.DESCRIPTION not in entries:
         raise ValueError(f"it has no {files.DESCRIPTION}")
     try:
-        cluster, name = description.decode(members.pop(files.DESCRIPTION))
+        cluster, name = description.decode(entries.pop(files.DESCRIPTION))
         machine = cluster.machine(name)
     except ValueError as failure:
         raise ValueError(f"{files.DESCRIPTION}: {failure}") from None
@@ -87,22 +87,22 @@ def unpack(packed: bytes) -> Bundle:
     for folder, subject in subjects(cluster, machine).items():
         paths = files.tls_names(folder, name)
         for path in paths:
-            if path not in members:
+            if path not in entries:
                 raise ValueError(f"it has no {path}")
-            credentials[path] = members.pop(path)
+            credentials[path] = entries.pop(path)
         certificate, key, authority = (credentials[path] for path in paths)
         try:
             check_issued(certificate, key, authority, subject)
         except ValueError as failure:
             raise ValueError(f"{paths[0]}: {failure}") from None
     bundle = Bundle(cluster, machine, credentials)
-    if foreign := members.keys() - _texts(bundle).keys():
+    if foreign := entries.keys() - _texts(bundle).keys():
         raise ValueError(f"it holds {min(foreign)[:200]!r}, which belongs in no bundle")
     return bundle
 
 
-def _members(packed: bytes) -> dict[str, bytes]:
-    members: dict[str, bytes] = {}
+def _entries(packed: bytes) -> dict[str, bytes]:
+    entries: dict[str, bytes] = {}
     too_large = ValueError(f"it holds more than {BYTES_MAX} bytes")
     if len(packed) > BYTES_MAX:
         raise too_large
@@ -112,13 +112,13 @@ def _members(packed: bytes) -> dict[str, bytes]:
         if len(plain) > BYTES_MAX:
             raise too_large
         with tarfile.open(fileobj=io.BytesIO(plain), mode="r:") as archive:
-            for member in archive:
-                is_plain = member.isreg() and not member.issparse() and member.size >= 0
-                if not is_plain or member.name in members:
-                    raise ValueError(f"{member.name[:200]!r} is repeated, or no regular file")
-                members[member.name] = plain[member.offset_data : member.offset_data + member.size]
+            for entry in archive:
+                is_plain = entry.isreg() and not entry.issparse() and entry.size >= 0
+                if not is_plain or entry.name in entries:
+                    raise ValueError(f"{entry.name[:200]!r} is repeated, or no regular file")
+                entries[entry.name] = plain[entry.offset_data : entry.offset_data + entry.size]
     except EOFError:
         raise ValueError("it is truncated") from None
     except (OSError, zlib.error, tarfile.TarError, RecursionError, OverflowError, MemoryError):
         raise ValueError("it is damaged, or no tar archive compressed with gzip") from None
-    return members
+    return entries

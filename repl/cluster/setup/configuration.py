@@ -65,12 +65,12 @@ def merged(
             table["failover"]["lease_s"] = cluster.lease_s
         for key in ("user", "password_file"):  # these voters ask for no login
             table["failover"].pop(key, None)
-        member = table.setdefault("cluster", {"backings": f"{prefix}/{files.BACKINGS}"})
-        member.update({"zone": node.zone} if node.zone else {})
-        if former and _has_address(member.get("address"), former.machine(node.name).address):
-            member["address"] = node.replication_address
+        section = table.setdefault("cluster", {"backings": f"{prefix}/{files.BACKINGS}"})
+        section.update({"zone": node.zone} if node.zone else {})
+        if former and _has_address(section.get("address"), former.machine(node.name).address):
+            section["address"] = node.replication_address
         if not _has_address(own["listen"], node.address):  # a wildcard
-            member.setdefault("address", node.replication_address)
+            section.setdefault("address", node.replication_address)
     elif table.get("failover", {}).get("engine") not in (None, "manual", "pacemaker"):
         del table["failover"]
         table.pop("cluster", None)

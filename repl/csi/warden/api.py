@@ -81,7 +81,7 @@ class Api:
     def items(self, path: str, **query: str) -> list[Object]:
         return list(self.call("GET", path, None, **query)["items"])
 
-    def members(self) -> list[Object]:
+    def kube_nodes(self) -> list[Object]:
         """Return the nodes on which the driver has found a `repld`."""
         return self.items("/api/v1/nodes", labelSelector=NODE_KEY)
 

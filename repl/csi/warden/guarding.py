@@ -18,12 +18,14 @@ LEAVING_KEY: Final = f"{DRIVER_NAME}/leaving"
 _VERSION_KEY: Final = f"{DRIVER_NAME}/template"
 
 
-def run_round(api: Api, budget: Object, listing: Listed, members: list[Object]) -> None:
+def run_round(api: Api, budget: Object, listing: Listed, kube_nodes: list[Object]) -> None:
     """Create and delete guards. Raises ApiFailed.
 
     budget: as it was before the other two were read. Its version lets only one warden decide.
     """
-    by_name = {objects.member_name(each): each for each in sorted(members, key=objects.is_ready)}
+    by_name = {
+        objects.cluster_name(each): each for each in sorted(kube_nodes, key=objects.is_ready)
+    }
     cordoned = {name for name, each in by_name.items() if each["spec"].get("unschedulable")}
     before = set(budget["metadata"].get("annotations", {}).get(LEAVING_KEY, "").split())
     current = objects.current_replicas(listing)

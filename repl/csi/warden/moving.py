@@ -36,9 +36,9 @@ class Moving:
         self._client = client
         self._map = ThreadPoolExecutor(THREADS).map
 
-    def run_round(self, listing: Listed, members: list[Object]) -> None:
+    def run_round(self, listing: Listed, kube_nodes: list[Object]) -> None:
         """Look after each node that may be in trouble."""
-        nodes, _ = objects.nodes_of(listing, members)
+        nodes, _ = objects.nodes_of(listing, kube_nodes)
         holders = {each["name"]: each["holder"] for each in listing["volumes"]}
         failures = self._map(self._failed_on, nodes.values())
         for (host, node), (failed, targets) in zip(nodes.items(), failures, strict=True):
@@ -68,8 +68,8 @@ class Moving:
         if not used:
             return
         # Read last: a node that has returned meanwhile may own the pods and the holds above.
-        members, listing = api.members(), self._client.run(ClusterList())
-        nodes, why_halted = objects.nodes_of(listing, members)
+        kube_nodes, listing = api.kube_nodes(), self._client.run(ClusterList())
+        nodes, why_halted = objects.nodes_of(listing, kube_nodes)
         if listing["stale"] or (node := nodes.get(host)) is None:
             return
         failed, targets = self._failed_on(node)

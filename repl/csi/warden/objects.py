@@ -25,7 +25,7 @@ _UNSHARED: Final = {
 }
 
 
-def member_name(node: Object) -> str:
+def cluster_name(node: Object) -> str:
     """Return the name that the storage cluster has for a node."""
     return str(node["metadata"]["labels"][NODE_KEY])
 
@@ -35,14 +35,14 @@ def is_ready(node: Object) -> bool:
     return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
 
 
-def nodes_of(listing: Listed, members: list[Object]) -> tuple[dict[str, Node], str]:
+def nodes_of(listing: Listed, kube_nodes: list[Object]) -> tuple[dict[str, Node], str]:
     """Return the nodes by Kubernetes' names, and why no pod may be touched."""
     up = {each["name"]: each["up"] for each in listing["nodes"] if each["state"] != "removed"}
-    names = [member_name(each) for each in members]
+    names = [cluster_name(each) for each in kube_nodes]
     # With two Node objects for one node, the pods of either may own a hold.
     nodes = {
         each["metadata"]["name"]: Node(name, is_ready(each), up.get(name, False))
-        for name, each in zip(names, members, strict=True)
+        for name, each in zip(names, kube_nodes, strict=True)
         if names.count(name) == 1
     }
     unready = {each.name for each in nodes.values() if not each.is_ready}

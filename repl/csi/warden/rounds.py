@@ -44,16 +44,16 @@ def run_round(api: Api, client: Client, moving: Moving) -> str:
         budget = api.call("GET", guarding.BUDGET)
     except ApiFailed as error:
         trouble = str(error)
-    members = api.members()
+    kube_nodes = api.kube_nodes()
     listing = client.run(ClusterList())
     if listing["stale"]:
         return f"the catalogue cannot be read: {listing['stale']}"
     try:
         if budget is not None:
-            guarding.run_round(api, budget, listing, members)
+            guarding.run_round(api, budget, listing, kube_nodes)
     except Overtaken:
         pass
     except ApiFailed as error:
         trouble = str(error)
-    moving.run_round(listing, members)
+    moving.run_round(listing, kube_nodes)
     return trouble

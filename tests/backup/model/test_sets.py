@@ -39,9 +39,9 @@ FAULTS = {
     "a set is taken apart": (sets.Sets, "members_of", lambda _, ids: set(ids)),
     "the newest complete set is deleted": (sets.Sets, "_is_replaced", lambda *_: True),
     "fewer are left|newest complete set": (sets, "_is_sound", lambda *_: True),
-    "the latest is not|the status has a part": (lines, "missing_members", lambda *_: []),
+    "the latest is not|the status has a part": (lines, "missing_set_members", lambda *_: []),
     "mixed in silence": (instants, "warnings_for_one", lambda *_: []),
-    "a remnant stays": (retention, "with_other_members", _only_named_members),
+    "a remnant stays": (retention, "with_whole_sets", _only_named_members),
 }
 
 

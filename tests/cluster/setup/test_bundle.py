@@ -22,40 +22,40 @@ def packed(tmp_path_factory):
 
 
 def repacked(change):
-    """Return a function that applies `change` to the members of a bundle."""
+    """Return a function that applies `change` to the entries of a bundle."""
 
     def damage(packed):
         with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-            members = {each.name: archive.extractfile(each).read() for each in archive}
-        change(members)
+            entries = {each.name: archive.extractfile(each).read() for each in archive}
+        change(entries)
         result = io.BytesIO()
         with tarfile.open(fileobj=result, mode="w:gz") as archive:
-            for name, data in members.items():
-                member = tarfile.TarInfo(name)
+            for name, data in entries.items():
+                entry = tarfile.TarInfo(name)
                 if data is None:
-                    member.type, member.linkname = tarfile.SYMTYPE, "../../outside"
-                member.size = len(data or b"")
-                archive.addfile(member, io.BytesIO(data or b""))
+                    entry.type, entry.linkname = tarfile.SYMTYPE, "../../outside"
+                entry.size = len(data or b"")
+                archive.addfile(entry, io.BytesIO(data or b""))
         return result.getvalue()
 
     return damage
 
 
-def with_member(name, data):
-    return repacked(lambda members: members.update({name: data}))
+def with_entry(name, data):
+    return repacked(lambda entries: entries.update({name: data}))
 
 
 def with_copy(name, source):
-    return repacked(lambda members: members.update({name: members[source]}))
+    return repacked(lambda entries: entries.update({name: entries[source]}))
 
 
 def with_field(*path, value):
-    def change(members):
-        whole = part = json.loads(members[files.DESCRIPTION])
+    def change(entries):
+        whole = part = json.loads(entries[files.DESCRIPTION])
         for key in path[:-1]:
             part = part[key]
         part[path[-1]] = value
-        members[files.DESCRIPTION] = json.dumps(whole).encode()
+        entries[files.DESCRIPTION] = json.dumps(whole).encode()
 
     return repacked(change)
 
@@ -68,15 +68,15 @@ DAMAGE = {
     "last byte missing": lambda packed: packed[:-1],
     "wrong checksum": lambda packed: packed[:-8] + bytes([packed[-8] ^ 1]) + packed[-7:],
     "oversized": lambda packed: packed + bytes(bundle.BYTES_MAX),
-    "expands too far": with_member(files.CONFIGURATION, bytes(2 * bundle.BYTES_MAX)),
-    "path upwards": with_member("../outside", b"x"),
-    "foreign file": with_member("etc/motd", b"x"),
-    "link": with_member(KEY, None),
-    "no description": repacked(lambda members: members.pop(files.DESCRIPTION)),
-    "no key": repacked(lambda members: members.pop(KEY)),
-    "description is no JSON": with_member(files.DESCRIPTION, b"\xff{"),
-    "description too deep": with_member(files.DESCRIPTION, b"[" * 100_000),
-    "certificate is no PEM": with_member(CERTIFICATE, b"x"),
+    "expands too far": with_entry(files.CONFIGURATION, bytes(2 * bundle.BYTES_MAX)),
+    "path upwards": with_entry("../outside", b"x"),
+    "foreign file": with_entry("etc/motd", b"x"),
+    "link": with_entry(KEY, None),
+    "no description": repacked(lambda entries: entries.pop(files.DESCRIPTION)),
+    "no key": repacked(lambda entries: entries.pop(KEY)),
+    "description is no JSON": with_entry(files.DESCRIPTION, b"\xff{"),
+    "description too deep": with_entry(files.DESCRIPTION, b"[" * 100_000),
+    "certificate is no PEM": with_entry(CERTIFICATE, b"x"),
     "other key": with_copy(KEY, "etc/repl/voter/alpha.key"),
     "other CA": with_copy("etc/repl/tls/ca.crt", "etc/repl/voter/ca.crt"),
     "newer format": with_field("format", value=3),
@@ -104,6 +104,6 @@ def test_other_things_than_a_bundle_are_refused(tmp_path, root, name):
 
 
 def test_script_in_a_bundle_is_not_what_gets_installed(packed, tmp_path, root):
-    (tmp_path / "edited").write_bytes(with_member(files.VOTER_SCRIPT, b"edited")(packed))
+    (tmp_path / "edited").write_bytes(with_entry(files.VOTER_SCRIPT, b"edited")(packed))
     done("join", tmp_path / "edited", "--root", root)
     assert b"--name=alpha" in contents(root)[files.VOTER_SCRIPT]

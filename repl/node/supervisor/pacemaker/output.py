@@ -47,9 +47,9 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class NodeState:
-    """What the CIB says about one node. A node that is only lost is neither a member nor down."""
+    """What the CIB says about one node. A node that is only lost is neither online nor down."""
 
-    is_member: bool
+    is_online: bool
     #: It was fenced, or has left the cluster in order.
     is_down: bool
     #: By the resource's name.
@@ -114,7 +114,7 @@ def parse_node_state(text: str) -> NodeState:
         if operation.get("id", "").endswith("_last_0")
     }
     return NodeState(
-        is_member=all(state.get(key, "0") not in _AWAY for key in ("in_ccm", "crmd")),
+        is_online=all(state.get(key, "0") not in _AWAY for key in ("in_ccm", "crmd")),
         is_down=state.get("crmd") in _AWAY and state.get("expected") == "down",
         operations=operations,
     )

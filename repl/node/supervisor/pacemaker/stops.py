@@ -62,7 +62,8 @@ class StopCount:
     """The stops of one volume on its peer, as Pacemaker's notifications announce them.
 
     Pacemaker also sends that notification if the stop has failed, or if it only assumes the stop
-    of a node that is away. So the CIB must show a member whose last operation is a successful stop.
+    of a node that is away. So the CIB must show an online node whose last operation is a
+    successful stop.
     """
 
     def __init__(self) -> None:
@@ -73,12 +74,12 @@ class StopCount:
     def is_premature(state: NodeState, resource: str) -> bool:
         """Return whether this node's CIB may still lack the result of the stop."""
         last = state.operations.get(resource)
-        return state.is_member and last is not None and (last.name != "stop" or last.is_pending)
+        return state.is_online and last is not None and (last.name != "stop" or last.is_pending)
 
     def on_notification(self, state: NodeState, resource: str) -> bool:
         """Take the peer's state, read during a notification. Return whether the count rose."""
         last = state.operations.get(resource)
-        if not state.is_member or last is None or last.name != "stop" or not last.is_success:
+        if not state.is_online or last is None or last.name != "stop" or not last.is_success:
             return False
         if last.key == self._last_key:
             return False

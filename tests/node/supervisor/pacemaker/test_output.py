@@ -30,7 +30,7 @@ ZEROES = ('in_ccm="false" crmd="offline"', 'in_ccm="0" crmd="0"')
 
 
 @pytest.mark.parametrize(
-    ("text", "is_member", "is_down", "operation"),
+    ("text", "is_online", "is_down", "operation"),
     [
         (captured("node-running"), True, False, ("start", True)),
         (captured("node-stopped"), True, False, ("stop", True)),
@@ -42,10 +42,10 @@ ZEROES = ('in_ccm="false" crmd="offline"', 'in_ccm="0" crmd="0"')
     ],
     ids=["running", "stopped", "stop-failed", "lost", "fenced", "times", "zeroes"],
 )
-def test_node_state_tells_a_lost_node_from_a_fenced_one(text, is_member, is_down, operation):
+def test_node_state_tells_a_lost_node_from_a_fenced_one(text, is_online, is_down, operation):
     state = output.parse_node_state(text)
     last = state.operations.get("r0")
-    assert (state.is_member, state.is_down) == (is_member, is_down)
+    assert (state.is_online, state.is_down) == (is_online, is_down)
     assert (last and (last.name, last.is_success)) == operation
 
 
