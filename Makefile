@@ -13,11 +13,15 @@ TEST_WORKERS ?= 4
 PART ?=
 # RESUME=1 runs only the tests that failed or did not run when the same target and part last ran.
 RESUME ?=
+# The slice of the mutants that `make test-guards` or `make mutants` runs, in place of the commit's or all.
+SLICE ?=
+# STORED=1 keeps `make mutants` to those with a stored plan or seed.
+STORED ?=
 JOURNALS := $(CURDIR)/.cache/journals
 JOURNAL = $(JOURNALS)/$@$(if $(PART),-$(subst /,-of-,$(PART)))
 RUN_STEPS = $(if $(filter 1,$(RESUME)),,rm -rf '$(JOURNAL)';) deploy/setup/run-steps.sh "make $@"
 # run-steps.sh sets STEP. tests/tiers/rules.py gives each test its tier.
-PYTEST_ARGUMENTS = -m pytest -q --journal='$(JOURNAL)'/\$$STEP.jsonl$(if $(PART), --part $(PART))
+PYTEST_ARGUMENTS = -m pytest -q --journal='$(JOURNAL)'/\$$STEP.jsonl$(if $(PART), --part $(PART))$(if $(SLICE), --slice $(SLICE))
 ONE_PYTEST = $(PYTHON) $(PYTEST_ARGUMENTS)
 PYTEST = $(ONE_PYTEST) -n $(TEST_WORKERS) --dist worksteal
 # In the first two tiers no file takes long, and a file's tests may share their daemons.
@@ -44,6 +48,8 @@ TESTS ?= $(SANITIZED_UNIT_TESTS) tests/attach/client/test_native_loop.py \
 SANITIZED_GUARDS := $(SANITIZED_UNIT_TESTS) tests/attach/client/test_fuse_relay.py \
   tests/fuzz/test_lane.py::test_both_paths_agree_on_the_first_seeds_and_the_lane_carries_its_part \
   tests/e2e/replication/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing
+# Where the tests are that `ROTATING` in tests/tiers/rules.py names.
+MUTANT_TESTS := tests/sim/test_mutants.py tests/orders tests/backup/model
 # Seeds for `make sim`; none: new ones until it is stopped. How many processes it takes.
 SEEDS ?=
 JOBS ?= 2
@@ -61,7 +67,7 @@ REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 unexport PYTHONDONTWRITEBYTECODE
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
-.PHONY: help setup demo deb docs lint test test-guards test-all test-release test-sanitized durations bench-quick bench \
+.PHONY: help setup demo deb docs lint test test-guards test-all test-release test-sanitized mutants durations bench-quick bench \
   bench-full bench-scale bench-failover bench-operations bench-micro sim sim-orders torture fuzz cases screenshot clean
 
 help: ## this list
@@ -122,6 +128,10 @@ test-release: ## emulated machines, packages, pods, browser, benchmarks, second 
 
 test-sanitized: setup ## real crashes with the C modules under ASan and UBSan; TESTS=... picks others
 	@$(RUN_STEPS) "sanitized" "$(SANITIZED_PYTEST) $(TESTS)"
+
+mutants: setup ## every mutant that CI can pick; STORED=1 for the stored plans and seeds, or SLICE=3
+	@$(RUN_STEPS) "mutants" "$(PYTEST) -n $(JOBS) -m 'rotating$(if $(SLICE), and tier_ci)' \
+	  $(if $(filter 1,$(STORED)),-k test_a_stored) $(MUTANT_TESTS)"
 
 durations: setup ## record how long each test took in the last runs, which decides tiers and parts
 	@$(PYTHON) -m tests.tiers.durations '$(JOURNALS)'

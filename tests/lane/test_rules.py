@@ -264,6 +264,12 @@ def test_a_held_write_waits_for_a_read_of_python() -> None:
     assert lane.round() == []
 
 
+def test_a_write_to_a_pin_is_not_sent() -> None:
+    lane = Lane(writes(LINK, blocks=PINNED))
+    pinned = lane.write()
+    assert (lane.round(), lane.take_leaving()) == ([], [pinned])
+
+
 def test_a_held_write_is_recalled_when_a_pin_appears() -> None:
     lane = _held_write()
     lane.rules.begin(writes(LINK, blocks=PINNED))

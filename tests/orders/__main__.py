@@ -10,35 +10,13 @@ import sys
 import traceback
 from collections import Counter
 
-from tests.orders.bad_day import BadDay
-from tests.orders.full_disks import FullDisksWorld
-from tests.orders.groups import GroupsWorld
-from tests.orders.images_world import ImagesWorld
-from tests.orders.interrupted_move import InterruptedMove
-from tests.orders.mutants import MUTANTS, OF_NAMES
-from tests.orders.names.world import NamesWorld
-from tests.orders.renames import RenameWorld, ThreeRenameWorld
-from tests.orders.three_bad_day import ThreeBadDay
-from tests.orders.three_world import ThreeWorld
-from tests.orders.world import World, simulate
-
-KINDS = {
-    "storm": World,
-    "bad-day": BadDay,
-    "three": ThreeWorld,
-    "three-bad-day": ThreeBadDay,
-    "interrupted-move": InterruptedMove,
-    "images": ImagesWorld,
-    "rename": RenameWorld,
-    "three-rename": ThreeRenameWorld,
-    "groups": GroupsWorld,
-    "full-disks": FullDisksWorld,
-    "names": NamesWorld,
-}
+from tests.orders.kinds import KINDS
+from tests.orders.mutants import MUTANTS
+from tests.orders.world import simulate
 
 
 def main():
-    mutants = {each.__name__: each for each in (*MUTANTS, *OF_NAMES)}
+    mutants = {each.__name__: each for each in MUTANTS}
     parser = argparse.ArgumentParser(prog="python -m tests.orders")
     parser.add_argument("--seeds", metavar="FIRST[..LAST]", help="by default new ones, for ever")
     parser.add_argument("--kind", choices=KINDS, help="by default each seed plays all")

@@ -8,18 +8,38 @@ from dataclasses import replace
 
 from repl.backup.restoring.restore_all import ClusterRestore
 from repl.cluster.catalogue.model import chronology, forgetting, keys, standbys
-from repl.cluster.catalogue.model.entries import Catalogue, Trouble
+from repl.cluster.catalogue.model.entries import Catalogue, Trouble, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.model.wastebasket import HealthProof, Worth
 from repl.cluster.catalogue.placement import degraded, handovers, rebuilding, third_replica
-from repl.cluster.catalogue.recovery import kept_copies, recovery
-from repl.cluster.catalogue.requests import answers, effects, orders
+from repl.cluster.catalogue.recovery import kept_copies, recovery, survivors
+from repl.cluster.catalogue.requests import (
+    answers,
+    effects,
+    group_requests,
+    group_start,
+    orders,
+    undeleting,
+)
+from repl.cluster.catalogue.views import shortage
 from repl.config import retention
 from repl.core.model.lineage import FIRST_LINE
 from repl.core.model.placement import Placement
-from repl.node.supervisor.catalogue import duties, duty_decision, removal, reporting, stored
+from repl.core.status import is_forced
+from repl.node.supervisor.catalogue import (
+    disks,
+    duties,
+    duty_decision,
+    imports,
+    removal,
+    reporting,
+    stored,
+)
 from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.catalogue.watch import Watch
+from repl.node.supervisor.snapshots import temporaries
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
+from tests.orders import replica
 from tests.support.replica_reports import changed_report
 
 
@@ -287,7 +307,66 @@ def kept_copy_expires_early(_world):
     yield Wastebasket, "_keep_s", 3600
 
 
-#: Those that `test_names.py` hunts.
+def only_the_promises_count(_world):
+    yield ClusterView, "has_free_space", lambda *_arguments: True
+
+
+def no_disk_is_warned_about(_world):
+    yield shortage, "warning_of", lambda *_arguments: None
+
+
+def reserve_returns_at_once(_world):
+    yield disks, "FREE_SHARE_MIN", 0
+
+
+def daemon_ends_the_creation(_world):
+    yield VolumeEntry, "awaited_image", ""
+
+
+def abandoned_import_stays(_world):
+    yield imports, "ABANDONED_S", float("inf")
+
+
+def snapshot_goes_during_its_copy(_world):
+    yield temporaries, "may_be_copied", lambda _copy, _snapshot_id: False
+
+
+def local_clone_is_never_copied(_world):
+    yield duty_decision, "has_copy", lambda entry, _status: entry.creation.is_local
+
+
+def third_replica_is_overlooked(_world):
+    """A volume counts as lost when its first two replicas are."""
+    of_volume = survivors.of_volume
+
+    def of_two(view, volume):
+        return [each for each in of_volume(view, volume) if each.replica in volume.replicas[:2]]
+
+    yield survivors, "of_volume", of_two
+
+
+def undelete_makes_a_pair(_world):
+    """An undeleted volume gets no third replica."""
+    yield undeleting, "_with_third_replica", lambda _view, pair, *_arguments: (pair, [])
+
+
+def one_join_ends_a_forced_promotion(_world):
+    """A file without metadata is overwritten as soon as the forced primary has a secondary."""
+    yield replica, "is_forced", lambda record: is_forced(record.with_peer_name(""))
+
+
+def group_changes_while_mounted(_world):
+    yield group_requests, "require_unmounted", lambda *_arguments: None
+
+
+def group_takes_a_volume_in_use(_world):
+    yield group_requests, "require_unused", lambda *_arguments: None
+
+
+def group_starts_on_any_fork(_world):
+    yield group_start, "judge_fork", lambda *_arguments: None
+
+
 OF_NAMES = {
     period_weakens_nothing: {"announced"},
     restore_settles_every_volume: {"bystander"},
@@ -296,13 +375,11 @@ OF_NAMES = {
     standby_is_not_recorded: {"standby"},
     kept_copy_expires_early: {"announced"},
 }
-#: Those that are hunted among renames.
 OF_RENAMES = {
     rename_is_not_stored: {"files-follow"},
     rename_admits_clients: {"in-use"},
     new_name_is_success: {"success"},
 }
-#: Those that are hunted among volumes with three replicas.
 OF_THREE_REPLICAS = {
     member_leaves_like_a_follower: {"member"},
     shrink_keeps_the_dead: {"two-copies"},
@@ -310,7 +387,6 @@ OF_THREE_REPLICAS = {
     pair_in_sync_is_success: {"success"},
     third_is_never_rebuilt: {"redundant"},
 }
-#: Those that are hunted on bad days.
 OF_BAD_DAYS = {
     copies_are_ranked_by_their_label: {"newest"},
     purge_takes_any_id: {"confirmed"},
@@ -318,10 +394,28 @@ OF_BAD_DAYS = {
     advice_knows_only_the_pair: {"advice-ends", "newest"},
     silence_ends_a_move: {"success"},
 }
-MUTANTS = {
-    **OF_BAD_DAYS,
-    **OF_THREE_REPLICAS,
-    **OF_RENAMES,
+OF_THREE_BAD_DAYS = {
+    third_replica_is_overlooked: {"newest"},
+    undelete_makes_a_pair: {"redundant"},
+    one_join_ends_a_forced_promotion: {"kept"},
+}
+OF_IMAGES = {
+    daemon_ends_the_creation: {"whole"},
+    abandoned_import_stays: {"removed"},
+    snapshot_goes_during_its_copy: {"source"},
+    local_clone_is_never_copied: {"whole"},
+}
+OF_GROUPS = {
+    group_changes_while_mounted: {"group"},
+    group_takes_a_volume_in_use: {"guest"},
+    group_starts_on_any_fork: {"forced"},
+}
+OF_FULL_DISKS = {
+    only_the_promises_count: {"space"},
+    no_disk_is_warned_about: {"warned"},
+    reserve_returns_at_once: {"reserve"},
+}
+OF_STORMS = {
     undo_trusts_the_flag: {"ordered"},
     adoption_asks_no_node: {"one-primary", "current", "kept"},
     tombstone_comes_first: {"in-use"},
@@ -337,3 +431,16 @@ MUTANTS = {
     one_replica_admits_at_once: {"final"},
     second_waits_for_its_node: {"second"},
 }
+#: By the kind of run in which they are hunted.
+BY_KIND = {
+    "storm": OF_STORMS,
+    "bad-day": OF_BAD_DAYS,
+    "three": OF_THREE_REPLICAS,
+    "three-bad-day": OF_THREE_BAD_DAYS,
+    "images": OF_IMAGES,
+    "rename": OF_RENAMES,
+    "groups": OF_GROUPS,
+    "full-disks": OF_FULL_DISKS,
+    "names": OF_NAMES,
+}
+MUTANTS = {mutant: rules for each in BY_KIND.values() for mutant, rules in each.items()}

@@ -1,4 +1,4 @@
-"""Imports and clones keep their promises under random faults, and the checks notice a bug."""
+"""Imports and clones keep their promises under random faults."""
 
 import asyncio
 
@@ -6,12 +6,8 @@ import pytest
 
 from repl.api import cluster_commands as orders
 from repl.api.commands import SnapshotCreate
-from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.cluster.catalogue.placement import clones
-from repl.node.supervisor.catalogue import duty_decision, imports
 from repl.node.supervisor.catalogue.seeds import Seeds
-from repl.node.supervisor.snapshots import temporaries
-from tests.orders.checks import Violation
 from tests.orders.images_world import SLOW_SEED_S, ImagesWorld
 from tests.orders.scenes import NAME, Scene
 from tests.orders.world import simulate
@@ -23,37 +19,6 @@ from tests.orders.world import simulate
 def test_no_client_gets_a_half_imported_volume_and_no_leftover_stays(seed):
     failure = simulate(seed, kind=ImagesWorld).failure
     assert failure is None, f"python -m tests.orders --kind images --seeds {seed}: {failure!r}"
-
-
-def daemon_ends_the_creation(_world):
-    yield VolumeEntry, "awaited_image", ""
-
-
-def abandoned_import_stays(_world):
-    yield imports, "ABANDONED_S", float("inf")
-
-
-def snapshot_goes_during_its_copy(_world):
-    yield temporaries, "may_be_copied", lambda _copy, _snapshot_id: False
-
-
-def local_clone_is_never_copied(_world):
-    yield duty_decision, "has_copy", lambda entry, _status: entry.creation.is_local
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("mutant", "rule"),
-    [
-        (daemon_ends_the_creation, "whole"),
-        (abandoned_import_stays, "removed"),
-        (snapshot_goes_during_its_copy, "source"),
-        (local_clone_is_never_copied, "whole"),
-    ],
-)
-def test_a_rule_that_is_taken_out_is_noticed(mutant, rule):
-    failures = (simulate(seed, mutant, ImagesWorld).failure for seed in range(1, 30))
-    assert any(isinstance(each, Violation) and each.rule == rule for each in failures)
 
 
 class SlowClone(Scene, ImagesWorld):

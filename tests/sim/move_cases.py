@@ -334,6 +334,24 @@ def a_restarted_primary_names_the_node_for_which_it_waits(moving: Moving) -> Non
     moving.write(staying)
 
 
+@case
+def a_swap_that_only_the_crashed_primary_has_stored_is_taken_back(moving: Moving) -> None:
+    staying, mover = moving.staying, moving.world.mover
+    mover.begin(staying, is_replacement=False, is_zeroes=True)
+    moving.until(lambda: staying.core.record.move_generation, 60.0)
+    moving.newcomer.crash()
+    moving.until(lambda: staying.laws.record.move_generation)
+    for node in (staying, moving.leaving):
+        node.crash()
+    for node in (staying, moving.leaving, moving.newcomer):
+        node.start()
+    moving.newcomer.held.add("transfers")
+    moving.run(2.0)
+    if staying.peer != moving.leaving.name:
+        raise Violation(Rule.MOVE, f"{staying.name} keeps a peer that has never joined")
+    moving.write(staying)
+
+
 def play(name: str, *, verbose: bool = False) -> None:
     """Play a case. Raises `Violation`."""
     with quiet_scenario(("etcd", "moves"), verbose=verbose) as scenario:

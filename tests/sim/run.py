@@ -169,7 +169,6 @@ def _as_json(totals: Totals) -> dict[str, object]:
         {
             "seed": outcome.seed,
             "features": outcome.features,
-            "rounds": outcome.rounds,
             "rule": outcome.rule,
             "failure": outcome.failure,
         }

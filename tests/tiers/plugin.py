@@ -1,4 +1,7 @@
-"""The pytest plugin that marks each test with its tier, and provides `--part` and `--journal`."""
+"""The pytest plugin that marks each test with its tier.
+
+It provides `--part`, `--journal` and `--slice`.
+"""
 
 import argparse
 import contextlib
@@ -8,6 +11,7 @@ import itertools
 import os
 import re
 import shutil
+import subprocess
 import tempfile
 import time
 from collections import Counter
@@ -22,7 +26,7 @@ from tests.tiers.journal import Journal, failed_in, name_of, passed_in
 #: A test's timeout only ends a hang. It allows for a machine that is this much slower.
 BUSY_FACTOR = 50
 SLOW_TIMEOUT_FACTOR = 3
-#: What the first process tells xdist's workers: the earlier results, and a folder for locks.
+#: What the first process tells xdist's workers: earlier results, a folder for locks, the slice.
 SHARED = pytest.StashKey[dict]()
 
 
@@ -34,7 +38,26 @@ def parse_part(text):
     return int(match[1]), int(match[2])
 
 
+def parse_slice(text):
+    """Return the number of a slice. Raises argparse.ArgumentTypeError."""
+    if not text.isdecimal() or not 1 <= int(text) <= rules.SLICES:
+        raise argparse.ArgumentTypeError(f"{text!r} is no slice from 1 to {rules.SLICES}")
+    return int(text)
+
+
+def _commit(folder):
+    """Return the hash of the commit that is checked out, or 0 outside a repository."""
+    command = ["git", "rev-parse", "--verify", "HEAD"]
+    try:
+        return subprocess.check_output(command, cwd=folder, text=True, stderr=subprocess.DEVNULL)
+    except (OSError, subprocess.CalledProcessError):
+        return "0"
+
+
 def pytest_addoption(parser):
+    parser.addoption(
+        "--slice", type=parse_slice, help="the mutants of tier_ci; by default the commit decides"
+    )
     parser.addoption("--part", type=parse_part, metavar="2/6", help="run this share of the tests")
     parser.addoption(
         "--journal", type=Path, help="record results here, and leave out what it shows as passed"
@@ -45,6 +68,7 @@ def pytest_configure(config):
     for tier in rules.TIERS:
         config.addinivalue_line("markers", f"tier_{tier}: set by tests/tiers/rules.py")
     config.addinivalue_line("markers", "alone: set by tests/tiers/rules.py")
+    config.addinivalue_line("markers", "rotating: set by tests/tiers/rules.py")
     if hasattr(config, "workerinput"):
         config.stash[SHARED] = config.workerinput["tiers"]
         return
@@ -58,6 +82,8 @@ def pytest_configure(config):
     failed = failed_in(journal) if journal else set()
     config.stash[SHARED] = {"passed": passed, "failed": failed, "locks": locks}
     config.stash[SHARED]["is_by_file"] = config.getoption("dist", "") == "loadfile"
+    of_commit = rules.slice_of_commit(_commit(config.rootpath))
+    config.stash[SHARED]["slice"] = config.option.slice or of_commit
     if journal:
         config.pluginmanager.register(Journal(journal))
 
@@ -81,11 +107,16 @@ def pytest_collection():
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
     recorded, expected_s = durations.recorded(), {}
+    slices = rules.slices([name_of(item.nodeid) for item in items], recorded)
     for item in items:
         name, is_slow = name_of(item.nodeid), bool(item.get_closest_marker("slow"))
         tier = rules.tier_of(name, is_slow, recorded.get(name, 0))
         expected_s[name] = recorded.get(name, rules.UNRECORDED_S[tier])
         item.add_marker(f"tier_{tier}")
+        if name in slices:
+            item.add_marker("rotating")
+        if slices.get(name) == config.stash[SHARED]["slice"]:
+            item.add_marker(f"tier_{rules.CI}")  # it stays in its own tier too
         if name.startswith(rules.ALONE):
             item.add_marker("alone")
         timeout_s = _timeout_s(item, is_slow, expected_s[name])
@@ -133,6 +164,14 @@ def _own_core(locks):
                 continue
             yield
             return
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    if config.option.markexpr == f"tier_{rules.CI}":
+        number = config.stash[SHARED]["slice"]
+        terminalreporter.write_line(
+            f"mutants: slice {number} of {rules.SLICES}. To repeat it: make mutants SLICE={number}"
+        )
 
 
 @pytest.hookimpl(trylast=True)

@@ -53,7 +53,6 @@ GUARDS = (
     "e2e/lane/test_lane_pair.py::test_a_reload_turns_the_lane_off_and_on",
     "compat/test_mixed_pair.py",
     "compat/test_mixed_cluster.py::test_old_node_takes_part_in_everything[e55bccae-beta]",
-    "orders/test_orders.py::test_a_fix_that_is_taken_out_is_noticed",
     "e2e/cluster/test_safe_orders.py::test_a_repeated_create",
     "e2e/cluster/test_safe_orders.py::test_a_new_volume_gets_its_filesystem",
     "e2e/cluster/test_wastebasket.py::test_a_replaced_replica_stays",
@@ -73,6 +72,17 @@ NO_GUARDS = (
     "compat/test_mixed_pair.py::test_mixed_pair_fails_over_and_resyncs_in_both_roles[e55bccae",
     "compat/test_mixed_pair.py::test_pair_upgrades_one_node_at_a_time[e55bccae",
 )
+#: The slow tests of mutants, of which CI runs one slice. Each must be deterministic.
+ROTATING = (
+    "sim/test_mutants.py::test_a_directed_run_finds_its_bug",
+    "sim/test_mutants.py::test_a_stored_plan_finds_its_bug",
+    "orders/test_mutants.py::test_a_scene_finds_its_bug",
+    "orders/test_mutants.py::test_a_stored_seed_finds_its_bug",
+    "orders/test_images.py::test_the_deletion_of_a_clone_removes_its_seeds",
+    "orders/test_interrupted_moves.py::test_a_replica_that_stays_out_is_noticed",
+)
+#: A slice takes about a minute of one core.
+SLICES = 12
 #: Their slow tests keep both cores busy, and beside other tests their commands time out.
 ALONE = (
     "e2e/csi/test_binding.py",
@@ -159,3 +169,14 @@ def divide(names, recorded_s, count):
         name: parts.get(group) or 1 + zlib.crc32(group.encode()) % count
         for name, group in groups.items()
     }
+
+
+def slice_of_commit(commit):
+    """Return the slice of the mutants that CI runs at a commit, from 1 to `SLICES`."""
+    return 1 + int(commit, 16) % SLICES
+
+
+def slices(names, recorded_s):
+    """Return the slice of each rotating test among `names`."""
+    rotating_s = {name: each for name, each in recorded_s.items() if name.startswith(ROTATING)}
+    return divide([name for name in names if name.startswith(ROTATING)], rotating_s, SLICES)

@@ -75,7 +75,48 @@ def test_a_test_that_comes_or_goes_moves_no_other_into_another_part():
     assert all(after[name] == before[name] for name in names[1:])
 
 
+ROTATING_SAMPLE = """
+import pytest
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", range({count}))
+def {function}(name):
+    with open("ran", "a") as ran:
+        print(name, file=ran)
+"""
+ROTATING_COUNT = 10 * rules.SLICES
+
+
+@pytest.fixture
+def rotating(tmp_path):
+    """Add rotating tests to the sample, and return the names that each slice should run."""
+    path, _, function = rules.ROTATING[0].partition("::")
+    (tmp_path / path).parent.mkdir(parents=True)
+    (tmp_path / path).write_text(ROTATING_SAMPLE.format(count=ROTATING_COUNT, function=function))
+    names = {f"{rules.ROTATING[0]}[{number}]": str(number) for number in range(ROTATING_COUNT)}
+    slices = rules.slices(names, durations.recorded())
+    return lambda number: sorted(names[name] for name in names if slices[name] == number)
+
+
+def test_all_workers_run_the_slice_of_the_commit_and_it_is_printed(run, rotating, tmp_path, capfd):
+    git = ["git", "-C", tmp_path, "-c", "user.name=test", "-c", "user.email=test@example.org"]
+    subprocess.run([*git, "init", "-q"], check=True)
+    subprocess.run([*git, "commit", "-q", "--allow-empty", "-m", "Begin"], check=True)
+    number = rules.slice_of_commit(subprocess.check_output([*git, "rev-parse", "HEAD"], text=True))
+    assert run("-m", "tier_ci", "-n2") == (0, rotating(number))
+    assert f"SLICE={number}\n" in capfd.readouterr().out
+
+
+def test_a_slice_that_is_chosen_by_hand_stays_in_the_later_tier(run, rotating):
+    assert run("-m", "tier_ci and tier_all", "--slice=2") == (0, rotating(2))
+
+
+def test_some_commit_runs_each_rotating_test(rotating):
+    numbers = {rules.slice_of_commit(f"{commit:040x}") for commit in range(rules.SLICES)}
+    assert sum(len(rotating(number)) for number in numbers) == ROTATING_COUNT
+
+
 def test_rules_name_only_tests_that_exist():
     names = (*rules.SMOKE, *rules.NEVER_QUICK, *rules.GUARDS, *rules.FOR_RELEASE, *rules.CLUSTERS)
-    names += (*rules.NO_GUARDS, *rules.UNDIVIDED)
+    names += (*rules.NO_GUARDS, *rules.UNDIVIDED, *rules.ROTATING)
     assert [name for name in names if not durations.exists(name)] == []

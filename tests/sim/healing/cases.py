@@ -10,6 +10,7 @@ import json
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from unittest import mock
 
 from repl.core.model.pins import Trust
@@ -129,6 +130,27 @@ def leave_out_a_block_of_a_snapshot(pair: Pair) -> None:
     pair.world.snapshots.check()
 
 
+def crash_before_an_overwritten_block_is_saved(pair: Pair) -> None:
+    verdicts = snapshots.take(pair.primary, "before")
+    pair.until(lambda: verdicts)
+    pair.primary.snapshots.hangs_until_s = pair.world.clock.now_s + 1.0
+    seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 0.5)
+    pair.primary.crash()
+    pair.primary.start()
+    pair.until(pair.world.established)
+    pair.world.snapshots.check()
+
+
+def write_between_the_reads_of_a_verify(pair: Pair) -> None:
+    write = partial(seeds.ask, pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 0.0)
+    for number in range(30):
+        pair.world.clock.after(0.1 * number, write)
+    with mock.patch.object(work_of(pair.secondary), "_delay_s", return_value=0.2):
+        findings = run_order(pair.scenario, [pair.primary], VerifyOrder())
+    if findings.differences:
+        raise Violation(Rule.FALSE_DIFFERENCE, "a verify lists a block of equal replicas")
+
+
 def lose_a_sector_of_the_only_replica(pair: Pair) -> None:
     pair.lose_secondary()
     pair.write(AT)
@@ -136,6 +158,18 @@ def lose_a_sector_of_the_only_replica(pair: Pair) -> None:
     seeds.ask(pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], 30.0)
     pair.secondary.start()
     pair.until(pair.world.established)
+
+
+def lose_a_sector_that_the_secondary_has_as_zeroes(pair: Pair) -> None:
+    blank = AT + BLOCK_BYTES
+    pair.lose_secondary()
+    with seeds.without_background_passes():
+        pair.scenario.run(1.0)
+        seeds.ask(pair.scenario, [(OpKind.WRITE, blank, BLOCK_BYTES)], 30.0)
+        pair.checker.spoil(pair.primary, blank)
+        pair.secondary.start()
+        pair.until(pair.world.established)
+        pair.scenario.run(10.0)
 
 
 def put_the_file_back(pair: Pair) -> None:
@@ -188,7 +222,10 @@ CASES = {
     for case in (
         leave_out_a_block,
         leave_out_a_block_of_a_snapshot,
+        crash_before_an_overwritten_block_is_saved,
+        write_between_the_reads_of_a_verify,
         lose_a_sector_of_the_only_replica,
+        lose_a_sector_that_the_secondary_has_as_zeroes,
         put_the_file_back,
         crash_after_the_intent_is_cleared,
         crash_after_a_write_to_listed_damage,
@@ -196,11 +233,12 @@ CASES = {
         repair_a_sector_under_a_waiting_write,
     )
 }
+_WITH_SNAPSHOTS = (leave_out_a_block_of_a_snapshot, crash_before_an_overwritten_block_is_saved)
 
 
 def play(name: str) -> None:
     """Play a case. Raises `Violation`."""
-    needs_snapshots = CASES[name] is leave_out_a_block_of_a_snapshot
+    needs_snapshots = CASES[name] in _WITH_SNAPSHOTS
     with paired(snapshot_bytes=8 * MIB if needs_snapshots else 0) as pair:
         CASES[name](pair)
 

@@ -14,13 +14,19 @@ from unittest import mock
 from repl.core import queries
 from repl.core.handshake import hello
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.verify.digests import Digests
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, paired
 from tests.sim.healing.checker import disk_of, work_of
 from tests.sim.ledger import OpKind
 from tests.sim.node import Node
+from tests.sim.verifying.seeds import run_order
 from tests.sim.violation import Rule, Violation
+
+#: A block with data that the move copies before it reaches the damage.
+COPIED = 0
 
 
 class Moving:
@@ -34,12 +40,15 @@ class Moving:
     def finish(self) -> None:
         self.pair.until(lambda: self.staying.core.query(queries.move, "")["state"] == "done", 60.0)
 
-    def expect_equal_copy(self) -> None:
+    def expect_equal_copy(self, offset: int = AT) -> None:
         """The move ends, and the newcomer has the block as the staying node does."""
         self.finish()
-        copy = disk_of(self.newcomer).shown(AT, BLOCK_BYTES)
-        if copy != disk_of(self.staying).shown(AT, BLOCK_BYTES):
-            raise Violation(Rule.SPREAD, f"{self.newcomer.name} has another block at {AT}")
+        self.expect_equal_block(offset)
+
+    def expect_equal_block(self, offset: int) -> None:
+        copy = disk_of(self.newcomer).shown(offset, BLOCK_BYTES)
+        if copy != disk_of(self.staying).shown(offset, BLOCK_BYTES):
+            raise Violation(Rule.SPREAD, f"{self.newcomer.name} has another block at {offset}")
 
 
 class Zeroed(Moving):
@@ -47,6 +56,7 @@ class Zeroed(Moving):
 
     def __init__(self, pair: Pair) -> None:
         super().__init__(pair)
+        pair.write(COPIED)
         for node in (pair.primary, pair.secondary):
             pair.checker.plant(node, AT, 1)
         pair.world.mover.is_reconciling = False
@@ -58,6 +68,9 @@ class Zeroed(Moving):
         """Change the start of the block, and wait for the reply."""
         (op,) = seeds.ask(self.pair.scenario, [(kind, AT, length)], 30.0)
         self.pair.until(lambda: op.acked)
+
+    def repair_from(self, source: Node) -> None:
+        seeds.keep_replica(self.pair.scenario, self.staying, (source.name,))
 
 
 CASES: dict[str, Callable[[Zeroed], None]] = {}
@@ -84,6 +97,24 @@ def a_client_trims_a_part_of_the_block(move: Zeroed) -> None:
 def a_client_writes_the_whole_block(move: Zeroed) -> None:
     move.change(OpKind.WRITE, BLOCK_BYTES)
     move.expect_equal_copy()
+
+
+@case
+def a_repair_accepts_the_damage_long_before_its_digest_is_stored(move: Zeroed) -> None:
+    with mock.patch.object(Digests, "_start_batch"):
+        move.repair_from(move.staying)
+        move.pair.scenario.run(3.0)
+    move.pair.scenario.run(5.0)
+    move.expect_equal_block(AT)
+
+
+@case
+def a_repair_overwrites_a_block_that_the_newcomer_has(move: Zeroed) -> None:
+    pair = move.pair
+    pair.checker.plant(pair.secondary, COPIED, 1)
+    run_order(pair.scenario, [move.staying], VerifyOrder())
+    move.repair_from(pair.secondary)
+    move.expect_equal_copy(COPIED)
 
 
 @case

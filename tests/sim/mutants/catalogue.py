@@ -22,9 +22,6 @@ from tests.sim.mutants import (
 from tests.sim.mutants.mutant import DATA, FORK, Mutant, mutant
 from tests.sim.violation import Rule
 
-#: Seeds within which a mutant must be found.
-SEEDS_MAX = 300
-
 #: A digest that does not describe its block is found by one of these.
 _STALE = (Rule.STALE_DIGEST, Rule.ACCUSED, Rule.REPAIR)
 
@@ -36,7 +33,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "length, write.number):",
         "length, write.number) or True:",
         Rule.ORDER,
-        quick=True,
     ),
     mutant(
         "apply-without-an-intent",
@@ -51,7 +47,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "if not intents.touch(offset, length, seq):",
         "if not intents.touch(offset, length, seq) and not length:",
         Rule.ORDER,
-        quick=True,
     ),
     mutant(
         "clear-an-intent-under-a-write-in-flight",
@@ -133,7 +128,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "owed_by_target",
         "if follows_source and is_long else",
         "if is_long else",
-        *DATA,
+        Rule.LIVENESS,
+        script="both-crash-and-the-secondary-is-promoted",
     ),
     mutant(
         "let-the-target-give-way-before-the-source-has-synced",
@@ -210,7 +206,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "theirs.is_exact is not None and",
         "False and",
         Rule.EXACT,
-        quick=True,
     ),
     mutant(
         "make-intents-dirty-at-a-takeover",
@@ -324,7 +319,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "        write.waiting += 1\n        peer.awaiting.append(seq, write)",
         "        peer.awaiting.append(seq, write)",
         Rule.LEDGER,
-        quick=True,
     ),
     mutant(
         "acknowledge-before-it-is-applied",
@@ -340,7 +334,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "answered = generation.answered and not self.mark_removals_pending",
         "answered = not self.mark_removals_pending",
         Rule.ORDER,
-        quick=True,
     ),
     mutant(
         "answer-from-the-cache-beside-a-member-that-gives-way",
@@ -355,7 +348,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "while self._barriers and self._barriers[0][0] <= self.durable_seq:",
         "while self._barriers:",
         Rule.LEDGER,
-        quick=True,
     ),
     mutant(
         "answer-a-fua-write-like-any-other",
@@ -385,7 +377,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "self.mark_dirty(offset, length)",
         "pass",
         *DATA,
-        quick=True,
     ),
     mutant(
         "forget-writes-that-an-absent-peer-misses",
@@ -407,7 +398,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "owed_by_target",
         "is_long else [dirty, suspect]",
         "is_long else [dirty]",
-        *DATA,
+        Rule.LIVENESS,
+        script="both-crash-and-the-secondary-is-promoted",
     ),
     mutant(
         "leave-out-the-sources-own-intents",
@@ -473,6 +465,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if mine != theirs:",
         "if False:",
         *DATA,
+        script="full-comparison-loses-nothing",
     ),
     mutant(
         "take-frames-while-one-waits-for-its-commit",
@@ -612,7 +605,6 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.TWO_PRIMARIES,
         Rule.KEPT,
         Rule.LEDGER,
-        quick=True,
     ),
     mutant(
         "forget-that-a-loss-of-power-took-the-cache",
@@ -620,6 +612,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "cache_lost=self.cache_lost or (rebooted and not self.clean),",
         "cache_lost=self.cache_lost,",
         Rule.LEDGER,
+        script="power-cut-of-a-settles-source",
     ),
     mutant(
         "forget-that-the-process-crashed",
@@ -628,6 +621,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "return mine.crashed",
         Rule.EXACT,
         Rule.LEDGER,
+        script="path-worker-restarted-under-a-client",
     ),
     mutant(
         "forget-that-this-copy-failed",
@@ -643,6 +637,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if self._volume.record.inconsistent:",
         "if True:",
         Rule.LEDGER,
+        script="full-comparison-loses-nothing",
     ),
     mutant(
         "give-up-a-copy-as-soon-as-the-connection-ends",
@@ -665,7 +660,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "TokenRenewal.tick",
         "tokens=(peer.offered_token, *known.tokens)",
         "tokens=(peer.offered_token,)",
-        Rule.CONVERGENCE,
+        Rule.LIVENESS,
+        script="token-renewal-is-cut",
     ),
     # Claims.
     mutant(
@@ -701,7 +697,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "is_void = False",
         *FORK,
         script="failover-handshake-voids-a-claim",
-        quick=True,
     ),
     mutant(
         "rewrite-without-a-pong",
@@ -981,7 +976,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "elif False:",
         Rule.LEASE,
         script="failover-primary-isolated",
-        quick=True,
     ),
     mutant(
         "stand-back-until-the-next-tick",
@@ -1081,7 +1075,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._answered.append(entry); self._order.release(entry)",
         Rule.REPLAY,
         script="forward-lost-reply",
-        quick=True,
     ),
     mutant(
         "replay-an-overwritten-write",
@@ -1198,7 +1191,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "check.reservation.granted()",
         Rule.FALSE_DIFFERENCE,
         Rule.REPAIR,
-        features="verify",
+        case="write_between_the_reads_of_a_verify",
     ),
     mutant(
         "write-a-repair-after-its-term",
@@ -1404,7 +1397,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if save_number:",
         "if not write.length:",
         Rule.SNAPSHOT,
-        features="snapshots",
+        case="crash_before_an_overwritten_block_is_saved",
     ),
     mutant(
         "apply-before-the-save",
@@ -1673,7 +1666,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "proof.expected",
         'bytes.fromhex("3ee8dc") * (len(proof.expected) // 3)',  # the stored digest of zeroes
         Rule.STALE_DIGEST,
-        features="digests",
+        case="lose_a_sector_that_the_secondary_has_as_zeroes",
     ),
     # The holder.
     *(
@@ -1769,8 +1762,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "if volume.is_primary or",
         "if True or",
         Rule.MOVE,
-        *FORK,
-        features="moves,snapshots",
+        case="a_swap_that_only_the_crashed_primary_has_stored_is_taken_back",
+        cases="tests.sim.move_cases",
     ),
     mutant(
         "ignore-the-claim-of-the-node-that-left",
@@ -1894,7 +1887,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "peer.mark_dirty(offset, length)",
         "pass",
         Rule.SPREAD,
-        features="digests,moves",
+        case="a_repair_overwrites_a_block_that_the_newcomer_has",
+        cases="tests.sim.healing.newcomer_cases",
     ),
     mutant(
         "accept-damage-behind-a-newcomer",
@@ -1902,7 +1896,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "if self.is_in_repair:",
         "if False:",
         Rule.SPREAD,
-        features="digests,moves",
+        case="a_repair_accepts_the_damage_long_before_its_digest_is_stored",
+        cases="tests.sim.healing.newcomer_cases",
     ),
     # Resuming a copy.
     mutant(

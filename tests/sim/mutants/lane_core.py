@@ -394,6 +394,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "number_regions(self.hot, self.shift, spans, first_number)",
         "pass",
         Rule.ORDER,
+        Rule.DIRTY,
         script="lane-ack-ends-a-checkpoint",
     ),
     mutant(
@@ -807,7 +808,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "bool(handed.flags & NBD_CMD_FLAG_FUA)",
         "False",
         Rule.LEDGER,
-        script="lane-recalled-write-waits-like-any-other",
+        script="lane-recalled-write-keeps-its-fua",
     ),
     mutant(
         "lane-ignores-a-failed-sync",

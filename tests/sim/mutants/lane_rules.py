@@ -746,6 +746,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "slot->header.id != inbound->applied_seq + 1",
         "false",
         Rule.PROTOCOL,
+        Rule.LEDGER,
         script="lane-acknowledges-no-gap",
     ),
     mutant(

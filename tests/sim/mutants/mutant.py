@@ -83,8 +83,6 @@ class Mutant:
     old: str
     new: str
     killed_by: frozenset[Rule]
-    #: The others are marked `slow`.
-    quick: bool = False
     #: The script of `tests/scripts` that leads to the bug, where random seeds would take too long.
     script: str = ""
     #: The same with a case of the module `cases`.
@@ -92,7 +90,7 @@ class Mutant:
     cases: str = "tests.sim.healing.cases"
     #: For a second line of defence, which no checker can miss: the unit tests that must fail.
     unit_tests: str = ""
-    #: Without any of these: the features of the seeds that are searched if its stored plan fails.
+    #: Without any of these: the features of the seeds that are searched for its stored plan.
     features: str = "none"
     #: Further edits, for a rule that the product enforces in several places.
     also: tuple[Edit, ...] = ()

@@ -7,6 +7,7 @@ the file that `REPL_MUTATED_LANE` names, or else the ordinary one.
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import json
 import os
@@ -28,6 +29,8 @@ def _load_lane() -> None:
 
 
 def main() -> None:
+    # Most hunts are so short that the collector would take a fifth of their time.
+    gc.set_threshold(50_000)
     module = sys.argv[1]
     changed = json.load(sys.stdin)
     unloaded = set(changed)
@@ -55,6 +58,8 @@ def main() -> None:
         if unloaded:
             raise RuntimeError(f"{module} never loaded {sorted(unloaded)}") from None
         raise
+    finally:
+        gc.freeze()
 
 
 if __name__ == "__main__":

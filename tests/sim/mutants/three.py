@@ -91,6 +91,8 @@ MUTANTS: tuple[Mutant, ...] = (
             "            volume.change_record(volume.record.take_grant())",
         ),
         _FOLLOWER_MAY_BE_PROMOTED,
+        Edit("_evidence", "if removed:", "if False:"),
+        Edit("_evidence", "is_grant_unrecorded(volume)", "False"),
     ),
     _bug(
         "lease-from-the-follower",

@@ -1,0 +1,47 @@
+"""The checks notice each fix that is taken out."""
+
+import pytest
+
+from tests.orders import mutants, renew
+from tests.orders.mutants import MUTANTS
+from tests.orders.scenes import SCENES
+
+#: A scene leaves only its timing to the seed.
+SCENE_SEEDS = range(1, 21)
+
+
+def _name(mutant):
+    return mutant.__name__
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", SCENES, ids=_name)
+def test_a_scene_finds_its_bug(mutant):
+    assert any(renew.is_found(mutant, seed, SCENES[mutant]) for seed in SCENE_SEEDS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", [each for each in MUTANTS if each not in SCENES], ids=_name)
+def test_a_stored_seed_finds_its_bug(mutant):
+    assert renew.is_valid(mutant), renew.complaint(mutant)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", SCENES, ids=_name)
+def test_a_random_run_finds_what_a_scene_does(mutant):
+    assert renew.is_valid(mutant), renew.complaint(mutant)
+
+
+def test_each_mutant_has_a_stored_seed():
+    assert set(renew.stored_seeds()) == set(map(_name, MUTANTS)), f"Run: python -m {renew.__name__}"
+
+
+@pytest.mark.slow
+def test_a_mutant_gets_away_until_the_advised_command_has_stored_a_seed(tmp_path, monkeypatch):
+    monkeypatch.setattr(renew, "FOUND_BY", tmp_path / "found_by.json")
+    renew.FOUND_BY.write_text("{}")
+    mutant = mutants.advice_knows_only_the_pair
+    assert not renew.is_valid(mutant)
+    arguments = renew.complaint(mutant).partition(f"python -m {renew.__name__} ")[2]
+    assert renew.main(arguments.split()) == 0
+    assert renew.is_valid(mutant)
