@@ -247,7 +247,7 @@ def test_advised_command_restores_the_failover_after_a_voters_machine_has_died()
         site.run("gamma", command)
         site.wait_ready()
         assert [site.status(n)["volumes"][0]["worker_pid"] for n in ("alpha", "beta")] == pids
-        assert not site.client("alpha").run(drain)["notes"][0].startswith("Warning")
+        assert not site.client("alpha").run(drain)["notes"]
         site.run("alpha", "replctl node resume beta; replctl switch r0 --to alpha")
         site.power_off("alpha")
         site.run("beta", "replctl wait r0 --for primary --timeout 60")
