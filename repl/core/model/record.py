@@ -388,7 +388,9 @@ class VolumeRecord:
     def begin_move(self, leaving: str, newcomer: str) -> VolumeRecord:
         """Record that the current generation has the newcomer in place of the former peer."""
         swap_id = self.generation.id
-        return replace(self, moved_from=leaving, moved_to=newcomer, move_generation=swap_id)
+        moved = replace(self, moved_from=leaving, moved_to=newcomer, move_generation=swap_id)
+        # Only the former peer can have a grant of this node, and no handshake with it will come.
+        return moved.end_handover()
 
     def confirm_move(self) -> VolumeRecord:
         """Record that the newcomer has stored its join."""
