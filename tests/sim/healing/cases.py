@@ -146,8 +146,8 @@ def write_between_the_reads_of_a_verify(pair: Pair) -> None:
     for number in range(30):
         pair.world.clock.after(0.1 * number, write)
     with mock.patch.object(work_of(pair.secondary), "_delay_s", return_value=0.2):
-        findings = run_order(pair.scenario, [pair.primary], VerifyOrder())
-    if findings.differences:
+        results = run_order(pair.scenario, [pair.primary], VerifyOrder())
+    if results.differences:
         raise Violation(Rule.FALSE_DIFFERENCE, "a verify lists a block of equal replicas")
 
 
