@@ -95,7 +95,8 @@ def test_the_peer_was_heard(script: Script, name: str) -> None:
 
 def test_the_core_takes_the_clock_of_the_lane(script: Script) -> None:
     alpha = script.world.alpha
-    script.play("alpha read 0 4k r2", "expect ack r2")
+    script.play("alpha write 8k 4k v2", "expect ack v2")
+    assert alpha.core.now < script.world.clock.now_s
     with mock.patch.object(alpha, "turn"):
         alpha.end_lane_run()
     assert alpha.core.now == script.world.clock.now_s
