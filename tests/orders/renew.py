@@ -11,10 +11,13 @@ from tests.orders.checks import Violation
 from tests.orders.kinds import KINDS
 from tests.orders.mutants import BY_KIND, MUTANTS
 from tests.orders.names.habits import SUBJECTS
+from tests.orders.scenes import SCENES
 from tests.orders.world import simulate
 
 FOUND_BY = Path(__file__).with_name("found_by.json")
 RUNS = 150
+#: The mutants that need a stored seed, by name.
+STORED = {each.__name__: each for each in MUTANTS if each not in SCENES}
 
 
 def _about(subject):
@@ -65,11 +68,16 @@ def complaint(mutant):
     return f"The seed of {name} is stale or missing. Run: python -m tests.orders.renew {name}"
 
 
+def search(mutant, runs=RUNS):
+    """Return the first seed that finds the mutant, or None."""
+    seeds = itertools.islice(itertools.count(*STRIDES.get(mutant, (1, 1))), runs)
+    return next((each for each in seeds if is_found(mutant, each, KINDS[kind_of(mutant)])), None)
+
+
 def renew(mutant, runs):
     """Search and store a seed. Return why that has failed, or nothing."""
     kind = kind_of(mutant)
-    seeds = itertools.islice(itertools.count(*STRIDES.get(mutant, (1, 1))), runs)
-    seed = next((each for each in seeds if is_found(mutant, each, KINDS[kind])), None)
+    seed = search(mutant, runs)
     if seed is None:
         return f"{runs} seeds do not find it. Give more --runs, or write a scene for it"
     if simulate(seed, kind=KINDS[kind]).failure:
@@ -80,9 +88,8 @@ def renew(mutant, runs):
 
 
 def _keep(seeds):
-    """Record the seeds of the mutants that exist."""
-    names = {each.__name__ for each in MUTANTS}
-    kept = {name: seed for name, seed in seeds.items() if name in names}
+    """Record the seeds of the mutants that need one."""
+    kept = {name: seed for name, seed in seeds.items() if name in STORED}
     FOUND_BY.write_text(json.dumps(kept, indent=0, sort_keys=True) + "\n")
 
 
@@ -92,15 +99,14 @@ def main(argv=None):
     parser.add_argument("names", nargs="*", metavar="NAME")
     parser.add_argument("--runs", type=int, default=RUNS, help="end a search after so many")
     arguments = parser.parse_args(argv)
-    known = {each.__name__: each for each in MUTANTS}
-    if unknown := [name for name in arguments.names if name not in known]:
-        parser.error(f"no mutant is named {', '.join(unknown)}")
+    if unknown := [name for name in arguments.names if name not in STORED]:
+        parser.error(f"no mutant with a stored seed is named {', '.join(unknown)}")
     _keep(stored_seeds())
     status = 0
-    for name in arguments.names or known:
-        if not arguments.names and is_valid(known[name]):
+    for name in arguments.names or STORED:
+        if not arguments.names and is_valid(STORED[name]):
             print(f"{name}: valid", flush=True)
-        elif problem := renew(known[name], arguments.runs):
+        elif problem := renew(STORED[name], arguments.runs):
             print(f"{name}: FAILED: {problem}", flush=True)
             status = 1
         else:

@@ -3,7 +3,6 @@
 import pytest
 
 from tests.orders import mutants, renew
-from tests.orders.mutants import MUTANTS
 from tests.orders.scenes import SCENES
 
 #: A scene leaves only its timing to the seed.
@@ -21,19 +20,21 @@ def test_a_scene_finds_its_bug(mutant):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mutant", [each for each in MUTANTS if each not in SCENES], ids=_name)
+@pytest.mark.parametrize("mutant", renew.STORED.values(), ids=_name)
 def test_a_stored_seed_finds_its_bug(mutant):
     assert renew.is_valid(mutant), renew.complaint(mutant)
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("mutant", SCENES, ids=_name)
-def test_a_random_run_finds_what_a_scene_does(mutant):
-    assert renew.is_valid(mutant), renew.complaint(mutant)
+def test_a_search_of_random_seeds_finds_what_a_scene_does(mutant):
+    """This tests what the seeds play. A stored seed would be stale after most changes."""
+    assert renew.search(mutant) is not None
 
 
-def test_each_mutant_has_a_stored_seed():
-    assert set(renew.stored_seeds()) == set(map(_name, MUTANTS)), f"Run: python -m {renew.__name__}"
+def test_each_mutant_without_a_scene_has_a_stored_seed():
+    assert set(renew.stored_seeds()) == set(renew.STORED), f"Run: python -m {renew.__name__}"
 
 
 @pytest.mark.slow

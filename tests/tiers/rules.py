@@ -80,6 +80,9 @@ ROTATING = (
     "orders/test_mutants.py::test_a_stored_seed_finds_its_bug",
     "orders/test_images.py::test_the_deletion_of_a_clone_removes_its_seeds",
     "orders/test_interrupted_moves.py::test_a_replica_that_stays_out_is_noticed",
+    "backup/model/test_model.py::test_the_checkers_notice",
+    "backup/model/test_periods.py::test_the_checkers_notice",
+    "backup/model/test_recovery.py::test_the_checkers_notice",
 )
 #: A slice takes about a minute of one core.
 SLICES = 12
