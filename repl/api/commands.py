@@ -682,9 +682,16 @@ class SettingsShow(
 
 
 class BackupTable(
-    Command, verb="backup-table", result="settings pvc owner", runs_in=SUPERVISOR, is_local=True
+    Command,
+    verb="backup-table",
+    result="settings pvc owner accepted_fork",
+    runs_in=SUPERVISOR,
+    is_local=True,
 ):
-    """Return the keys of the volume's table without its placement, its claim, and its label."""
+    """Return the keys of the volume's table without its placement, its claim, and its label.
+
+    If its service uses several volumes, `accepted_fork` is the fork on which that may start.
+    """
 
 
 # Restoring a backup.

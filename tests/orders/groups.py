@@ -105,8 +105,7 @@ class GroupServices(Services):
 
     async def start(self) -> None:
         await super().start()
-        await self.group.look()
-        self.group.accept_forks()
+        await self.group.accept_present_data()
         self._world.checks.forced.discard(self._entry_id())
 
 

@@ -55,7 +55,8 @@ class Services:
 
     def _cluster(self):
         participant = self._replica.node.participant
-        return Cluster(participant.copy.view, participant.inquiry.answers)
+        copy = participant.copy
+        return Cluster(copy.view, participant.inquiry.answers, copy.try_refresh)
 
     def _entry_id(self):
         return self._replica.settings.entry_id

@@ -8,7 +8,7 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
@@ -23,6 +23,7 @@ from repl.api.commands import (
     BackupFound,
     BackupOnPeer,
     BackupProgress,
+    BackupTable,
 )
 from repl.api.declaration import Command
 from repl.api.jobs import ForecastExpiry, MakeBackup
@@ -275,6 +276,8 @@ class Run:
                 name: carried.of_volume(reader, name) | {"every_s": every_s}
                 for name, reader in readers.items()
             }
+            if self.others and not every_s:
+                self._warn_of_misfits(readers)
             progress = stack.enter_context(self._telling())
             sources = stack.enter_context(snapshots_of(self.client, readers, fields, self.warn))
             for each in sources if every_s else ():
@@ -306,6 +309,15 @@ class Run:
                 missed_chunks=sum(each.missed_chunks for each in created),
             )
         return created
+
+    def _warn_of_misfits(self, readers: Mapping[str, Client]) -> None:
+        for name, reader in readers.items():
+            accepted = reader.run(BackupTable(), name).get("accepted_fork")
+            if accepted and accepted != line_of(reader, name)["id"]:
+                self.warn(
+                    f"{name} was rolled back, restored or promoted by force since its service last "
+                    "started. The volumes may not fit together, but this set becomes the latest"
+                )
 
     def take_turn(
         self, rules: schedule.Rules, now_s: int, uptime: Callable[[], Uptime]

@@ -144,8 +144,8 @@ CODES = {
         event=("error", "The services wait, because one of their volumes is not ready."),
         blocker="The services wait, because one of their volumes is not ready.",
         remedy="If that volume has no primary, follow `replctl list`; the services then start by "
-        "themselves. After a forced promotion, check that the volumes fit together, and run "
-        "`replctl services start VOL`.",
+        "themselves. After a forced promotion, a rollback or a restore, check that the volumes fit "
+        "together, and run `replctl services start VOL`.",
     ),
     "GROUP_NOT_READY": Code(
         blocker="Another volume that the services mount would not fail over, or cannot be mounted.",

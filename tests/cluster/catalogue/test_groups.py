@@ -154,6 +154,20 @@ def test_another_fork_needs_an_acceptance(cluster):
     assert cause_of(cluster, served(cluster, fork="2"), accepted="2") is None
 
 
+def test_an_overwritten_volume_needs_an_acceptance_of_the_same_fork(cluster):
+    wal = cluster.catalogue.named("wal")
+    cluster.write(groups.with_forks(cluster.volume, {wal.id: "1"}))
+    cluster.write(groups.with_overwritten(cluster.catalogue, wal.id))
+    recorded = groups.accepted_fork(cluster.catalogue, wal.id)
+    assert cause_of(cluster, served(cluster), recorded) is Cause.FORKED
+    assert cause_of(cluster, served(cluster), recorded, accepted="1") is None
+
+
+@pytest.mark.parametrize("name", ["db", "wal", "free"])
+def test_an_overwrite_changes_no_entry_of_services_that_have_never_started(cluster, name):
+    assert groups.with_overwritten(cluster.catalogue, cluster.catalogue.named(name).id) is None
+
+
 def test_a_volume_is_not_taken_unless_its_primary_knows_the_same_leader(cluster):
     assert cause_of(cluster, served(cluster, leader_id=0)) is Cause.FOREIGN
 

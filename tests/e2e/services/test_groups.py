@@ -215,6 +215,22 @@ def test_a_leader_is_not_restored_or_started_alone_without_an_operators_word(ser
     service.commit_on(alpha)
 
 
+def test_services_do_not_start_by_themselves_between_the_rollbacks_of_their_volumes(service):
+    alpha, beta, gamma = service.lab.nodes
+    store = str(service.lab.folder / "store")
+    alpha.ctl_ok("backup", "init", store, "--no-key")
+    alpha.ctl_ok("snapshot", "create", "data,wal", "before")
+    alpha.machine.call("sh", "-c", "echo later | tee -a /srv/wal/rows /srv/db/rows")
+    alpha.ctl_ok("services", "stop", "data")
+    gamma.ctl_ok("snapshot", "rollback", "wal", "before", "--confirm", "wal")
+    service.lab.power_off(alpha)
+    service.wait_state(beta, "waiting")
+    assert "may not fit" in beta.ctl("backup", "create", "data", store).stderr
+    beta.ctl_ok("snapshot", "rollback", "data", "before", "--confirm", "data")
+    beta.ctl_ok("services", "start", "data")
+    service.commit_on(beta)
+
+
 def test_running_services_outlast_an_outage_of_the_other_volume_or_give_it_up(service):
     alpha, _beta, gamma = service.lab.nodes
 

@@ -6,7 +6,7 @@ import enum
 from dataclasses import dataclass
 
 from repl.cluster.catalogue.model.entries import VolumeEntry
-from repl.cluster.catalogue.model.groups import Forks, forks_of
+from repl.cluster.catalogue.model.groups import OVERWRITTEN, Forks, forks_of
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests.answers import Answer, Answers
@@ -52,10 +52,10 @@ def judge_fork(
     known = {forks_of(leader).get(volume.id), accepted.get(volume.id)} - {None}
     if not known or fork in known:
         return None
-    why = (
-        f"{volume.name} was promoted by force, adopted or restored after a loss, so its data may "
-        "be older than that of the other volumes"
-    )
+    event = "promoted by force, adopted or restored after a loss"
+    if OVERWRITTEN in known:
+        event = "rolled back or restored"
+    why = f"{volume.name} was {event}, so its data may be older than that of the other volumes"
     advice = Step("check that they fit together, then", f"replctl services start {leader.name}")
     return Hindrance(volume.name, Cause.FORKED, why, advice)
 

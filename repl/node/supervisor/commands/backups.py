@@ -28,6 +28,7 @@ from repl.api.commands import (
 )
 from repl.api.jobs import ListBackups
 from repl.api.replicas import is_follower
+from repl.cluster.catalogue.model import groups
 from repl.config.backups import StoreSettings
 from repl.config.key_index import PLACED_KEYS
 from repl.messages.errors import NoSuchThing, ReplError, TimedOut, UsageError
@@ -142,11 +143,13 @@ async def look_now(call: Call, _command: BackupDue) -> JsonObject:
 @handles(BackupTable)
 async def show_table(call: Call, _command: BackupTable) -> JsonObject:
     entry_id = call.volumes[call.name].settings.entry_id
-    entry = call.participant.copy.catalogue.volumes.get(entry_id) if call.participant else None
+    catalogue = call.participant.copy.catalogue if call.participant else None
+    entry = catalogue.volumes.get(entry_id) if catalogue else None
     table = entry.settings if entry else call.config.volume_tables.get(call.name, {})
     settings = {key: value for key, value in table.items() if key not in PLACED_KEYS}
     return {
         "settings": settings,
         "pvc": entry.pvc if entry else "",
         "owner": entry.owner if entry else "",
+        "accepted_fork": groups.accepted_fork(catalogue, entry_id) if catalogue else "",
     }

@@ -35,6 +35,8 @@ class Cluster:
 
     view: Callable[[], ClusterView]
     ask: Callable[[VolumeEntry, Iterable[str]], Awaitable[Answers]]
+    #: Reads the catalogue again, unless etcd does not answer soon.
+    refresh: Callable[[], Awaitable[object]]
 
 
 class Worker(Protocol):
@@ -252,6 +254,14 @@ class Group:
         status = self._worker.last_volume()
         line = status.get("line")
         return line["id"] if line and status["role"] == "primary" else ""
+
+    async def accept_present_data(self) -> None:
+        """Take an operator's word that the volumes fit together."""
+        if self.names:
+            # The record of a rollback that came in later would stop the services again.
+            await self._cluster().refresh()
+        await self.look()
+        self.accept_forks()
 
     def accept_forks(self) -> None:
         """Let the services start on the data of the last look. It needs no etcd."""

@@ -341,8 +341,7 @@ class VolumeServices:
 
     async def _on_retry(self, _command: RetryServices) -> Message:
         self._next_handover.reset()
-        await self.group.look()
-        self.group.accept_forks()
+        await self.group.accept_present_data()
         self._runner.retry()
         await self._runner.look_for_losses()
         await self._runner.check()
