@@ -315,6 +315,7 @@ def test_no_request_takes_the_volumes_apart_unasked(service):
     assert refusal(gamma, "rename", "wal", "log")["code"] == "VOLUME_IN_GROUP"
 
     alpha.ctl_ok("rename", "data", "db")
+    alpha.ctl_ok("services", "start", "db")
     wait_for(lambda: "/srv/wal" in mounts_on(alpha) | mounts_on(beta), DEADLINE_S, "a start")
     alpha.ctl_ok("delete", "db", "--confirm", "db")
     alpha.ctl_ok("undelete", "db", "--as", "data")
