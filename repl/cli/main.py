@@ -18,6 +18,7 @@ import click
 from repl import __version__
 from repl.api.client import Client
 from repl.cli.output import ReaderGone, Session, report, write_data
+from repl.cli.parameters import refuse_empty_values
 from repl.cli.verbs import LazyCommands, Verbs
 from repl.cli.witness import explain_absence
 from repl.config.constants import CONTROL_DEFAULT, UNIX_PATH_BYTES_MAX
@@ -59,7 +60,7 @@ def _on_json(context: click.Context, _option: click.Parameter, is_given: bool) -
 
 
 def _accept_global_options(command: click.Command) -> None:
-    """Let the global options also stand behind `command`, and behind each command in it."""
+    """Let the global options also stand behind `command`."""
     unlisted: dict[str, Any] = {"hidden": True, "expose_value": False, "is_eager": True}
     command.context_settings["help_option_names"] = _HELP_OPTIONS
     # By itself, click cuts a summary off where the line ends.
@@ -74,14 +75,20 @@ def _accept_global_options(command: click.Command) -> None:
         )
         if option.opts[0] not in taken
     ]
+
+
+def _prepare(command: click.Command) -> None:
+    """Give `command`, and each command in it, what all commands share."""
+    refuse_empty_values(command)
+    _accept_global_options(command)
     if isinstance(command, click.Group):
         for inner in command.commands.values():
-            _accept_global_options(inner)
+            _prepare(inner)
 
 
 @click.group(
     cls=Verbs,
-    commands=LazyCommands(_accept_global_options),
+    commands=LazyCommands(_prepare),
     no_args_is_help=False,
     context_settings={"help_option_names": _HELP_OPTIONS, "max_content_width": 100},
     epilog="Exit status: 0 done, 1 unexpected, 2 usage, 3 daemon unreachable, 4 no such volume or "

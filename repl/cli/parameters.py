@@ -10,9 +10,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from repl.api.paths import absolute
 from repl.cli.output import write_words
@@ -20,6 +21,11 @@ from repl.config.constants import NAME_PATTERN, NAME_RULE, SNAPSHOT_NAME_PATTERN
 from repl.messages.errors import UsageError
 
 T = TypeVar("T")
+
+#: An empty claim or label removes it, and a mount may have no options. An empty `--confirm` has
+#: its own refusal.
+MAY_BE_EMPTY: Final = ("--claim", "--owner", "--options", "--confirm")
+_EMPTY: Final = "it is empty"
 
 
 class Name(click.ParamType[str]):
@@ -108,10 +114,32 @@ def _directory(path: str) -> str:
     return os.path.normpath(absolute(path))
 
 
-def not_empty(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
-    """Refuse an empty option, as from a script's unset variable. It would count as left out."""
-    if value == "":
-        raise click.BadParameter("it is empty")
+class _Path(click.Path):
+    """Like `click.Path`, which would take an empty path for the working directory."""
+
+    def convert(self, value: Any, param: Any, ctx: Any) -> Any:
+        if value == "":
+            self.fail(_EMPTY, param, ctx)
+        return super().convert(value, param, ctx)
+
+
+def refuse_empty_values(command: click.Command) -> None:
+    """Make a command refuse an empty option or argument, as from a script's unset variable.
+
+    It would count as left out, and so choose another volume, node or source than the script means.
+    """
+    if command.hidden:  # only a daemon runs it, which may be of an older release
+        return
+    for parameter in command.params:
+        is_value_optional = getattr(parameter, "flag_value", None) == ""
+        if not (is_value_optional or parameter.opts[0] in MAY_BE_EMPTY):
+            parameter.callback = parameter.callback or _not_empty
+
+
+def _not_empty(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
+    is_given = ctx.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE
+    if is_given and "" in (value if isinstance(value, tuple) else (value,)):
+        raise click.BadParameter(_EMPTY)
     return value
 
 
@@ -120,7 +148,7 @@ NODE = Name("node")
 NODES = Names("node")
 SNAPSHOT = SnapshotName()
 DIRECTORY = Parsed("directory", _directory)
-PATH = click.Path(readable=False, path_type=Path)
+PATH = _Path(readable=False, path_type=Path)
 
 volume = click.argument("volume", metavar="VOL", type=VOLUME)
 volume_or_snapshot = click.argument(

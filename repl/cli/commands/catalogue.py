@@ -167,7 +167,6 @@ def _where_created(entry: Reply) -> str:
     "source",
     metavar="FILE|VOL@SNAPSHOT",
     type=click.Path(readable=False),
-    callback=parameters.not_empty,
     help="Copy the data from an image file, a block device or a snapshot. SIZE then defaults to "
     "the size of that source. Write ./A@B for a file of that name.",
 )

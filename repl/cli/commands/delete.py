@@ -29,7 +29,6 @@ _id_option = click.option(
     "--id",
     "volume_id",
     metavar="ID",
-    callback=parameters.not_empty,
     help="Choose a copy in the wastebasket by the id that `list --deleted` shows. The id of a "
     "volume stands for all its copies.",
 )

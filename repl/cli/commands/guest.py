@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, report
 from repl.cli.targets import same_volume
@@ -76,7 +77,7 @@ def renew_token(session: Session, name: str) -> None:
 @click.option(
     "--definitions",
     metavar="DIR",
-    type=click.Path(path_type=Path),
+    type=parameters.PATH,
     default="/etc/libvirt/qemu",
     show_default=True,
     help="The folder in which libvirt stores the definitions of its guests.",
