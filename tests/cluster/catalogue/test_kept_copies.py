@@ -294,3 +294,17 @@ def test_a_copy_that_was_undeleted_to_be_read_takes_no_settings_from_the_volume(
     kept = replace(choice.chosen.kept, settings=settings)
     volume, _notes = undeleting.revive(view, order, choice, kept, itertools.count(100).__next__)
     assert ("backup" in volume.settings) == is_backed_up
+
+
+@pytest.mark.parametrize("mounts", [True, False])
+def test_a_schedule_stays_off_while_the_mounts_of_other_volumes_do(mounts):
+    node, facts = copy("a", "ab", worth=Worth.CURRENT)
+    start = [{"service": "mount:/srv/wal", "volume": "wal"}] if mounts else []
+    settings = {"start": start, "backup": {"store": "nas", "every": "1h"}}
+    facts = replace(facts, kept=replace(facts.kept, settings=settings))
+    view, inventories = cluster([(node, facts)])
+    reports = {name: replace(each, stores=("nas",)) for name, each in view.reports.items()}
+    view = replace(view, reports=reports)
+    choice = undeleting.choose(view, PLAIN, inventories)
+    volume, _notes = undeleting.revive(view, PLAIN, choice, facts.kept, itertools.count(9).__next__)
+    assert ("backup" in volume.settings) != mounts

@@ -32,6 +32,7 @@ from repl.cluster.catalogue.recovery.kept_copies import Inventories, KeptCopy, O
 from repl.cluster.catalogue.requests import orders
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
+from repl.messages.settings import inline_toml
 from repl.messages.steps import Advice, Step, Steps
 
 
@@ -540,6 +541,12 @@ def _usable_settings(
             notes.append(f"These services stay off: {off}. {keys.name_of(service)}: {why}.")
             break
         settings = tried
+    mounts = [each["volume"] for each in services if isinstance(each, dict) and "volume" in each]
+    if mounts and (schedule := settings.pop("backup", None)):
+        # A backup without those volumes would take the place of the last whole set as `latest`.
+        cause = f"its backups would lack {' and '.join(mounts)}"
+        command = shlex.join(["replctl", "set", volume.name, f"backup={inline_toml(schedule)}"])
+        notes.append(f"Its backups stay off, because {cause}. After the mounts, run:  {command}")
     if "backup" in settings and old is not None and old.name == volume.name:
         notes.append("Its further backups begin a new fork. The old ones stay.")
     return settings, notes
