@@ -56,7 +56,8 @@ class StoreAccess:
         volume: the only volume whose backups the caller needs, if it is one.
         """
         store = Store.open(self.backend(), self.key())
-        renames.assume(store, self.fates(), volume)
+        store.known_fates = self.fates()
+        renames.assume(store, store.known_fates, volume)
         return store
 
     def init(self, chunk_bytes: int) -> tuple[str, bool]:

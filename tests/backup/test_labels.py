@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.backup.history.inventory import Census
+from repl.backup.history.census import Census
 from repl.backup.restoring.labels import rivals
 from repl.backup.store.manifest import Manifest
 

@@ -151,3 +151,7 @@ def test_the_advice_after_an_activation_under_another_name_leads_to_that_volume(
     activations.mark(store, "home", Activation("db-far", "gamma", "far", made.id))
     advice = error_of(choosing.named, store, "db@latest").next_step
     assert "db-far@latest" in advice
+
+
+def test_an_empty_name_before_latest_is_not_the_only_volume(store):
+    assert "empty" in error_of(choosing.named, store, "@latest").why

@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from repl.backup.history import activations, lines
+from repl.backup.history import activations, deletions, lines
+from repl.backup.history.census import take_census
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Damaged, Entry, Store
 from repl.messages.errors import NoSuchThing, Refused, UsageError
@@ -67,6 +68,9 @@ def named(store: Store, text: str, volume: str | None = None) -> Manifest:
     """
     if not is_latest(text):
         return store.manifest(text)
+    if text == f"@{LATEST}":  # as from a script's unset variable
+        why = "the volume's name before the @ is empty"
+        raise UsageError("It is not clear which backup is meant.", why, f"write VOL@{LATEST}")
     source = text.rpartition("@")[0] or _meant_volume(store, volume)
     backup = latest(store, source)
     require_no_activation(store, backup)
@@ -96,10 +100,26 @@ def latest(store: Store, volume: str, line: str = "") -> Manifest:
     """
     forks = read_forks(store, volume)
     if not line:
-        return only_one(store, volume, lines.contenders(forks.heads), forks.unreadable)
+        found = lines.contenders(forks.heads)
+        if found:
+            ids = {each.id for each in found}
+            found += [each for each in _of_undeleted(store, volume) if each.id not in ids]
+        return only_one(store, volume, found, forks.unreadable)
     found = [each for each in forks.heads if each.line == line]
     unreadable = [each for each in forks.unreadable if each.line_tag in ("", store.tag(line))]
     return only_one(store, f"{volume} on the fork {line}", found, unreadable)
+
+
+def _of_undeleted(store: Store, volume: str) -> list[Manifest]:
+    """Return the backups that `restore --all` would take for an undeleted volume of this name.
+
+    Until it has one of its own, the name alone may lead to that of a deleted namesake.
+    """
+    marks = deletions.load(store).including(store.known_fates)
+    if not marks.has_undeleted(volume):
+        return []
+    heads = lines.heads_of(store, store.manifests(on_damage=lambda _: None))
+    return take_census(heads, marks).running.get(volume, [])
 
 
 def read_forks(store: Store, volume: str) -> Forks:

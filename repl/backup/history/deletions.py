@@ -29,7 +29,7 @@ class Successor:
 
     tag: str
     name: str
-    #: It has run after each backup up to this id. Release 0.5 does not record that.
+    #: It has had that name after each backup up to this id. Release 0.5 does not record that.
     after: str = ""
 
 
@@ -55,6 +55,11 @@ class DeletionMarks:
                 known.insert(0, Successor(tag, each.name, _NOW))
         return DeletionMarks(self.tag, deleted, successors)
 
+    def has_undeleted(self, name: str) -> bool:
+        """Return whether a volume that an undelete has made may run under this name."""
+        made = (each for found in self.successors.values() for each in found)
+        return any(each.name in (name, "") and each.tag not in self.deleted for each in made)
+
     def is_deleted(self, backup: Manifest) -> bool:
         """Return whether the volume was deleted, and has made no backup since."""
         last_id = self.deleted.get(self.tag(backup.volume_id))
@@ -71,21 +76,19 @@ class DeletionMarks:
             new = {each.tag for tag in new for each in self.successors.get(tag, ())} - found
         return found
 
-    def running_names(self, backup: Manifest, backed_up: Collection[str]) -> list[str]:
-        """Return the names of the running volumes whose newest data is in this backup.
+    def users(self, backup: Manifest, backed_up: Collection[str]) -> list[Successor]:
+        """Return the running volumes whose newest data is in this backup.
 
+        That is its own volume, or else those that undeletes have made of it.
         backup: the newest of its fork.
         backed_up: the tags of the volumes that have a backup of their own.
         """
+        own = Successor(self.tag(backup.volume_id), backup.volume)
         if not self.is_deleted(backup):
-            return [backup.volume]
-        return sorted({each.name for each in self.waiting_heirs(backup, backed_up)})
-
-    def waiting_heirs(self, backup: Manifest, backed_up: Collection[str]) -> list[Successor]:
-        """Return the running volumes without a backup that undeletes have made of this one's."""
+            return [own]
         found = []
         seen = set(backed_up)
-        pending = [Successor(self.tag(backup.volume_id), backup.volume)]
+        pending = [own]
         while pending:
             origin = pending.pop()
             for each in self.successors.get(origin.tag, ()):
@@ -130,7 +133,7 @@ def record(store: Store, fates: Sequence[Fate]) -> None:
             key = f"{UNDELETIONS}/{origin}.{store.tag(each.volume_id)}"
             if not store.note(key):
                 _write(store, key, {"volume": each.name, "after": newest_id})
-    _rename_successors(store, fates)
+    _rename_successors(store, fates, newest_id)
     for each in fates:
         tag = store.tag(each.volume_id)
         if each.is_deleted and tag in concerned:
@@ -141,15 +144,16 @@ def record(store: Store, fates: Sequence[Fate]) -> None:
                 _write(store, key, {"volume": each.name, "last_backup": last_id})
 
 
-def _rename_successors(store: Store, fates: Sequence[Fate]) -> None:
+def _rename_successors(store: Store, fates: Sequence[Fate], newest_id: str) -> None:
     """Give the mark of an undelete the present name of its volume. It never goes back."""
     renamed = {store.tag(each.volume_id): each for each in fates if each.former_names}
     if not renamed:
         return
     for key in list(store.backend.keys(UNDELETIONS)):
         fate = renamed.get(key.rpartition(".")[2])
-        if fate is not None and (note := store.note(key)).get("renamed_s", 0) < fate.renamed_s:
-            _write(store, key, note | {"volume": fate.name, "renamed_s": fate.renamed_s})
+        if fate is not None and store.note(key).get("renamed_s", 0) < fate.renamed_s:
+            fields = {"volume": fate.name, "renamed_s": fate.renamed_s, "after": newest_id}
+            _write(store, key, fields)
 
 
 def _write(store: Store, key: str, fields: dict[str, Any]) -> None:

@@ -8,11 +8,13 @@ promotion or the adoption of a blank disk, begins another fork and so inherits n
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from typing import Final
 
 from repl.backup.store.manifest import ID_PATTERN
 from repl.backup.store.store import Store
 from repl.messages.errors import ReplError
+from repl.messages.fates import Fate
 
 RESTORES: Final = "restores"
 #: The backup that `restore --all` has finished with. A salvaged one has a prefix.
@@ -55,3 +57,26 @@ def restored_ids(store: Store, line: str) -> list[str]:
     note = store.note(_key(store, line))
     found = {str(note.get(field)) for field in (_HELD, _RESTORED)}
     return sorted(filter(ID_PATTERN.fullmatch, found))
+
+
+def former_bearers(fates: Sequence[Fate], name: str) -> dict[str, list[str]]:
+    """Return the running volumes that had this name before a rename or an undelete.
+
+    The keys are their present names. The values are the ids that each has had, which are also
+    those of its first forks.
+    """
+    by_id = {each.volume_id: each for each in fates}
+    found = {}
+    for fate in fates:
+        if fate.is_deleted or fate.name == name:
+            continue
+        ids = [fate.volume_id]
+        names: set[str] = set()
+        while (known := by_id.get(ids[-1])) is not None:
+            names.update((known.origin_name, *(each.name for each in known.former_names)))
+            if known.origin_id in ("", *ids):
+                break
+            ids.append(known.origin_id)
+        if name in names:
+            found[fate.name] = ids
+    return found

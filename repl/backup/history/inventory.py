@@ -1,57 +1,16 @@
-"""Which volumes of a store were running, and which backup has the newest data of each."""
+"""All volumes of a store, and which backup has the newest data of each."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 
 from repl.backup.history import choosing, deletions, descent, lines
+from repl.backup.history.census import Census, take_census
 from repl.backup.history.choosing import Forks, Unreadable
-from repl.backup.history.deletions import DeletionMarks
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Damaged, Store
 from repl.messages.fates import Fate
-
-
-@dataclass(frozen=True, slots=True)
-class Census:
-    """The forks that no other has continued, each as its newest backup."""
-
-    #: By the name under which the volume was running. Two or more compete.
-    running: dict[str, list[Manifest]]
-    deleted: list[Manifest]
-
-
-def take_census(heads: list[Manifest], marks: DeletionMarks) -> Census:
-    """Tell the running volumes from the deleted ones. `heads` has each fork's newest backup.
-
-    A volume that was undeleted and has no backup yet gets that of its origin, under its own name.
-    """
-    backed_up = {marks.tag(each.volume_id) for each in heads}
-
-    def was_undeleted_since(older: Manifest, backup: Manifest) -> bool:
-        return any(each.after >= backup.id for each in marks.waiting_heirs(older, backed_up))
-
-    by_name: defaultdict[str, list[Manifest]] = defaultdict(list)
-    for each in lines.without_descent(heads, was_undeleted_since):
-        by_name[each.volume].append(each)
-    claimants: defaultdict[str, list[Manifest]] = defaultdict(list)
-    deleted = []
-    for own in by_name.values():
-        for each in lines.contenders(own):
-            names = marks.running_names(each, backed_up)
-            if not names:
-                deleted.append(each)
-            for name in names:
-                claimants[name].append(each)
-    running = {}
-    for name, claiming in claimants.items():
-        # A fork of this name may have continued a backup that has another.
-        continued = {older for each in by_name[name] + claiming for older in each.succeeds}
-        if found := [each for each in claiming if each.id not in continued]:
-            running[name] = sorted(found, key=lambda each: each.id, reverse=True)
-    return Census(running, sorted(deleted, key=lambda each: (each.volume, each.id)))
 
 
 class Inventory:

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 from repl.backup.store.manifest import Manifest, SetMember
@@ -60,22 +59,20 @@ def heads_of(store: Store, backups: Iterable[Manifest]) -> list[Manifest]:
 def _heads(store: Store, lines: Iterable[Iterable[Manifest]]) -> list[Manifest]:
     found = filter(None, (head_of(store, each) for each in lines))
     heads = sorted(found, key=lambda each: each.id, reverse=True)
-    return without_descent(heads, partial(_was_renamed_since, store))
+    return _without_copied(store, heads)
 
 
-def without_descent(
-    heads: list[Manifest], has_outlived: Callable[[Manifest, Manifest], bool]
-) -> list[Manifest]:
+def _without_copied(store: Store, heads: list[Manifest]) -> list[Manifest]:
     """Return the heads, of which none succeeds the backup of another volume that ran after it.
 
     A volume that was restored from such a backup is only a copy, and has not taken its place.
-    has_outlived: takes the older backup, and the one that descends from it.
     """
     by_id = {each.id: each for each in heads}
     result = []
     for head in heads:
         older = (by_id[each] for each in head.succeeds if each in by_id)
-        void = {it.id for it in older if it.volume_id != head.volume_id and has_outlived(it, head)}
+        foreign = (each for each in older if each.volume_id != head.volume_id)
+        void = {each.id for each in foreign if _was_renamed_since(store, each, head)}
         result.append(replace(head, succeeds=[it for it in head.succeeds if it not in void]))
     return result
 

@@ -30,6 +30,7 @@ def open_in_child(
         try:
             config = read_config(backend, key)
             store = Store(backend, config, key)
+            store.known_fates = fates
             renames.assume(store, fates)
             backup = choosing.named(store, backup_id)
             sender.send((config, backup, instants.warnings_for_one(store, backup, backup_id)))

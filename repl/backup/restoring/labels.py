@@ -6,7 +6,7 @@ guest that gets its former disk boots without complaint, so an uncertain label g
 
 from __future__ import annotations
 
-from repl.backup.history.inventory import Census
+from repl.backup.history.census import Census
 from repl.backup.store.manifest import Manifest
 
 

@@ -118,7 +118,8 @@ class ClusterRestore:
         #: The restored volumes that are not in service yet, which may move to free space.
         self._movable: list[str] = []
         # A store that is named only by its path hears of a deletion at its next backup.
-        self.inventory = Inventory(store, fates_if_known(client))
+        self._fates = fates_if_known(client)
+        self.inventory = Inventory(store, self._fates)
 
     def _order(
         self, kind: type[commands.OrderCommand], name: str, timeout_s: float | None, **more: Any
@@ -145,6 +146,8 @@ class ClusterRestore:
             entry = self._entry(name)
             lost_volume.require_not_lost(entry)
             if entry is None or entry.get("is_creating"):
+                if self._runs_under_another_name(volume):
+                    return False
                 volume.backup = self._choose(volume, volumes)
                 return True
             line = line_of(self._client, name)["id"]
@@ -152,6 +155,8 @@ class ClusterRestore:
                 self._take_up(volume, held)
                 return False
             if volume.backup is None and self._is_source(name, line):
+                return False
+            if self._runs_under_another_name(volume):
                 return False
             volume.backup = self._choose(volume, volumes, without_line=line)
             self._require_blank(name)
@@ -183,6 +188,8 @@ class ClusterRestore:
         entry = self._entry(name)
         lost_volume.require_not_lost(entry)
         if entry is None or entry.get("is_creating"):
+            if self._runs_under_another_name(volume):
+                return
             volume.backup = self._choose(volume, volumes)
             self._create(name, volume.backup)
         # The volume's id proves nothing, because it outlasts the adoption of a blank disk.
@@ -193,6 +200,8 @@ class ClusterRestore:
             self._take_up(volume, held)
         elif volume.backup is None and self._is_source(name, line):
             volume.notes.append("it is left as it is, because the latest backup is its own.")
+            return
+        elif self._runs_under_another_name(volume):
             return
         else:
             # A schedule may have backed the blank volume up already.
@@ -206,6 +215,30 @@ class ClusterRestore:
             self.settings.settle(volume, entry, self.inventory.census)
         else:
             leave_alone(volume, entry)
+
+    def _runs_under_another_name(self, volume: VolumeRestore) -> bool:
+        """Return whether it was restored before, and then renamed or undeleted. Notes that.
+
+        The store knows that only from the volume's first backup.
+        """
+        if volume.backup is not None or len(volume.candidates) != 1:
+            return False
+        backup = volume.candidates[0]
+        for name, ids in descent.former_bearers(self._fates, volume.name).items():
+            if self._has_got(name, ids, backup.id):
+                command = command_for(self._store, backup)
+                note = f"it was restored before, and is now {name}. For another copy:  {command}"
+                volume.notes.append(note)
+                return True
+        return False
+
+    def _has_got(self, name: str, volume_ids: list[str], backup_id: str) -> bool:
+        """Return whether this backup was restored onto a volume, under any of its ids."""
+        held = [descent.held(self._store, each) for each in volume_ids]
+        if not any(held):  # the store may be read-only
+            with contextlib.suppress(ReplError):
+                held.append(self._held(name))
+        return backup_id in held or SALVAGED_STEM + backup_id in held
 
     def _is_untouched(self, name: str, entry: dict[str, Any], held: str) -> bool:
         """Return whether neither a write nor an operator's `set` has followed that restore."""

@@ -11,7 +11,7 @@ from repl.api import cluster_commands as commands
 from repl.api import orders
 from repl.api.client import Client
 from repl.backup.history import carried
-from repl.backup.history.inventory import Census
+from repl.backup.history.census import Census
 from repl.backup.observer import Observer
 from repl.backup.restoring import enabling, instants, labels
 from repl.backup.restoring.enabling import Obstacle

@@ -8,7 +8,7 @@ import json
 import re
 import secrets
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
@@ -22,6 +22,7 @@ from repl.backup.store.names import NameSet
 from repl.backup.store.rename_marks import RENAMES, RenameMark
 from repl.backup.store.store_config import CONFIG, CONFIG_COPY, CONFIGS
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.fates import Fate
 from repl.messages.steps import Advice, Step
 
 #: The formats have the same objects. Release 0.3, which ignores lines, refuses format 2.
@@ -199,6 +200,8 @@ class Store:
         self.config = config
         self._key = key
         #: By the tags of a line and of a former name. None until they are listed.
+        #: What this node's catalogue knows of the volumes. The store may not have been told yet.
+        self.known_fates: Sequence[Fate] = ()
         self._rename_marks: dict[tuple[str, str], set[RenameMark]] | None = None
         self._is_mark_void: dict[RenameMark, bool] = {}
         #: The volumes' names that are known, by their tags.

@@ -11,7 +11,7 @@ from typing import Any, Final
 from repl.api.client import Client
 from repl.api.commands import BackupDue
 from repl.backup.history import choosing, deletions, lines, proof
-from repl.backup.history.inventory import take_census
+from repl.backup.history.census import take_census
 from repl.backup.observer import Observer
 from repl.backup.store.store import Damaged, Store
 from repl.backup.upkeep import retention

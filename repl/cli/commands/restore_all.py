@@ -74,6 +74,8 @@ def preview_all(session: Session, store: Store, ids: tuple[str, ...]) -> int:
         if is_written and volume.backup is not None:
             taken = format_time(volume.backup.made_at_s)
             notes.append(f"{volume.name} would get backup {volume.backup.id}, taken {taken}.")
+        elif volume.notes:
+            notes += [f"{volume.name}: {each}" for each in volume.notes]
         else:
             notes.append(f"{volume.name} would keep its data.")
     notes += [f"Warning: {each}." for each in instants.warnings_for_all(store, volumes)]

@@ -31,7 +31,7 @@ def test_what_was_running_comes_back_and_nothing_else(seeds, monkeypatch):
 
 
 def _own_name_unless_deleted(marks, backup, _backed_up):
-    return [] if marks.is_deleted(backup) else [backup.volume]
+    return [] if marks.is_deleted(backup) else [deletions.Successor("", backup.volume)]
 
 
 def _restored_onto_any_fork(store, _line):
@@ -45,7 +45,7 @@ FAULTS = {
         "a deleted volume comes back|refused needlessly",
     ),
     "an undelete cancels nothing": (
-        (deletions.DeletionMarks, "running_names", _own_name_unless_deleted),
+        (deletions.DeletionMarks, "users", _own_name_unless_deleted),
         "a running volume is left out",
     ),
     "only a bookmark records a restore": (

@@ -126,3 +126,57 @@ def test_a_store_that_was_not_told_of_a_deletion_does_not_fill_the_namesake(tmp_
         create(nodes, "db")
         ctl(alpha, "backup", "restore", "--all", unnamed)
         assert not any(read(nodes, "db"))
+
+
+def restore_copy(nodes, name, backup_id):
+    create(nodes, name)
+    words = ("backup", "restore", "far", backup_id, "--volume", name, "--confirm", name)
+    ctl(primary_of(nodes, name), *words)
+
+
+def test_a_restored_copy_does_not_pass_for_the_undeleted_original(tmp_path):
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha = nodes["alpha"]
+        create(nodes, "db")
+        content = back_up(nodes, "db")
+        (real_id,) = backup_ids(alpha)
+        ctl(alpha, "delete", "db", "--confirm", "db")
+        ctl(alpha, "undelete", "db", "--as", "shop")
+        restore_copy(nodes, "db", real_id)
+        back_up(nodes, "db")
+        with cluster(tmp_path / "store", 2) as blank:
+            ctl(blank["alpha"], "backup", "restore", "--all", "far")
+            assert read(blank, "shop") == content
+
+        ctl(alpha, "delete", "db", "--confirm", "db")
+        ctl(alpha, "rename", "shop", "db")
+        restore = ("backup", "restore", "far", "db@latest", str(tmp_path / "db.img"))
+        assert code_of(alpha, *restore) == "LINES_COMPETE"
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [("rename", "db", "shop")],
+        [("delete", "db", "--confirm", "db"), ("undelete", "db", "--as", "shop")],
+    ],
+    ids=["renamed", "undeleted"],
+)
+def test_restore_all_knows_a_restored_volume_under_another_name(tmp_path, steps):
+    restore_all = ("backup", "restore", "--all", "far")
+    with cluster(tmp_path / "store", 2) as lost:
+        create(lost, "db")
+        content = back_up(lost, "db")
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha = nodes["alpha"]
+        ctl(alpha, *restore_all)
+        wait_ok(alpha, "db")
+        for words in steps:
+            ctl(alpha, *words)
+        ctl(alpha, *restore_all)
+        assert [each["name"] for each in ctl(alpha, "list")["volumes"]] == ["shop"]
+        create(nodes, "db")
+        ctl(alpha, *restore_all)
+        assert not any(read(nodes, "db"))
+        ctl(primary_of(nodes, "db"), *restore_all, *backup_ids(alpha))
+        assert read(nodes, "db") == content
