@@ -46,7 +46,7 @@ def _closed(volume: VolumeStatus, node: str, is_restarting: bool) -> Sight | Non
     if problem is None:
         return None
     condition = Condition.OPENING if is_opening(volume) else Condition.FAILED
-    why = f"{problem['what'].rstrip('.')}: {problem['why']}"
+    why = f"{node}: {problem['what'].rstrip('.')}: {problem['why']}"
     return _sight(node, condition, problem["code"], why, Advice.from_json(problem).on(node))
 
 
