@@ -143,7 +143,7 @@ screenshot: ## the README's picture of the web page, from real nodes: docs/web.p
 	@deploy/setup/setup.sh release
 	@$(PYTHON) -m tests.e2e.web.screenshot docs/web.png
 
-bench-quick: ## the published table: the disk and PostgreSQL, beside the C baseline and QEMU; as root, 7 minutes
+bench-quick: ## the published table: the disk and PostgreSQL, beside the C baseline and QEMU; as root, 9 minutes
 	@deploy/setup/setup.sh bench
 	@$(PYTHON) -m bench run quick $(REPEATED)
 

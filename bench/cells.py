@@ -70,6 +70,8 @@ class Row:
     polled: bool = False
     #: The whole volume is being copied to the second node meanwhile.
     resyncing: bool = False
+    #: Each sample of ours follows a new snapshot, and writes no block twice. It needs rounds.
+    after_snapshot: bool = False
     #: A sample lasts at least this long, whatever the suite says.
     runtime_s_min: int = 0
     #: Has the retakes of the row before it: a ratio is taken across this row and an earlier one,
@@ -149,6 +151,13 @@ DISK_LOADS = {
     "disk-read-4k-1": (_title(READ_1), READ_1),
     "disk-read-1m": (_title(READ_1M), READ_1M),
 }
+#: The row with the first writes after a snapshot, by the published row that has the same load.
+SNAPSHOT_ROWS = {
+    "disk-write-4k-32": "snapshot-4k-32",
+    "disk-write-4k-1": "snapshot-4k-1",
+    "disk-flush": "snapshot-commit",
+    "disk-write-1m": "snapshot-1m",
+}
 PGBENCH = Row("pgbench", "pgbench, 4 clients", WRITE_4, (), Stage.DATABASE, runtime_s_min=1)
 
 
@@ -173,6 +182,22 @@ def headline_rows() -> Iterator[Row]:
         # The disk stalls in some turns of a stream, so such a sample needs more of them.
         least_s = 1 if row.key == "disk-write-1m" else row.runtime_s_min
         yield replace(row, contenders=(*row.contenders, *more), runtime_s_min=least_s)
+
+
+def snapshot_rows() -> Iterator[Row]:
+    """Yield the published writes as first writes after a snapshot.
+
+    They leave snapshots behind, so they must follow all other rows on the disk.
+    """
+    for row in headline_rows():
+        if row.key in SNAPSHOT_ROWS:
+            yield replace(
+                row,
+                key=SNAPSHOT_ROWS[row.key],
+                title=f"{DISK_LOADS[row.key][0]}, after a snapshot",
+                contenders=("repl-tls", "limit"),
+                after_snapshot=True,
+            )
 
 
 def storage_rows(*ours: str) -> tuple[Row, ...]:
@@ -280,7 +305,7 @@ def _only(rows: tuple[Row, ...], keys: str) -> tuple[Row, ...]:
     return tuple(by_key[key] for key in keys.split())
 
 
-QUICK = Suite("quick", tuple(headline_rows()), repetitions=1, runtime_s=0.4, rounds=9)
+QUICK = Suite("quick", (*headline_rows(), *snapshot_rows()), repetitions=1, runtime_s=0.4, rounds=9)
 STANDARD = Suite(
     "standard",
     (

@@ -83,6 +83,15 @@ def arguments(workload: Workload, uri: str, size_bytes: int, runtime_s: float) -
     return arguments_for_each(workload, [uri], size_bytes, runtime_s)
 
 
+def one_pass_arguments(
+    workload: Workload, uri: str, size_bytes: int, runtime_s: float
+) -> list[str]:
+    """Return the arguments for a timed run that ends early rather than repeat a block."""
+    command = arguments(workload, uri, size_bytes, runtime_s)
+    command.remove("--time_based")
+    return command
+
+
 def arguments_for_each(
     workload: Workload, uris: Sequence[str], size_bytes: int, runtime_s: float
 ) -> list[str]:

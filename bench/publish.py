@@ -6,11 +6,10 @@ The results go to `docs/performance.md` and the README. Only `bench/targets.md` 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from pathlib import Path
 
 from bench import plot, report, targets
-from bench.cells import DISK_LOADS
+from bench.cells import DISK_LOADS, SNAPSHOT_ROWS
 from bench.contenders.ours import NO_COMMIT
 from bench.markdown import table
 from bench.results import Run
@@ -30,7 +29,10 @@ _BETWEEN = re.compile(f"{re.escape(BEGIN)}\n.*{re.escape(END)}\n", re.DOTALL)
 
 #: The first column's head in the README's table, by which the table is found.
 README_TITLE = "Workload, with two replicas and TLS"
-README_HEAD = f"{README_TITLE} | Speed | ÷ the C baseline | ÷ QEMU"
+#: The heads of the columns that compare a contender, and of the one for a volume with a snapshot.
+COMPARED_HEAD = "Speed | ÷ the C baseline | ÷ QEMU"
+SNAPSHOT_HEAD = "Speed of first writes after a snapshot"
+README_HEAD = f"{README_TITLE} | {COMPARED_HEAD} | {SNAPSHOT_HEAD}"
 _README_TABLE = re.compile(rf"\| {re.escape(README_TITLE)} \|.*\n(\|.*\n)*")
 
 #: Only writes are measured with TLS, because no read crosses the link between the nodes.
@@ -76,6 +78,8 @@ def _doubts(run: Run) -> list[str]:
     for row in WRITE_ROWS:
         if run.cell(row, "repl-tls") is None:
             doubts.append(f"not measured with TLS: {row}")
+        if run.cell(SNAPSHOT_ROWS[row], "repl-tls") is None:
+            doubts.append(f"not measured after a snapshot: {row}")
     for row in DISK_LOADS:
         if run.cell(row, "mirror-unix") is None:
             doubts.append(f"not measured with QEMU: {row}")
@@ -106,7 +110,8 @@ def _with_readme_table(root: Path, run: Run) -> str:
         of_baseline = _ratio(over_baseline, run).median
         of_qemu = _ratio(_over(row, "repl-tls", "mirror-unix"), run).median
         speed = over_baseline.own_speed(run)
-        lines.append([_title(row), speed, f"{of_baseline:.2f}", f"{of_qemu:.2f}"])
+        first_speed = _first_writes(row).own_speed(run)
+        lines.append([_title(row), speed, f"{of_baseline:.2f}", f"{of_qemu:.2f}", first_speed])
     new_table = "\n".join([*table(lines, README_HEAD), ""])
     text, count = _README_TABLE.subn(lambda _: new_table, (root / README).read_text())
     if count != 1:
@@ -129,9 +134,9 @@ def _results(run: Run) -> list[str]:
     return [
         _setting(run),
         "",
-        *_compared(run, "With TLS", "repl-tls", WRITE_ROWS),
+        *_with_tls(run),
         "",
-        *_compared(run, "Without TLS", "repl", (*WRITE_ROWS, *READ_ROWS)),
+        *_without_tls(run),
         "",
         *_through_a_device(run),
         "",
@@ -139,15 +144,27 @@ def _results(run: Run) -> list[str]:
     ]
 
 
-def _compared(run: Run, title: str, contender: str, rows: Iterable[str]) -> list[str]:
-    """Return a table of a contender's speeds, and of its ratios to the two other programs."""
+def _with_tls(run: Run) -> list[str]:
+    """Return the table of the writes with TLS, without a snapshot and right after one."""
     lines = []
-    for row in rows:
-        over_baseline = _over(row, contender, "limit")
-        over_qemu = _over(row, contender, "mirror-unix")
-        speed = over_baseline.own_speed(run)
-        lines.append([_title(row), speed, _cell(over_baseline, run), _cell(over_qemu, run)])
-    return table(lines, f"{title} | Speed | ÷ the C baseline | ÷ QEMU")
+    for row in WRITE_ROWS:
+        first = _first_writes(row)
+        lines.append([*_compared(run, row, "repl-tls"), first.own_speed(run), _cell(first, run)])
+    return table(lines, f"With TLS | {COMPARED_HEAD} | {SNAPSHOT_HEAD} | That ÷ the C baseline")
+
+
+def _without_tls(run: Run) -> list[str]:
+    """Return the table of all loads without TLS."""
+    lines = [_compared(run, row, "repl") for row in (*WRITE_ROWS, *READ_ROWS)]
+    return table(lines, f"Without TLS | {COMPARED_HEAD}")
+
+
+def _compared(run: Run, row: str, contender: str) -> list[str]:
+    """Return a row's title, a contender's speed, and its ratios to the two other programs."""
+    over_baseline = _over(row, contender, "limit")
+    over_qemu = _over(row, contender, "mirror-unix")
+    speed = over_baseline.own_speed(run)
+    return [_title(row), speed, _cell(over_baseline, run), _cell(over_qemu, run)]
 
 
 def _through_a_device(run: Run) -> list[str]:
@@ -189,6 +206,11 @@ def _title(row: str) -> str:
 
 def _over(row: str, ours: str, theirs: str) -> Over:
     return Over((row, ours), (row, theirs))
+
+
+def _first_writes(row: str) -> Over:
+    """Return a row's load after a snapshot ÷ the C baseline, which keeps no snapshot."""
+    return _over(SNAPSHOT_ROWS[row], "repl-tls", "limit")
 
 
 def _ratio(over: Over, run: Run) -> Spread:

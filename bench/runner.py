@@ -20,7 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from bench import accounting, database, fio, lane_share, machine, resync, rounds
+from bench import accounting, database, fio, first_writes, lane_share, machine, resync, rounds
 from bench.cells import (
     LINK_DELAY_MS,
     SIZES,
@@ -244,6 +244,8 @@ class Runner:
         """Take all rounds of a row. Processor time, memory and steal time are the whole row's."""
         present = {key: up[key] for key in row.contenders if key in up}
         runtime_s = max(self._suite.runtime_s, row.runtime_s_min)
+        if row.after_snapshot:
+            self._scatter_writes(present, repetition)  # the intents have cooled during the reads
         os.sync()
         for served in present.values():
             accounting.reset_peaks(served.groups)
@@ -285,6 +287,10 @@ class Runner:
             keys = rounds.order(present, count)
             samples = [database.measure(present[key], runtime_s) for key in keys]
             return rounds.by_contender(keys, samples)
+        if row.after_snapshot:
+            on_warm()
+            size_bytes = self._sizes[row.stage]
+            return first_writes.take(row.workload, present, size_bytes, count, runtime_s)
         uris = {key: served.device or served.uri for key, served in present.items()}
         return rounds.take(row.workload, uris, self._sizes[row.stage], count, runtime_s, on_warm)
 

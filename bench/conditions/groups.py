@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from bench import lane_share
-from bench.conditions import checked, replay
+from bench.conditions import checked, python_path, replay
 from bench.conditions.sampling import Row, Run, ratio, watch_lane
 from bench.contender import Contender, Served
 from bench.contenders import CONTENDERS
@@ -265,5 +265,9 @@ GROUPS = {
     ),
     "tls": Group(
         tls, [Row(key, required=1, aim=1.2) for key in (WRITE_1, WRITE_32, COMMIT, STREAM)]
+    ),
+    "python-path": Group(
+        python_path.measure,
+        [Row(key) for key in (WRITE_32, WRITE_1, COMMIT, STREAM, "disk-read-4k-1")],
     ),
 }

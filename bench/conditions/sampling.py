@@ -27,11 +27,11 @@ Samples = Mapping[str, Sequence[fio.Measured]]
 
 @dataclass(frozen=True)
 class Row:
-    """A load, by its key in `cells.DISK_LOADS`, and what its ratio must reach."""
+    """A load, by its key in `cells.DISK_LOADS`, and its ratio's targets, if it has any."""
 
     key: str
-    required: float
-    aim: float
+    required: float | None = None
+    aim: float | None = None
 
     @property
     def title(self) -> str:
@@ -65,9 +65,11 @@ class Run:
     def selected(self, rows: Sequence[Row]) -> list[Row]:
         return [row for row in rows if re.search(self.only, row.key)]
 
-    def pair(self, *options: str, tls: Tls = Tls.NOWHERE) -> Repl:
+    def pair(self, *options: str, tls: Tls = Tls.NOWHERE, launcher: tuple[str, ...] = ()) -> Repl:
         """Return a mirrored pair with these lines in its volume's settings."""
-        return Repl("", "", replicated=True, root=self.root, options=options, tls=tls)
+        return Repl(
+            "", "", replicated=True, root=self.root, options=options, tls=tls, launcher=launcher
+        )
 
     @contextlib.contextmanager
     def serving(self, contenders: Mapping[str, Contender]) -> Iterator[dict[str, Served]]:
@@ -91,9 +93,7 @@ class Run:
 
     def command(self, load: fio.Workload, served: Served) -> list[str]:
         """Return fio's command for one sample. It ends early rather than repeat a block."""
-        command = fio.arguments(load, served.uri, self.size_bytes, self.sample_s)
-        command.remove("--time_based")
-        return command
+        return fio.one_pass_arguments(load, served.uri, self.size_bytes, self.sample_s)
 
     def bursts(
         self,

@@ -40,8 +40,13 @@ def test_only_ours_are_asked_for_what_others_have_not(suite: Suite) -> None:
             assert row.contenders == ("repl",), row.key
 
 
+def test_no_other_row_meets_a_snapshot() -> None:
+    after_snapshot = [row.after_snapshot for row in QUICK.rows]
+    assert after_snapshot == sorted(after_snapshot)
+
+
 def test_suites_are_as_long_as_they_say() -> None:
-    assert estimate_s(QUICK) < 7 * MINUTE_S
+    assert estimate_s(QUICK) < 9 * MINUTE_S
     assert 50 <= STANDARD.cells <= 70
     assert estimate_s(STANDARD) < 15 * MINUTE_S
     assert FULL.runtime_s >= 5

@@ -24,7 +24,7 @@ def test_each_row_gets_a_ratio_beside_its_targets(tmp_path, name):
     figures = group.measure(Run(tmp_path, rounds=1, sample_s=0.2, size_bytes=32 * MIB), group.rows)
     print(table(figures))
     rows = [figure for figure in figures if figure.aim]
-    assert [figure.at_least for figure in rows] == [row.required for row in group.rows]
+    assert [figure.at_least for figure in rows] == [row.required for row in group.rows if row.aim]
     assert all(figure.samples[0] > 0 for figure in figures if figure.note)
     if name in ("holder", "tls") and not CONTENDERS[groups.ENCRYPTED].missing():
         assert sum("C baseline" in figure.name for figure in figures) == 2 * len(rows)

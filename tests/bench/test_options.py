@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from bench import options, profiling
 from bench.__main__ import main, with_contenders
-from bench.cells import DISK_LOADS, QUICK
+from bench.cells import DISK_LOADS, QUICK, SNAPSHOT_ROWS
 
 
 @pytest.mark.parametrize("command", ["run quick", "scale"])
@@ -35,7 +35,7 @@ def test_unknown_contender_is_refused_with_the_known_ones() -> None:
 
 def test_chosen_contenders_replace_those_of_each_row() -> None:
     suite = with_contenders(QUICK, ("repl-python", "limit"))
-    assert [row.key for row in suite.rows] == list(DISK_LOADS)
+    assert [row.key for row in suite.rows] == [*DISK_LOADS, *SNAPSHOT_ROWS.values()]
     assert {row.contenders for row in suite.rows} == {("repl-python", "limit")}
 
 

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from bench import plot, publish, targets
-from bench.cells import QUICK
+from bench.cells import QUICK, SNAPSHOT_ROWS
 from bench.results import CopyCheck
 from tests.bench.runs import run_of
 from tests.support.daemon import ROOT
@@ -37,7 +37,7 @@ def run_with(speeds):
 
 def test_users_page_gets_the_speeds_and_ratios_with_and_without_tls(page, tmp_path):
     publish.publish(run_with({"repl-tls": 50.0, "limit": 200.0, "mirror-unix": 40.0}), tmp_path)
-    rows = [row[1:] for row in rows_in(page.read_text()) if row[0] == "4 KiB write and flush"]
+    rows = [row[1:4] for row in rows_in(page.read_text()) if row[0] == "4 KiB write and flush"]
     assert rows == [
         ["50/s", "0.25 (0.25 – 0.25)", "1.25 (1.25 – 1.25)"],
         ["100/s", "0.50 (0.50 – 0.50)", "2.50 (2.50 – 2.50)"],
@@ -79,7 +79,21 @@ def test_readme_gets_the_writes_with_tls(page, tmp_path):
     assert readme.endswith("|\n\nafter\n")
     rows = rows_in(readme)
     assert len(rows) == len(publish.WRITE_ROWS)
-    assert rows[0] == ["4 KiB random write, depth 1", "50/s", "0.25", "1.25"]
+    assert rows[0][:4] == ["4 KiB random write, depth 1", "50/s", "0.25", "1.25"]
+
+
+def test_snapshot_column_has_the_first_writes_of_the_same_load(page, tmp_path):
+    speeds = {row.key: {key: [100.0] for key in row.contenders} for row in QUICK.rows}
+    speeds[SNAPSHOT_ROWS["disk-flush"]] = {"repl-tls": [30.0], "limit": [120.0]}
+    publish.publish(run_of(speeds), tmp_path)
+    assert rows_in((tmp_path / publish.README).read_text())[2][4:] == ["30/s"]
+    assert rows_in(page.read_text())[2][4:] == ["30/s", "0.25 (0.25 – 0.25)"]
+
+
+def test_run_without_a_snapshot_is_not_published(page, tmp_path):
+    cells = tuple(cell for cell in RUN.cells if cell.row not in SNAPSHOT_ROWS.values())
+    with pytest.raises(publish.Doubtful, match="not measured after a snapshot"):
+        publish.publish(RUN.model_copy(update={"cells": cells}), tmp_path)
 
 
 def test_run_without_tls_is_not_published(page, tmp_path):
@@ -130,4 +144,4 @@ def test_readme_quotes_the_published_ratios_with_tls():
     assert len(quoted) == len(publish.WRITE_ROWS)
     for row in quoted:
         figures = published[row[0]]
-        assert row[-2:] == [figures["TLS ÷ the C baseline"], figures["TLS ÷ QEMU"]]
+        assert row[2:4] == [figures["TLS ÷ the C baseline"], figures["TLS ÷ QEMU"]]
