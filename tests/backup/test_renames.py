@@ -351,3 +351,13 @@ def test_an_undeleted_volume_that_was_restored_elsewhere_and_deleted_stays_delet
     back_up(store, "db", "v4", continues=[real])
     record(store, Fate("db", "v4", is_deleted=True))
     assert running(store) == {}
+
+
+def test_an_undeleted_volume_is_not_sent_to_the_copy_that_has_taken_its_backups_along(store):
+    real = back_up(store, "db", "v1").manifest
+    back_up(store, "db", "v2", continues=[real])
+    record(store, UNDELETED[0], fate("v2", "db", "old"))
+    record(store, *UNDELETED, fate("v2", "db", "old"))
+    with pytest.raises(ReplError) as refusal:
+        choosing.named(reopened(store), "db@latest")
+    assert real.id in refusal.value.next_step

@@ -101,9 +101,11 @@ def latest(store: Store, volume: str, line: str = "") -> Manifest:
     forks = read_forks(store, volume)
     if not line:
         found = lines.contenders(forks.heads)
-        if found:
-            ids = {each.id for each in found}
-            found += [each for each in _of_undeleted(store, volume) if each.id not in ids]
+        ids = {each.id for each in found}
+        inherited = [each for each in _of_undeleted(store, volume) if each.id not in ids]
+        if inherited and not (found or forks.unreadable):
+            raise _only_inherited(store, volume, inherited)
+        found += inherited if found else []
         return only_one(store, volume, found, forks.unreadable)
     found = [each for each in forks.heads if each.line == line]
     unreadable = [each for each in forks.unreadable if each.line_tag in ("", store.tag(line))]
@@ -120,6 +122,15 @@ def _of_undeleted(store: Store, volume: str) -> list[Manifest]:
         return []
     heads = lines.heads_of(store, store.manifests(on_damage=lambda _: None))
     return take_census(heads, marks).running.get(volume, [])
+
+
+def _only_inherited(store: Store, volume: str, backups: list[Manifest]) -> NoSuchThing:
+    error = no_backup(store, volume)
+    error.why = f"{volume} was undeleted, and has had no backup since"
+    for each in backups:
+        error.why += f"\nits last backup before that is {each.id}, listed under {each.volume}"
+    error.advice = Advice(f"name it by its id: {' or '.join(each.id for each in backups)}")
+    return error
 
 
 def read_forks(store: Store, volume: str) -> Forks:
