@@ -96,6 +96,48 @@ def test_a_query_gives_up_on_a_daemon_that_hangs(storage):
     assert code == "DAEMON_UNREACHABLE"
 
 
+def error_answer(code):
+    return 503, {"error": {"code": code, "what": "It has failed.", "why": "", "next": ""}}
+
+
+def rename_with(storage, *answers):
+    """Reassign a disk of guest 100 to guest 200, with these answers to the change of its label."""
+    disk = {"name": "a", "id": "1", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}
+    with FakeDaemon(storage.control.parent) as daemon:
+        daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
+        daemon.on("POST", "/v1/cluster/set", *answers)
+        return storage.on_disk("rename_volume", "vm-100-disk-0", 200, None)
+
+
+@pytest.mark.parametrize("lost", [error_answer("ORDER_UNCERTAIN"), b""], ids=["etcd", "repld"])
+def test_a_rename_whose_answer_is_lost_is_repeated(storage, lost):
+    assert rename_with(storage, lost, (200, {})) == ["repl:vm-200-disk-0"]
+
+
+def test_a_rename_that_is_refused_is_not_repeated(storage):
+    answers = (error_answer("VOLUME_EXISTS"), (200, {}))
+    assert code_of(rename_with, storage, *answers) == "VOLUME_EXISTS"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_a_rename_that_stays_unconfirmed_says_how_to_get_the_old_name_back(storage):
+    with pytest.raises(PluginError, match="replctl set a --owner proxmox/repl/vm-100-disk-0"):
+        rename_with(storage, error_answer("ORDER_UNCERTAIN"), error_answer("CATALOGUE_UNAVAILABLE"))
+
+
+def test_a_template_is_activated_once_its_node_has_started_the_volume(storage, tmp_path):
+    disk = {"name": "a", "id": "1", "owner": "proxmox/repl/base-100-disk-0", "size_bytes": 300}
+    listing = {"snapshots": [{"name": "template"}]}
+    storage.programs = tmp_path
+    (tmp_path / "replctl").write_text("#!/bin/sh\necho {}\n")
+    (tmp_path / "replctl").chmod(0o755)
+    with FakeDaemon(tmp_path) as daemon:
+        daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
+        daemon.on("GET", "/v1/volumes/a/snapshots", error_answer("SHUTTING_DOWN"), (200, listing))
+        assert storage.activate("base-100-disk-0") == tmp_path / "devices/a@template"
+
+
 def space_with(storage, **node):
     """Return the total, available and used bytes of a pair of such nodes, with a disk of 300."""
     disk = {"name": "a", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}

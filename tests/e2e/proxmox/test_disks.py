@@ -296,6 +296,23 @@ def test_rollbacks_keep_only_the_newest_snapshot_of_the_former_data(site, alpha)
 
 
 @pytest.mark.slow
+def test_a_rollback_keeps_the_data_that_a_restore_has_replaced(site, alpha, tmp_path):
+    node = site.nodes["alpha"]
+    store = str(tmp_path / "store")
+    disk = alpha.alloc(site.new_guest())
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    ctl(node, "backup", "init", store, "--no-key")
+    ctl(node, "backup", "create", disk, store)
+    write(alpha.activate(disk), b"in no backup")
+    alpha.deactivate(disk)
+    onto_disk = ("--volume", disk, "--confirm", disk)
+    ctl(node, "backup", "restore", store, f"{disk}@latest", *onto_disk)
+    alpha.on_disk("volume_snapshot_rollback", disk, "monday")
+    (undo,) = [name for name in site.snapshots(disk) if name.startswith("before-restore-")]
+    assert read(alpha.activate(disk, undo)) == b"in no backup"
+
+
+@pytest.mark.slow
 def test_an_export_is_imported_under_a_free_name_with_the_same_data(site, alpha, tmp_path):
     guest = site.new_guest()
     disk = alpha.alloc(guest)

@@ -65,8 +65,8 @@ my $SNAPSHOT_LIST_TIMEOUT_S = 40;
 
 # The errors of a cluster that is starting or failing over.
 my @UNSETTLED = qw(
-    CATALOGUE_UNAVAILABLE DAEMON_UNREACHABLE NODE_SILENT NODE_UNREACHABLE NOT_PRIMARY VOLUME_BUSY
-    WORKER_SILENT
+    CATALOGUE_UNAVAILABLE DAEMON_UNREACHABLE NODE_SILENT NODE_UNREACHABLE NOT_PRIMARY SHUTTING_DOWN
+    VOLUME_BUSY WORKER_SILENT
 );
 
 # The storage type.
@@ -239,8 +239,20 @@ sub rename_volume ($class, $scfg, $storeid, $volname, $new_vmid, $new_volname = 
     my $disk = current_disk($daemon, $storeid, $volname);
     $new_volname ||= $class->find_free_diskname($storeid, $scfg, $new_vmid);
     my $name = $class->name_for_guest($new_volname, $new_vmid);
-    $daemon->post('cluster/set', identity($disk), owner => label($storeid, $name));
+    relabel($daemon, $disk, label($storeid, $name));
     return "$storeid:$name";
+}
+
+# Proxmox takes a failure to mean that the disk has its old name, but a request without an answer
+# may have changed the label. So repeat it until the outcome is known.
+sub relabel ($daemon, $disk, $label) {
+    my @unanswered = (@UNSETTLED, 'ORDER_UNCERTAIN');
+    my $request = sub { $daemon->post('cluster/set', identity($disk), owner => $label) };
+    return if eval { patiently($SETTLE_WAIT_S, \@unanswered, $request); 1 };
+    die $@ if !has_code($@, \@unanswered);
+    my $what = "$disk->{volid} may have the label $label now, under which its guest lacks it.";
+    my $next = "before you repeat the task, run:  replctl set $disk->{name} --owner $disk->{owner}";
+    return fail('ORDER_UNCERTAIN', $what, 'repld or etcd has not confirmed the change', $next);
 }
 
 # Return a new name without its taint. Die unless it belongs to the guest, if one is given.
@@ -417,7 +429,7 @@ sub create_base ($class, $storeid, $scfg, $volname, @) {
         # A disk that was a template before may have changed since.
         remove_snapshot($daemon, volume_of($disk), $BASE_SNAPSHOT);
         provide_base_snapshot($daemon, volume_of($disk));
-        $daemon->post('cluster/set', identity($disk), owner => label($storeid, $base));
+        relabel($daemon, $disk, label($storeid, $base));
     };
     unlocked($convert);
     return $base;
@@ -761,8 +773,16 @@ sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snapname, @) {
     vacate($daemon, $disk);
     1 until $daemon->post("volumes/$volume/snapshot-rollback", name => $name)->{done};
 
-    # Each rollback keeps the former data as a snapshot. Proxmox shows none, so they would pile up.
-    my @undos = grep { $_->{kind} eq 'rollback' } snapshots($daemon, $volume);
+    # After an error, Proxmox would leave the guest locked, and its other disks as they are.
+    unless_code(\@UNSETTLED, sub { delete_older_undos($daemon, $volume) });
+    return;
+}
+
+# Each rollback keeps the former data as a snapshot. Proxmox shows none, so they would pile up.
+# A restore's snapshot is of the same kind, but only the operator may delete that one.
+sub delete_older_undos ($daemon, $volume) {
+    my @undos = grep { $_->{kind} eq 'rollback' && $_->{name} =~ /\Abefore-rollback-/ }
+        snapshots($daemon, $volume);
     pop @undos;
     for my $undo (@undos) {
         unless_code(['SNAPSHOT_IN_USE'], sub { delete_snapshot($daemon, $volume, $undo->{name}) });
