@@ -1,10 +1,12 @@
 """The plugin while a node or etcd is away, and beside a daemon of an older release."""
 
+import contextlib
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from repl.attach.registry import Folder
 from tests.e2e.proxmox.scene import opened, read, refusal, running_site, write
 from tests.support.daemon import wait_for
 from tests.support.listing import cluster_of, wait_healthy, wait_listed
@@ -130,6 +132,37 @@ def test_a_clone_whose_node_dies_fails_and_can_be_repeated(site, alpha):
         assert task.result().code == "NODE_LAGS"
     assert alpha.sizes(guest) == {}
     assert read(alpha.activate(alpha.clone(base, guest))) == b"template"
+
+
+@contextlib.contextmanager
+def hanging_with_device(node, name):
+    """Pause a node's daemon, and the monitor of one of its devices."""
+    monitor = Folder(node.folder, name).load().guardian
+    monitor.signal(signal.SIGSTOP)
+    node.freeze()
+    try:
+        yield
+    finally:
+        monitor.signal(signal.SIGCONT)
+        node.thaw()
+
+
+def test_a_node_that_missed_the_rebuild_of_a_template_gets_its_new_data(site, alpha):
+    beta = site.storage("beta")
+    template = site.new_guest()
+    volume = alpha.alloc(template)
+    write(alpha.activate(volume), b"former template")
+    base = alpha.make_base(volume)
+    wait_healthy(site.nodes["alpha"], volume)
+    beta.activate(base)
+    with hanging_with_device(site.nodes["beta"], f"{volume}@template"):
+        alpha.free(base)
+        write(alpha.activate(alpha.alloc(template)), b"new template")
+        alpha.make_base(volume)
+    (clone,) = beta.on_disk("clone_image", base, site.new_guest("beta"), None)
+    assert read(beta.activate(clone)) == b"new template"
+    assert read(beta.activate(base)) == b"new template"
+    wait_healthy(site.nodes["alpha"], volume)
 
 
 def test_a_daemon_of_release_0_4_is_named_as_too_old():

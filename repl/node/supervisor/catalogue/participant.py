@@ -251,6 +251,9 @@ class Participant:
 
         return tuple(sorted((r.node for r in entry.placed if r.node != self.node), key=rank))
 
+    def is_superseded(self, name: str) -> bool:
+        return self._reconciler.is_superseded(name)
+
     def require_volume(self, name: str) -> None:
         """Raise NoSuchThing if etcd has lately shown that no node has a volume of this name."""
         view = self.copy.view()

@@ -147,6 +147,14 @@ class Reconciler:
             return catalogue.horizon.has_forgotten(held) and held.id not in catalogue.strays
         return entry.is_deleted or any(each.replica.id == replica.id for each in entry.retired)
 
+    def is_superseded(self, name: str) -> bool:
+        """Return whether the replica of this name is of a volume whose name another has by now."""
+        held = self.held.get(name)
+        entry = self.copy.catalogue.named(name)
+        if held is None or entry is None:
+            return False
+        return held.id != entry.id and self._is_leaving(held)
+
     def is_running(self, name: str) -> bool:
         """Return whether the node has a volume of this name that is the catalogue's."""
         return name in self._volumes.workers and bool(self._volumes[name].settings.entry_id)

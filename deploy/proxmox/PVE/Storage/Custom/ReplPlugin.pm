@@ -481,13 +481,26 @@ sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
         my $disk = current_or_open_disk($daemon, $storeid, $volname);
         provide_base_snapshot($daemon, volume_of($disk)) if $snapshot && !$snapname;
         my $name = with_snapshot(volume_of($disk), $snapshot);
-        my @options = $snapshot ? () : ('--keep-hold', acquire($daemon, $disk));
-        $daemon->replctl('attach', $name, '--no-partitions', @options);
+        if ($snapshot) {
+            attach_snapshot($daemon, $name);
+        } else {
+            my @options = ('--keep-hold', acquire($daemon, $disk));
+            $daemon->replctl('attach', $name, '--no-partitions', @options);
+        }
         return $daemon->device_path($name);
     };
 
     # The daemon may complete a pending release after `acquire` has found that hold.
     return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $attach);
+}
+
+# A node that was away may still have the device of a deleted snapshot with this name.
+sub attach_snapshot ($daemon, $name) {
+    my $attach = sub { $daemon->replctl('attach', $name, '--no-partitions') };
+    return if unless_code(['ATTACH_IMPOSSIBLE'], $attach);
+    detach($daemon, $name);
+    $attach->();
+    return;
 }
 
 # Make this node a holder of the disk. Return the further options that its device needs.
