@@ -400,7 +400,7 @@ OF_THREE_BAD_DAYS = {
     one_join_ends_a_forced_promotion: {"kept"},
 }
 OF_IMAGES = {
-    daemon_ends_the_creation: {"whole"},
+    daemon_ends_the_creation: {"whole", "finished"},
     abandoned_import_stays: {"removed"},
     snapshot_goes_during_its_copy: {"source"},
     local_clone_is_never_copied: {"whole"},

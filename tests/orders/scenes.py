@@ -10,9 +10,11 @@ import contextlib
 from repl.api import cluster_commands as orders
 from repl.api.commands import Adopt
 from repl.messages.errors import ReplError
+from repl.node.supervisor.catalogue.imports import ABANDONED_S
 from tests.orders import backups, mutants
 from tests.orders.actors import SIZE_BYTES
 from tests.orders.bad_day import NAME, SETTLE_S, BadDay, Fate
+from tests.orders.images_world import ImagesWorld
 from tests.orders.three_world import ThreeWorld
 from tests.orders.world import TICK_S, World
 
@@ -255,7 +257,18 @@ class BlankVolumeBesideItsBackups(BadDay):
         await self._begin_blank()
 
 
+class ImportIsKilledBeforeItsFirstWrite(Scene, ImagesWorld):
+    async def script(self):
+        await self.create(image="/image")
+        await asyncio.sleep(ABANDONED_S / 2)
+        if not self.replicas():
+            self.checks.fail("finished", "a daemon has ended an import that may still be running")
+        await self._await_rest()
+
+
 SCENES = {
+    mutants.daemon_ends_the_creation: ImportIsKilledBeforeItsFirstWrite,
+    mutants.abandoned_import_stays: ImportIsKilledBeforeItsFirstWrite,
     mutants.purge_takes_any_id: PurgeOfAFormerReplica,
     mutants.undo_trusts_the_flag: NodeDiesAmidACreation,
     mutants.adoption_asks_no_node: AdoptionOnANewcomer,
