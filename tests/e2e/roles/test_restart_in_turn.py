@@ -19,7 +19,7 @@ from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
 from tests.support.listing import ctl, error_of, follow, wait_all_up, wait_healthy
 from tests.support.released import RELEASE_0_5, released_tree
-from tests.support.services import scripted_pair, wait_services
+from tests.support.services import configure, scripted_pair, wait_services
 from tests.support.three_replicas import create_three, judge_three, running_nodes
 
 RESTART = ("volume", "restart", "r0")
@@ -109,6 +109,28 @@ def test_services_that_an_operator_has_stopped_stay_stopped(small_pair):
 
 
 @pytest.mark.slow
+def test_services_that_cannot_run_with_the_new_settings_fail_the_restart(small_pair):
+    alpha, beta = small_pair.nodes
+    scripted_pair(small_pair, "a")
+    small_pair.start_in_sync(primary=alpha)
+    wait_services(alpha, "running")
+    configure(alpha, f"command:{alpha.folder}/missing")
+    ctl(alpha, "config", "reload")
+    assert error_of(alpha, *RESTART, "--pending")["code"] == "SERVICE_UNAVAILABLE"
+    wait_services(beta, "running")
+
+
+@pytest.mark.slow
+def test_a_new_backing_is_left_to_the_operator(small_pair):
+    alpha, beta = small_pair.nodes
+    small_pair.start_in_sync(primary=alpha)
+    alpha.write_config(alpha.config_text().replace(str(alpha.backing()), f"{alpha.backing()}.new"))
+    ctl(alpha, "config", "reload")
+    assert "another backing" in error_of(beta, *RESTART, "--pending")["why"]
+    assert alpha.volume()["serving"] and starts(alpha, beta) == [1, 1]
+
+
+@pytest.mark.slow
 def test_an_interrupted_restart_leaves_no_replica_stopped_and_goes_on(small_pair):
     alpha, beta = small_pair.nodes
     small_pair.start_in_sync(primary=alpha)
@@ -179,6 +201,9 @@ def test_a_replica_that_does_not_open_again_ends_the_restart():
             control.run(request, "r0")
         assert raised.value.code == "BACKING_MISSING"
         assert alpha.volume()["serving"] and starts(alpha) == [1]
+        # No setting waits any more, but the repeated command must not hide that replica.
+        (warning,) = ctl(alpha, *RESTART, "--pending")["warnings"]
+        assert "does not exist" in warning
 
 
 @pytest.mark.slow

@@ -48,8 +48,11 @@ _PASSING_CODES: Final = frozenset(
         "NODE_SILENT",
         "NODE_UNREACHABLE",
         "WORKER_SILENT",
+        "SHUTTING_DOWN",
     }
 )
+#: A client prevents the step. Any other refusal means that a replica cannot take its role.
+_IN_USE_CODES: Final = frozenset({"DEMOTE_CLIENTS", "DEVICE_IN_USE"})
 
 
 @handles(RestartSight)
@@ -89,7 +92,12 @@ async def _begin(call: Call, command: Restart) -> JsonObject:
     decisive = decision.worst(found)
     course = decision.begin(found, only_pending=command.only_pending)
     if not course.due and all(each.start_id for each in found):
-        return _result(call, command, course, found) | {"done": True}
+        result = _result(call, command, course, found)
+        if decisive.condition not in (Condition.READY, Condition.BUSY):
+            # An interrupted restart may have applied the last setting, and failed with it.
+            why = decisive.why.rstrip(".")
+            result["warnings"].append(f"{why}. See:  replctl status {call.name}")
+        return result | {"done": True}
     if decisive.condition in (Condition.FAILED, Condition.DEGRADED):
         raise _refusal(call, decisive)
     if decisive.condition is not Condition.READY:
@@ -127,7 +135,7 @@ async def _go_on(call: Call, command: Restart, course: Course) -> JsonObject:
             waiting = _unanswered(turn.node, error)
             return _result(call, command, course, found, waiting=waiting)
         error.why = f"{error.what.rstrip('.')}: {error.why}"
-        if not (is_return and isinstance(error, Refused)):
+        if not (is_return and error.code in _IN_USE_CODES):
             raise _stopped(call, command, course, found, error) from None
         result = _result(call, command, course, found)
         result["warnings"].append(f"The roles are not as before. {error.why}.")
@@ -264,10 +272,12 @@ def _refusal(call: Call, sight: Sight) -> Refused:
 def _check_nodes(call: Call, found: Sequence[Sight], turns: Sequence[Turn]) -> None:
     """Raise Refused if the replicas could not meet again, or the cluster would undo a step."""
     what = f"Cannot restart {call.name} in turn."
-    if changed := next((each.node for each in found if "peers" in each.pending), ""):
-        why = f"{changed} would start with another peer"
-        advice = Step("restart it by hand", settings.restart(call.name), node=changed)
-        raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
+    for sight in found:
+        if keys := settings.REPLACE_A_REPLICA.intersection(sight.pending):
+            replaced = "peer" if "peers" in keys else "backing"
+            why = f"{sight.node} would start with another {replaced}"
+            advice = Step("restart it by hand", settings.restart(call.name), node=sight.node)
+            raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
     if call.participant is None or all(each.action is Action.RESTART for each in turns):
         return
     view = call.participant.copy.view()
