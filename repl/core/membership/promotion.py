@@ -19,6 +19,7 @@ from repl.core.membership import (
     succession,
     survivors,
 )
+from repl.core.model.peer_facts import UNKNOWN
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.vouches import Epoch
@@ -78,10 +79,18 @@ def judge_data_loss(volume: VolumeState) -> Verdict:
     stale, so the caller probes the peers before it asks.
     """
     for peer in volume.peers.values():
-        served = (peer.status.role, peer.status.disk_state) == ("primary", "up-to-date")
-        if peer.connected and served:
+        if peer.connected and _serves(peer):
             return refused("PROMOTE_PEER_REFUSED", peer.reason("peer-serves"))
     return granted()
+
+
+def _serves(peer: Peer) -> bool:
+    """Whether the connected peer's last word is that it is primary and up-to-date."""
+    theirs = peer.their_hello
+    if peer.phase is Phase.REFUSED and peer.status.role == UNKNOWN and theirs is not None:
+        # After a refused handshake, a peer sends STATUS only when its state changes.
+        return theirs.is_primary and not (theirs.inconsistent or theirs.outdated)
+    return (peer.status.role, peer.status.disk_state) == ("primary", "up-to-date")
 
 
 def takeover_refusal(volume: VolumeState) -> Verdict | None:

@@ -409,6 +409,17 @@ def restored_pair(restored: str = "beta", *, in_use: bool = False) -> Pair:
     return pair
 
 
+def test_data_loss_is_refused_beside_a_primary_that_refuses_the_restored_backup() -> None:
+    pair = restored_pair()
+    assert pair.beta.volume.query(queries.judge_data_loss).code == "PROMOTE_PEER_REFUSED"
+    pair.alpha.demote()
+    pair.advance(3.0)
+    pair.connect()
+    pair.run()
+    assert pair.beta.peer_state.phase is Phase.REFUSED
+    assert pair.beta.volume.query(queries.judge_data_loss).ok
+
+
 def test_a_restored_backup_becomes_a_new_copy_of_the_same_blocks() -> None:
     pair = restored_pair()
     assert pair.beta.peer_state.phase is Phase.REFUSED
