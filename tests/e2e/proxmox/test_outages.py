@@ -165,6 +165,21 @@ def test_a_node_that_missed_the_rebuild_of_a_template_gets_its_new_data(site, al
     wait_healthy(site.nodes["alpha"], volume)
 
 
+def test_a_guest_starts_on_a_node_that_has_a_snapshot_device_of_its_former_disk(site, alpha):
+    beta = site.storage("beta")
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    wait_healthy(site.nodes["alpha"], disk)
+    beta.activate(disk, "monday")
+    with hanging_with_device(site.nodes["beta"], f"{disk}@monday"):
+        alpha.free(disk)
+        write(alpha.activate(alpha.alloc(guest)), b"new guest")
+        alpha.deactivate(disk)
+    site.place(guest, "beta")
+    assert read(beta.activate(disk)) == b"new guest"
+
+
 def test_a_daemon_of_release_0_4_is_named_as_too_old():
     with Nodes.make(1) as nodes:
         alpha = nodes["alpha"]

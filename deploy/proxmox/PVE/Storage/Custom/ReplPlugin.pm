@@ -481,12 +481,7 @@ sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
         my $disk = current_or_open_disk($daemon, $storeid, $volname);
         provide_base_snapshot($daemon, volume_of($disk)) if $snapshot && !$snapname;
         my $name = with_snapshot(volume_of($disk), $snapshot);
-        if ($snapshot) {
-            attach_snapshot($daemon, $name);
-        } else {
-            my @options = ('--keep-hold', acquire($daemon, $disk));
-            $daemon->replctl('attach', $name, '--no-partitions', @options);
-        }
+        $snapshot ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
         return $daemon->device_path($name);
     };
 
@@ -501,6 +496,19 @@ sub attach_snapshot ($daemon, $name) {
     detach($daemon, $name);
     $attach->();
     return;
+}
+
+# Such a device also keeps a deleted volume's replica, which blocks a new volume of its name.
+sub attach_disk ($daemon, $disk) {
+    my $volume = volume_of($disk);
+    my $attach = sub {
+        my @options = ('--keep-hold', acquire($daemon, $disk));
+        return $daemon->replctl('attach', $volume, '--no-partitions', @options);
+    };
+    return if eval { $attach->(); 1 };
+    my $error = $@;
+    detach_unused_snapshots($daemon, $volume) if has_code($error, ['VOLUME_BUSY']);
+    die $error;
 }
 
 # Make this node a holder of the disk. Return the further options that its device needs.
@@ -626,9 +634,7 @@ sub unmap_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 sub leave ($daemon, $volume, @options) {
 
     # After a clone, Proxmox leaves a snapshot active.
-    for my $snapshot (attached_snapshots($daemon, $volume)) {
-        unless_code(['DEVICE_IN_USE'], sub { detach($daemon, with_snapshot($volume, $snapshot)) });
-    }
+    detach_unused_snapshots($daemon, $volume);
 
     # This also ends the hold, but only warns if that fails.
     my $result = detach($daemon, $volume, @options);
@@ -651,6 +657,13 @@ sub vacate ($daemon, $disk) {
     patiently($SETTLE_WAIT_S, ['ATTACH_BUSY'], sub { leave($daemon, volume_of($disk)) });
     my (undef, @others) = holds($daemon, volume_of($disk));
     take_from($daemon, $disk, @others) if @others;
+    return;
+}
+
+sub detach_unused_snapshots ($daemon, $volume) {
+    for my $snapshot (attached_snapshots($daemon, $volume)) {
+        unless_code(['DEVICE_IN_USE'], sub { detach($daemon, with_snapshot($volume, $snapshot)) });
+    }
     return;
 }
 
