@@ -64,6 +64,7 @@ class Teller(Protocol):
     """Tells a newcomer of its zeroes. `Zeroes` implements it, and describes the methods."""
 
     def are_known_to(self, newcomer: Peer) -> bool: ...
+    def is_telling(self, newcomer: Peer) -> bool: ...
     def tell(self, newcomer: Peer) -> None: ...
 
 
@@ -293,6 +294,8 @@ class Moves(Feature):
         # reconnect without end.
         if not self._verify.damaged or self._why_no_swap(newcomer) is not None:
             return
+        if self._zeroes.is_telling(newcomer):
+            return  # that takes turns for each lost block, and each search visits them all
         if newcomer.source is not None and newcomer.source.has_lost_without_digest():
             newcomer.drop("a lost block has no digest: the handshake begins anew")
 

@@ -47,6 +47,10 @@ class Zeroes:
             return True
         return self._told == (source, source.zeroed_chunks)
 
+    def is_telling(self, newcomer: Peer) -> bool:
+        """Return whether an attempt runs, and keeps the swap back. A missing digest ends it."""
+        return self._procedure.is_running and not self.are_known_to(newcomer)
+
     def tell(self, newcomer: Peer) -> None:
         """Begin or continue to tell a newcomer whose copy is complete. Call it in each turn."""
         if self._pair is None or self._pair.peer is not newcomer:

@@ -322,7 +322,9 @@ class Checker:
         for block in _blocks_of(spans):
             self._check_accused(source, block, "a resync")
             if self._is_newcomer(target):
-                continue  # a newcomer gets zeroes
+                # It gets zeroes and lists them, even if the lost block was zeroes too.
+                self._spoiled[target.name].add(block)
+                continue
             self._left_out[self._resync_to(target)].add(block)
             span = slice(block, block + BLOCK_BYTES)
             if target.data.image[span] != source.data.image[span]:

@@ -15,6 +15,7 @@ from repl.core import queries
 from repl.core.handshake import hello
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.resync.source import Source
 from repl.core.verify.digests import Digests
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.healing import seeds
@@ -247,6 +248,20 @@ def the_staying_node_of_an_unreadable_block_dies_at_the_swap(rebuild: Rebuild) -
     rebuild.kill_at_the_swap(rebuild.staying)
     rebuild.force_newcomer()
     rebuild.expect_failed_read()
+
+
+@rebuild_case
+def the_lost_blocks_are_not_searched_in_each_turn_of_the_telling(rebuild: Rebuild) -> None:
+    places = range(AT, AT + 40 * BLOCK_BYTES, 2 * BLOCK_BYTES)
+    for place in places:
+        rebuild.pair.checker.plant(rebuild.staying, place, 1)
+    rebuild.send_zeroes()
+    rebuild.pair.until(lambda: rebuild.newcomer.core.damaged)
+    with mock.patch.object(Source, "has_lost_without_digest", return_value=False) as search:
+        rebuild.pair.until(lambda: len(rebuild.newcomer.core.damaged) == len(places))
+    if search.called:
+        raise Violation(Rule.CONVERGENCE, f"clients wait for {search.call_count} searches")
+    rebuild.finish()
 
 
 @rebuild_case
