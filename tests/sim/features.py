@@ -148,10 +148,12 @@ def _thinned(seed: int, features: frozenset[str], wanted: frozenset[str]) -> fro
 
 
 def parse_features(text: str) -> frozenset[str]:
-    """Parse names between commas, or "none". Raises ValueError for an unknown name."""
+    """Parse names between commas, or "none". Raises ValueError for an impossible set."""
     names = frozenset(text.split(",")) - {"", "none"}
     if unknown := names.difference(FEATURES):
         raise ValueError(f"no such feature: {sorted(unknown)}; there are {', '.join(FEATURES)}")
+    if {"digests", "verify"} <= names:
+        raise ValueError("digests and verify exclude each other: each has its own model of damage")
     return names
 
 
