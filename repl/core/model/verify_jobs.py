@@ -128,6 +128,8 @@ class StoreDigests:
     serial: int
     extents: dict[int, Cover]
     entries: list[DigestEntry]
+    #: An entry is all that tells a lost block from data. So it may use the last free space.
+    proves_loss: bool = False
 
 
 @dataclass(frozen=True, slots=True)

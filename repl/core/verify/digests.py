@@ -65,6 +65,8 @@ class _Accepted:
     holes: list[Span]
     #: Whether they also replace valid digests.
     replaces: bool = False
+    #: Whether they are those of lost blocks.
+    proves_loss: bool = False
 
 
 class Digests:
@@ -360,7 +362,7 @@ class Digests:
             proves_loss = request.proves_loss or self.is_target
             watch = self.watch(request.spans if proves_loss else ())
             watch = self._coverage.narrow(watch, request.offset, request.length)
-            self._enqueue(_Accepted(watch, [entry], [], replaces=True))
+            self._enqueue(_Accepted(watch, [entry], [], replaces=True, proves_loss=proves_loss))
 
     def _enqueue(self, accepted: _Accepted) -> None:
         if not self._queue:
@@ -425,7 +427,8 @@ class Digests:
         entries = [entry for accepted in batch for entry in accepted.entries]
         digests_id, serial = coverage.digests_id, volume.record.digests_serial + 1
         number = self._number(lambda result: self._on_written(batch, job, result))
-        job = jobs.StoreDigests(number, digests_id, serial, extents, entries)
+        proves_loss = any(accepted.proves_loss for accepted in batch)
+        job = jobs.StoreDigests(number, digests_id, serial, extents, entries, proves_loss)
         volume.outbox.add_verify_job(job)
 
     def _still_true(self, accepted: _Accepted, entry: DigestEntry) -> DigestEntry:

@@ -251,7 +251,8 @@ class DigestFile:
 
     def store(self, job: StoreDigests) -> None:
         """Write the digests of a job durably. One call at a time. Raises OSError."""
-        if not self._has_room():
+        has_room = self._has_room()  # this also makes the directory
+        if not (has_room or job.proves_loss):
             raise OSError(errno.ENOSPC, "state_dir is nearly full")
         file = self._file if self._id == job.digests_id else None
         if file is None:

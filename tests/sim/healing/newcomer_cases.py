@@ -251,6 +251,16 @@ def the_staying_node_of_an_unreadable_block_dies_at_the_swap(rebuild: Rebuild) -
 
 
 @rebuild_case
+def the_state_dir_of_the_newcomer_is_nearly_full(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    work_of(rebuild.newcomer).has_room = False
+    rebuild.send_zeroes()
+    rebuild.kill_at_the_swap(rebuild.staying)
+    rebuild.force_newcomer()
+    rebuild.expect_failed_read()
+
+
+@rebuild_case
 def the_lost_blocks_are_not_searched_in_each_turn_of_the_telling(rebuild: Rebuild) -> None:
     places = range(AT, AT + 40 * BLOCK_BYTES, 2 * BLOCK_BYTES)
     for place in places:

@@ -57,6 +57,8 @@ class DigestWork:
         self.is_repairing = False
         #: The disk has no room for a repair, as under a block that it shares with a clone.
         self.refuses_repairs = False
+        #: Whether `state_dir` has more free space than the digest file leaves to others.
+        self.has_room = True
         self.reads = ReadWork(node, self, ReadCheck.OFF if mode == OLDER else read_check)
 
     @property
@@ -67,7 +69,8 @@ class DigestWork:
         node, core = self._node, self._node.core
         work, verification, backing = node.work, core.verification, cast(Backing, self)
         self.place.step, self.is_repairing = lambda: None, False
-        self.digests = _CheckedFile(self.folder, partial(self.checker.on_storing, node))
+        on_storing = partial(self.checker.on_storing, node)
+        self.digests = _CheckedFile(self.folder, lambda: self.has_room, on_storing)
         verification.open(self._files.get(node.node_id, Results()))
         verification.state.read_check = self.reads.mode
         if self.mode != OLDER:
@@ -285,8 +288,13 @@ class DigestWork:
 
 
 class _CheckedFile(DigestFile):
-    def __init__(self, folder: MemoryFolder, on_storing: Callable[[StoreDigests], None]) -> None:
-        super().__init__(folder, FILE_NAME)
+    def __init__(
+        self,
+        folder: MemoryFolder,
+        has_room: Callable[[], bool],
+        on_storing: Callable[[StoreDigests], None],
+    ) -> None:
+        super().__init__(folder, FILE_NAME, has_room)
         self._on_storing = on_storing
 
     def store(self, job: StoreDigests) -> None:

@@ -1829,6 +1829,15 @@ MUTANTS: tuple[Mutant, ...] = (
         cases="tests.sim.healing.newcomer_cases",
     ),
     mutant(
+        "store-no-proof-of-a-loss-in-a-nearly-full-state-dir",
+        "Digests._start_batch",
+        "any(accepted.proves_loss for accepted in batch)",
+        "False",
+        Rule.READ_DAMAGE,
+        case="the_state_dir_of_the_newcomer_is_nearly_full",
+        cases="tests.sim.healing.newcomer_cases",
+    ),
+    mutant(
         "tell-a-newcomer-of-its-zeroes-only-once",
         "Zeroes.are_known_to",
         "self._told == (source, source.zeroed_chunks)",
