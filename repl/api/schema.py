@@ -180,6 +180,9 @@ class HandshakeStatus(TypedDict):
 
     rule: Annotated[str, "The rule that decided it."]
     action: Annotated[str, "What this node does as a result."]
+    both_primary: NotRequired[
+        Annotated[bool, "Present while the connection is refused and both nodes are primary."]
+    ]
     sentence: Annotated[str, "The decision in words."]
     next: Annotated[str, "What to run or do next."]
     next_steps: NotRequired[_Steps]

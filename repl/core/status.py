@@ -9,6 +9,7 @@ from repl.core.membership import identity
 from repl.core.membership.connect import Session
 from repl.core.membership.promotion import (
     PromoteRequest,
+    is_serving,
     judge,
 )
 from repl.core.membership.splitbrain import not_split
@@ -248,6 +249,7 @@ def _peer_status(session: Session) -> dict[str, Any]:
     lost_s, lost_before_s = identity.lost_at(peer)
     slow = slowness(peer)
     is_apart = peer.phase in (Phase.DOWN, Phase.HANDSHAKE)
+    are_both_primary = peer.phase is Phase.REFUSED and volume.is_primary and is_serving(peer)
     return {
         "name": peer.name,
         "connection_state": connection_state(peer).value,
@@ -278,6 +280,7 @@ def _peer_status(session: Session) -> dict[str, Any]:
         else {
             "rule": decision.rule,
             "action": decision.action.value,
+            **({"both_primary": True} if are_both_primary else {}),
             "sentence": decision.cause.why,
             **decision.cause.advice.to_json(),
         },

@@ -12,6 +12,7 @@ from repl.health.headline import check_line, judge_node
 from repl.health.health import judge_volume
 from tests.cli import recorded
 
+OTHER_PRIMARY = recorded.peer(connection_state="refused", last_handshake={"both_primary": True})
 DIFFERENT = {"differing_bytes": 4096, "range_count": 1}
 DAMAGED = DIFFERENT | {"damage": {"beta": {"damaged_bytes": 4096}}}
 HEALED = {"damage": {"beta": {"healed_bytes": 8192, "is_repeated": True}}}
@@ -42,6 +43,7 @@ HEALED = {"damage": {"beta": {"healed_bytes": 8192, "is_repeated": True}}}
         (recorded.volume(failover={"blockers": [{}]}), Level.DEGRADED, "no-failover"),
         (recorded.volume(space={"low": True}), Level.DEGRADED, "space-low"),
         (recorded.volume(peers=[recorded.peer(slow_s=2.1)]), Level.DEGRADED, "peer-slow"),
+        (recorded.volume(peers=[OTHER_PRIMARY]), Level.CRITICAL, "split-brain"),
         (recorded.volume(backup={"running": {}}), Level.OK, "none"),
         (recorded.volume(backup={"failure": {}}), Level.DEGRADED, "backup"),
         (recorded.secondary(backup={"overdue": {}}), Level.DEGRADED, "backup"),

@@ -79,12 +79,12 @@ def judge_data_loss(volume: VolumeState) -> Verdict:
     stale, so the caller probes the peers before it asks.
     """
     for peer in volume.peers.values():
-        if peer.connected and _serves(peer):
+        if peer.connected and is_serving(peer):
             return refused("PROMOTE_PEER_REFUSED", peer.reason("peer-serves"))
     return granted()
 
 
-def _serves(peer: Peer) -> bool:
+def is_serving(peer: Peer) -> bool:
     """Whether the connected peer's last word is that it is primary and up-to-date."""
     theirs = peer.their_hello
     if peer.phase is Phase.REFUSED and peer.status.role == UNKNOWN and theirs is not None:

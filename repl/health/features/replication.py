@@ -59,6 +59,9 @@ def _peers(volume: VolumeStatus) -> Findings:
             if peer["connection_state"] != "split-brain":
                 what += f"; {peer['name']} is not connected now"
             yield from_worker(volume, CRITICAL, "split-brain", what)
+        elif (handshake := peer.get("last_handshake")) and handshake.get("both_primary"):
+            what = f"{peer['name']} is primary too, and the connection is refused"
+            yield from_worker(volume, CRITICAL, "split-brain", what)
         if not is_peer_in_sync(peer):
             # These two causes mean that no second copy is known. Others tell of a third replica.
             if peer in volume["peers"] and not copies.is_joining(volume):

@@ -12,6 +12,7 @@ from repl.core.model.states import Phase, Task
 from repl.core.model.verdict import Verdict
 from repl.core.wire import Type
 from repl.messages.errors import is_error_code
+from tests.core.asking import promote
 from tests.core.every_phase import at, behind_pair, split_pair
 from tests.core.pair_of_cores import (
     ALPHA_ID,
@@ -418,6 +419,18 @@ def test_data_loss_is_refused_beside_a_primary_that_refuses_the_restored_backup(
     pair.run()
     assert pair.beta.peer_state.phase is Phase.REFUSED
     assert pair.beta.volume.query(queries.judge_data_loss).ok
+
+
+def test_two_primaries_that_refuse_each_other_both_report_it() -> None:
+    pair = restored_pair()
+    pair.cut()
+    pair.run()
+    assert promote(pair.beta, PromoteRequest(lose_data=True)) == ""
+    pair.connect()
+    pair.run()
+    for node in pair.nodes:
+        (peer,) = node.volume.status()["peers"]
+        assert peer["last_handshake"]["both_primary"]
 
 
 def test_a_restored_backup_becomes_a_new_copy_of_the_same_blocks() -> None:
