@@ -59,6 +59,7 @@ TEMPLATES: dict[str, Template | str] = {
     ),
     "other-volume": Template(
         "The volume called {volume} on {peer} is another volume.",
+        Step("if one of them was deleted, see what still uses it", "replctl list"),
         "to keep both, rename one",
         Step(
             "or overwrite one",

@@ -26,7 +26,14 @@ from typing import Any, Final, TypeVar
 
 import repl
 from repl.api.client import holder_socket_path
-from repl.api.commands import Acquire, SnapshotList
+from repl.api.commands import (
+    Acquire,
+    Grow,
+    SnapshotCreate,
+    SnapshotDelete,
+    SnapshotList,
+    SnapshotRollback,
+)
 from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
@@ -94,6 +101,14 @@ from repl.system.background import spawn
 NBD_MODE: Final = 0o660
 
 _T = TypeVar("_T")
+#: These mean the volume that has the name now. Others are needed to let an earlier one go.
+_FOR_THE_PRESENT_VOLUME: Final = (
+    Grow,
+    SnapshotCreate,
+    SnapshotDelete,
+    SnapshotList,
+    SnapshotRollback,
+)
 
 
 async def _accept_listing(_address: str) -> bool:
@@ -448,19 +463,19 @@ class Supervisor:
         return await self._run_anywhere(command, name, caller_fd)
 
     async def _run_anywhere(self, command: Command, name: str, caller_fd: int | None) -> Message:
-        if self._would_list_former_volume(command, name) and (nodes := self.locate(name)):
+        if self._would_reach_former_volume(command, name) and (nodes := self.locate(name)):
             return await Relay(self.remote_nodes, name, nodes).run(command, caller_fd)
         if relay := self._relay(name, unless_joined=not command.is_local):
             return await relay.run(command, caller_fd)
         return await self.run_here(command, name, caller_fd)
 
-    def _would_list_former_volume(self, command: Command, name: str) -> bool:
-        """Return whether the answer here would have the snapshots of an earlier volume of the name.
+    def _would_reach_former_volume(self, command: Command, name: str) -> bool:
+        """Return whether the command would act here on an earlier volume of the name.
 
-        A reader can keep that replica for any time. Clones and devices go by the listed ids.
+        A reader can keep that replica for any time.
         """
         participant = self._participant
-        if participant is None or not isinstance(command, SnapshotList):
+        if participant is None or not isinstance(command, _FOR_THE_PRESENT_VOLUME):
             return False
         return participant.is_superseded(name)
 
@@ -494,7 +509,7 @@ class Supervisor:
     async def run_here(self, command: Command, name: str, caller_fd: int | None) -> Message:
         if name:
             self._worker(name)
-        if self._would_list_former_volume(command, name):
+        if self._would_reach_former_volume(command, name):
             what = f"there is no volume {name} on {self._config.node.name}"
             why = "it still has the replica of an earlier volume of that name"
             raise NoSuchThing(what, why, f"replctl list {name}")

@@ -165,6 +165,35 @@ def test_a_node_that_missed_the_rebuild_of_a_template_gets_its_new_data(site, al
     wait_healthy(site.nodes["alpha"], volume)
 
 
+@pytest.fixture
+def reused(site, alpha):
+    """A disk with a snapshot. A snapshot's device keeps the former disk of its name on beta."""
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    wait_healthy(site.nodes["alpha"], disk)
+    site.storage("beta").activate(disk, "monday")
+    with hanging_with_device(site.nodes["beta"], f"{disk}@monday"):
+        alpha.free(disk)
+        alpha.alloc(guest)
+        alpha.on_disk("volume_snapshot", disk, "tuesday")
+    wait_for(lambda: "earlier volume" in site.nodes["alpha"].ctl("list").stdout)
+    yield disk
+    site.nodes["beta"].ctl("detach", f"{disk}@monday")
+    wait_healthy(site.nodes["alpha"], disk)
+
+
+def test_list_advises_to_detach_what_keeps_a_former_disk(site, reused):
+    listed = site.nodes["alpha"].ctl("list").stdout
+    assert "on beta, unmount or detach" in listed
+    assert "--discard" not in listed
+
+
+def test_a_node_that_keeps_a_former_disk_deletes_the_snapshot_of_the_new_one(site, reused):
+    site.storage("beta").on_disk("volume_snapshot_delete", reused, "tuesday")
+    assert "tuesday" not in site.nodes["alpha"].ctl_ok("snapshot", "list", reused)
+
+
 def test_a_guest_starts_on_a_node_that_has_a_snapshot_device_of_its_former_disk(site, alpha):
     beta = site.storage("beta")
     guest = site.new_guest()

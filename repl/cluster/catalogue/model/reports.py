@@ -453,6 +453,12 @@ class ClusterView:
 
     def obstacle_to(self, name: str, replica: PlacedReplica) -> Trouble | None:
         """Return the trouble of a node that runs an unknown replica in place of this one."""
+        trouble = self.trouble_of_namesake(name, replica)
+        is_lasting = trouble is not None and trouble.is_final and trouble.code == "NODE_LAGS"
+        return trouble if is_lasting else None
+
+    def trouble_of_namesake(self, name: str, replica: PlacedReplica) -> Trouble | None:
+        """Return the trouble of another replica that has this one's name on its node."""
         if not self.is_up(replica.node) or replica.node not in self.reports:
             return None
         other = self.reports[replica.node].replicas.get(name)
@@ -462,8 +468,7 @@ class ClusterView:
         volume = self.catalogue.named(name)
         if volume is None or any(each.id == other.replica_id for each in volume.named_replicas):
             return None
-        is_lasting = other.trouble.is_final and other.trouble.code == "NODE_LAGS"
-        return other.trouble if is_lasting else None
+        return other.trouble
 
     def last_report_of(self, name: str, replica: PlacedReplica) -> ReplicaReport | None:
         """Return a replica as its node has last reported it, however long ago.

@@ -150,6 +150,20 @@ def of_disks(view: ClusterView, node: str) -> list[dict[str, Any]]:
     return found
 
 
+def _former_volume_in_use(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
+    """Return why a node keeps an earlier volume of this name, and what to do, or nothing.
+
+    The replicas know only that they are of different volumes, and would advise to overwrite one.
+    """
+    for replica in entry.placed:
+        trouble = view.trouble_of_namesake(entry.name, replica)
+        if trouble is not None and trouble.code == "VOLUME_IN_USE":
+            why = f"{replica.node} still has an earlier volume of this name. {trouble.why}"
+            end_use = "unmount or detach that volume and its snapshots. The rest needs no command"
+            return {"why": why, **Advice(Step(end_use, node=replica.node)).to_json()}
+    return {}
+
+
 def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     """Return one element of `volumes`."""
     primaries = view.primaries_of(entry)
@@ -181,6 +195,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     for trouble in filter(None, troubles):
         if not found["why"]:
             found |= {"why": trouble.why, **trouble.advice.to_json()}
+    found |= _former_volume_in_use(view, entry)
     advice = recovery.advise(view, entry)
     if len(primaries) > 1:
         found |= _two_primaries(entry.name, primaries)
