@@ -128,7 +128,7 @@ def test_a_rename_that_stays_unconfirmed_says_how_to_get_the_old_name_back(stora
 
 def test_a_template_is_activated_once_its_node_has_started_the_volume(storage, tmp_path):
     disk = {"name": "a", "id": "1", "owner": "proxmox/repl/base-100-disk-0", "size_bytes": 300}
-    listing = {"snapshots": [{"name": "template"}]}
+    listing = {"snapshots": [{"name": "template", "kind": "operator"}]}
     storage.programs = tmp_path
     (tmp_path / "replctl").write_text("#!/bin/sh\necho {}\n")
     (tmp_path / "replctl").chmod(0o755)

@@ -188,3 +188,35 @@ def test_the_clone_of_a_containers_template_can_be_mounted(site, alpha, template
         assert (folder / "file").read_text() == "in the template"
     finally:
         subprocess.run(["umount", folder], check=True)
+
+
+@pytest.fixture
+def restored_base(site, alpha, volume, tmp_path):
+    """A template that beta has read, and that has then got the data of an earlier backup."""
+    node = site.nodes["alpha"]
+    store = str(tmp_path / "store")
+    write(alpha.path(volume), b"in the backup")
+    ctl(node, "backup", "init", store, "--no-key")
+    ctl(node, "backup", "create", volume, store)
+    write(alpha.path(volume), b"before the restore")
+    base = alpha.make_base(volume)
+    site.storage("beta").activate(base)
+    onto_volume = ("--volume", volume, "--confirm", volume)
+    ctl(node, "backup", "restore", store, f"{volume}@latest", *onto_volume)
+    return base
+
+
+@pytest.mark.slow
+def test_parallel_clones_of_a_restored_template_get_the_restored_data(site, alpha, restored_base):
+    guests = [site.new_guest() for _ in range(3)]
+    clones = at_once(lambda guest: alpha.clone(restored_base, guest), guests)
+    assert [read(alpha.activate(each)) for each in clones] == [b"in the backup"] * 3
+
+
+@pytest.mark.slow
+def test_a_template_follows_the_undoing_of_its_restore(site, alpha, volume, restored_base):
+    alpha.activate(restored_base)
+    (undo,) = [name for name in site.snapshots(volume) if name.startswith("before-restore-")]
+    ctl(site.nodes["alpha"], "snapshot", "rollback", volume, undo, "--confirm", volume)
+    (clone,) = alpha.on_disk("clone_image", restored_base, site.new_guest(), None)
+    assert read(alpha.activate(clone)) == b"before the restore"

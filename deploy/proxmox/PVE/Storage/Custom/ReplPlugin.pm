@@ -173,6 +173,12 @@ sub unlocked ($step) {
     return;
 }
 
+# Run a step with the storage's lock, which this process may have already.
+sub locked ($class, $storeid, $scfg, $step) {
+    return $step->() if $after_lock{steps};
+    return $class->cluster_lock_storage($storeid, $scfg->{shared}, undef, $step);
+}
+
 # Names.
 
 sub parse_volname ($class, $volname, @) {
@@ -447,6 +453,28 @@ sub provide_base_snapshot ($daemon, $volume) {
     return;
 }
 
+# Make the base's snapshot have the volume's data, which a restore or a rollback may have replaced.
+sub update_base_snapshot ($class, $storeid, $scfg, $volume) {
+    my $daemon = daemon($scfg);
+    my $is_outdated = sub {
+        my $list = sub { [snapshots($daemon, $volume)] };
+        return is_overwritten_since($BASE_SNAPSHOT, patiently($SETTLE_WAIT_S, \@UNSETTLED, $list));
+    };
+
+    # Without the lock, a task could delete the snapshot that a parallel one has just taken.
+    my $remove = sub { remove_snapshot($daemon, $volume, $BASE_SNAPSHOT) if $is_outdated->() };
+    $class->locked($storeid, $scfg, $remove) if $is_outdated->();
+    provide_base_snapshot($daemon, $volume);
+    return;
+}
+
+# A restore and a rollback each begin with a snapshot of the kind "rollback".
+sub is_overwritten_since ($name, $snapshots) {
+    my @since = $snapshots->@*;
+    shift @since while @since && $since[0]{name} ne $name;
+    return any { $_->{kind} eq 'rollback' } @since;
+}
+
 sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @) {
     my $snapshot = snapshot_for($volname, $snapname);
     if (!$snapshot) {
@@ -455,7 +483,7 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @)
     }
     my $daemon = daemon($scfg);
     my $volume = volume_of(current_disk($daemon, $storeid, $volname));
-    provide_base_snapshot($daemon, $volume) if !$snapname;
+    $class->update_base_snapshot($storeid, $scfg, $volume) if !$snapname;
     my $name = $class->name_for_guest($class->find_free_diskname($storeid, $scfg, $vmid), $vmid);
     create_disk($storeid, $scfg, $name, source => with_snapshot($volume, $snapshot));
     return $name;
@@ -479,7 +507,7 @@ sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my $snapshot = snapshot_for($volname, $snapname);
     my $attach = sub {
         my $disk = current_or_open_disk($daemon, $storeid, $volname);
-        provide_base_snapshot($daemon, volume_of($disk)) if $snapshot && !$snapname;
+        $class->update_base_snapshot($storeid, $scfg, volume_of($disk)) if $snapshot && !$snapname;
         my $name = with_snapshot(volume_of($disk), $snapshot);
         $snapshot ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
         return $daemon->device_path($name);
