@@ -154,6 +154,10 @@ def test_another_fork_needs_an_acceptance(cluster):
     assert cause_of(cluster, served(cluster, fork="2"), accepted="2") is None
 
 
+def test_an_acceptance_that_is_not_recorded_yet_ends_that_of_the_recorded_fork(cluster):
+    assert cause_of(cluster, served(cluster), recorded="1", accepted="2") is Cause.FORKED
+
+
 def test_an_overwritten_volume_needs_an_acceptance_of_the_same_fork(cluster):
     wal = cluster.catalogue.named("wal")
     cluster.write(groups.with_forks(cluster.volume, {wal.id: "1"}))

@@ -49,11 +49,12 @@ def judge_fork(
 
     accepted: the forks that this node has accepted, and that the entry does not have yet.
     """
-    known = {forks_of(leader).get(volume.id), accepted.get(volume.id)} - {None}
-    if not known or fork in known:
+    # The recorded fork returns if a split-brain is resolved for it, and lacks the later writes.
+    expected = accepted.get(volume.id, forks_of(leader).get(volume.id))
+    if expected in (None, fork):
         return None
     event = "promoted by force, adopted or restored after a loss"
-    if OVERWRITTEN in known:
+    if expected == OVERWRITTEN:
         event = "rolled back or restored"
     why = f"{volume.name} was {event}, so its data may be older than that of the other volumes"
     advice = Step("check that they fit together, then", f"replctl services start {leader.name}")
