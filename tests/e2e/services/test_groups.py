@@ -231,6 +231,19 @@ def test_services_do_not_start_by_themselves_between_the_rollbacks_of_their_volu
     service.commit_on(beta)
 
 
+def test_a_rollback_that_etcd_cannot_record_gets_a_warning(service):
+    alpha, beta, gamma = service.lab.nodes
+    alpha.ctl_ok("snapshot", "create", "data,wal", "before")
+    alpha.ctl_ok("services", "stop", "data")
+    rollback = ("snapshot", "rollback", "wal", "before")
+    assert "not recorded" not in unconfirmed(alpha, *rollback)
+    for node in (beta, gamma):
+        service.lab.kill_voter(node)
+    assert "not recorded" in unconfirmed(beta, *rollback)
+    done = alpha.ctl(*rollback, "--confirm", "wal")
+    assert done.returncode == 0 and "not recorded" in done.stderr
+
+
 def test_running_services_outlast_an_outage_of_the_other_volume_or_give_it_up(service):
     alpha, _beta, gamma = service.lab.nodes
 
