@@ -15,7 +15,7 @@ from bench import accounting, fio
 from bench.operations.figure import Figure
 from repl.api.client import Client
 from repl.core.rest import ROUND_S
-from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, wait_for
+from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, listens, wait_for
 from tests.support.etcd import Voters
 from tests.support.pair import Pair
 
@@ -131,7 +131,7 @@ def _pss_mib(node: Node) -> float:
 def _reached_s(node: Node, condition: Callable[[Any], bool]) -> float:
     """Return the time of the first status in which all volumes meet the condition."""
     client, deadline_s = Client(str(node.control)), time.monotonic() + DEADLINE_S
-    wait_for(node.control.exists)
+    wait_for(lambda: listens(node.control))
     while lacking := [each["name"] for each in node.status()["volumes"] if not condition(each)]:
         while not condition(client.volume(lacking[-1], DEADLINE_S)):
             assert time.monotonic() < deadline_s, client.volume(lacking[-1])

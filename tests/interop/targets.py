@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 from pathlib import Path
 from typing import Protocol
 
@@ -20,12 +19,6 @@ from tests.support.pair import Pair
 
 SIZE_BYTES = DEFAULT_SIZE_BYTES
 NAME = "r0"
-
-
-def listens(path: Path) -> bool:
-    """Whether somebody accepts on the Unix socket at `path`; its file alone says nothing."""
-    with socket.socket(socket.AF_UNIX) as probe:
-        return probe.connect_ex(str(path)) == 0
 
 
 def uri_with(client: Path | None, uri: str) -> str:

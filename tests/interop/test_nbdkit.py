@@ -16,14 +16,13 @@ from tests.interop.handles import Connect
 from tests.interop.targets import (
     SIZE_BYTES,
     Target,
-    listens,
     nbdkit_plugin,
     qemu_name,
     qemu_objects,
 )
 from tests.interop.test_tools import fuse_mounted
 from tests.nbdserver.serving import ServerProcess
-from tests.support.daemon import MIB, wait_for
+from tests.support.daemon import MIB, listens, wait_for
 
 pytestmark = pytest.mark.usefixtures("suite")
 

@@ -22,13 +22,12 @@ from tests.interop.targets import (
     FileTarget,
     PairTarget,
     Target,
-    listens,
     qemu_name,
     qemu_objects,
 )
 from tests.interop.test_tools import image
 from tests.nbdserver.raw_client import extended_request
-from tests.support.daemon import MIB, wait_for
+from tests.support.daemon import MIB, listens, wait_for
 from tests.support.pair import Pair
 
 __all__ = ["image"]

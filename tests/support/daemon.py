@@ -83,6 +83,12 @@ def wait_for(
         time.sleep(min(POLL_PAUSE_MAX_S, max(POLL_PAUSE_S, (time.monotonic() - began) / 16)))
 
 
+def listens(path: Path) -> bool:
+    """Return whether a Unix socket accepts connections. Its file appears before it does."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(path)) == 0
+
+
 class CommandFailed(AssertionError):
     """A `replctl` that was expected to succeed did not."""
 

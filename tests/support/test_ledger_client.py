@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import ROOT, wait_for
+from tests.support.daemon import ROOT, listens, wait_for
 from tests.support.ledger import Ledger, LedgerViolated
 from tests.support.ledger_client import LedgerClient, judge_over_nbd
 
@@ -40,7 +40,7 @@ class FileServer:
             [sys.executable, "-m", "nbdserver", str(self.image), "--socket", str(self.socket)],
             cwd=ROOT,
         )
-        wait_for(self.socket.exists, 30, "nbdserver makes its socket")
+        wait_for(lambda: listens(self.socket), 30, "nbdserver listens")
 
     def kill(self) -> None:
         if self.process is not None:

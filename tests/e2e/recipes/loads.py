@@ -14,7 +14,7 @@ from tests.e2e.emulated import EmulatedMachine
 from tests.e2e.guest_image import Additions
 from tests.e2e.judging import assert_no_error_reached
 from tests.e2e.recipes import clients
-from tests.support.daemon import ROOT, wait_for
+from tests.support.daemon import ROOT, listens, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient, judge_over_nbd
 from tests.support.patience import PATIENCE
@@ -162,7 +162,7 @@ class Blocks(Load):
         socket = cluster.client.folder / "lun.sock"
         self._uri = f"nbd+unix:///?socket={socket}"
         self._start("qemu-nbd", "--format=raw", "--cache=none", "--persistent", "-k", socket, LUN)
-        wait_for(socket.exists)
+        wait_for(lambda: listens(socket))
         self._ledger, self._earlier = Ledger(LEDGER_BLOCKS, seed=29), 0
         self._client = self._new_client()
 
