@@ -78,6 +78,7 @@ class TakeVolume(PeerCommand, verb="take", result="unformatted"):
 
     by: Annotated[str, "who has asked for the switch"] = ""
     or_back: Annotated[bool, "true to demote again if the services fail"] = False
+    is_synced: Annotated[bool, "true if the former primary has cut no device off"] = False
 
 
 class Switch:
@@ -97,6 +98,8 @@ class Switch:
         self._emit = site.emit
         #: Why the running switch has cut the device off; "" if it has not.
         self._why_cut_off = ""
+        #: How often this node was promoted after its peer had stepped back with all writes synced.
+        self._synced_takes = 0
         self._returning = Tasks()
 
     async def close(self) -> None:
@@ -115,6 +118,7 @@ class Switch:
         Without `to`, that is the node which is not primary now. If neither is, it is this node.
         """
         node = self._site.node
+        synced_takes = self._synced_takes
         status = await self._status()
         primary, third = status["export"]["primary"], third_of(status)
         to = to or (self.peer if primary == node else node)
@@ -132,7 +136,8 @@ class Switch:
         elif primary == node:
             result = await self.give(drop_clients, by)
         elif primary is not None:
-            result = await self._ask_for_volume(GiveVolume(drop_clients=drop_clients, by=by))
+            command = GiveVolume(drop_clients=drop_clients, by=by)
+            result = await self._ask_for_volume(command, synced_takes)
         elif to == node:
             result = await self._take(by, or_back=False)
         else:
@@ -231,7 +236,8 @@ class Switch:
             with self._watching_disk(drop_clients):
                 demoted = await self._step_back(drop_clients, by, is_switch=True)
             if not demoted.get("withdrew"):
-                result = await self._calls.run(TakeVolume(by=by, or_back=or_back))
+                take = TakeVolume(by=by, or_back=or_back, is_synced=not self._why_cut_off)
+                result = await self._calls.run(take)
                 return result | {"unsynced": bool(self._why_cut_off)}
         except ReplError:
             # With an engine, the core may have withdrawn by itself meanwhile.
@@ -442,8 +448,11 @@ class Switch:
             advice = error.advice.on(self._site.node)
             raise Refused(error.what, error.why, advice, code="SERVICE_UNAVAILABLE")
 
-    async def _ask_for_volume(self, command: GiveVolume) -> Message:
-        """Have the primary run the switch. If it withdraws, no reply comes."""
+    async def _ask_for_volume(self, command: GiveVolume, synced_takes: int) -> Message:
+        """Have the primary run the switch. If it withdraws or restarts, no reply comes.
+
+        synced_takes: `_synced_takes` from before this node has seen that its peer is primary.
+        """
         try:
             return await self._calls.run(command)
         except TimedOut:
@@ -451,26 +460,27 @@ class Switch:
                 raise
             if not await self._reaches(lambda status: status["serving"], SUCCESSION_S):
                 raise
+        is_unformatted = False
         try:
             await self._runner.await_start()
         except ReplError as error:
-            if error.code == WAITING:
-                return {"unsynced": True}
-            if error.code != "UNFORMATTED":
+            if error.code not in (WAITING, "UNFORMATTED"):
                 raise
-            return {"unsynced": True, "unformatted": True}
-        return {"unsynced": True}
+            is_unformatted = error.code == "UNFORMATTED"
+        return {"unsynced": self._synced_takes == synced_takes, "unformatted": is_unformatted}
 
     async def _on_take(self, command: TakeVolume) -> Message:
         """Handle the peer's request that this node become primary."""
-        return await self._take(self._giver(command), or_back=command.or_back)
+        by = self._giver(command)
+        return await self._take(by, or_back=command.or_back, is_synced=command.is_synced)
 
-    async def _take(self, by: str, *, or_back: bool) -> Message:
+    async def _take(self, by: str, *, or_back: bool, is_synced: bool = False) -> Message:
         """Promote, and wait for the services. With `or_back`, demote again if they fail."""
         with self.exclusive(), contextlib.ExitStack() as stack:
             self._worker.instructions.set_switching(True)
             stack.callback(self._worker.instructions.set_switching, False)
             await self._request(Promote(by=by))
+            self._synced_takes += is_synced
             try:
                 await self._runner.await_start()
             except ReplError as error:

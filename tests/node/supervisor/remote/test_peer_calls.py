@@ -105,7 +105,11 @@ TURN = {"store": "far", "now_s": 5, "every_s": 60}
     [
         (CheckSwitch(), "check", {}),
         (GiveVolume(drop_clients=True, by="uid 0"), "give", {"drop_clients": True, "by": "uid 0"}),
-        (TakeVolume(by="uid 0", or_back=True), "take", {"by": "uid 0", "or_back": True}),
+        (
+            TakeVolume(by="uid 0", or_back=True),
+            "take",
+            {"by": "uid 0", "or_back": True, "is_synced": False},
+        ),
         (RetryServices(), "retry", {}),
         (Wake(volume="r1"), "wake", {"volume": "r1"}),
         (
