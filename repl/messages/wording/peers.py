@@ -183,6 +183,7 @@ TEMPLATES: dict[str, Template | str] = {
     "overwrite-either": Template(
         "",
         Step("one replica is overwritten, so copy what you need of it", where="one replica"),
+        Step("if its node is primary", "replctl demote {volume}", where="that node"),
         Step(
             "to keep {first}'s replica",
             "replctl resync {volume} --full --from {first}",

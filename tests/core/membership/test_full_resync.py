@@ -433,6 +433,18 @@ def test_two_primaries_that_refuse_each_other_both_report_it() -> None:
         assert peer["last_handshake"]["both_primary"]
 
 
+def test_two_primaries_that_refuse_each_other_advise_a_demotion_before_the_resync() -> None:
+    pair = restored_pair()
+    pair.cut()
+    pair.run()
+    assert promote(pair.beta, PromoteRequest(lose_data=True)) == ""
+    pair.connect()
+    pair.run()
+    for node in pair.nodes:
+        advice = node.volume.status()["next"]
+        assert 0 <= advice.find("replctl demote r0") < advice.find("--full")
+
+
 def test_a_restored_backup_becomes_a_new_copy_of_the_same_blocks() -> None:
     pair = restored_pair()
     assert pair.beta.peer_state.phase is Phase.REFUSED
