@@ -20,7 +20,7 @@ from repl.messages.steps import Advice, Step
 
 if TYPE_CHECKING:
     from repl.api.declaration import Command
-    from repl.api.schema import VolumeStatus
+    from repl.api.schema import ProblemStatus, VolumeStatus
 
 READ_TIMEOUT_S = 10.0
 """How long the daemon may take to respond to a query before it counts as unreachable."""
@@ -47,8 +47,16 @@ def holder_socket_path(control_path: str) -> str:
     return f"{control_path}.hold"
 
 
+def former_volume_refusal(name: str, namesake: ProblemStatus) -> errors.Refused:
+    """Return the error for a command about this node's replica, if that is of a former volume."""
+    what = f"This node has no replica of the present {name}."
+    return errors.Refused(what, namesake["why"], Advice.from_json(namesake), code="FORMER_VOLUME")
+
+
 def require_here(volume: dict[str, Any]) -> dict[str, Any]:
     """Return a volume's status, unless it is another node's. Raises Refused."""
+    if namesake := volume.get("namesake"):
+        raise former_volume_refusal(volume["name"], namesake)
     if node := volume.get("answered_by"):
         # A Tab completion uses this module, and has no time for these.
         from repl.api.commands import no_replica_here
@@ -80,7 +88,8 @@ class Client:
     def status_with(self, name: str) -> dict[str, Any]:
         """Return this node's status, or if only other nodes have the volume, that of one."""
         status = self.status()
-        if "cluster" not in status or any(each["name"] == name for each in status["volumes"]):
+        own = [each["name"] for each in status["volumes"] if not each.get("is_former")]
+        if "cluster" not in status or name in own:
             return status
         return self._request("GET", f"/v1/status?{urlencode({'volume': name})}")
 

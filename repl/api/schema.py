@@ -980,6 +980,12 @@ class VolumeStatus(TypedDict):
     blocked_handover: NotRequired[
         Annotated[ProblemStatus, "Only while a client keeps a move or a drain from switching it."]
     ]
+    is_former: NotRequired[
+        Annotated[bool, "Only for a deleted or renamed volume whose name another one has by now."]
+    ]
+    namesake: NotRequired[
+        Annotated[ProblemStatus, "Only while the asked node keeps a former volume of this name."]
+    ]
     answered_by: NotRequired[
         Annotated[str, "Only from a node without a replica: the node whose status this is."]
     ]

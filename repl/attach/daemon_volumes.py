@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from repl.api.client import ACTION_TIMEOUT_S, Client
+from repl.api.client import ACTION_TIMEOUT_S, NODES_AWAY, Client
 from repl.api.commands import Demote, MetadataDump, Promote
 from repl.api.schema import VolumeStatus
 from repl.api.status import clients_that_hold, read_node, read_volume
@@ -32,6 +32,20 @@ class DaemonVolumes:
             raise from_json(fields["problem"])
         return read_volume(fields)["role"]
 
+    def _replica(self, volume: str) -> VolumeStatus:
+        """Return the status of the replica under a local device, even if it is a former volume."""
+        try:
+            found = read_volume(self._client.volume(volume))
+        except ReplError as error:
+            if error.code in NODES_AWAY and (former := self._former(volume)):
+                return former
+            raise
+        return (self._former(volume) or found) if "namesake" in found else found
+
+    def _former(self, volume: str) -> VolumeStatus | None:
+        volumes = read_node(self._client.status())["volumes"]
+        return next((v for v in volumes if v["name"] == volume and v.get("is_former")), None)
+
     def primaries(self) -> list[str]:
         """Return the volumes of which this node is primary."""
         volumes = read_node(self._client.status())["volumes"]
@@ -43,7 +57,7 @@ class DaemonVolumes:
         """Return the export's clients other than `own_pid`; see `Volumes.other_clients`."""
         deadline_s = time.monotonic() + CLIENT_LEAVES_S
         while True:
-            found = read_volume(self._client.volume(volume))
+            found = self._replica(volume)
             others = _without(own_pid, own_clients, found, demoting)
             if not others or time.monotonic() > deadline_s:
                 return others
@@ -97,7 +111,7 @@ class DaemonVolumes:
 
     def generation(self, volume: str) -> int:
         """Return the current generation's id while this node is primary, else 0."""
-        found = read_volume(self._client.volume(volume))
+        found = self._replica(volume)
         if found["role"] != "primary":
             return 0
         try:

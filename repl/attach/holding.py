@@ -5,6 +5,7 @@ The command chooses between the local replica and a hold. The monitor acquires a
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import time
@@ -12,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from repl.api.client import Client, holder_socket_path
+from repl.api.client import Client, former_volume_refusal, holder_socket_path
 from repl.api.commands import Acquire, Release, Route
 from repl.api.schema import HolderStatus
 from repl.api.status import holders_of, is_in_sync, read_node, read_volume
@@ -75,6 +76,8 @@ class AnyVolumes(DaemonVolumes):
     def role(self, volume: str) -> str:
         """Return "primary" if the volume can be attached as it is."""
         status = read_volume(self._client.volume(volume))
+        if namesake := status.get("namesake"):
+            raise former_volume_refusal(volume, namesake)
         holders = holders_of(status)
         self.spin = status.get("spin", False)
         node = read_node(self._client.status())
@@ -125,6 +128,8 @@ class AnyVolumes(DaemonVolumes):
         With `take_over`, the hold of a second node ends, and this node's device keeps working.
         """
         record = self._folder(volume).load()
+        if record is not None and not record.holder:
+            self._refuse_former(volume)
         if record is None or not (self._needs_hold or (self._take_over and record.holder)):
             return
         me = self._client.status()["node"]
@@ -145,6 +150,14 @@ class AnyVolumes(DaemonVolumes):
         if self._take_over:
             # The status may be that of a replica which is behind, and could not ask its primary.
             self._confirm_alone(volume, me, record)
+
+    def _refuse_former(self, volume: str) -> None:
+        """Raise Refused if the device on this node's replica has a former volume's data."""
+        former = None
+        with contextlib.suppress(ReplError):  # a device that exists needs no daemon
+            former = self._former(volume)
+        if former is not None:
+            raise former_volume_refusal(volume, former["namesake"])
 
     def _confirm_alone(self, volume: str, me: str, record: Record) -> None:
         """Raise ReplError unless the primary knows only the hold of this device."""

@@ -131,7 +131,7 @@ def _told(volume: VolumeStatus, finding: Finding, now_s: float | None) -> list[S
     found = [Statement("Why", f"{each.rstrip('.')}.") for each in _BREAK.split(why) if each]
     if finding.what:
         found.insert(0, Statement("What", f"{finding.what}  [{finding.code}]"))
-    if not (is_stopped(volume) or worker_transition(volume)):
+    if not (is_stopped(volume) or worker_transition(volume) or volume.get("is_former")):
         label = "Why" if why else "Note"
         found += [each._replace(label=label) for each in remarks.remarks(volume, finding, now_s)]
         found += remarks.permits(volume, now_s)

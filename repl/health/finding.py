@@ -16,6 +16,7 @@ from repl.messages.steps import Advice, Steps
 
 #: Every cause, with its meaning. Within a level, a cause precedes those that may follow from it.
 CAUSES: Final = {
+    "former": "This node keeps a deleted or renamed volume whose name another one has by now.",
     "stopped": "The volume is stopped on this node.",
     "not-open": "The volume cannot be opened.",
     "split-brain": "The replicas have diverged.",

@@ -47,6 +47,7 @@ def judge_node(node: NodeStatus, now_s: float | None = None) -> Finding:
     worst = unhealthy[0][1]
     # A silent worker, or a slow peer that has every write so far, has not cost redundancy.
     exposed = [pair for pair in unhealthy if has_lost_redundancy(pair[0])]
+    exposed = [pair for pair in exposed if pair[1].cause != "former"]
     if worst.level is Level.CRITICAL or not exposed:
         alike = [volume["name"] for volume, found in unhealthy if _is_alike(found, worst)]
         what = OF_FAILOVER.get(worst.cause, worst.sentence)

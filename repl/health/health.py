@@ -85,11 +85,17 @@ REBOOT_S = 600.0
 
 def of_volume(volume: VolumeStatus) -> list[Finding]:
     """Return the findings about a volume, the worst first."""
+    namesake = volume.get("namesake")
+    if namesake and volume.get("is_former"):
+        return [from_problem(DEGRADED, "former", namesake)]
     if is_stopped(volume):
         return [from_worker(volume, DEGRADED, "stopped", "stopped on this node")]
     found = ranked(finding for rule in _RULES for finding in rule(volume))
     if node := volume.get("answered_by"):
-        return [replace(each, steps=each.advice.commands_on(node)) for each in found]
+        found = [replace(each, steps=each.advice.commands_on(node)) for each in found]
+    if namesake:
+        sentence = f"This is the present {volume['name']}, as {node} sees it. {namesake['why']}."
+        found.append(Finding(NOTE, "former", sentence, code=namesake["code"]))
     return found
 
 

@@ -25,6 +25,8 @@ Line = tuple[str, str]
 
 def lines(volume: VolumeStatus) -> list[Line]:
     """Return one line for each thing that the volume has, such as a device or services."""
+    if volume.get("is_former"):  # the other lines have advice, whose commands mean the present one
+        return [("Device", text)] if (text := serving.device_line(volume)) else []
     texts = {
         "Change": three.change_line(volume),
         "Device": serving.device_line(volume),

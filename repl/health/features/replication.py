@@ -126,6 +126,8 @@ def has_lost_redundancy(volume: VolumeStatus) -> bool:
 
 def redundancy(volume: VolumeStatus) -> str:
     """Return how many replicas are known to be up-to-date now: "2 of 2 replicas up-to-date"."""
+    if volume.get("is_former"):
+        return "a former volume of this name"
     if has_diverged(volume):
         return "the replicas have diverged"
     if (state := copies.of_volume(volume)) is not None:

@@ -25,6 +25,11 @@ CODES = {
         error="The catalogue and a node's files have a volume of the same name.",
         remedy="Remove the table from the files and reload, or run `replctl delete VOL`.",
     ),
+    "FORMER_VOLUME": Code(
+        error="This node still has a deleted or renamed volume whose name another one has by now.",
+        remedy="End the use that `replctl status` names on this node, or run the command on a node "
+        "of the present volume.",
+    ),
     "STRAY_ENTRY": Code(
         error="The cluster has forgotten this volume, but an old copy of its catalogue still lists "
         "it.",

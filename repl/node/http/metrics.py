@@ -1051,6 +1051,8 @@ class VolumeCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         status = self._backend.last_status()
+        # Alerts group by the name, so a former volume's series would pass for the present one's.
+        status = status | {"volumes": [v for v in status["volumes"] if not v.get("is_former")]}
         return [metric.family(status) for metric in METRICS]
 
 

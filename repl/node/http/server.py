@@ -168,7 +168,9 @@ class ControlServer:
         volume = request.query.get("volume")
         if volume:
             # Raise NoSuchThing for an unknown volume, whose stream would stay empty forever.
-            require_here(dict(await self._backend.volume(volume)))
+            status = await self._backend.volume(volume)
+            if "namesake" not in status:  # the former volume's events are here
+                require_here(dict(status))
         return await self._streams.serve(request)
 
     async def _version(self, _request: web.Request) -> web.Response:

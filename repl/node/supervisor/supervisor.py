@@ -25,15 +25,8 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import repl
-from repl.api.client import holder_socket_path
-from repl.api.commands import (
-    Acquire,
-    Grow,
-    SnapshotCreate,
-    SnapshotDelete,
-    SnapshotList,
-    SnapshotRollback,
-)
+from repl.api.client import former_volume_refusal, holder_socket_path
+from repl.api.commands import Acquire, VerifyRun
 from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
@@ -47,7 +40,7 @@ from repl.config.settings import Config
 from repl.health import health
 from repl.health.finding import Level
 from repl.health.headline import judge_node
-from repl.messages.errors import NoSuchThing, ReplError
+from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.messages.events import ERROR, INFO, WARNING, event
 from repl.node.http.event_ring import EVENTS_MAX, EventRing
 from repl.node.http.events import EventStreams
@@ -58,7 +51,7 @@ from repl.node.supervisor import commands, file_work
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of, snapshot_devices_on
 from repl.node.supervisor.backups.covered import CoveredVolumes
-from repl.node.supervisor.catalogue import advising
+from repl.node.supervisor.catalogue import advising, namesakes
 from repl.node.supervisor.catalogue.host import Host
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.participant import Participant
@@ -101,14 +94,6 @@ from repl.system.background import spawn
 NBD_MODE: Final = 0o660
 
 _T = TypeVar("_T")
-#: These mean the volume that has the name now. Others are needed to let an earlier one go.
-_FOR_THE_PRESENT_VOLUME: Final = (
-    Grow,
-    SnapshotCreate,
-    SnapshotDelete,
-    SnapshotList,
-    SnapshotRollback,
-)
 
 
 async def _accept_listing(_address: str) -> bool:
@@ -437,11 +422,15 @@ class Supervisor:
 
     def _last_shown(self, name: str) -> VolumeStatus | None:
         worker = self.workers.get(name)
-        return None if worker is None else self._shown(worker.last_volume())
+        if worker is None or self._is_former(name):
+            return None
+        return self._shown(worker.last_volume())
 
     async def status_with(self, name: str) -> NodeStatus:
         relay = self._relay(name)
         status = await (self._advised(name, relay.status()) if relay else self.status_here())
+        if relay:
+            status["volumes"] = [self._beside_former(each, name) for each in status["volumes"]]
         return await self._with_present_holds(status)
 
     async def _with_present_holds(self, status: NodeStatus) -> NodeStatus:
@@ -454,7 +443,7 @@ class Supervisor:
         volume = await (self._advised(name, relay.volume()) if relay else self.volume_here(name))
         if self._config.cluster is None:
             return volume
-        return await with_present_holds(volume, self.remote_nodes)
+        return await with_present_holds(self._beside_former(volume, name), self.remote_nodes)
 
     async def run(self, command: Command, name: str = "", caller_fd: int | None = None) -> Message:
         if isinstance(command, Acquire) and command.node == self._config.node.name:
@@ -463,21 +452,39 @@ class Supervisor:
         return await self._run_anywhere(command, name, caller_fd)
 
     async def _run_anywhere(self, command: Command, name: str, caller_fd: int | None) -> Message:
-        if self._would_reach_former_volume(command, name) and (nodes := self.locate(name)):
-            return await Relay(self.remote_nodes, name, nodes).run(command, caller_fd)
+        if self._is_former(name):
+            if self._is_for_former(command, name):
+                return await self.run_here(command, name, caller_fd)
+            is_local = command.is_local or (isinstance(command, VerifyRun) and command.alone)
+            refusal = former_volume_refusal(name, self._namesake(name))
+            # A device of the present volume would count as a use of the former one. On this code,
+            # the Proxmox plugin detaches the former one's snapshots and tries again.
+            if isinstance(command, Acquire) and command.node == self._config.node.name:
+                raise Refused(refusal.what, refusal.why, refusal.advice, code="VOLUME_BUSY")
+            if is_local or not self.locate(name):
+                raise refusal
         if relay := self._relay(name, unless_joined=not command.is_local):
             return await relay.run(command, caller_fd)
         return await self.run_here(command, name, caller_fd)
 
-    def _would_reach_former_volume(self, command: Command, name: str) -> bool:
-        """Return whether the command would act here on an earlier volume of the name.
-
-        A reader can keep that replica for any time.
-        """
+    def _is_former(self, name: str) -> bool:
+        """Return whether this node runs an earlier volume of the name. A client can keep it so."""
         participant = self._participant
-        if participant is None or not isinstance(command, _FOR_THE_PRESENT_VOLUME):
-            return False
-        return participant.is_superseded(name)
+        return participant is not None and name in self.workers and participant.is_superseded(name)
+
+    def _is_for_former(self, command: Command, name: str) -> bool:
+        former = self.workers[name].last_volume()
+        return namesakes.is_for_former(command, former, self._config.node.name)
+
+    def _namesake(self, name: str) -> ProblemStatus:
+        """Return the problem of a volume for which `_is_former` holds."""
+        return self._completed(self.workers[name].last_volume())["namesake"]
+
+    def _beside_former(self, volume: VolumeStatus, name: str) -> VolumeStatus:
+        """Add to the status of the volume `name` that this node keeps an earlier one."""
+        if volume["name"] != name or not self._is_former(name):
+            return volume
+        return _with_health(volume | {"namesake": self._namesake(name)})
 
     async def _advised(self, name: str, relayed: Awaitable[_T]) -> _T:
         """Await a relayed query. If no replica answers, its error gets the cluster's advice."""
@@ -496,7 +503,7 @@ class Supervisor:
             unless_joined and participant is not None and participant.advisor.is_newcomer(name)
         )
         is_here = worker and (not is_coming or worker.last_volume()["disk_state"] == "up-to-date")
-        if not name or is_here:
+        if not name or (is_here and not self._is_former(name)):
             return None
         nodes = [node for node in self.locate(name) if node != self._config.node.name]
         return Relay(self.remote_nodes, name, nodes) if nodes else None
@@ -509,7 +516,7 @@ class Supervisor:
     async def run_here(self, command: Command, name: str, caller_fd: int | None) -> Message:
         if name:
             self._worker(name)
-        if self._would_reach_former_volume(command, name):
+        if self._is_former(name) and not self._is_for_former(command, name):
             what = f"there is no volume {name} on {self._config.node.name}"
             why = "it still has the replica of an earlier volume of that name"
             raise NoSuchThing(what, why, f"replctl list {name}")
@@ -621,6 +628,8 @@ class Supervisor:
     def _shown(self, volume: VolumeStatus) -> VolumeStatus:
         """Complete a status, and add the cluster's advice. The node's report must not have that."""
         volume = self._completed(volume)
+        if volume.get("is_former"):
+            return volume
         if (
             self._participant is not None
             and (told := self._participant.advisor.with_waits(volume)) is not volume

@@ -161,6 +161,11 @@ def test_scrape_counts_the_requests_of_the_lane_by_reason() -> None:
     assert ("repl_lane_carried_requests_total", "r1") not in found
 
 
+def test_a_former_volume_has_no_series(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(R0, "is_former", True)
+    assert not [key for key in asyncio.run(scraped()) if "r0" in key]
+
+
 def test_scrape_shows_the_io_limits_and_the_time_waited() -> None:
     found = asyncio.run(scraped())
     assert found[("repl_volume_iops_limit", "r0")] == 500

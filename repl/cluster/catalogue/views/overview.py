@@ -150,7 +150,7 @@ def of_disks(view: ClusterView, node: str) -> list[dict[str, Any]]:
     return found
 
 
-def _former_volume_in_use(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
+def former_volume_in_use(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     """Return why a node keeps an earlier volume of this name, and what to do, or nothing.
 
     The replicas know only that they are of different volumes, and would advise to overwrite one.
@@ -158,9 +158,10 @@ def _former_volume_in_use(view: ClusterView, entry: VolumeEntry) -> dict[str, An
     for replica in entry.placed:
         trouble = view.trouble_of_namesake(entry.name, replica)
         if trouble is not None and trouble.code == "VOLUME_IN_USE":
-            why = f"{replica.node} still has an earlier volume of this name. {trouble.why}"
+            why = f"{replica.node} still has an earlier volume of this name, which is in use there"
             end_use = "unmount or detach that volume and its snapshots. The rest needs no command"
-            return {"why": why, **Advice(Step(end_use, node=replica.node)).to_json()}
+            look = Step("to see what uses it", "replctl status")
+            return {"why": why, **Advice(end_use, look).on(replica.node).to_json()}
     return {}
 
 
@@ -195,7 +196,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     for trouble in filter(None, troubles):
         if not found["why"]:
             found |= {"why": trouble.why, **trouble.advice.to_json()}
-    found |= _former_volume_in_use(view, entry)
+    found |= former_volume_in_use(view, entry)
     advice = recovery.advise(view, entry)
     if len(primaries) > 1:
         found |= _two_primaries(entry.name, primaries)

@@ -373,6 +373,8 @@ class Backups:
     def _is_due(self) -> bool:
         if (schedule := self._schedule()) is None or self._attempt or self._work:
             return False
+        if self._subject().worker.gate.is_closing:  # its name may be another volume's by now
+            return False
         volume = self._subject().worker.last_volume()
         if not leads(self._node, volume, bool(self.tracker.theirs["store"])):
             return False

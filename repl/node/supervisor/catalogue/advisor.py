@@ -22,8 +22,8 @@ from repl.cluster.catalogue.model.reports import (
 )
 from repl.cluster.catalogue.recovery import recovery
 from repl.cluster.catalogue.views import overview, redundancy
-from repl.node.supervisor.attachment_status import holds_on
-from repl.node.supervisor.catalogue import addresses, reporting, thin_disks, waits
+from repl.node.supervisor.attachment_status import holds_on, snapshot_devices_on
+from repl.node.supervisor.catalogue import addresses, namesakes, reporting, thin_disks, waits
 from repl.node.supervisor.catalogue.duties import Duties
 from repl.node.supervisor.catalogue.host import Host
 from repl.node.supervisor.catalogue.pace import Pace
@@ -31,6 +31,7 @@ from repl.node.supervisor.catalogue.reconciler import Reconciler
 from repl.node.supervisor.catalogue.storage import Measured
 from repl.node.supervisor.catalogue.watch import Watch
 from repl.node.supervisor.reload.reloader import Reloader
+from repl.node.supervisor.workers.worker_process import WorkerProcess
 
 
 class Advisor:
@@ -45,6 +46,7 @@ class Advisor:
         watches: Mapping[str, Watch],
         pace: Pace,
         host: Host,
+        workers: Mapping[str, WorkerProcess],
     ) -> None:
         self._node = reloader.config.node.name
         self._reloader = reloader
@@ -55,6 +57,7 @@ class Advisor:
         self._watches = watches
         self._pace = pace
         self._host = host
+        self._workers = workers
         #: Whether the last exchange with etcd has read the other nodes' reports.
         self._has_reports = False
 
@@ -62,6 +65,8 @@ class Advisor:
         """Read the catalogue, and the reports only if the status needs them. Raises Refused."""
         needs_reports = any(map(self._may_need_recovery, self._reconciler.held))
         needs_reports |= any(each.is_thin and each.warning for each in self._measured.disks)
+        statuses = (each.last_volume() for each in self._workers.values())
+        needs_reports |= any(map(namesakes.refused_peers, statuses))
         view = await self._copy.refresh(with_reports=needs_reports)
         self._has_reports = needs_reports
         return view
@@ -101,6 +106,8 @@ class Advisor:
     def with_advice(self, status: VolumeStatus) -> VolumeStatus:
         """Return the status of a catalogue's volume, with its group and advice on its move."""
         name = status["name"]
+        if self._reconciler.is_superseded(name):
+            return self._as_former(status)
         move = entry.move if (entry := self._reconciler.held.get(name)) else None
         successor = move.newcomer.node if move and move.leaving == self._node else ""
         if entry is not None and (change := redundancy.change_of(entry)):
@@ -116,9 +123,20 @@ class Advisor:
             if disk is not None and disk.is_thin and disk.warning is None:
                 self._pace.measure_soon()
             status = thin_disks.with_way_out(status, disk)
+        if entry is not None and namesakes.refused_peers(status):
+            view = self._copy.view() if self._has_reports and self._copy.is_fresh else None
+            status = namesakes.beside_former(status, catalogue.current(entry), view)
         return reporting.with_move_advice(
             status, node=self._node, is_newcomer=self.is_newcomer(name), successor=successor
         )
+
+    def _as_former(self, status: VolumeStatus) -> VolumeStatus:
+        name = status["name"]
+        entry = self._copy.catalogue.volumes.get(self._reconciler.held[name].id)
+        devices = snapshot_devices_on(Path(self._reloader.config.node.control).parent)
+        trouble = self._reconciler.troubles.get(name)
+        problem = namesakes.problem_of(status, entry, self._node, devices, trouble)
+        return namesakes.as_former(status, problem)
 
     def with_waits(self, status: VolumeStatus) -> VolumeStatus:
         """Add what holds up a volume's move or handover. The node's report has that already."""
@@ -152,7 +170,12 @@ class Advisor:
         }
 
     def _troubles(self, report: NodeReport) -> list[Trouble]:
-        found = list(self._reconciler.troubles.values())
+        # The status of a former volume tells what uses it, and which volume that is.
+        found = [
+            trouble
+            for name, trouble in self._reconciler.troubles.items()
+            if not (trouble.code == "VOLUME_IN_USE" and self._reconciler.is_superseded(name))
+        ]
         found += [each.rebuild_trouble for each in self._watches.values() if each.rebuild_trouble]
         found += [t for n, t in self._duties.troubles.items() if n in self._duties.failed_switches]
         found += [k.trouble for k in report.wastebasket if k.trouble and k.trouble.is_final]

@@ -82,7 +82,9 @@ class Participant:
             reloader, volumes, reconciler, wastebasket, duties, measured, host
         )
         watches = self._reporter.watches
-        self.advisor = Advisor(reloader, reconciler, duties, measured, watches, pace, host)
+        self.advisor = Advisor(
+            reloader, reconciler, duties, measured, watches, pace, host, volumes.workers
+        )
 
         # Those that write to etcd.
         self._publisher = Publisher(self.node, self.copy)
@@ -246,7 +248,8 @@ class Participant:
             return ()
 
         def rank(node: str) -> tuple[bool, bool]:
-            report = view.reports[node].replicas.get(name) if view.is_up(node) else None
+            replica = entry.replica_on(node)
+            report = view.report_of(name, replica) if replica else None
             return not (report and report.is_serving), node not in entry.nodes or report is None
 
         return tuple(sorted((r.node for r in entry.placed if r.node != self.node), key=rank))

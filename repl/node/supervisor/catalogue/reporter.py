@@ -87,7 +87,7 @@ class Reporter:
         entry = reconciler.held.get(name) if reconciler.is_running(name) else None
         status = self._host.complete(last)
         report = self._report_of(status, entry)
-        if entry is not None and reconciler.is_doomed(entry):
+        if entry is not None and (reconciler.is_doomed(entry) or reconciler.is_superseded(name)):
             return report
         self._duties.look_after(entry, status, handovers.due(view, entry, self._node, report))
         if entry is not None:

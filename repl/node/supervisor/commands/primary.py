@@ -50,7 +50,8 @@ def _primary_peer(volume: VolumeStatus) -> str:
 
 async def locate(call: Call, name: str) -> str:
     """Return the primary of any volume, or else a node with a replica. Raises NoSuchThing."""
-    nodes = [call.config.node.name] if name in call.volumes.workers else []
+    is_former = call.participant is not None and call.participant.is_superseded(name)
+    nodes = [call.config.node.name] if name in call.volumes.workers and not is_former else []
     nodes += call.participant.locate(name) if call.participant else ()
     if not nodes:
         raise NoSuchThing(f"There is no volume {name[:64]}.", "no node has it", "replctl list")
@@ -58,6 +59,8 @@ async def locate(call: Call, name: str) -> str:
     for node in nodes:
         with contextlib.suppress(ReplError):
             volume = await status_on(call, node, name)
+            if volume.get("is_former"):
+                continue
             if found := node if volume["role"] == "primary" else _primary_peer(volume):
                 return found
             answering.append(node)

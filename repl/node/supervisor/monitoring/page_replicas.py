@@ -73,6 +73,10 @@ class PageReplicas:
         if self.cluster is None:
             return {}
         view = self.cluster()
+        if (entry := view.catalogue.named(name)) is not None:
+            # By the replicas' ids, because a node may still run an earlier volume of this name.
+            found = {each.node: view.report_of(name, each) for each in entry.named_replicas}
+            return {n: each.is_serving for n, each in found.items() if each and n != self.node}
         return {
             node: report.replicas[name].is_serving
             for node, report in view.reports.items()

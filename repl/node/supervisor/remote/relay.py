@@ -67,7 +67,9 @@ class Relay:
 
         async def ask(node: str) -> NodeStatus:
             status = await self._remote.status(node)
-            if all(each["name"] != self._name for each in status["volumes"]):
+            if all(
+                each["name"] != self._name or each.get("is_former") for each in status["volumes"]
+            ):
                 raise NoSuchThing(f"there is no volume {self._name} on {node}")
             for each in status["volumes"]:
                 each["answered_by"] = node
@@ -78,6 +80,8 @@ class Relay:
     async def volume(self) -> VolumeStatus:
         async def ask(node: str) -> VolumeStatus:
             volume = await self._remote.volume(node, self._name)
+            if volume.get("is_former"):
+                raise NoSuchThing(f"there is no volume {self._name} on {node}")
             return relayed_from(node, volume) | {"answered_by": node}
 
         return await self._first(ask, is_query=True)
