@@ -365,7 +365,7 @@ class VolumeSettings:
         kinds.FLAG,
         "Store a checksum (digest) for each block in `state_dir`, so that a verify can name and "
         "[heal](../operations/verify.md) a damaged replica. They take 0.08 % of the data's size. "
-        "`false` deletes them, and the nodes may differ.",
+        "`false` deletes them, unless the replica has damaged blocks. The nodes may differ.",
         default=True,
     )
     read_check: str = setting(

@@ -56,6 +56,8 @@ def _missing(peer: Peer) -> Reason:
         return peer.reason("awaits-peer-apply")
     if source.reading:
         return reason("awaits-read")
+    if source.waits_for_heal:
+        return peer.reason("awaits-heal")
     if source.waits_for_writes:
         return reason("awaits-writes")
     if source.waits_for_own_sync:

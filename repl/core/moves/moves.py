@@ -518,6 +518,8 @@ class Moves(Feature):
                 "rate_limit_bytes_per_s": volume.throttle.limit(extra.status.throttle),
             }
             cause = self._why_no_swap(extra) if _is_copied(extra) else None
+            if cause is None and _is_copied(extra) and not self._zeroes.are_known_to(extra):
+                cause = extra.reason("newcomer-records-loss")
             if cause is None or cause.name == "newcomer-lacks-snapshots":
                 state = "copying"
             why = cause or (extra.reason("newcomer-slow") if self._was_slow else why)

@@ -739,7 +739,12 @@ class Source:
     @property
     def reading(self) -> bool:
         """Whether a chunk is being read from this node's disk."""
-        return bool(self._chunks or self._unreadable)
+        return bool(self._chunks)
+
+    @property
+    def waits_for_heal(self) -> bool:
+        """Whether a chunk with a damaged block waits for a check with the other replicas."""
+        return bool(self._unreadable)
 
     @property
     def waits_for_writes(self) -> bool:

@@ -156,18 +156,32 @@ class Digests:
             then(self._wanted(request.offset, is_alone=bool(request.detail)))
         elif step in (VerifyStep.SCAN, VerifyStep.EXAMINE):
             self._scan(request, is_valid, then)
-        elif step is VerifyStep.ADOPT and self._coverage.is_on and self.is_target:
-            # The old digests must go even if the file cannot be written.
-            for span in request.spans:
-                self._coverage.uncover(*span)
-            self._adopt(request)
-            self._volume.commits.request(lambda: then(VerifyResult()), with_maps=True)
+        elif step is VerifyStep.ADOPT and self.is_target:
+            self._record_loss(request, then)
         else:
             if step is VerifyStep.ADOPT:
                 self._adopt(request)
             else:
                 self._accept(request)
             self._answer_in_time(not request.length, lambda: then(VerifyResult()))
+
+    def _record_loss(self, request: VerifyRequest, then: Then) -> None:
+        """Keep the loss rule: store the digests of blocks that a resync leaves out, or decline."""
+        volume = self._volume
+        # Nothing else tells these blocks from data, so this overrides `digests = false`.
+        self.configure(True)
+        # The old digests must go even if the file cannot be written.
+        for span in request.spans if self._coverage.is_on else ():
+            self._coverage.uncover(*span)
+        self._adopt(request)
+
+        def on_batch_ended() -> None:
+            # A consistent target can be promoted anyway, and clients may wait for its resync.
+            is_declined = bool(self.error) and volume.record.inconsistent
+            answer = partial(then, VerifyResult(is_declined=is_declined))
+            volume.commits.request(answer, with_maps=True)
+
+        self._answer_in_time(True, on_batch_ended)
 
     @property
     def is_target(self) -> bool:

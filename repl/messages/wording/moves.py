@@ -14,6 +14,8 @@ TEMPLATES: dict[str, Template | str] = {
     "newcomer-slow": "{peer} has synced too slowly to join without holding clients back",
     "newcomer-lacks-snapshots": "{peer} has yet to fetch these snapshots: {names:, }. If that "
     "lasts, it has no space for them, or they are damaged on both nodes and must be deleted",
+    "newcomer-records-loss": "{peer} has yet to record which blocks are lost. If that lasts, it "
+    "cannot write to its state_dir; run replctl status {volume} on {peer}",
     "move-needs-peer": "{peer} is not in sync, and a move never runs on one replica",
     "move-awaits-switch": "the services are still starting on {node}",
     "move-needs-repair": "the replicas differ, and {peer} may hold the only good copy; see "

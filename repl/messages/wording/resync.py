@@ -34,6 +34,8 @@ TEMPLATES: dict[str, Template | str] = {
     "awaits-peer-sync": "waiting for {peer}'s disk: a sync there has not ended",
     "awaits-peer-apply": "waiting for {peer} to apply what was sent",
     "awaits-read": "waiting for this node's disk: a read has not ended",
+    "awaits-heal": "waiting for {peer} to supply a damaged block, or to record it as lost. If that "
+    "lasts, it cannot write to its state_dir; run replctl status {volume} on {peer}",
     "awaits-writes": "waiting for writes to the same blocks to end",
     "awaits-sync": "waiting for this node's disk: a sync has not ended",
     "awaits-promotion": "{peer} is no longer a peer, but may still be primary, so the resync has "

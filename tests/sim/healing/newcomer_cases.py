@@ -21,6 +21,7 @@ from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, paired
 from tests.sim.healing.checker import disk_of, work_of
+from tests.sim.healing.work import OFF
 from tests.sim.ledger import OpKind
 from tests.sim.node import Node
 from tests.sim.verifying.seeds import run_order
@@ -258,6 +259,50 @@ def the_state_dir_of_the_newcomer_is_nearly_full(rebuild: Rebuild) -> None:
     rebuild.kill_at_the_swap(rebuild.staying)
     rebuild.force_newcomer()
     rebuild.expect_failed_read()
+
+
+@rebuild_case
+def the_newcomer_keeps_no_digests(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    work_of(rebuild.newcomer).mode = OFF
+    rebuild.send_zeroes()
+    rebuild.kill_at_the_swap(rebuild.staying)
+    rebuild.force_newcomer()
+    rebuild.expect_failed_read()
+
+
+@rebuild_case
+def the_newcomer_restarts_without_digests(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    rebuild.send_zeroes()
+    rebuild.kill_at_the_swap(rebuild.staying, rebuild.newcomer)
+    work_of(rebuild.newcomer).mode = OFF
+    rebuild.newcomer.start()
+    rebuild.force_newcomer()
+    rebuild.expect_failed_read()
+
+
+@rebuild_case
+def the_newcomer_cannot_write_its_digests_for_a_while(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    work_of(rebuild.newcomer).refuses_digests = True
+    rebuild.send_zeroes()
+    rebuild.pair.scenario.run(10.0)
+    work_of(rebuild.newcomer).refuses_digests = False
+    rebuild.kill_at_the_swap(rebuild.staying)
+    rebuild.force_newcomer()
+    rebuild.expect_failed_read()
+
+
+@rebuild_case
+def the_status_says_that_the_newcomer_cannot_write_its_digests(rebuild: Rebuild) -> None:
+    rebuild.pair.checker.plant(rebuild.staying, AT, 1)
+    work_of(rebuild.newcomer).refuses_digests = True
+    rebuild.send_zeroes()
+    rebuild.pair.scenario.run(10.0)
+    status = rebuild.staying.core.query(queries.move, "")
+    if status["state"] != "waiting" or "state_dir" not in status["why"]:
+        raise Violation(Rule.MOVE, f"the status does not say why the move waits: {status}")
 
 
 @rebuild_case
