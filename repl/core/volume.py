@@ -476,7 +476,8 @@ class Volume:
         """Report a `CopyJob` whose `data` differs from the stored digests in these spans."""
         source = self._source_for(peer)
         if source is not None:
-            source.chunk_damaged(number, data, spans, self.verification.urgent.heal)
+            heal, rescue = self.verification.urgent.heal, self.verification.rescue.ask
+            source.chunk_damaged(number, data, spans, heal, rescue)
 
     def has_damage(self, offset: int, length: int) -> bool:
         """Return whether a range has a block that is listed as damaged on this replica."""

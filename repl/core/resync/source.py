@@ -117,7 +117,9 @@ class Source:
         self._unreadable: list[Span] = []
         #: The offsets of the damaged blocks that the target could not supply.
         self._lost: set[int] = set()
-        #: How often a newcomer has been sent zeroes for such blocks.
+        #: Those of them that a newcomer may have intact, and for which it gets no zeroes.
+        self._spared: set[int] = set()
+        #: How often a newcomer has been sent a chunk without its lost blocks.
         self.zeroed_chunks = 0
         #: Reservations that were requested and not yet released, whether granted or not.
         self._reserved: list[Reservation] = []
@@ -482,6 +484,7 @@ class Source:
         data: bytes,
         spans: list[Span],
         heal: Callable[[list[Span], Callable[[list[Span]], None]], None],
+        rescue: Callable[[Peer, list[Span], Callable[[set[int], set[int]], None]], None],
     ) -> None:
         """Have the damaged blocks of a chunk healed and read it again, or send it without them."""
         chunk = self._chunks.get(number)
@@ -496,8 +499,11 @@ class Source:
         if is_postponed or self._lost.issuperset(_blocks_of(spans)):
             chunk.parts = _parts_around(chunk.offset, data, spans)
             if self._is_newcomer:
-                # A blank newcomer has nothing to keep, and its digests would call its zeroes right.
-                chunk.parts += [(offset, bytes(length)) for offset, length in spans]
+                # The digests of a blank newcomer would call its zeroes right.
+                spared = [(at, BLOCK_BYTES) for at in self._spared.intersection(_blocks_of(spans))]
+                mask = mask_of(chunk.offset, spans) & ~mask_of(chunk.offset, spared)
+                zeroed = spans_of(chunk.offset, len(data), mask)
+                chunk.parts += [(offset, bytes(length)) for offset, length in zeroed]
                 self.zeroed_chunks += 1
             self.chunk_read(number, 0, None)
             if is_postponed:
@@ -507,9 +513,16 @@ class Source:
         assert failed is not None
         retry = failed[2]
 
-        def on_healed(lost: list[Span]) -> None:
-            self._lost.update(_blocks_of(lost))
+        def give_up(lost: set[int], spared: set[int]) -> None:
+            self._lost |= lost
+            self._spared |= spared
             retry()
+
+        def on_healed(lost: list[Span]) -> None:
+            if lost and self._is_newcomer and self._peer.source is self:
+                rescue(self._peer, lost, give_up)
+            else:
+                give_up(set(_blocks_of(lost)), set())
 
         heal(spans, on_healed)
 

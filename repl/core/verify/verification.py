@@ -41,6 +41,7 @@ from repl.core.verify.partial_writes import PartialWrites
 from repl.core.verify.pieces import Pieces
 from repl.core.verify.replica import LocalReplica
 from repl.core.verify.replicas import Replicas
+from repl.core.verify.rescue import Rescue
 from repl.core.verify.sectors import Sectors
 from repl.core.verify.state import VerifyState
 from repl.core.verify.sweep import Sweep
@@ -94,7 +95,8 @@ class Verification(Feature):
         self._alone.replicas.on_term_ended = partial(self._on_term_ended, self._alone)
         self._links = Links(volume, self.replica, writes, self._on_term_ended)
         self.urgent = Urgent(volume, self._links, self._alone, self._activate, self._note)
-        self.zeroes = Zeroes(volume, self.replica)
+        self.zeroes = Zeroes(volume, self.replica, writes)
+        self.rescue = Rescue(volume, self.state, self.zeroes, self._activate, self._note)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
         self.checked_reads = CheckedReads(volume, self.state, self.urgent, self._note)
         writes.heals.healer = PartialWrites(volume, self.state, lambda: self.results, self.urgent)
@@ -118,7 +120,8 @@ class Verification(Feature):
 
     @property
     def _all_checks(self) -> list[Pieces]:
-        return [*self._links.checks, self._alone]
+        with_newcomer = [] if self.zeroes.checks is None else [self.zeroes.checks]
+        return [*self._links.checks, self._alone, *with_newcomer]
 
     @property
     def _replica_count(self) -> int:
@@ -351,10 +354,11 @@ class Verification(Feature):
         """End the term as soon as its conditions change. Called in each turn while `is_active`."""
         for checks in self._all_checks:
             checks.replicas.check_term()
+        self.rescue.poll()
         overtaking.begin_checks(self._volume, self._writes, self._links.checks, self._alone)
         is_checking = any(checks or checks.replicas.is_busy for checks in self._all_checks)
         # A background pass rests nearly always, and a poll would then only slow the clients.
-        self.is_active = is_checking or bool(self._sweep)
+        self.is_active = is_checking or bool(self._sweep) or self.rescue.is_running
 
     def tick(self) -> None:
         """Watch the time limit and the reservations, share the progress, and resume the work."""

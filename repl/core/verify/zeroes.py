@@ -17,8 +17,10 @@ from typing import Final
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.verify_jobs import VerifyResult
+from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import Peer, ResyncObserver, VolumeState
 from repl.core.verify.pair import Pair
+from repl.core.verify.pieces import Pieces
 from repl.core.verify.replica import LocalReplica
 from repl.core.verify.requests import PIECE_BYTES_MAX, VerifyRequest, VerifyStep, stored_of
 from repl.core.wire import Frame
@@ -30,10 +32,13 @@ RETRY_S: Final = 0.5
 class Zeroes:
     """The staying node's side. The newcomer's is `LocalReplica._list_zeroes`."""
 
-    def __init__(self, volume: VolumeState, replica: LocalReplica) -> None:
+    def __init__(self, volume: VolumeState, replica: LocalReplica, writes: ClientWrites) -> None:
         self._volume = volume
         self._replica = replica
+        self._writes = writes
         self._pair: Pair | None = None
+        #: The checks of this replica against the newcomer's, for `Rescue`.
+        self.checks: Pieces | None = None
         self._procedure = Procedure()
         self._retry_at_s = 0.0
         #: The resync of whose zeroes the newcomer has been told, and its `zeroed_chunks` then.
@@ -51,14 +56,24 @@ class Zeroes:
         """Return whether an attempt runs, and keeps the swap back. A missing digest ends it."""
         return self._procedure.is_running and not self.are_known_to(newcomer)
 
-    def tell(self, newcomer: Peer) -> None:
-        """Begin or continue to tell a newcomer whose copy is complete. Call it in each turn."""
-        if self._pair is None or self._pair.peer is not newcomer:
+    def checks_with(self, newcomer: Peer) -> Pieces:
+        """Return the checks with this newcomer. They share their terms with the telling."""
+        if self.checks is None or self.checks.replicas.other is not newcomer:
             self.forget()
             self._pair = Pair(newcomer, self._replica)
-            self._pair.on_term_ended = self._procedure.abort
-        if not self._pair.check_term():
+            self.checks = Pieces(self._pair, self._writes)
+            self._pair.on_term_ended = partial(self._on_term_ended, self.checks)
+        return self.checks
+
+    def _on_term_ended(self, checks: Pieces) -> None:
+        self._procedure.abort()
+        checks.abort()
+
+    def tell(self, newcomer: Peer) -> None:
+        """Begin or continue to tell a newcomer whose copy is complete. Call it in each turn."""
+        if not self.checks_with(newcomer).replicas.check_term():
             return
+        assert self._pair is not None
         if not self._procedure.is_running and self._volume.now >= self._retry_at_s:
             self._retry_at_s = self._volume.now + RETRY_S
             self._procedure.start(self._tell(self._pair))
@@ -74,6 +89,7 @@ class Zeroes:
         if self._pair is not None:
             self._pair.end_term()
         self._pair = None
+        self.checks = None
         self._told = None
 
     def _tell(self, pair: Pair) -> Steps:

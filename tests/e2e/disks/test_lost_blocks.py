@@ -12,6 +12,8 @@ from tests.e2e.cluster.test_moves import begin_move
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.disks.test_disk_errors import has_failed
 from tests.e2e.snapshots import steps
+from tests.e2e.verify.test_damage import block_at, block_of, start_covered
+from tests.e2e.verify.test_verify import UNSAMPLED, damage, verify
 from tests.support import libnbd
 from tests.support.daemon import MIB, Node, VolumeSpec
 from tests.support.failing_disk import FailingDisk
@@ -80,3 +82,36 @@ def test_the_zeroes_of_a_newcomer_do_not_replace_the_lost_block() -> None:
             begin_move(alpha, beta, gamma, is_replacement=True)
             wait_move(alpha, "done")
             assert block_on(alpha) in (None, written)
+
+
+def test_a_newcomer_without_digests_does_not_serve_its_zeroes() -> None:
+    with Trio.make(WITH_DIGESTS) as trio:
+        alpha, beta, gamma = trio.alpha, trio.beta, trio.gamma
+        gamma.volumes = (WITHOUT_DIGESTS,)
+        gamma.write_config()
+        with lost_on_alpha(trio.pair(alpha, beta)):
+            begin_move(alpha, beta, gamma, is_replacement=True)
+            wait_move(alpha, "done")
+            alpha.stop()
+            gamma.stop()
+            gamma.start()
+            gamma.promote("r0", "--peer-dead", "alpha")
+            with steps.connected(gamma) as handle:
+                handle.pread(BLOCK, 0)
+            assert block_on(gamma) is None
+
+
+def test_a_newcomer_heals_a_block_that_was_damaged_after_its_copy() -> None:
+    with Trio.make(WITH_DIGESTS) as trio:
+        alpha, beta, gamma = trio.alpha, trio.beta, trio.gamma
+        start_covered(trio.pair(alpha, beta))
+        damage(beta, UNSAMPLED)  # the move does not swap while this is listed
+        verify(alpha, exit_status=10)
+        begin_move(alpha, beta, gamma)
+        alpha.wait_volume(lambda v: "only good copy" in v["move"]["why"], "has copied all")
+        gamma.stop()
+        damage(alpha, UNSAMPLED)
+        verify(alpha, exit_status=10)
+        gamma.start(wait=False)
+        alpha.wait_volume(lambda v: "only good copy" in v["move"]["why"], "has copied all")
+        assert block_of(alpha, UNSAMPLED) == block_of(gamma, UNSAMPLED) == block_at(UNSAMPLED)

@@ -324,16 +324,43 @@ class Checker:
             if self._is_newcomer(target):
                 # It gets zeroes and lists them, even if the lost block was zeroes too.
                 self._spoiled[target.name].add(block)
+                self._even_out_spared(source, target, block)
                 continue
             self._left_out[self._resync_to(target)].add(block)
             span = slice(block, block + BLOCK_BYTES)
             if target.data.image[span] != source.data.image[span]:
                 self._spoiled[target.name].add(block)
 
+    def _even_out_spared(self, source: Node, newcomer: Node, block: int) -> None:
+        """Turn what a newcomer keeps in place of an unreadable block into flaws, if it is wrong."""
+        resync = getattr(source.core.state.extra, "source", None)
+        mine, theirs = disk_of(source), disk_of(newcomer)
+        if resync is None or block not in resync._spared or not mine.bad_in(block, BLOCK_BYTES):
+            return
+        for place in range(block, block + self._length(source, block), SECTOR_BYTES):
+            right = bytes(mine.image[place : place + SECTOR_BYTES])
+            if right != theirs.image[place : place + SECTOR_BYTES]:
+                shown = bytes(theirs.shown(place, SECTOR_BYTES))
+                theirs.overwrite_durably(place, right)
+                theirs.plant(place, Flaw(shown, self._world.clock.wall_clock_s, True))
+                theirs.allocated[place // BLOCK_BYTES] = 1
+                newcomer.evened_out.add(block)
+
+    def _check_not_zeroed(self, source: Node, newcomer: Node, offset: int, length: int) -> None:
+        """A newcomer gets no zeroes in place of a good copy that the source's digest proves."""
+        mine, theirs = disk_of(source), disk_of(newcomer)
+        for block in range(offset, offset + length, BLOCK_BYTES):
+            size = self._length(source, block)
+            right = mine.image[block : block + size]
+            is_good = theirs.shown(block, size) == right and not theirs.bad_in(block, size)
+            if is_good and any(right) and self.stored(source, block) == self._right(source, block):
+                raise Violation(Rule.SPREAD, f"{newcomer.name} gets zeroes for its good {block}")
+
     def on_sent(self, source: Node, target: Node, offset: int, data: bytes) -> bytes:
         """A resync sends data. Return it with a tag in place of each flaw."""
         disk, sent = disk_of(source), bytearray(data)
         if self._is_newcomer(target) and not any(data):
+            self._check_not_zeroed(source, target, offset, len(data))
             self._note_zeroed(disk, offset, len(data))
         for place in [at for at in disk.known if offset <= at < offset + len(data)]:
             part = slice(place - offset, place - offset + SECTOR_BYTES)

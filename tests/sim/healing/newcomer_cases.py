@@ -9,12 +9,15 @@ import json
 import random
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from unittest import mock
 
+from repl.core import actions as commands
 from repl.core import queries
 from repl.core.handshake import hello
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.moves.moves import Moves
 from repl.core.resync.source import Source
 from repl.core.verify.digests import Digests
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
@@ -308,6 +311,9 @@ def the_status_says_that_the_newcomer_cannot_write_its_digests(rebuild: Rebuild)
 @rebuild_case
 def the_lost_blocks_are_not_searched_in_each_turn_of_the_telling(rebuild: Rebuild) -> None:
     places = range(AT, AT + 40 * BLOCK_BYTES, 2 * BLOCK_BYTES)
+    # A blank newcomer would have a good copy of a block of zeroes.
+    seeds.ask(rebuild.pair.scenario, [(OpKind.WRITE, at, BLOCK_BYTES) for at in places], 30.0)
+    rebuild.pair.write(AT)
     for place in places:
         rebuild.pair.checker.plant(rebuild.staying, place, 1)
     rebuild.send_zeroes()
@@ -370,11 +376,150 @@ def the_newcomer_is_left_alone_before_a_background_pass(rebuild: Rebuild) -> Non
         rebuild.expect_failed_read()
 
 
+class Copied(Moving):
+    """A move whose newcomer has a good copy of the block at `AT`. `hold` keeps its swap back."""
+
+    def __init__(self, pair: Pair, hold: ExitStack, *, is_replacement: bool) -> None:
+        super().__init__(pair)
+        if is_replacement:
+            pair.lose_secondary()
+        hold.enter_context(mock.patch.object(Moves, "_swap", return_value=iter(())))
+        self.allow_swap = hold.close
+        pair.world.mover.is_reconciling = False
+        pair.world.mover.begin(self.staying, is_replacement=is_replacement, is_zeroes=True)
+        self._await_copy()
+
+    def _await_copy(self) -> None:
+        state = self.staying.core.state
+        self.pair.until(
+            lambda: state.extra and state.extra.source and state.extra.source.is_complete
+        )
+
+    def rot(self, *nodes: Node) -> None:
+        """Damage the block on these nodes, and have the staying node list it."""
+        for pattern, node in enumerate(nodes, 1):
+            self.pair.checker.plant(node, AT, pattern)
+        if self.pair.secondary.running:
+            run_order(self.pair.scenario, [self.staying], VerifyOrder())
+            return
+        self.staying.command(commands.StartVerify(VerifyOrder(is_alone=True)), lambda _: None)
+        self.pair.until(lambda: self.staying.core.damaged)
+        self.pair.scenario.run(2.0)
+
+    def restart(self) -> None:
+        """Restart the staying node, which then reads its listed blocks again."""
+        self.staying.stop()
+        self.pair.until(lambda: not self.staying.running)
+        self.staying.start()
+        self.pair.scenario.run(10.0)
+        if not self.staying.core.is_primary:
+            self.pair.world.promote(self.staying)
+        self._await_copy()
+
+    def reconnect(self) -> None:
+        core = self.staying.core
+        self.staying.turn(lambda: core.drop_peer(self.newcomer.name, "the link has failed"))
+        self._await_copy()
+
+    def expect_good_block(self, *nodes: Node) -> None:
+        for node in nodes:
+            disk = disk_of(node)
+            if disk.in_range(AT, BLOCK_BYTES) or disk.bad_in(AT, BLOCK_BYTES):
+                raise Violation(Rule.SPREAD, f"{node.name} has no good copy of byte {AT}")
+
+
+#: Each case, and whether its move is a replacement.
+COPIES: dict[str, tuple[Callable[[Copied], None], bool]] = {}
+
+
+def copied_case(*, is_replacement: bool = True) -> Callable[[Callable[[Copied], None]], None]:
+    def register(play: Callable[[Copied], None]) -> None:
+        COPIES[play.__name__] = play, is_replacement
+
+    return register
+
+
+@copied_case()
+def the_source_rots_before_a_new_connection(move: Copied) -> None:
+    move.rot(move.staying)
+    move.reconnect()
+    move.allow_swap()
+    move.finish()
+    move.pair.scenario.run(2.0)
+    move.expect_good_block(move.newcomer, move.staying)
+
+
+@copied_case()
+def the_source_rots_before_its_restart(move: Copied) -> None:
+    move.rot(move.staying)
+    move.restart()
+    move.expect_good_block(move.newcomer, move.staying)
+
+
+@copied_case()
+def no_write_waits_for_the_question_to_the_newcomer(move: Copied) -> None:
+    pair, core = move.pair, move.staying.core
+    move.rot(move.staying)
+    move.newcomer.held.add("reads")
+    move.staying.turn(lambda: core.state.extra.source.skip(AT, BLOCK_BYTES))
+    pair.until(lambda: core.verification.rescue.is_running)
+    pair.scenario.run(0.5)
+    (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 1.0)
+    if not op.acked:
+        raise Violation(Rule.CONVERGENCE, "the write waits for the newcomer")
+    move.newcomer.release()
+    move.allow_swap()
+    move.expect_equal_copy()
+
+
+@copied_case(is_replacement=False)
+def both_members_rot_in_a_planned_move(move: Copied) -> None:
+    move.rot(move.staying, move.pair.secondary)
+    move.reconnect()
+    move.expect_good_block(move.newcomer, move.staying)
+
+
+@copied_case()
+def the_source_rots_and_cannot_be_healed(move: Copied) -> None:
+    move.rot(move.staying)
+    work_of(move.staying).refuses_repairs = True
+    move.restart()
+    move.allow_swap()
+    move.finish()
+    move.expect_good_block(move.newcomer)
+
+
+@copied_case()
+def a_sector_of_the_source_becomes_unreadable(move: Copied) -> None:
+    move.pair.checker.spoil(move.staying, AT)
+    seeds.ask(move.pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], 30.0)
+    move.restart()
+    move.expect_good_block(move.newcomer, move.staying)
+
+
+@copied_case()
+def a_sector_without_a_digest_becomes_unreadable(move: Copied) -> None:
+    with seeds.without_background_passes():
+        move.pair.scenario.run(1.0)
+        seeds.ask(move.pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        move.pair.scenario.run(10.0)
+        move.pair.checker.spoil(move.staying, AT)
+        seeds.ask(move.pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], 30.0)
+        move.reconnect()
+        move.expect_good_block(move.newcomer)
+        move.restart()
+        move.expect_good_block(move.newcomer)
+
+
 def play(name: str) -> None:
     """Play a case. Raises `Violation`."""
     with paired(features=("moves",)) as pair:
         if name in REBUILDS:
             REBUILDS[name](Rebuild(pair))
+        elif name in COPIES:
+            play_copied, is_replacement = COPIES[name]
+            with ExitStack() as hold:
+                play_copied(Copied(pair, hold, is_replacement=is_replacement))
         else:
             CASES[name](Zeroed(pair))
 
