@@ -61,6 +61,8 @@ PERSIST_BYTES = 256 << 20
 LAG_BYTES_MAX = 16 << 20
 #: What each write adds to that, beside its payload.
 FRAME_COST_BYTES = 512
+#: A target that has not recorded a lost block is asked again after this time.
+RECORD_RETRY_S = 1.0
 
 
 @dataclass(slots=True)
@@ -119,6 +121,10 @@ class Source:
         self._lost: set[int] = set()
         #: Those of them that a newcomer may have intact, and for which it gets no zeroes.
         self._spared: set[int] = set()
+        #: The offsets of the lost blocks that the target has not recorded, and so needs again.
+        self._unrecorded: set[int] = set()
+        #: The chunks that wait for that: (when to read it again, the call that does so).
+        self._retries: deque[tuple[float, Callable[[], None]]] = deque()
         #: How often a newcomer has been sent a chunk without its lost blocks.
         self.zeroed_chunks = 0
         #: Reservations that were requested and not yet released, whether granted or not.
@@ -266,6 +272,8 @@ class Source:
         """Request as many reads as fit in the window, or start finishing if no work is left."""
         if not self._working or self._finishing:
             return
+        while self._retries and self._retries[0][0] <= self._volume.now:
+            self._retries.popleft()[1]()
         window_bytes = WINDOW_BYTES
         is_paced = self.target_is_inconsistent
         if is_paced:
@@ -514,6 +522,9 @@ class Source:
         retry = failed[2]
 
         def give_up(lost: set[int], spared: set[int]) -> None:
+            if not self._unrecorded.isdisjoint(lost):
+                self._retries.append((self._volume.now + RECORD_RETRY_S, retry))
+                return
             self._lost |= lost
             self._spared |= spared
             retry()
@@ -525,6 +536,11 @@ class Source:
                 give_up(set(_blocks_of(lost)), set())
 
         heal(spans, on_healed)
+
+    def set_unrecorded(self, piece: Span, lost: list[Span]) -> None:
+        """Keep the loss rule: of this piece, the target has yet to record these lost blocks."""
+        self._unrecorded.difference_update(_blocks_of([piece]))
+        self._unrecorded.update(_blocks_of(lost))
 
     @property
     def _is_newcomer(self) -> bool:

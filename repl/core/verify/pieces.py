@@ -22,7 +22,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.verify import suspicion
 from repl.core.verify.proof import UnitProof, judge, stored_form
 from repl.core.verify.replicas import Replicas
-from repl.core.verify.requests import PIECE_BYTES_MAX, VerifyRequest, VerifyStep, span_bytes
+from repl.core.verify.requests import PIECE_BYTES_MAX, Then, VerifyRequest, VerifyStep, span_bytes
 
 PIECE_BYTES = PIECE_BYTES_MAX
 
@@ -256,6 +256,8 @@ class _Check(Check):
             return
         lost = (proof.damaged_here & ~proof.good_there | unsupplied) & ~proof.knows(there)
         self._note_lost(proof, proof.damaged_here | unsupplied)
+        if self._aim.heals:
+            self._note_unrecorded(lost)
         if lost and self._aim.heals and not self._is_in_sync:
             self._outdate_there(proof, lost)
             return
@@ -299,7 +301,11 @@ class _Check(Check):
             self._fail_replica(why)
             return
         self._marked |= lost
-        self._have_adopted(lost, proof.expected, self._compare, is_remote=False)
+        self._have_adopted(lost, proof.expected, self._on_marked, is_remote=False)
+
+    def _on_marked(self, result: VerifyResult) -> None:
+        if self._goes_on(result):
+            self._compare()
 
     def _overruled(self, proof: UnitProof) -> int:
         """Return the good blocks that an operator's repair replaces with proven damage."""
@@ -317,22 +323,29 @@ class _Check(Check):
         """Give a resync's target the digests of the blocks that the resync leaves out.
 
         Wait until they are stored. Its own digests would prove its older blocks to be current.
+        If the target declines, only its own resync waits, so the check is complete all the same.
         """
 
-        self._have_adopted(lost, proof.expected, partial(self._complete, proof), is_remote=True)
+        def on_answered(result: VerifyResult) -> None:
+            if not (self.is_over or result.is_declined):
+                self._note_unrecorded(0)
+            self._complete(proof)
 
-    def _have_adopted(
-        self, blocks: int, digests: bytes, then: Callable[[], None], *, is_remote: bool
-    ) -> None:
-        """Have one replica store the digests of lost blocks, and call `then` when it has tried."""
+        self._have_adopted(lost, proof.expected, on_answered, is_remote=True)
+
+    def _note_unrecorded(self, lost: int) -> None:
+        """Tell the peer's resync which lost blocks of this piece its target has not recorded."""
+        if self._peer is not None and self._peer.source is not None:
+            self._peer.source.set_unrecorded((self._offset, self._length), self._spans(lost))
+
+    def _have_adopted(self, blocks: int, digests: bytes, then: Then, *, is_remote: bool) -> None:
+        """Have one replica store the digests of lost blocks. `then` gets its last answer."""
 
         def on_adopted(result: VerifyResult) -> None:
-            if self._goes_on(result):
-                self._replicas.ask(VerifyRequest(VerifyStep.STORE), on_stored, is_remote=is_remote)
-
-        def on_stored(result: VerifyResult) -> None:
-            if self._goes_on(result):
-                then()
+            if self.is_over or result.is_declined:
+                then(result)
+            else:
+                self._replicas.ask(VerifyRequest(VerifyStep.STORE), then, is_remote=is_remote)
 
         request = replace(self._request(VerifyStep.ADOPT, blocks, digests), proves_loss=True)
         self._replicas.ask(request, on_adopted, is_remote=is_remote)

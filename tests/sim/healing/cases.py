@@ -123,6 +123,17 @@ def leave_out_a_block(pair: Pair) -> None:
     pair.until(pair.world.established)
 
 
+def leave_out_a_block_that_cannot_be_recorded(pair: Pair) -> None:
+    pair.lose_secondary()
+    pair.write(AT)
+    pair.checker.plant(pair.primary, AT, 1)
+    work_of(pair.secondary).place.failing.add("write")
+    pair.secondary.start()
+    pair.scenario.run(30.0)
+    if not pair.secondary.core.record.inconsistent:
+        raise Violation(Rule.READ_DAMAGE, f"the target has joined, and could serve its byte {AT}")
+
+
 def leave_out_a_block_of_a_snapshot(pair: Pair) -> None:
     verdicts = snapshots.take(pair.primary, "before")
     pair.until(lambda: verdicts)
@@ -221,6 +232,7 @@ CASES = {
     case.__name__: case
     for case in (
         leave_out_a_block,
+        leave_out_a_block_that_cannot_be_recorded,
         leave_out_a_block_of_a_snapshot,
         crash_before_an_overwritten_block_is_saved,
         write_between_the_reads_of_a_verify,

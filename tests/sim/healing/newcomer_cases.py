@@ -288,19 +288,31 @@ def the_newcomer_restarts_without_digests(rebuild: Rebuild) -> None:
 @rebuild_case
 def the_newcomer_cannot_write_its_digests_for_a_while(rebuild: Rebuild) -> None:
     rebuild.pair.checker.plant(rebuild.staying, AT, 1)
-    work_of(rebuild.newcomer).refuses_digests = True
+    work_of(rebuild.newcomer).place.failing.add("write")
     rebuild.send_zeroes()
     rebuild.pair.scenario.run(10.0)
-    work_of(rebuild.newcomer).refuses_digests = False
+    work_of(rebuild.newcomer).place.failing.clear()
     rebuild.kill_at_the_swap(rebuild.staying)
     rebuild.force_newcomer()
     rebuild.expect_failed_read()
 
 
 @rebuild_case
+def the_replaced_node_returns_and_cannot_write_its_digests(rebuild: Rebuild) -> None:
+    pair = rebuild.pair
+    pair.write(AT)
+    pair.checker.plant(rebuild.staying, AT, 1)
+    work_of(pair.secondary).place.failing.add("write")
+    pair.secondary.start()
+    pair.scenario.run(5.0)
+    rebuild.send_zeroes()
+    rebuild.finish()
+
+
+@rebuild_case
 def the_status_says_that_the_newcomer_cannot_write_its_digests(rebuild: Rebuild) -> None:
     rebuild.pair.checker.plant(rebuild.staying, AT, 1)
-    work_of(rebuild.newcomer).refuses_digests = True
+    work_of(rebuild.newcomer).place.failing.add("write")
     rebuild.send_zeroes()
     rebuild.pair.scenario.run(10.0)
     status = rebuild.staying.core.query(queries.move, "")

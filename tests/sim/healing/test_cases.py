@@ -44,8 +44,9 @@ def test_a_target_drops_its_old_digest_of_a_block_that_is_left_out(pair: Pair, f
     work_of(pair.secondary).place.failing |= failing
     with mock.patch.object(digests, "BATCH_WAIT_S", 60.0):
         pair.secondary.start()
-        pair.until(pair.world.established)
+        pair.scenario.run(5.0)
     pair.secondary.crash()
+    work_of(pair.secondary).place.failing.clear()
     pair.secondary.start()
     pair.until(pair.world.established)
     results = run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))

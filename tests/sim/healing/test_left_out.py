@@ -1,7 +1,6 @@
 """The target of a resync joins only when it has recorded each block that was left out as lost."""
 
 from repl.core import stalls
-from repl.core.model.timeouts import Timeouts
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing.cases import AT, Pair, paired
 from tests.sim.healing.checker import work_of
@@ -47,17 +46,9 @@ def test_a_target_without_digests_drops_them_at_a_start_after_the_loss_has_ended
         assert not pair.secondary.core.coverage.is_on
 
 
-def test_a_target_that_cannot_write_its_digests_does_not_join() -> None:
+def test_the_source_says_that_its_target_cannot_write_its_digests() -> None:
     with paired() as pair:
-        work_of(pair.secondary).refuses_digests = True
-        resync_without_the_block(pair)
-        pair.scenario.run(6 * Timeouts().peer_timeout_s)
-        assert pair.secondary.core.record.inconsistent
-
-
-def test_the_source_says_why_such_a_target_does_not_join() -> None:
-    with paired() as pair:
-        work_of(pair.secondary).refuses_digests = True
+        work_of(pair.secondary).place.failing.add("write")
         resync_without_the_block(pair)
         pair.scenario.run(33.0)
         assert "state_dir" in stalls.why_stalled(pair.primary.core.state.others()[0]).why
@@ -65,9 +56,9 @@ def test_the_source_says_why_such_a_target_does_not_join() -> None:
 
 def test_such_a_target_joins_with_the_loss_once_it_can_write_them() -> None:
     with paired() as pair:
-        work_of(pair.secondary).refuses_digests = True
+        work_of(pair.secondary).place.failing.add("write")
         resync_without_the_block(pair)
         pair.scenario.run(20.0)
-        work_of(pair.secondary).refuses_digests = False
+        work_of(pair.secondary).place.failing.clear()
         pair.until(pair.world.established)
         assert pair.checker.stored(pair.secondary, AT) == pair.checker.stored(pair.primary, AT)

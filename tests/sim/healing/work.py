@@ -59,8 +59,6 @@ class DigestWork:
         self.refuses_repairs = False
         #: Whether `state_dir` has more free space than the digest file leaves to others.
         self.has_room = True
-        #: Whether each write of the digest file fails.
-        self.refuses_digests = False
         self.reads = ReadWork(node, self, ReadCheck.OFF if mode == OLDER else read_check)
 
     @property
@@ -71,7 +69,8 @@ class DigestWork:
         node, core = self._node, self._node.core
         work, verification, backing = node.work, core.verification, cast(Backing, self)
         self.place.step, self.is_repairing = lambda: None, False
-        self.digests = _CheckedFile(self.folder, lambda: self.has_room, self._on_storing)
+        on_storing = partial(self.checker.on_storing, node)
+        self.digests = _CheckedFile(self.folder, lambda: self.has_room, on_storing)
         verification.open(self._files.get(node.node_id, Results()))
         verification.state.read_check = self.reads.mode
         if self.mode != OLDER:
@@ -92,11 +91,6 @@ class DigestWork:
             healer = core.parts.writes.heals.healer
             heal = healer.heal
             healer.heal = lambda span, then: heal(span, lambda _verdict: then(Verdict.PROCEED))
-
-    def _on_storing(self, job: StoreDigests) -> None:
-        if self.refuses_digests:
-            raise OSError(errno.EIO, "the simulated digest file cannot be written")
-        self.checker.on_storing(self._node, job)
 
     def remove_file(self) -> None:
         """Remove the digest file of a node that is down."""

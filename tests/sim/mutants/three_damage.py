@@ -123,8 +123,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "send-the-follower-zeroes-for-a-lost-block",
         "a_resync_leaves_the_follower_its_older_copy_of_a_lost_block",
-        "Source._is_newcomer",
-        " and self._peer is not self._volume.third",
-        "",
+        "Source.chunk_damaged",
+        "if self._is_newcomer:",
+        "if self._peer.is_extra:",
     ),
 )
