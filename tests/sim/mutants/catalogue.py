@@ -1630,9 +1630,9 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     mutant(
         "leave-the-target-its-old-digest",
-        "_Check._on_compared",
-        "if lost and self._aim.heals and not self._is_in_sync:",
-        "if False:",
+        "_Check._outdate_there",
+        "self._have_adopted(lost, proof.expected, on_answered, is_remote=True)",
+        "on_answered(VerifyResult())",
         *_STALE,
         case="leave_out_a_block",
     ),
