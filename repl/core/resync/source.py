@@ -538,7 +538,7 @@ class Source:
         heal(spans, on_healed)
 
     def set_unrecorded(self, piece: Span, lost: list[Span]) -> None:
-        """Keep the loss rule: of this piece, the target has yet to record these lost blocks."""
+        """Keep the lost-block rule: of this piece, the target has yet to record these blocks."""
         self._unrecorded.difference_update(_blocks_of([piece]))
         self._unrecorded.update(_blocks_of(lost))
 

@@ -166,7 +166,7 @@ class Digests:
             self._answer_in_time(not request.length, lambda: then(VerifyResult()))
 
     def _record_loss(self, request: VerifyRequest, then: Then) -> None:
-        """Keep the loss rule: store the digests of blocks that a resync leaves out, or decline."""
+        """Keep the lost-block rule: store the digests of blocks that are left out, or decline."""
         volume = self._volume
         # Nothing else tells these blocks from data, so this overrides `digests = false`.
         self.configure(True)

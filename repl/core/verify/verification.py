@@ -139,7 +139,7 @@ class Verification(Feature):
     def configure_digests(self, is_wanted: bool) -> None:
         """Begin to keep digests, or drop them. Until the first call, the peer sees no support."""
         self.state.knows_digests = True
-        # The loss rule: without its digest, a listed block would pass for data.
+        # The lost-block rule: without its digest, a listed block would pass for data.
         are_needed = self._volume.coverage.is_on and bool(self.state.damaged)
         self.digests.configure(is_wanted or are_needed)
 
