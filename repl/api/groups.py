@@ -5,6 +5,17 @@ from __future__ import annotations
 from repl.api.schema import VolumeStatus
 
 
+def fork_of(volume: VolumeStatus) -> str:
+    """Return a text that changes whenever the replica's data may go back in time, or "".
+
+    It has the id of the backups' fork, and after a rollback or a restore also `/OVERWRITE_ID`.
+    """
+    if (line := volume.get("line")) is None:
+        return ""
+    overwrite_id = volume.get("overwrite_id")
+    return f"{line['id']}/{overwrite_id}" if overwrite_id else line["id"]
+
+
 def overwrite_warnings(volume: VolumeStatus) -> tuple[str, ...]:
     """Return what to know before this volume alone is rolled back, or restored in place."""
     if (group := volume.get("group")) is None:

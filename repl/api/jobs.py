@@ -158,6 +158,8 @@ class MakeBackup(Job):
     boot: str = ""
     #: As in `schedule.Rules`. A daemon of 0.4 leaves it out.
     is_from_0_4: bool = True
+    #: By volume: the fork on which the services of a group may start. A scheduled set needs it.
+    forks: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -924,6 +924,9 @@ class VolumeStatus(TypedDict):
     snapshot_clients: NotRequired[Annotated[int, "The NBD clients that read its snapshots here."]]
     standby: NotRequired[Annotated[StandbyStatus | None, "Null for an ordinary volume."]]
     line: NotRequired[Annotated[LineStatus, "The fork that its new backups belong to."]]
+    overwrite_id: NotRequired[
+        Annotated[str, "Changes when a rollback or a restore begins or ends; empty before any."]
+    ]
     unmarked: NotRequired[
         Annotated[
             StandbyStatus | None,

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 from repl.api.client import Client
-from repl.api.cluster_commands import ClusterList
 from repl.api.commands import SnapshotList
 from repl.api.declaration import Command
 from repl.api.groups import overwrite_warnings
@@ -16,12 +15,6 @@ from repl.cluster.catalogue.requests import consequences
 from repl.cluster.catalogue.requests.consequences import Overwrite, Seen
 from repl.cluster.catalogue.requests.preview import Preview, describe
 from repl.messages.errors import DaemonUnreachable, ReplError
-
-_UNRECORDED: Final = (
-    "etcd does not answer, so this change is not recorded, and nothing waits for the other "
-    "volumes. A restart or a later failover starts the services, and their schedule backs the "
-    "volumes up as they are. If you can, bring etcd back first."
-)
 
 
 def dry_run(client: Client, request: Overwrite, check: Command) -> dict[str, Any]:
@@ -59,10 +52,7 @@ def _preview(client: Client, request: Overwrite, seen: Seen) -> Preview:
 
 
 def _group_warnings(client: Client, volume: str) -> tuple[str, ...]:
-    warnings = overwrite_warnings(read_volume(client.volume(volume)))
-    if warnings and client.run(ClusterList())["stale"]:
-        return (*warnings, _UNRECORDED)
-    return warnings
+    return overwrite_warnings(read_volume(client.volume(volume)))
 
 
 def _seen(client: Client, volume: str, use: str) -> Seen:

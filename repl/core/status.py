@@ -59,6 +59,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "volume_id": f"{stored.volume_id:016x}" if stored.volume_id else "",
         "lineage": [f"{entry.id:016x}" for entry in stored.lineage],
         "line": _line(stored),
+        "overwrite_id": _overwrite_id(stored),
         "is_solitary": is_solitary(stored),
         "is_forced": is_forced(stored),
         "serving": serving,
@@ -145,6 +146,11 @@ def _line(record: VolumeRecord) -> dict[str, str]:
     line = record.line
     ids = {"id": line.id, "parent": line.parent, "root": line.root}
     return {key: f"{number:016x}" if number else "" for key, number in ids.items()}
+
+
+def _overwrite_id(record: VolumeRecord) -> str:
+    number = record.generation.overwrite_id if record.lineage else 0
+    return f"{number:016x}" if number else ""
 
 
 def _takeover(volume: VolumeState) -> dict[str, Any] | None:

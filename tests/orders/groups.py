@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from repl.api import cluster_commands as orders
 from repl.api.commands import ServicesStart, ServicesStop
@@ -113,22 +113,40 @@ class GroupReplica(Replica):
     def __init__(self, node, settings) -> None:
         super().__init__(node, settings)
         self.services = GroupServices(self)
+        self._is_overwriting = False
 
     def last_volume(self):
         status = super().last_volume()
         if self.record is None:
             return status
         hold = self.world.holds.get(self.settings.entry_id)
+        overwrite_id = self.record.generation.overwrite_id if self.record.lineage else 0
         if self.services.error is not None:
             status["services"]["error"] = error_status(self.services.error)
         return status | {
             "line": {"id": f"{self.record.line.id:016x}", "parent": "", "root": ""},
+            "overwrite_id": f"{overwrite_id:016x}" if overwrite_id else "",
             "holder": hold and {"node": hold.node, "number": 1},
         }
 
     def fork(self) -> None:
         """Do what a forced promotion does to a group, without the loss of writes."""
         self._new_generation(self.link, origin=Origin.PEER_DEAD)
+        self._end_use()
+
+    def roll_back(self) -> None:
+        """Do what a rollback does to a group. It tells neither etcd nor another volume."""
+        self._is_overwriting = True
+        self._new_generation(self.link)
+        self._is_overwriting = False
+        self._end_use()
+
+    def _with_marks(self, generation):
+        inherited = self.record.generation.overwrite_id if self.record.lineage else 0
+        overwrite_id = generation.id if self._is_overwriting else inherited
+        return replace(super()._with_marks(generation), overwrite_id=overwrite_id)
+
+    def _end_use(self) -> None:
         self.world.holds.pop(self.settings.entry_id, None)
         self.services.started_s = None
         self.services.is_busy = False
@@ -210,9 +228,10 @@ class GroupOperator(RenamingOperator):
         primary = self._world.primary_of(volume)
         if primary is None or primary.link is None or primary.settings.newcomer:
             return
-        self._world.note(f"{primary} is promoted by force")
+        change = self._dice.choice([primary.fork, primary.roll_back])
+        self._world.note(f"{primary} goes back in time: {change.__name__}")
         self._world.checks.on_forced(leader)
-        primary.fork()
+        change()
         await asyncio.sleep(self._dice.choice([5, 30]))
         if (found := self._world.primary_of(leader.settings.entry_id)) is not None:
             await self._run(found.node.name, ServicesStart(), found.name)
@@ -299,7 +318,7 @@ class GroupChecks(RenameChecks):
         if hold and (hold.services is None or hold.services._entry_id() != leader_id):
             self.fail("guest", f"{leader} takes a volume from its user on {hold.node}")
         if leader_id in self.forced - self._world.wiped_since:
-            self.fail("forced", f"{leader} starts its services after a forced promotion")
+            self.fail("forced", f"{leader} starts its services on a volume that went back in time")
 
 
 class GroupsWorld(RenameWorld):

@@ -37,6 +37,7 @@ from repl.node.supervisor.catalogue import (
 )
 from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.catalogue.watch import Watch
+from repl.node.supervisor.services import group
 from repl.node.supervisor.snapshots import temporaries
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from tests.orders import replica
@@ -367,6 +368,14 @@ def group_starts_on_any_fork(_world):
     yield group_start, "judge_fork", lambda *_arguments: None
 
 
+def group_overlooks_a_rollback(_world):
+    def line_of(status):
+        return status["line"]["id"] if "line" in status else ""
+
+    yield group, "fork_of", line_of
+    yield reporting, "fork_of", line_of
+
+
 OF_NAMES = {
     period_weakens_nothing: {"announced"},
     restore_settles_every_volume: {"bystander"},
@@ -409,6 +418,7 @@ OF_GROUPS = {
     group_changes_while_mounted: {"group"},
     group_takes_a_volume_in_use: {"guest"},
     group_starts_on_any_fork: {"forced"},
+    group_overlooks_a_rollback: {"forced"},
 }
 OF_FULL_DISKS = {
     only_the_promises_count: {"space"},

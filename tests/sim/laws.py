@@ -94,6 +94,7 @@ class Laws:
             self.stored(commit.record)
             self._lineage_grows(old, self.record)
             self._lines_follow_descent(self.record)
+            self._overwrites_leave_a_mark(self.record)
 
     def resized(self, intents: Bitmap) -> None:
         """A commit that is about to be done replaces all intents, and gives them this geometry."""
@@ -114,6 +115,15 @@ class Laws:
         is_activated = bool(old.standby) and not new.standby
         if (new.line != old.line) != (is_forced or is_activated) and new.counter == old.counter + 1:
             raise Violation(Rule.LINEAGE, f"{self._name}: {new.origin.value} has the wrong line")
+
+    def _overwrites_leave_a_mark(self, record: VolumeRecord) -> None:
+        """A group's services wait exactly if this mark changes, so nothing else may change it."""
+        if len(record.lineage) < 2:
+            return
+        new, old = record.lineage[:2]
+        expected = old.overwrite_id if new.rollback_to == old.rollback_to else new.id
+        if new.overwrite_id != expected and new.counter == old.counter + 1:
+            raise Violation(Rule.LINEAGE, f"{self._name}: {new.origin.value} has the wrong mark")
 
     def _lineage_grows(self, old: VolumeRecord, new: VolumeRecord) -> None:
         if not old.lineage:

@@ -26,6 +26,7 @@ from repl.api.commands import (
     BackupTable,
 )
 from repl.api.declaration import Command
+from repl.api.groups import fork_of
 from repl.api.jobs import ForecastExpiry, MakeBackup
 from repl.api.replicas import is_follower
 from repl.api.schema import BackupRunStatus, conform
@@ -139,7 +140,7 @@ def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
     with observer.running(job.volume) as progress:
         rate = job.rate_bytes_per_s or None
         run = Run(client, job.volume, store, job.full, rate, progress, observer.warn, job.run)
-        run = replace(run, others=others, is_local=not others)
+        run = replace(run, others=others, is_local=not others, forks=job.forks)
         if not job.every_s:
             return run.here()
         earlier = parse_history(job.history).earlier
@@ -228,6 +229,8 @@ class Run:
     others: Sequence[str] = ()
     #: Whether only this node's replicas may be read.
     is_local: bool = True
+    #: As in `MakeBackup`.
+    forks: Mapping[str, str] = field(default_factory=dict)
 
     def here(self) -> dict[str, Any]:
         """Make the backups in this process."""
@@ -276,10 +279,13 @@ class Run:
                 name: carried.of_volume(reader, name) | {"every_s": every_s}
                 for name, reader in readers.items()
             }
-            if self.others and not every_s:
-                self._warn_of_misfits(readers)
             progress = stack.enter_context(self._telling())
             sources = stack.enter_context(snapshots_of(self.client, readers, fields, self.warn))
+            # A rollback may have come just before the snapshot, so only a later look counts.
+            if self.others and every_s:
+                self._refuse_misfits(readers)
+            elif self.others:
+                self._warn_of_misfits(readers)
             for each in sources if every_s else ():
                 schedule.require_no_blank_rival(self.store, each)
             amounts: dict[SnapshotSource, tuple[int, int]] = {}
@@ -310,14 +316,22 @@ class Run:
             )
         return created
 
+    def _refuse_misfits(self, readers: Mapping[str, Client]) -> None:
+        for name, reader in readers.items():
+            if name in self.forks and self.forks[name] != _present_fork(reader, name):
+                start = f"replctl services start {self.volume}"
+                raise Refused(
+                    f"{self.volume} is not backed up.",
+                    _describe_misfit(name),
+                    Step("check that they fit together, then", start),
+                    code="SERVICES_WAITING",
+                )
+
     def _warn_of_misfits(self, readers: Mapping[str, Client]) -> None:
         for name, reader in readers.items():
             accepted = reader.run(BackupTable(), name).get("accepted_fork")
-            if accepted and accepted != line_of(reader, name)["id"]:
-                self.warn(
-                    f"{name} was rolled back, restored or promoted by force since its service last "
-                    "started. The volumes may not fit together, but this set becomes the latest"
-                )
+            if accepted and accepted != _present_fork(reader, name):
+                self.warn(f"{_describe_misfit(name)}, but this set becomes the latest")
 
     def take_turn(
         self, rules: schedule.Rules, now_s: int, uptime: Callable[[], Uptime]
@@ -458,6 +472,17 @@ class Run:
         """Send a request whose failure must not fail the backup."""
         with contextlib.suppress(ReplError):
             self.client.run(command, self.volume, TELL_S)
+
+
+def _present_fork(reader: Client, volume: str) -> str:
+    return fork_of(read_volume(reader.volume(volume)))
+
+
+def _describe_misfit(volume: str) -> str:
+    return (
+        f"{volume} was rolled back, restored or promoted by force since its service last started, "
+        "so the volumes may not fit together"
+    )
 
 
 def _other_store(location: str, why: str) -> Refused:

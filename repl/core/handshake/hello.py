@@ -234,6 +234,7 @@ def generation_to_json(generation: Generation) -> dict[str, Any]:
         "follower": generation.follower,
         "former": generation.former,
         "records_grants": generation.records_grants,
+        "overwrite_id": generation.overwrite_id,
     }
     return {
         "counter": generation.counter,
@@ -271,6 +272,7 @@ def generation_from_fields(fields: Fields) -> Generation:
         follower=follower,
         former=fields.number("former") if fields.has("former") else 0,
         records_grants=fields.has("records_grants") and fields.flag("records_grants"),
+        overwrite_id=fields.number("overwrite_id") if fields.has("overwrite_id") else 0,
         counter=counter,
         id=identifier,
         primary=fields.number("primary"),

@@ -664,6 +664,11 @@ class Generations:
             followed = ""
         elif record.generation.standby and self._standby == "":
             line, followed = Line(new_id, self.followed_line, new_id), record.generation.standby
+        rollback_to = record.generation.rollback_to
+        overwrite_id = record.generation.overwrite_id
+        if self._rollback_to is not None and self._rollback_to != rollback_to:
+            rollback_to = self._rollback_to
+            overwrite_id = new_id
         ancestors, inherited_former = former_member.inheritance(volume, origin)
         former = former or inherited_former
         newest = Generation(
@@ -675,9 +680,7 @@ class Generations:
             origin=origin,
             made_at_s=volume.wall_clock_s,
             permit=permit,
-            rollback_to=(
-                record.generation.rollback_to if self._rollback_to is None else self._rollback_to
-            ),
+            rollback_to=rollback_to,
             standby=record.generation.standby if self._standby is None else self._standby,
             holder=holds.first.node,
             holder_number=holds.last_number,
@@ -688,6 +691,7 @@ class Generations:
             follower=follower,
             former=former,
             records_grants=bool(follower) and self.may_record_grants,
+            overwrite_id=overwrite_id,
         )
         keep = [
             identifier for peer in record.peers for identifier in (peer.base_from, peer.base_to)

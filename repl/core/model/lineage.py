@@ -100,6 +100,8 @@ class Generation:
     former: int = 0
     #: All three replicas keep the recording rule, so any two may serve after a power cut.
     records_grants: bool = False
+    #: The id of the last generation that began or ended a rollback or a restore, or 0.
+    overwrite_id: int = 0
 
     def __post_init__(self) -> None:
         assert self.id > 0 and self.counter > 0, self
@@ -247,6 +249,17 @@ def make_final(lineage: Lineage) -> Lineage:
     """
     final = tuple(replace(entry, former=0) for entry in provisional(lineage))
     return mark_answered((*final, *lineage[len(final) :]))
+
+
+def with_overwrites(lineage: Lineage, other: Lineage) -> Lineage:
+    """Return the lineage with each `overwrite_id` that 0.5 has dropped, and that `other` knows."""
+    known = {entry.id: entry.overwrite_id for entry in other if entry.overwrite_id}
+    return tuple(
+        replace(entry, overwrite_id=known[entry.id])
+        if entry.id in known and not entry.overwrite_id
+        else entry
+        for entry in lineage
+    )
 
 
 def with_lines(lineage: Lineage, other: Lineage) -> Lineage:

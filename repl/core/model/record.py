@@ -15,7 +15,14 @@ from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, Bitmap
 from repl.core.model.coverage import EXTENT_SHIFT
 from repl.core.model.failover import LogPosition
 from repl.core.model.holder import Hold, Holds
-from repl.core.model.lineage import Generation, Line, Lineage, mark_answered, with_lines
+from repl.core.model.lineage import (
+    Generation,
+    Line,
+    Lineage,
+    mark_answered,
+    with_lines,
+    with_overwrites,
+)
 
 #: Size limit of a dirty bitmap. Larger volumes use a larger block size to stay within it.
 DIRTY_MAP_BYTES_MAX = 32 << 20
@@ -351,8 +358,8 @@ class VolumeRecord:
         return replace(self, lineage=entries)
 
     def learn_lines(self, theirs: Lineage) -> VolumeRecord:
-        """Take the lines that this node did not store while it ran 0.3."""
-        filled = with_lines(self.lineage, theirs)
+        """Take the lines that this node did not store while it ran 0.3, and what 0.5 dropped."""
+        filled = with_overwrites(with_lines(self.lineage, theirs), theirs)
         return self if filled == self.lineage else replace(self, lineage=filled)
 
     def confirm_activation(self) -> VolumeRecord:
@@ -366,7 +373,7 @@ class VolumeRecord:
         """
         return replace(
             self,
-            lineage=with_lines(lineage, self.lineage),
+            lineage=with_overwrites(with_lines(lineage, self.lineage), self.lineage),
             volume_id=volume_id,
             is_primary=False,
             inconsistent=False,

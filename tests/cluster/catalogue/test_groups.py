@@ -158,18 +158,23 @@ def test_an_acceptance_that_is_not_recorded_yet_ends_that_of_the_recorded_fork(c
     assert cause_of(cluster, served(cluster), recorded="1", accepted="2") is Cause.FORKED
 
 
-def test_an_overwritten_volume_needs_an_acceptance_of_the_same_fork(cluster):
-    wal = cluster.catalogue.named("wal")
-    cluster.write(groups.with_forks(cluster.volume, {wal.id: "1"}))
-    cluster.write(groups.with_overwritten(cluster.catalogue, wal.id))
-    recorded = groups.accepted_fork(cluster.catalogue, wal.id)
-    assert cause_of(cluster, served(cluster), recorded) is Cause.FORKED
-    assert cause_of(cluster, served(cluster), recorded, accepted="1") is None
+@pytest.mark.parametrize(("recorded", "fork"), [("1", "1/7"), ("1/7", "1/8"), ("1/7", "1")])
+def test_an_overwritten_volume_needs_an_acceptance(cluster, recorded, fork):
+    answers = served(cluster, fork=fork)
+    assert cause_of(cluster, answers, recorded) is Cause.FORKED
+    assert cause_of(cluster, answers, recorded, accepted=fork) is None
 
 
-@pytest.mark.parametrize("name", ["db", "wal", "free"])
-def test_an_overwrite_changes_no_entry_of_services_that_have_never_started(cluster, name):
-    assert groups.with_overwritten(cluster.catalogue, cluster.catalogue.named(name).id) is None
+@pytest.mark.parametrize(("fork", "event"), [("1/7", "rolled back"), ("2/7", "promoted by force")])
+def test_the_wait_names_its_cause(cluster, fork, event):
+    leader = cluster.volume
+    assert event in group_start.judge_fork(leader, leader, fork, {leader.id: "1"}).why
+
+
+def test_a_start_is_the_first_until_each_volume_has_an_accepted_fork(cluster):
+    leader = groups.with_forks(cluster.volume, {cluster.volume.id: "1"})
+    assert group_start.is_first_start(leader, {})
+    assert not group_start.is_first_start(leader, {cluster.catalogue.named("wal").id: "1"})
 
 
 def test_a_volume_is_not_taken_unless_its_primary_knows_the_same_leader(cluster):

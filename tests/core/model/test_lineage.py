@@ -20,6 +20,7 @@ from repl.core.model.lineage import (
     mark_answered,
     relate,
     sole_and_answered,
+    with_overwrites,
     within,
 )
 
@@ -202,3 +203,9 @@ def test_marking_answered_touches_only_the_newest() -> None:
 def test_members_are_an_ascending_set(members: tuple[int, ...]) -> None:
     with pytest.raises(AssertionError):
         generation(1, 1, members)
+
+
+def test_a_dropped_overwrite_is_learnt_only_for_the_same_generation() -> None:
+    marked = replace(generation(1, 11), overwrite_id=11)
+    later = generation(2, 12)
+    assert with_overwrites((later, generation(1, 11)), (marked,)) == (later, marked)

@@ -4,12 +4,17 @@ import contextlib
 import json
 import shutil
 import threading
+from dataclasses import replace
 
 import pytest
 
 from repl.api.client import Client
+from repl.api.groups import fork_of
+from repl.backup.access import resolve
+from repl.backup.taking import run
 from repl.backup.taking.primary_client import PrimaryClient
 from repl.backup.taking.snapshot import snapshots_of
+from repl.messages.errors import Refused
 from tests.compat.test_stored_backups import backup_by_release
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.snapshots import steps
@@ -104,6 +109,25 @@ def test_no_snapshot_is_left_after_a_look_at_the_first_extent(nodes):
     with snapshots_of(client, readers, {"data": {}, "wal": {}}, print) as (_, wal):
         assert any(wal.data())
     assert not steps.holders(nodes["gamma"], "wal")
+
+
+def test_a_schedule_refuses_a_set_after_a_rollback_just_before_its_snapshot(tmp_path, monkeypatch):
+    with apart(tmp_path / "store") as nodes:
+        client = Client(str(nodes["beta"].control))
+        forks = {name: fork_of(client.volume(name)) for name in ("data", "wal")}
+        ctl(nodes["gamma"], "snapshot", "create", "wal", "before")
+
+        def after_a_rollback(*arguments):
+            ctl(nodes["gamma"], "snapshot", "rollback", "wal", "before", "--confirm", "wal")
+            return snapshots_of(*arguments)
+
+        monkeypatch.setattr(run, "snapshots_of", after_a_rollback)
+        store = resolve(client, str(tmp_path / "store"), None, None).open("data")
+        turn = run.Run(client, "data", store, False, None, lambda *_amounts: None, pytest.fail)
+        turn = replace(turn, others=["wal"], is_local=False, forks=forks)
+        with pytest.raises(Refused) as caught:
+            turn._create(every_s=3600)
+        assert caught.value.code == "SERVICES_WAITING"
 
 
 def test_a_restore_of_one_volume_names_the_other(nodes, tmp_path):

@@ -231,17 +231,53 @@ def test_services_do_not_start_by_themselves_between_the_rollbacks_of_their_volu
     service.commit_on(beta)
 
 
-def test_a_rollback_that_etcd_cannot_record_gets_a_warning(service):
+def expect_wait_for_an_operator(service: Service) -> None:
+    """Wait until a primary of `data` has decided, and expect that only an operator starts it."""
+
+    def deciding_node() -> InstalledNode | None:
+        for node in (service.alpha, service.beta):
+            found = node.volume("data")["services"]
+            error = found["error"]
+            if found["state"] == "running" or (error and "services start" in error["next"]):
+                return node
+        return None
+
+    node = wait_for(deciding_node, DEADLINE_S, "the services run, or wait for an operator")
+    assert not mounts_on(node)
+    node.ctl_ok("services", "start", "data")
+    service.commit_on(node)
+
+
+@pytest.mark.parametrize("name", ["data", "wal"])
+def test_services_wait_after_a_rollback_without_etcd(service, name):
     alpha, beta, gamma = service.lab.nodes
     alpha.ctl_ok("snapshot", "create", "data,wal", "before")
     alpha.ctl_ok("services", "stop", "data")
-    rollback = ("snapshot", "rollback", "wal", "before")
-    assert "not recorded" not in unconfirmed(alpha, *rollback)
     for node in (beta, gamma):
         service.lab.kill_voter(node)
-    assert "not recorded" in unconfirmed(beta, *rollback)
-    done = alpha.ctl(*rollback, "--confirm", "wal")
-    assert done.returncode == 0 and "not recorded" in done.stderr
+    alpha.ctl_ok("snapshot", "rollback", name, "before", "--confirm", name)
+    alpha.kill()
+    for node in (beta, gamma):
+        service.lab.start_voter(node)
+    alpha.start()
+    expect_wait_for_an_operator(service)
+
+
+def test_services_wait_without_etcd_after_a_rollback_that_their_nodes_have_missed(service):
+    alpha, beta, gamma = service.lab.nodes
+    alpha.ctl_ok("snapshot", "create", "data,wal", "before")
+    alpha.ctl_ok("services", "stop", "data")
+    alpha.ctl_ok("switch", "wal", "--to", "gamma")
+    for node in (beta, alpha):
+        node.kill()
+    rollback = ("snapshot", "rollback", "wal", "before", "--confirm", "wal")
+    wait_for(lambda: ctl(gamma, *rollback), DEADLINE_S, "gamma rolls wal back by itself")
+    for node in (beta, gamma):
+        service.lab.kill_voter(node)
+    for node in (alpha, beta):
+        node.start()
+    wait_for(lambda: ctl(alpha, "promote", "data"), DEADLINE_S, "alpha is primary")
+    expect_wait_for_an_operator(service)
 
 
 def test_running_services_outlast_an_outage_of_the_other_volume_or_give_it_up(service):

@@ -1441,6 +1441,22 @@ MUTANTS: tuple[Mutant, ...] = (
         features="snapshots",
     ),
     mutant(
+        "leave-no-trace-of-a-rollback",
+        "Generations._extend",
+        "overwrite_id = new_id",
+        "pass",
+        Rule.LINEAGE,
+        features="snapshots",
+    ),
+    mutant(
+        "forget-a-rollback-in-the-next-generation",
+        "Generations._extend",
+        "overwrite_id = record.generation.overwrite_id",
+        "overwrite_id = 0",
+        Rule.LINEAGE,
+        features="snapshots",
+    ),
+    mutant(
         "drop-the-mark-of-a-rollback-at-a-promotion",
         "Generations.promote",
         "self._volume.record.generation.rollback_to or image_id",

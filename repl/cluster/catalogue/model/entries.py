@@ -221,7 +221,7 @@ class MountedVolume:
     name: str
     #: Its entry's id, so that the services never take a later volume of that name.
     id: int
-    #: The id of the fork of its data on which the services may start. "" before their first start.
+    #: The fork of its data on which the services may start. "" before their first start.
     fork: str = ""
 
 

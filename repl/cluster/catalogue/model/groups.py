@@ -7,16 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Final
 
 from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
 from repl.config.services import other_mounts
 
-#: By the id of a volume's entry: the id of a fork of its data.
+#: By the id of a volume's entry: a fork of its data, as `repl.api.groups.fork_of` names it.
 Forks = Mapping[int, str]
-#: Stands for the accepted fork of a volume that was rolled back or restored. No fork has this id.
-OVERWRITTEN: Final = "overwritten"
 
 
 def mounts_of(volume: VolumeEntry) -> dict[str, str]:
@@ -84,18 +81,6 @@ def with_forks(leader: VolumeEntry, forks: Forks) -> VolumeEntry:
 
 def accepted_fork(catalogue: Catalogue, entry_id: int) -> str:
     """Return the recorded fork on which the services of a volume's group may start, or ""."""
-    leader = _leader_by_id(catalogue, entry_id)
-    return "" if leader is None else forks_of(leader).get(entry_id, "")
-
-
-def with_overwritten(catalogue: Catalogue, entry_id: int) -> VolumeEntry | None:
-    """Return the leader's entry without its acceptance of one volume; None if it has none."""
-    leader = _leader_by_id(catalogue, entry_id)
-    if leader is None or accepted_fork(catalogue, entry_id) in ("", OVERWRITTEN):
-        return None
-    return with_forks(leader, {entry_id: OVERWRITTEN})
-
-
-def _leader_by_id(catalogue: Catalogue, entry_id: int) -> VolumeEntry | None:
     volume = catalogue.volumes.get(entry_id)
-    return None if volume is None or volume.is_deleted else rightful_leader(catalogue, volume)
+    leader = None if volume is None or volume.is_deleted else rightful_leader(catalogue, volume)
+    return "" if leader is None else forks_of(leader).get(entry_id, "")

@@ -6,7 +6,7 @@ import enum
 from dataclasses import dataclass
 
 from repl.cluster.catalogue.model.entries import VolumeEntry
-from repl.cluster.catalogue.model.groups import OVERWRITTEN, Forks, forks_of
+from repl.cluster.catalogue.model.groups import Forks, forks_of
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests.answers import Answer, Answers
@@ -51,14 +51,28 @@ def judge_fork(
     """
     # The recorded fork returns if a split-brain is resolved for it, and lacks the later writes.
     expected = accepted.get(volume.id, forks_of(leader).get(volume.id))
-    if expected in (None, fork):
+    if expected is None or expected == fork:
         return None
     event = "promoted by force, adopted or restored after a loss"
-    if expected == OVERWRITTEN:
+    if expected.partition("/")[0] == fork.partition("/")[0]:
         event = "rolled back or restored"
     why = f"{volume.name} was {event}, so its data may be older than that of the other volumes"
     advice = Step("check that they fit together, then", f"replctl services start {leader.name}")
     return Hindrance(volume.name, Cause.FORKED, why, advice)
+
+
+def is_first_start(leader: VolumeEntry, accepted: Forks) -> bool:
+    """Return whether this node knows no accepted fork of some volume of the group."""
+    known = {*forks_of(leader), *accepted}
+    return not known >= {leader.id, *(each.id for each in leader.mounted)}
+
+
+def unconfirmed_start(leader: VolumeEntry, problem: str) -> Hindrance:
+    """Return why a first start waits: another node may have recorded forks that this one missed."""
+    why = f"this node does not know on which data they ran last, and cannot read etcd: {problem}"
+    start = f"replctl services start {leader.name}"
+    advice = Step("bring etcd back, or check that the volumes fit together, then", start)
+    return Hindrance(leader.name, Cause.FORKED, why, advice)
 
 
 def judge_mounted(
@@ -78,9 +92,9 @@ def judge_mounted(
         why = f"{primary} serves {name}, and does not know it as a volume of {leader.name}"
         return Hindrance(name, Cause.FOREIGN, why, listing)
     assert answer.report is not None
-    is_first_start = other.id not in forks_of(leader) and other.id not in accepted
+    is_new = other.id not in forks_of(leader) and other.id not in accepted
     # A user may have come between the request's check and now.
-    if is_first_start and answer.report.use.user and answer.report.use.holder not in leader.nodes:
+    if is_new and answer.report.use.user and answer.report.use.holder not in leader.nodes:
         why = f"{name} is in use: {answer.report.use.user}"
         return Hindrance(name, Cause.FOREIGN, why, "unmount or detach it, and stop its clients")
     return judge_fork(leader, other, answer.fork, accepted)

@@ -31,7 +31,7 @@ from repl.core.model.record import (
 from repl.disk.replica.metadata.record_json import FormatError, from_json, to_json
 from repl.disk.replica.stamp import Stamp
 
-FORMAT_VERSION = 15
+FORMAT_VERSION = 16
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: A generation's keys that are stored only with another value than this. So a long lineage that
@@ -42,6 +42,7 @@ _OPTIONAL_MARKS = {
     "shared_number": 0,
     "former": 0,
     "records_grants": False,
+    "overwrite_id": 0,
 }
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
 PIECE_BYTES = 64 << 10

@@ -496,6 +496,7 @@ class Backups:
                         history=asdict(history),
                         boot=self._keep_log.uptime().boot,
                         is_from_0_4=self._keep_log.is_from_0_4,
+                        forks=self._subject().services.group.accepted_forks(),
                     )
                     await self._back_up(job)
                     self._keep_log.is_from_0_4 = False

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 import repl
+from repl.api.groups import fork_of
 from repl.api.problems import with_advice
 from repl.api.schema import VolumeStatus
 from repl.api.status import (
@@ -125,7 +126,6 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
         return Answer()
     is_open = status["problem"] is None and status["disk_state"] != "diskless"
     holder = status.get("holder")
-    line = status.get("line")
     group = status.get("group")
     # The voters are the same for all volumes.
     blockers = (e for e in failover_blockers(status) if e["code"] not in health.VOTER_BLOCKERS)
@@ -141,7 +141,7 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
         unfinished=_unfinished_in(status),
         takes_writes=is_open and _takes_writes(status),
         hold=(holder["node"], holder["number"]) if holder else None,
-        fork=line["id"] if line else "",
+        fork=fork_of(status),
         leader_id=int(group["leader_id"], 16) if group else 0,
         failover_blocker=next((each["why"] for each in blockers), ""),
     )

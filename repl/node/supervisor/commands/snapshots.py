@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
@@ -22,9 +22,7 @@ from repl.api.commands import (
 )
 from repl.api.groups import overwrite_warnings
 from repl.api.jobs import DetachVolume
-from repl.api.status import rollback_of
 from repl.attach.registry import folders
-from repl.cluster.catalogue.model import groups
 from repl.cluster.catalogue.requests import consequences
 from repl.cluster.catalogue.requests.consequences import Overwrite, Seen
 from repl.cluster.catalogue.requests.preview import Overwritten, Preview
@@ -101,12 +99,8 @@ def _attached_snapshots(run: Path, command: DetachSnapshots) -> list[str]:
 @handles(SnapshotRollback)
 async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     call.require_up(command)
-    run = partial(call.volumes.snapshots.roll_back, call.name)
     async with _naming_leader(call):
-        if not command.dry_run:
-            rehearsal = SnapshotRollback(name=command.name, abandon=command.abandon, dry_run=True)
-            await _record_overwrite(call, partial(run, rehearsal))
-        result = await run(command)
+        result = await call.volumes.snapshots.roll_back(call.name, command)
     if not command.dry_run:
         return result
     listed = (await call.worker.run(SnapshotList()))["snapshots"]
@@ -116,34 +110,13 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
 @handles(RestoreBegin)
 async def begin_restore(call: Call, command: RestoreBegin) -> JsonObject:
     call.require_up(command)
-    run = partial(call.volumes.snapshots.begin_restore, call.name)
     async with _naming_leader(call):
-        if not command.dry_run:
-            await _record_overwrite(call, partial(run, RestoreBegin(dry_run=True)))
-        result = await run(command)
+        result = await call.volumes.snapshots.begin_restore(call.name, command)
     if not command.dry_run:
         return result
     listed = (await call.worker.run(SnapshotList()))["snapshots"]
     leftovers = list(filter(standby.is_leftover, listed))
     return await _preview(call, Overwrite(Overwritten(call.name, "a backup"), leftovers))
-
-
-async def _record_overwrite(call: Call, rehearse: Callable[[], Awaitable[object]]) -> None:
-    """Have the services of the volume's group wait for an operator. Raises ReplError.
-
-    Without etcd nothing is recorded, because a rollback must work then too.
-    """
-    settings = call.volumes[call.name].settings
-    if call.participant is None or settings.is_creating:  # a lost volume returns on another fork
-        return
-    copy = call.participant.copy
-    if not groups.accepted_fork(copy.catalogue, settings.entry_id) or await copy.try_refresh():
-        return
-    if groups.with_overwritten(copy.catalogue, settings.entry_id) is None:
-        return
-    if not rollback_of(await call.worker.await_volume()):
-        await rehearse()  # a request that is refused must not stop running services
-    await copy.change(lambda view: groups.with_overwritten(view.catalogue, settings.entry_id))
 
 
 @contextlib.asynccontextmanager

@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 from repl.api.commands import JsonObject, Release
 from repl.api.declaration import Command
+from repl.api.groups import fork_of
 from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.cluster.catalogue.model import groups
@@ -35,8 +36,8 @@ class Cluster:
 
     view: Callable[[], ClusterView]
     ask: Callable[[VolumeEntry, Iterable[str]], Awaitable[Answers]]
-    #: Reads the catalogue again, unless etcd does not answer soon.
-    refresh: Callable[[], Awaitable[object]]
+    #: Reads the catalogue again. If etcd does not answer soon, it returns why, and else "".
+    refresh: Callable[[], Awaitable[str]]
 
 
 class Worker(Protocol):
@@ -201,6 +202,7 @@ class Group:
 
     async def await_clearance(self) -> None:
         """Return when the services may start. Raises Refused if a hindrance lasts."""
+        await self._confirm_first_start()
         while True:
             await self.look()
             if not self.hindrances():
@@ -208,6 +210,16 @@ class Group:
                 return
             if (hindrance := self.lasting_hindrance()) is not None:
                 raise self.refusal(hindrance)
+            await asyncio.sleep(ASK_PAUSE_S)
+
+    async def _confirm_first_start(self) -> None:
+        """Raise Refused if only an outdated catalogue may say that any data will do."""
+        until_s = time.monotonic() + LASTING_S
+        while group_start.is_first_start(self._leader(), self._accepted):
+            if not (problem := await self._cluster().refresh()):
+                return
+            if time.monotonic() > until_s:
+                raise self.refusal(group_start.unconfirmed_start(self._leader(), problem))
             await asyncio.sleep(ASK_PAUSE_S)
 
     def refusal(self, hindrance: Hindrance) -> Refused:
@@ -252,14 +264,10 @@ class Group:
     def _own_fork(self) -> str:
         """Return the leader's fork if this node is its primary. A secondary may be behind."""
         status = self._worker.last_volume()
-        line = status.get("line")
-        return line["id"] if line and status["role"] == "primary" else ""
+        return fork_of(status) if status["role"] == "primary" else ""
 
     async def accept_present_data(self) -> None:
         """Take an operator's word that the volumes fit together."""
-        if self.names:
-            # The record of a rollback that came in later would stop the services again.
-            await self._cluster().refresh()
         await self.look()
         self.accept_forks()
 
@@ -277,6 +285,14 @@ class Group:
     def _may_accept(self, name: str) -> bool:
         hindrance = self._judge(name, self._sights[name].answers)
         return hindrance is None or hindrance.cause is Cause.FORKED
+
+    def accepted_forks(self) -> dict[str, str]:
+        """Return by name the forks on which the services may start, as far as this node knows."""
+        if not self.names:
+            return {}
+        leader = groups.with_forks(self._leader(), self._accepted)
+        forks = {leader.name: leader.fork} | {each.name: each.fork for each in leader.mounted}
+        return {name: fork for name, fork in forks.items() if fork}
 
     def forget_forks(self) -> None:
         """Drop what is not recorded yet. The next primary may accept and record later forks."""
