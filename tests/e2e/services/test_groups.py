@@ -371,3 +371,17 @@ def test_no_request_takes_the_volumes_apart_unasked(service):
     assert alpha.volume("wal")["holder"] is None
     alpha.ctl_ok("set", "data", f"start+={WAL}", f"start+={APP}")
     service.commit_on(alpha if alpha.volume("data")["serving"] else beta)
+
+
+def test_the_services_start_past_a_stopped_replica_that_was_last_reported_as_primary(service):
+    alpha, beta, gamma = service.lab.nodes
+    alpha.ctl_ok("switch", "data", "--to", "beta")
+    beta.ctl_ok("services", "stop", "data")
+    alpha.ctl_ok("switch", "wal", "--to", "alpha")
+    wait_for(lambda: listed(beta, "wal")["primary"] == "alpha", DEADLINE_S)
+    for node in (beta, gamma):
+        service.lab.kill_voter(node)
+    alpha.ctl_ok("switch", "wal", "--to", "gamma")
+    alpha.ctl_ok("volume", "stop", "wal")
+    beta.ctl_ok("services", "start", "data")
+    service.commit_on(beta)

@@ -103,11 +103,13 @@ class Relay:
             except ReplError as error:
                 is_absent = error.code in NOT_RUN or (is_query and error.code == "NODE_SILENT")
                 # A node lacks the volume until it has followed the catalogue.
-                if not is_absent and error.code != "NO_SUCH_VOLUME":
+                # One whose replica is stopped may still be the primary in an outdated report.
+                if not is_absent and error.code not in ("NO_SUCH_VOLUME", "VOLUME_STOPPED"):
                     raise
                 failures.append(error)
-        if wrong := [each for each in failures if each.code == "NO_SUCH_PEER"]:
-            raise wrong[0]
+        for code in ("VOLUME_STOPPED", "NO_SUCH_PEER"):
+            if telling := [each for each in failures if each.code == code]:
+                raise telling[0]
         raise Refused(
             f"No node that has {self._name} answers.",
             "\n".join(f"{each.what.rstrip('.')}: {each.why}".rstrip(": ") for each in failures),
