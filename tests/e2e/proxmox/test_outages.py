@@ -155,7 +155,7 @@ def test_a_node_that_missed_the_rebuild_of_a_template_gets_its_new_data(site, al
     base = alpha.make_base(volume)
     wait_healthy(site.nodes["alpha"], volume)
     beta.activate(base)
-    with hanging_with_device(site.nodes["beta"], f"{volume}@template"):
+    with hanging_with_device(site.nodes["beta"], snapshot_device(site.nodes["beta"])):
         alpha.free(base)
         write(alpha.activate(alpha.alloc(template)), b"new template")
         alpha.make_base(volume)
@@ -165,20 +165,38 @@ def test_a_node_that_missed_the_rebuild_of_a_template_gets_its_new_data(site, al
     wait_healthy(site.nodes["alpha"], volume)
 
 
+def test_an_undeleted_template_gets_its_replica_on_a_node_that_missed_the_deletion(site, alpha):
+    volume = alpha.alloc(site.new_guest())
+    base = alpha.make_base(volume)
+    wait_healthy(site.nodes["alpha"], volume)
+    site.storage("beta").activate(base)
+    with hanging_with_device(site.nodes["beta"], snapshot_device(site.nodes["beta"])):
+        alpha.free(base)
+    # It is refused until a replica is in the wastebasket.
+    wait_for(lambda: site.nodes["alpha"].ctl("undelete", volume).returncode == 0)
+    wait_healthy(site.nodes["alpha"], volume)
+
+
+def snapshot_device(node):
+    """Return VOL@SNAPSHOT for the only such device of a node."""
+    (link,) = (node.control.parent / "devices").glob("*@*")
+    return link.name
+
+
 @pytest.fixture
 def reused(site, alpha):
-    """A disk with a snapshot. A snapshot's device keeps the former disk of its name on beta."""
+    """A disk with a snapshot. An open device keeps the former disk of its name on beta."""
     guest = site.new_guest()
     disk = alpha.alloc(guest)
     alpha.on_disk("volume_snapshot", disk, "monday")
     wait_healthy(site.nodes["alpha"], disk)
-    site.storage("beta").activate(disk, "monday")
-    with hanging_with_device(site.nodes["beta"], f"{disk}@monday"):
-        alpha.free(disk)
-        alpha.alloc(guest)
-        alpha.on_disk("volume_snapshot", disk, "tuesday")
-    wait_for(lambda: "earlier volume" in site.nodes["alpha"].ctl("list").stdout)
-    yield disk
+    with site.storage("beta").activate(disk, "monday").open("rb"):
+        with hanging_with_device(site.nodes["beta"], f"{disk}@monday"):
+            alpha.free(disk)
+            alpha.alloc(guest)
+            alpha.on_disk("volume_snapshot", disk, "tuesday")
+        wait_for(lambda: "earlier volume" in site.nodes["alpha"].ctl("list").stdout)
+        yield disk
     site.nodes["beta"].ctl("detach", f"{disk}@monday")
     wait_healthy(site.nodes["alpha"], disk)
 

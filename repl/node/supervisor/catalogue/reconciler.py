@@ -14,6 +14,7 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 from nbdserver.linux.shortage import is_shortage, retrying
@@ -45,6 +46,8 @@ from repl.node.tasks import Tasks
 BY: Final = "the catalogue"
 FILES_TIMEOUT_S: Final = 10.0
 RETRY_PAUSE_S: Final = 2.0
+#: Each attempt to detach a device starts a process, and the device may stay open for days.
+DETACH_PAUSE_S: Final = 15.0
 #: In place of a volume's name, for what concerns the whole node.
 _OF_NODE: Final = ""
 
@@ -91,6 +94,7 @@ class Reconciler:
         #: Those that an entry newly asks for, and that this node refuses.
         self._overcommitted_dirs: dict[str, bool] = {}
         self._retry_s: dict[str, float] = {}
+        self._detach_s: dict[str, float] = {}
         self._tasks = Tasks()
         #: Returns when no duty works on the volume of this name any more.
         self.await_duty: Callable[[str], Awaitable[None]] = lambda _name: asyncio.sleep(0)
@@ -172,7 +176,7 @@ class Reconciler:
         self._file_names = file_names
         self._renamed &= file_names.keys()
         self._gone &= {self.replica_of(each).id for each in held.values()}
-        for by_name in (self.counters, self._retry_s):
+        for by_name in (self.counters, self._retry_s, self._detach_s):
             for name in by_name.keys() - held.keys():
                 del by_name[name]
         async with self._reloader.paused():
@@ -453,12 +457,23 @@ class Reconciler:
             task = self._tasks.start(work(name, held), f"stop {name}")
             task.add_done_callback(lambda _task: self._stopping.discard(name))
 
+    async def _detach_snapshots(self, name: str) -> None:
+        """Free a deleted volume's replica from unused devices. An undelete has to wait for it."""
+        if time.monotonic() < self._detach_s.get(name, 0.0):
+            return
+        self._detach_s[name] = time.monotonic() + DETACH_PAUSE_S
+        control = Path(self._reloader.config.node.control)
+        with contextlib.suppress(ReplError):  # the stop then says what is in its way
+            await removal.detach_unused_snapshots(self._volumes, name, control)
+
     async def _remove(self, name: str, held: VolumeEntry) -> None:
         replica = self.replica_of(held)
         try:
             if self.is_running(name):
                 self._snapshot_dirs[held.id] = self._reloader.config.volumes[name].snapshot_dir
                 is_retired = not self.copy.catalogue.current(held).is_deleted
+                if not is_retired:
+                    await self._detach_snapshots(name)
                 await removal.stop(self._volumes, name, BY, is_retired=is_retired)
                 await self.await_duty(name)  # it must not go on with a later volume of that name
                 async with self._reloader.paused():

@@ -6,14 +6,17 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Final
 
+from repl.api.commands import SnapshotList
 from repl.api.status import holders_of, is_connected
 from repl.api.usage import local_use
 from repl.cluster.catalogue.model.entries import Trouble
 from repl.messages.errors import Refused, ReplError
 from repl.messages.fences import describe_hold
 from repl.messages.steps import Step, Steps
+from repl.node.supervisor.snapshots import devices
 from repl.node.supervisor.volumes import SupervisedVolumes
 
 #: In a rename, a primary waits this long for its peer to stop first.
@@ -56,6 +59,18 @@ async def stop(volumes: SupervisedVolumes, name: str, by: str, *, is_retired: bo
     if not drops_clients and (refusal := local_use(status)):
         raise refusal
     await lifecycle.stop(by, drop_clients=drops_clients)
+
+
+async def detach_unused_snapshots(volumes: SupervisedVolumes, name: str, control: Path) -> None:
+    """Remove the unused devices of this replica's snapshots, which keep it from stopping.
+
+    The devices of another volume with the same name stay. Raises ReplError.
+    """
+    worker = volumes[name].worker
+    if not (await worker.await_volume()).get("snapshot_clients"):
+        return
+    ids = {each["id"] for each in (await worker.run(SnapshotList()))["snapshots"]}
+    await devices.detach_unused(control, name, lambda _name, snapshot_id: snapshot_id in ids)
 
 
 async def stop_for_rename(volumes: SupervisedVolumes, name: str, by: str) -> None:

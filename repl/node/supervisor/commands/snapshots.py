@@ -21,17 +21,14 @@ from repl.api.commands import (
     SnapshotRollback,
 )
 from repl.api.groups import overwrite_warnings
-from repl.api.jobs import DetachVolume
-from repl.attach.registry import folders
 from repl.cluster.catalogue.requests import consequences
 from repl.cluster.catalogue.requests.consequences import Overwrite, Seen
 from repl.cluster.catalogue.requests.preview import Overwritten, Preview
-from repl.messages.errors import Refused, ReplError
+from repl.messages.errors import Refused
 from repl.messages.steps import Advice, Step
-from repl.node.supervisor import file_work
 from repl.node.supervisor.commands import primary
 from repl.node.supervisor.commands.call import Call, handles
-from repl.node.supervisor.services import host_jobs
+from repl.node.supervisor.snapshots import devices
 from repl.node.supervisor.snapshots.snapshots import volumes_of
 
 
@@ -74,26 +71,10 @@ async def detach_snapshots(call: Call, command: DetachSnapshots) -> JsonObject:
     if command.node not in ("", call.config.node.name):
         return await call.remote_nodes.run(command.node, command, timeout_s=command.timeout_s)
     control = Path(call.config.node.control)
-    detached = []
-    for name in await file_work.run(_attached_snapshots, control.parent, command):
-        try:
-            await host_jobs.run_once(control, DetachVolume(name), {})
-            detached.append(name)
-        except ReplError as error:
-            if error.code not in ("DEVICE_IN_USE", "ATTACH_BUSY", "NOT_ATTACHED"):
-                raise
+    detached = await devices.detach_unused(
+        control, command.volume, lambda name, _id: command.name in ("", name)
+    )
     return {"detached": detached}
-
-
-def _attached_snapshots(run: Path, command: DetachSnapshots) -> list[str]:
-    """Return as VOL@SNAPSHOT each attachment on this node that the command means."""
-    names = []
-    for folder in folders(run):
-        volume, _, snapshot = folder.volume.partition("@")
-        is_meant = volume == command.volume and snapshot and command.name in ("", snapshot)
-        if is_meant and folder.load() is not None:
-            names.append(folder.volume)
-    return names
 
 
 @handles(SnapshotRollback)
