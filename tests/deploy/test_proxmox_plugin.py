@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from repl.api.images import is_temporary
 from tests.cli.fake_daemon import FakeDaemon
 from tests.support.proxmox import PluginError, Storage
 
@@ -126,16 +127,40 @@ def test_a_rename_that_stays_unconfirmed_says_how_to_get_the_old_name_back(stora
         rename_with(storage, error_answer("ORDER_UNCERTAIN"), error_answer("CATALOGUE_UNAVAILABLE"))
 
 
-def test_a_template_is_activated_once_its_node_has_started_the_volume(storage, tmp_path):
-    disk = {"name": "a", "id": "1", "owner": "proxmox/repl/base-100-disk-0", "size_bytes": 300}
-    listing = {"snapshots": [{"name": "template", "kind": "operator"}]}
+LISTING = (200, {"volume_id": "0123456789abcdef", "snapshots": []})
+
+
+@pytest.fixture
+def template_daemon(storage, tmp_path):
     storage.programs = tmp_path
     (tmp_path / "replctl").write_text("#!/bin/sh\necho {}\n")
     (tmp_path / "replctl").chmod(0o755)
+    disk = {"name": "a", "id": "1", "owner": "proxmox/repl/base-100-disk-0", "size_bytes": 300}
     with FakeDaemon(tmp_path) as daemon:
         daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
-        daemon.on("GET", "/v1/volumes/a/snapshots", error_answer("SHUTTING_DOWN"), (200, listing))
-        assert storage.activate("base-100-disk-0") == tmp_path / "devices/a@template"
+        daemon.on("GET", "/v1/cluster", (200, {"volumes": [disk]}))
+        daemon.on("GET", "/v1/volumes/a/snapshots", LISTING)
+        daemon.on("POST", "/v1/volumes/a/snapshot-create", (200, {}))
+        daemon.on("POST", "/v1/volumes/a/snapshot-delete", (200, {}))
+        yield daemon
+
+
+def test_a_template_is_activated_once_its_node_has_started_the_volume(storage, template_daemon):
+    answers = (error_answer("SHUTTING_DOWN"), LISTING)
+    template_daemon.on("GET", "/v1/volumes/a/snapshots", *answers)
+    assert storage.activate("base-100-disk-0").is_symlink()
+
+
+def test_each_activation_of_a_template_gets_a_new_temporary_snapshot(storage, template_daemon):
+    devices = {storage.activate("base-100-disk-0").readlink().name for _ in range(2)}
+    volume_id = LISTING[1]["volume_id"]
+    assert [is_temporary(each.removeprefix("a@"), volume_id) for each in devices] == [True, True]
+
+
+def test_a_clone_waits_for_a_replica_that_has_yet_to_hear_of_its_snapshot(storage, template_daemon):
+    created = (200, {"entry": {"name": "b", "id": "2"}, "notes": []})
+    template_daemon.on("POST", "/v1/cluster/create", error_answer("NO_SUCH_SNAPSHOT"), created)
+    assert storage.on_disk("clone_image", "base-100-disk-0", 101, None) == ["vm-101-disk-0"]
 
 
 def space_with(storage, **node):

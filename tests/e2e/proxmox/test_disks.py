@@ -124,16 +124,27 @@ def test_a_rename_onto_another_disk_is_refused(site, alpha):
 
 
 @pytest.mark.slow
-def test_only_a_guests_own_data_goes_into_the_wastebasket(site, alpha):
+@pytest.mark.parametrize("kind", ["state-suspend-2027-01-04", "fleece-0"])
+def test_no_name_keeps_a_disk_from_being_undeleted(site, alpha, kind):
     guest = site.new_guest()
-    names = [f"vm-{guest}-{kind}" for kind in ("state-first", "fleece-0", "fleece-db", "disk-0")]
+    disk = alpha.alloc(guest, 4096, f"vm-{guest}-{kind}")
+    write(alpha.activate(disk), b"wanted")
+    alpha.free(disk)
+    ctl(site.nodes["alpha"], "undelete", disk)
+    assert read(alpha.activate(disk)) == b"wanted"
+
+
+@pytest.mark.slow
+def test_only_the_fleecing_image_of_the_same_task_skips_the_wastebasket(site, alpha):
+    guest = site.new_guest()
+    names = [f"vm-{guest}-{kind}" for kind in ("fleece-0", "fleece-db", "state-first")]
     for name in names:
-        alpha.free(alpha.alloc(guest, 4096, name))
+        alpha.on_storage("alloc_image", guest, "raw", name, 4096, frees_result=True)
 
     def kept():
         return {each["name"] for each in kept_by(site.nodes["alpha"])} & set(names)
 
-    wait_for(lambda: kept() == set(names[-2:]), what="only the disks are kept")
+    wait_for(lambda: kept() == set(names[1:]), what="only the other disks are kept")
 
 
 @pytest.mark.slow
@@ -293,6 +304,19 @@ def test_rollbacks_keep_only_the_newest_snapshot_of_the_former_data(site, alpha)
     users, undo = site.snapshots(disk)
     assert users == "before-rollback-by-a-user"
     assert read(alpha.activate(disk, undo)) == b"second"
+
+
+@pytest.mark.slow
+def test_a_rollback_keeps_the_data_that_an_operators_rollback_has_replaced(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    write(alpha.activate(disk), b"tuesday")
+    alpha.deactivate(disk)
+    undo = ctl(site.nodes["alpha"], "snapshot", "rollback", disk, "monday", "--confirm", disk)[
+        "undo"
+    ]
+    alpha.on_disk("volume_snapshot_rollback", disk, "monday")
+    assert read(alpha.activate(disk, undo)) == b"tuesday"
 
 
 @pytest.mark.slow

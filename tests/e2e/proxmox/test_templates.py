@@ -3,6 +3,7 @@
 import struct
 import subprocess
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -59,7 +60,7 @@ def test_ten_clones_at_once_all_succeed(site, alpha, base):
 @pytest.mark.slow
 def test_a_clone_waits_for_its_data_only_after_it_has_released_the_storages_lock(site, alpha, base):
     answer = alpha.answer("clone_image", alpha.config, "repl", base, site.new_guest(), None)
-    assert [each["wait_s"] for each in answer["locked"]] == [0]
+    assert [each.get("wait_s") for each in answer["locked"]] == [None, 0]
     assert not listed(site.nodes["alpha"], answer["results"][0])["is_creating"]
 
 
@@ -91,7 +92,7 @@ def test_the_deletion_of_a_template_waits_for_a_copy_that_no_task_waits_for(
 ):
     guest = site.new_guest()
     clone = f"vm-{guest}-disk-0"
-    ctl(site.nodes["alpha"], "create", clone, "--from", f"{volume}@template", "--background")
+    ctl(site.nodes["alpha"], "clone", volume, clone, "--background")
     alpha.free(base)
     ctl(site.nodes["alpha"], "set", clone, "--owner", f"proxmox/repl/{clone}")
     assert read(alpha.activate(clone)) == b"template"
@@ -131,10 +132,17 @@ def test_a_disk_that_is_open_does_not_become_a_base(alpha, template, volume):
 
 
 @pytest.mark.slow
-def test_a_template_whose_snapshot_is_gone_can_still_be_cloned(site, alpha, volume, base):
-    ctl(site.nodes["alpha"], "snapshot", "delete", volume, "template")
-    clones = at_once(lambda guest: alpha.clone(base, guest), [site.new_guest(), site.new_guest()])
-    assert [read(alpha.activate(each)) for each in clones] == [b"template"] * 2
+def test_clones_leave_one_device_and_only_temporary_snapshots(site, alpha, volume, base):
+    for _ in range(2):
+        alpha.clone(base, site.new_guest())
+    assert all(name.startswith("temporary-export-") for name in site.snapshots(volume))
+    assert len(list((alpha.control.parent / "devices").glob(f"{volume}@*"))) == 1
+
+
+@pytest.mark.slow
+def test_parallel_full_clones_all_read_the_template(site, alpha, base):
+    guests = [site.new_guest() for _ in range(5)]
+    assert at_once(lambda _guest: read(alpha.activate(base)), guests) == [b"template"] * 5
 
 
 @pytest.mark.slow
@@ -220,3 +228,45 @@ def test_a_template_follows_the_undoing_of_its_restore(site, alpha, volume, rest
     ctl(site.nodes["alpha"], "snapshot", "rollback", volume, undo, "--confirm", volume)
     (clone,) = alpha.on_disk("clone_image", restored_base, site.new_guest(), None)
     assert read(alpha.activate(clone)) == b"before the restore"
+
+
+@pytest.fixture
+def restored_without_undo(site, volume, restored_base):
+    """The restored template, without the snapshots that tell of its restore."""
+    for name in site.snapshots(volume):
+        if name.startswith(("before-restore-", "restored-")):
+            ctl(site.nodes["alpha"], "snapshot", "delete", volume, name)
+    return restored_base
+
+
+@pytest.mark.slow
+def test_a_linked_clone_gets_a_restore_that_has_left_no_trace(site, alpha, restored_without_undo):
+    (clone,) = alpha.on_disk("clone_image", restored_without_undo, site.new_guest(), None)
+    assert read(alpha.activate(clone)) == b"in the backup"
+
+
+@pytest.mark.slow
+def test_a_full_clone_gets_such_a_restore_while_an_earlier_one_reads_on(
+    site, restored_without_undo
+):
+    beta = site.storage("beta")
+    with beta.path(restored_without_undo).open("rb") as earlier:
+        assert read(beta.activate(restored_without_undo)) == b"in the backup"
+        assert earlier.read(MIB).rstrip(b"\0") == b"before the restore"
+
+
+@pytest.mark.slow
+def test_a_clone_gets_what_an_operator_has_written_to_the_template(site, alpha, volume, base):
+    alpha.activate(base)
+    write(Path(ctl(site.nodes["alpha"], "attach", volume)["device"]), b"patched")
+    ctl(site.nodes["alpha"], "detach", volume)
+    assert read(alpha.activate(alpha.clone(base, site.new_guest()))) == b"patched"
+
+
+@pytest.mark.slow
+def test_a_users_snapshot_called_template_is_neither_deleted_nor_cloned(site, alpha, volume):
+    alpha.on_disk("volume_snapshot", volume, "template")
+    write(alpha.path(volume), b"newer")
+    base = alpha.make_base(volume)
+    assert read(alpha.activate(alpha.clone(base, site.new_guest()))) == b"newer"
+    assert read(alpha.activate(base, "template")) == b"template"

@@ -51,7 +51,7 @@ class Storage:
     name: str = "repl"
     options: dict[str, Any] = field(default_factory=lambda: {"shared": 1})
     api_version: int = 0
-    #: The folder for the storage's lock, which all nodes share.
+    #: The folder for the storage's lock and the plugin's records, which all nodes share.
     lock_folder: Path | None = None
 
     @property
@@ -64,6 +64,7 @@ class Storage:
         *arguments: Any,
         migrated_from: str = "",
         aborts_wait: bool = False,
+        frees_result: bool = False,
         repetitions: int = 1,
     ) -> dict[str, Any]:
         """Call a method, and return the answer of `call.pl`. Raises PluginError.
@@ -71,6 +72,7 @@ class Storage:
         Its `notes` are the lines that the method has printed.
 
         aborts_wait: a user stops the task as the method begins to wait for the cluster.
+        frees_result: the same task deletes the disk that `alloc_image` has returned.
         """
         request = {
             "method": method,
@@ -80,6 +82,8 @@ class Storage:
             "lock_path": str(self.lock_folder / f"{self.name}.lock")
             if self.lock_folder
             else os.devnull,
+            "records_folder": str((self.lock_folder or self.control.parent) / "proxmox-records"),
+            "frees_result": int(frees_result),
             "guests": self.proxmox.guests,
             "has_quorum": int(self.proxmox.has_quorum),
             "path": f"{self.programs}:/usr/sbin:/usr/bin:/sbin:/bin",

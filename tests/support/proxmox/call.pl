@@ -40,6 +40,7 @@ sub as_argument ($value) {
 my $request = decode_json(trusted($text));
 $PVE::INotify::NODE = $request->{node};
 $PVE::Storage::Plugin::LOCK_PATH = $request->{lock_path};
+$PVE::Storage::Custom::Repl::Files::RECORDS_FOLDER = $request->{records_folder};
 $PVE::Cluster::HAS_QUORUM = $request->{has_quorum};
 %PVE::Cluster::GUESTS = $request->{guests}->%*;
 $PVE::Storage::Custom::Repl::Daemon::PROGRAM_PATH = $request->{path};
@@ -82,6 +83,10 @@ my $has_succeeded = eval {
         my $began_s = time;
         @results = call($method);
         push @seconds, time - $began_s;
+    }
+    if ($request->{frees_result}) {
+        splice @arguments, 2, @arguments - 2, $results[0];
+        call('free_image');
     }
     1;
 };

@@ -4,8 +4,9 @@
 # by that label, so it never touches another. The daemon keeps the rules that guard data. The plugin
 # adds the one fact that the daemon lacks: which node Proxmox counts as a guest's owner.
 #
-# A template's disk is a volume with the label base-ID-NAME and a snapshot. Every reader and every
-# clone gets that snapshot, so the disk is read-only and has no holder. No clone depends on it.
+# A template's disk is a volume with the label base-ID-NAME. Each clone and each activation gets a
+# new snapshot of it, and so has what the volume has at that time. The disk is thus read-only and
+# has no holder, and no clone depends on it.
 #
 # Later versions of Proxmox append arguments to methods, so each signature ends with `@`.
 package PVE::Storage::Custom::ReplPlugin;
@@ -14,11 +15,14 @@ use 5.036;
 
 use parent qw(PVE::Storage::Plugin);
 
+use Compress::Zlib qw(crc32);
 use JSON ();
 use List::Util qw(any first max min);
 
 use PVE::INotify;
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
+use PVE::Storage::Custom::Repl::Files
+    qw(random_hex record_undos recorded_undos replace_link with_lock_of);
 use PVE::Storage::Custom::Repl::Guests qw(has_user_on is_migrating may_be_used_on why_not_taken);
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
@@ -34,10 +38,9 @@ my $VMID = qr/[1-9][0-9]{0,8}/;
 # Without a dot, which would look like a format, or like the suffix of a volume's name.
 my $DISK_KIND = qr/[A-Za-z0-9][A-Za-z0-9_-]{0,127}/;
 my $DISK_NAME = qr/(vm|base)-($VMID)-($DISK_KIND)/;
-# The kinds that Proxmox names itself. The saved RAM and fleecing images are of no use afterwards.
-my $SCRATCH_KIND = qr/state-[A-Za-z0-9_-]{1,40}|fleece-[0-9]{1,9}/;
-my $OWN_KIND = qr/disk-[0-9]{1,9}|cloudinit|$SCRATCH_KIND/;
-my $BASE_SNAPSHOT = 'template';
+# The kinds that Proxmox names itself. A user can give a disk the same names.
+my $FLEECING_KIND = qr/fleece-[0-9]{1,9}/;
+my $OWN_KIND = qr/disk-[0-9]{1,9}|cloudinit|state-[A-Za-z0-9_-]{1,40}|$FLEECING_KIND/;
 # A volume's name has up to 63 characters, may need a suffix, and becomes part of a socket's path.
 my $VOLUME_STEM_MAX = 50;
 my $VOLUME_NAME = qr/[A-Za-z0-9][A-Za-z0-9._-]{0,62}/;
@@ -173,12 +176,6 @@ sub unlocked ($step) {
     return;
 }
 
-# Run a step with the storage's lock, which this process may have already.
-sub locked ($class, $storeid, $scfg, $step) {
-    return $step->() if $after_lock{steps};
-    return $class->cluster_lock_storage($storeid, $scfg->{shared}, undef, $step);
-}
-
 # Names.
 
 sub parse_volname ($class, $volname, @) {
@@ -194,9 +191,9 @@ sub is_base ($volname) {
     return $volname =~ /\Abase-/ ? 1 : undef;
 }
 
-# Return the snapshot that stands for a disk, or nothing for its current data.
-sub snapshot_for ($volname, $snapname) {
-    return $snapname || (is_base($volname) && $BASE_SNAPSHOT);
+# Return whether Proxmox means the present data of a template's disk.
+sub is_template ($volname, $snapname) {
+    return is_base($volname) && !$snapname;
 }
 
 # Proxmox also asks for the path of a cloud-init disk that it is about to create.
@@ -205,7 +202,8 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     my $daemon = daemon($scfg);
     my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$name};
     my $volume = $disk ? volume_of($disk) : free_volume_name($daemon->get('cluster'), $name);
-    my $path = $daemon->device_path(with_snapshot($volume, snapshot_for($name, $snapname)));
+    my $device = $daemon->device_path(with_snapshot($volume, $snapname));
+    my $path = is_template($name, $snapname) ? $daemon->template_path($volume) : $device;
     return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 
@@ -280,6 +278,9 @@ sub refuse_base ($volname, $participle) {
 
 # Creation and deletion.
 
+# By a volume's id: the process that has created it. A forked task inherits this.
+my %creator_of;
+
 sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $volname, $size_kib, @) {
     fail('USAGE', "A disk has the format raw, not $format.") if ($format // 'raw') ne 'raw';
     my $size_bytes = volume_bytes(1024 * checked($size_kib, qr/[0-9]{1,15}(?:\.[0-9]+)?/, 'size'));
@@ -310,6 +311,7 @@ sub create_disk ($storeid, $scfg, $name, %content) {
         die $error if has_code($error, ['VOLUME_EXISTS']);
         undo_and_die($error, sub { delete_disk($daemon, $storeid, $name) });
     }
+    $creator_of{ $entry->{id} } = $$;
     my $undo = sub { unless_code(['NO_SUCH_VOLUME'], sub { delete_volume($daemon, $entry) }) };
     unlocked(sub { eval { await_creation($daemon, $entry); 1 } or undo_and_die($@, $undo) });
     return;
@@ -389,9 +391,7 @@ sub delete_disk ($daemon, $storeid, $volname) {
     # A volume that no node serves can still be deleted. The daemon refuses one that is in use.
     unless_code(\@UNSETTLED, sub { vacate($daemon, $disk) });
 
-    # Scratch disks are large, so they skip the wastebasket.
-    my $is_scratch = $disk->{kind} =~ /\A(?:$SCRATCH_KIND)\z/;
-    my %purge = $is_scratch ? (purge => JSON::true, is_live => JSON::true) : ();
+    my %purge = is_own_fleecing_image($disk) ? (purge => JSON::true, is_live => JSON::true) : ();
     my $delete = sub { delete_volume($daemon, $disk, %purge) };
     return if unless_code(['VOLUME_IN_USE'], $delete);
     await_copies($daemon, volume_of($disk));
@@ -400,6 +400,12 @@ sub delete_disk ($daemon, $storeid, $volname) {
     # A replica may take a moment to notice that its reader has gone.
     patiently($DELETE_WAIT_S, ['VOLUME_IN_USE'], $delete);
     return;
+}
+
+# Only a backup creates and deletes such a disk in one task. Frequent backups would push deleted
+# disks out of the wastebasket with theirs.
+sub is_own_fleecing_image ($disk) {
+    return $disk->{kind} =~ /\A$FLEECING_KIND\z/ && ($creator_of{ $disk->{id} } // 0) == $$;
 }
 
 # A node that is down deletes its replica when it returns.
@@ -431,69 +437,75 @@ sub create_base ($class, $storeid, $scfg, $volname, @) {
 
         # This also flushes what an import has left in the page cache.
         vacate($daemon, $disk);
-
-        # A disk that was a template before may have changed since.
-        remove_snapshot($daemon, volume_of($disk), $BASE_SNAPSHOT);
-        provide_base_snapshot($daemon, volume_of($disk));
         relabel($daemon, $disk, label($storeid, $base));
     };
     unlocked($convert);
     return $base;
 }
 
-# A base lacks its snapshot after a restore from a backup, or if a node has had to delete it.
-sub provide_base_snapshot ($daemon, $volume) {
-    my $provide = sub {
-        return if any { $_->{name} eq $BASE_SNAPSHOT } snapshots($daemon, $volume);
-        $daemon->post("volumes/$volume/snapshot-create", name => $BASE_SNAPSHOT);
-    };
-
-    # Parallel clones may all try to take it.
-    patiently($SETTLE_WAIT_S, [@UNSETTLED, 'SNAPSHOT_EXISTS'], $provide);
-    return;
-}
-
-# Make the base's snapshot have the volume's data, which a restore or a rollback may have replaced.
-sub update_base_snapshot ($class, $storeid, $scfg, $volume) {
-    my $daemon = daemon($scfg);
-    my $is_outdated = sub {
-        my $list = sub { [snapshots($daemon, $volume)] };
-        return is_overwritten_since($BASE_SNAPSHOT, patiently($SETTLE_WAIT_S, \@UNSETTLED, $list));
-    };
-
-    # Without the lock, a task could delete the snapshot that a parallel one has just taken.
-    my $remove = sub { remove_snapshot($daemon, $volume, $BASE_SNAPSHOT) if $is_outdated->() };
-    $class->locked($storeid, $scfg, $remove) if $is_outdated->();
-    provide_base_snapshot($daemon, $volume);
-    return;
-}
-
-# A restore and a rollback each begin with a snapshot of the kind "rollback".
-sub is_overwritten_since ($name, $snapshots) {
-    my @since = $snapshots->@*;
-    shift @since while @since && $since[0]{name} ne $name;
-    return any { $_->{kind} eq 'rollback' } @since;
-}
-
 sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @) {
-    my $snapshot = snapshot_for($volname, $snapname);
-    if (!$snapshot) {
+    if (!$snapname && !is_base($volname)) {
         my $why = 'it is neither the disk of a template nor a snapshot';
         fail('USAGE', "$volname has no linked clones.", $why, 'make a full clone, with --full');
     }
     my $daemon = daemon($scfg);
     my $volume = volume_of(current_disk($daemon, $storeid, $volname));
-    $class->update_base_snapshot($storeid, $scfg, $volume) if !$snapname;
     my $name = $class->name_for_guest($class->find_free_diskname($storeid, $scfg, $vmid), $vmid);
-    create_disk($storeid, $scfg, $name, source => with_snapshot($volume, $snapshot));
+    my $snapshot = $snapname || take_temporary($daemon, $volume, 'clone');
+    my $source = with_snapshot($volume, $snapshot);
+    my $create = sub { create_disk($storeid, $scfg, $name, source => $source) };
+    $snapname ? $create->() : once_listed($create);
+    return $name if $snapname;
+
+    # The daemon would delete it only after minutes, in which many clones could reach the limit.
+    my $delete = sub { delete_snapshot($daemon, $volume, $snapshot) };
+    unlocked(sub { eval { $delete->(); 1 } or warn $@ });
     return $name;
+}
+
+# Take a snapshot that the daemon deletes after its last use, and return its name. The daemon knows
+# it by the check value of `temporary_name` in repl/api/images.py.
+sub take_temporary ($daemon, $volume, $purpose) {
+    my $take = sub {
+        my $id = checked(snapshot_listing($daemon, $volume)->{volume_id}, qr/[0-9a-f]{16}/, 'id');
+        my $stem = "temporary-$purpose-" . random_hex();
+        my $name = sprintf '%s-%08x', $stem, crc32("$id $stem");
+        $daemon->post("volumes/$volume/snapshot-create", name => $name);
+        return $name;
+    };
+    return patiently($SETTLE_WAIT_S, \@UNSETTLED, $take);
+}
+
+# Run a step that uses a new snapshot. A replica that is catching up hears of it a moment later.
+sub once_listed ($step) {
+    return patiently($SETTLE_WAIT_S, ['NO_SUCH_SNAPSHOT'], $step);
+}
+
+# Attach a new snapshot of a template's disk, and return the disk's path, which then leads to it.
+# A task that has an earlier snapshot open keeps that one.
+sub attach_template ($daemon, $volume) {
+    my $link = $daemon->template_path($volume);
+    my $renew = sub {
+        my @earlier = grep { /\Atemporary-export-/ } attached_snapshots($daemon, $volume);
+        my $name = with_snapshot($volume, take_temporary($daemon, $volume, 'export'));
+        once_listed(sub { attach_snapshot($daemon, $name) });
+        replace_link($link, $daemon->device_path($name));
+        return \@earlier;
+    };
+
+    # Without the lock, a slower task could lead the path back to its older snapshot.
+    for my $earlier (with_lock_of($link, $renew)->@*) {
+        my $detach = sub { detach($daemon, with_snapshot($volume, $earlier)) };
+        unless_code(['ATTACH_BUSY', 'DEVICE_IN_USE'], $detach);
+    }
+    return $link;
 }
 
 # Activation, which decides who may write.
 
 sub activate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, $cache = {}, @) {
     $class->map_volume($storeid, $scfg, $volname, $snapname);
-    return 1 if snapshot_for($volname, $snapname);
+    return 1 if $snapname || is_base($volname);
 
     # Proxmox passes one cache for all disks of a guest. No start may fail for lack of a warning.
     my $list = sub { disks_in(daemon($scfg)->get('cluster'), $storeid) };
@@ -504,12 +516,11 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, $cach
 
 sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my $daemon = daemon($scfg);
-    my $snapshot = snapshot_for($volname, $snapname);
     my $attach = sub {
         my $disk = current_or_open_disk($daemon, $storeid, $volname);
-        $class->update_base_snapshot($storeid, $scfg, volume_of($disk)) if $snapshot && !$snapname;
-        my $name = with_snapshot(volume_of($disk), $snapshot);
-        $snapshot ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
+        return attach_template($daemon, volume_of($disk)) if is_template($volname, $snapname);
+        my $name = with_snapshot(volume_of($disk), $snapname);
+        $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
         return $daemon->device_path($name);
     };
 
@@ -526,17 +537,10 @@ sub attach_snapshot ($daemon, $name) {
     return;
 }
 
-# Such a device also keeps a deleted volume's replica, which blocks a new volume of its name.
 sub attach_disk ($daemon, $disk) {
-    my $volume = volume_of($disk);
-    my $attach = sub {
-        my @options = ('--keep-hold', acquire($daemon, $disk));
-        return $daemon->replctl('attach', $volume, '--no-partitions', @options);
-    };
-    return if eval { $attach->(); 1 };
-    my $error = $@;
-    detach_unused_snapshots($daemon, $volume) if has_code($error, ['VOLUME_BUSY']);
-    die $error;
+    my @options = ('--keep-hold', acquire($daemon, $disk));
+    $daemon->replctl('attach', volume_of($disk), '--no-partitions', @options);
+    return;
 }
 
 # Make this node a holder of the disk. Return the further options that its device needs.
@@ -803,11 +807,7 @@ sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snapname, @
     my $disk = current_disk($daemon, $storeid, $volname);
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
-    if (!any { $_->{name} eq $name } snapshots($daemon, $volume)) {
-        my $why = 'a node deletes its oldest snapshots when it runs out of space for them';
-        my $next = "replctl snapshot list $volume";
-        fail('NO_SUCH_SNAPSHOT', "$volname has no snapshot $name.", $why, $next);
-    }
+    require_snapshot($daemon, $volume, $name);
     my (undef, @others) = holds($daemon, $volume);
     require_takeable($disk, @others) if @others;
 
@@ -819,26 +819,37 @@ sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snapname, @
     return 1;
 }
 
+sub require_snapshot ($daemon, $volume, $name) {
+    return if any { $_->{name} eq $name } snapshots($daemon, $volume);
+    my $why = 'a node deletes its oldest snapshots when it runs out of space for them';
+    my $next = "replctl snapshot list $volume";
+    return fail('NO_SUCH_SNAPSHOT', "$volume has no snapshot $name.", $why, $next);
+}
+
 sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $daemon = daemon($scfg);
     my $disk = current_disk($daemon, $storeid, $volname);
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
     vacate($daemon, $disk);
-    1 until $daemon->post("volumes/$volume/snapshot-rollback", name => $name)->{done};
+    my $result = {};
+    $result = $daemon->post("volumes/$volume/snapshot-rollback", name => $name)
+        while !$result->{done};
 
     # After an error, Proxmox would leave the guest locked, and its other disks as they are.
-    unless_code(\@UNSETTLED, sub { delete_older_undos($daemon, $volume) });
+    unless_code(\@UNSETTLED, sub { delete_older_undos($daemon, $volume, $result->{undo}) });
     return;
 }
 
 # Each rollback keeps the former data as a snapshot. Proxmox shows none, so they would pile up.
-# A restore's snapshot is of the same kind, but only the operator may delete that one.
-sub delete_older_undos ($daemon, $volume) {
-    my @undos = grep { $_->{kind} eq 'rollback' && $_->{name} =~ /\Abefore-rollback-/ }
-        snapshots($daemon, $volume);
-    pop @undos;
-    for my $undo (@undos) {
+# The snapshots of an operator's rollbacks look the same, so the plugin records the ids of its own.
+sub delete_older_undos ($daemon, $volume, $newest_name) {
+    my @snapshots = snapshots($daemon, $volume);
+    my $newest = first { $_->{name} eq $newest_name } @snapshots or return;
+    my %is_own = map { $_ => 1 } recorded_undos($volume);
+    my @older = grep { $is_own{ $_->{id} } && $_->{id} ne $newest->{id} } @snapshots;
+    record_undos($volume, map { $_->{id} } @older, $newest);
+    for my $undo (@older) {
         unless_code(['SNAPSHOT_IN_USE'], sub { delete_snapshot($daemon, $volume, $undo->{name}) });
     }
     return;
@@ -846,7 +857,11 @@ sub delete_older_undos ($daemon, $volume) {
 
 # Return the volume's snapshots, the oldest first.
 sub snapshots ($daemon, $volume) {
-    return $daemon->get("volumes/$volume/snapshots", $SNAPSHOT_LIST_TIMEOUT_S)->{snapshots}->@*;
+    return snapshot_listing($daemon, $volume)->{snapshots}->@*;
+}
+
+sub snapshot_listing ($daemon, $volume) {
+    return $daemon->get("volumes/$volume/snapshots", $SNAPSHOT_LIST_TIMEOUT_S);
 }
 
 # Export and import.

@@ -93,6 +93,11 @@ sub device_path ($self, $name) {
     return dirname($self->{socket_path}) . "/devices/$name";
 }
 
+# Return the path of a template's disk. It is a link to the device of its latest activation.
+sub template_path ($self, $volume) {
+    return dirname($self->{socket_path}) . "/proxmox/$volume";
+}
+
 sub get ($self, $route, $timeout_s = undef) {
     return $self->request("GET /v1/$route", '', $timeout_s || $QUERY_TIMEOUT_S);
 }

@@ -1,0 +1,68 @@
+# The plugin's own files: the links to templates' devices, and the records of its rollbacks.
+package PVE::Storage::Custom::Repl::Files;
+
+use 5.036;
+
+use Exporter qw(import);
+use Fcntl qw(LOCK_EX);
+use File::Basename qw(dirname);
+
+use PVE::Storage::Custom::Repl::Daemon qw(checked fail);
+
+our @EXPORT_OK = qw(random_hex record_undos recorded_undos replace_link with_lock_of);
+
+# It is in Proxmox's cluster filesystem, because the next rollback may run on another node.
+our $RECORDS_FOLDER = '/etc/pve/priv/repl';
+
+sub unusable ($path) {
+    return fail('ATTACH_IMPOSSIBLE', "Cannot use $path.", "$!", 'ls -ld ' . dirname($path));
+}
+
+# Run a step while no other task on this node runs one for a link in the same place.
+sub with_lock_of ($link, $step) {
+    mkdir dirname($link);
+    open(my $lock, '>', "$link\@lock") or unusable($link);
+    flock($lock, LOCK_EX) or unusable($link);
+    my $result = $step->();
+    close $lock;
+    return $result;
+}
+
+# A reader finds either the old target or the new one. The caller must have the link's lock.
+sub replace_link ($link, $target) {
+    my $new = "$link\@new";
+    unlink $new;
+    symlink($target, $new) or unusable($link);
+    rename($new, $link) or unusable($link);
+    return;
+}
+
+# Return the ids of the snapshots that the plugin's rollbacks have taken of a volume.
+sub recorded_undos ($volume) {
+    open(my $file, '<', "$RECORDS_FOLDER/$volume.undo") or return;
+    my @lines = readline $file;
+    close $file;
+    return map { /\A([0-9a-f]{16})$/ } @lines;
+}
+
+# A snapshot that is not recorded only stays, so a failure is no error.
+sub record_undos ($volume, @ids) {
+    my $path = "$RECORDS_FOLDER/$volume.undo";
+    mkdir $RECORDS_FOLDER;
+    if (open(my $file, '>', $path)) {
+        print {$file} map { "$_\n" } @ids;
+        return if close $file;
+    }
+    warn "repl: the snapshots before-rollback-... of $volume will stay. Cannot write $path: $!\n";
+    return;
+}
+
+# Return 16 digits. With `rand`, the tasks that one daemon forks could all draw the same.
+sub random_hex () {
+    open(my $source, '<:raw', '/dev/urandom') or unusable('/dev/urandom');
+    sysread($source, my $bytes, 8) or unusable('/dev/urandom');
+    close $source;
+    return checked(unpack('H*', $bytes), qr/[0-9a-f]{16}/, 'random number');
+}
+
+1;
