@@ -141,6 +141,13 @@ class Round:
             timed = (*words, f"--timeout={timeout_s:.1f}")
             self.done["restart"] += self.give(dice.choice(self._nodes.all), 0, timed)
 
+    def restart_when_healthy(self, dice: random.Random) -> None:
+        """Restart a volume's replicas after the faults, beside which that seldom succeeds."""
+        node, name = dice.choice(self._nodes.all), dice.choice(VOLUMES)
+        words = ("volume", "restart", name, "--drop-clients", "--timeout=25")
+        wait_for(lambda: self.give(node, 1, words), 180, f"the replicas of {name} restart")
+        self.done["restart when healthy"] += 1
+
     def change_paths(self, dice: random.Random) -> None:
         """Reverse the order of a node's addresses, so that its connections change their path."""
         node = dice.choice(self._nodes.all)
@@ -375,7 +382,8 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                     if limit_dice.random() < io_limits.LIMITED_SHARE:
                         given.append(pool.submit(this.change_limits, limit_dice))
                     restart_dice = random.Random(f"{seed}/{number}/restart")
-                    if restart_dice.random() < RESTARTED_SHARE:
+                    has_restarts = restart_dice.random() < RESTARTED_SHARE
+                    if has_restarts:
                         given.append(pool.submit(this.restart, restart_dice))
                     path_dice = random.Random(f"{seed}/{number}/paths")
                     given.append(pool.submit(this.change_paths, path_dice))
@@ -388,6 +396,8 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 this.tidy_up()
                 if has_images:
                     image_round.judge_and_delete()
+                if has_restarts:
+                    this.restart_when_healthy(restart_dice)
                 for client in clients:
                     client.wait_acknowledged(20, deadline_s=120)
                 lanes.look(nodes)
