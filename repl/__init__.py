@@ -3,4 +3,4 @@
 The name is short for *replication*. `docs/internals/architecture.md` maps the packages.
 """
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
