@@ -1,10 +1,10 @@
-"""Three machines that release 0.4.0 has set up follow the changelog's upgrade steps.
+"""Three machines that an earlier release has set up follow the manual's upgrade steps.
 
 | Volume | Replicas | Use |
 |---|---|---|
 | `r0` | alpha, beta | Gamma is its holder. It has ext4 mounted, and appends to a file there |
-| `db` | beta, gamma | An NBD client writes to its primary, and a schedule backs it up |
-| `gone` | alpha, gamma | Release 0.4.0 deletes it |
+| `db` | beta, gamma; with 0.5 all | An NBD client writes to it, and a schedule backs it up |
+| `gone` | alpha, gamma | The earlier release deletes it |
 """
 
 import contextlib
@@ -26,11 +26,12 @@ from tests.support.daemon import MIB, ROOT, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient, judge_over_nbd
 from tests.support.listing import DEADLINE_S
-from tests.support.released import RELEASE_0_4, released_tree
+from tests.support.released import RELEASE_0_4, RELEASE_0_5, released_tree
 
 CHANGELOG = "CHANGELOG.md"
+UPGRADING = "docs/operations/upgrading.md"
 NAMES = ("alpha", "beta", "gamma")
-REPLICAS = {"r0": ("alpha", "beta"), "db": ("beta", "gamma")}
+VOLUMES = ("r0", "db")
 #: Each machine has its own /srv, and so its own release.
 CODE = "/srv/code"
 INSTALL_PACKAGE = "apt install ./repl_*.deb"
@@ -91,12 +92,20 @@ class Cluster:
         return self.root(node) / self.listed("volumes")[volume]["backings"][node].lstrip("/")
 
     def wait_ok(self):
-        self.run("alpha", "until replctl list --check; do sleep 1; done")
+        self.run(
+            "alpha",
+            """for attempt in $(seq 60); do replctl list --check && exit; sleep 1; done
+            replctl list
+            exit 1""",
+        )
 
     def follow(self, heading, node):
         """Type the commands of one upgrade step on a node. The changelog shows them for alpha."""
         (step,) = steps_in(CHANGELOG, heading)
-        script = step.text.replace("alpha", node).replace(INSTALL_PACKAGE, PACKAGE)
+        self.type(node, step.text.replace("alpha", node))
+
+    def type(self, node, commands):
+        script = commands.replace(INSTALL_PACKAGE, PACKAGE)
         assert "apt " not in script
         self.run(node, script)
 
@@ -161,7 +170,7 @@ class Workload:
             yield
             client.wait_acknowledged(20)
             self.appender.wait_further_writes()
-            for volume in REPLICAS:
+            for volume in VOLUMES:
                 self._take_snapshot(volume, name)
         assert not client.error_replies
         stopped_at_s = time.time()
@@ -186,11 +195,11 @@ class Workload:
         return wait_for(published, DEADLINE_S, "a scheduled backup")
 
 
-def set_up_release_0_4(cluster):
+def set_up(cluster, release, db_options):
     folder = cluster.site.folder
     install_programs(folder / "venv", root=CODE)
     for node in NAMES:
-        cluster.run(node, unpacking(released_tree(RELEASE_0_4)))
+        cluster.run(node, unpacking(released_tree(release)))
     cluster.run(
         "alpha",
         f"""replctl cluster init c alpha=10.0.0.1 beta=10.0.0.2 gamma=10.0.0.3
@@ -207,7 +216,7 @@ def set_up_release_0_4(cluster):
     cluster.run(
         "alpha",
         f"""replctl create r0 32MiB --nodes alpha,beta snapshot_size=256MiB
-        replctl create db {DB_BYTES} --nodes beta,gamma snapshot_size=256MiB
+        replctl create db {DB_BYTES} {db_options} snapshot_size=256MiB
         replctl set db backup.store=nas backup.every=10s
         replctl create gone 4MiB --nodes alpha,gamma""",
     )
@@ -222,14 +231,35 @@ def delete_volume_with_data(cluster):
     return content
 
 
-def upgrade_node(cluster, node):
-    if cluster.primary("db") == node:
-        cluster.run(node, "replctl switch db --drop-clients")
+def upgrade_by_changelog(cluster, node):
     cluster.follow("1. Upgrade each node", node)
 
 
-def assert_upgraded_are(cluster, upgraded):
-    expected = {node: repl.__version__ if node in upgraded else "0.4.0" for node in NAMES}
+def upgrade_by_guide(cluster, node):
+    """Follow the guide's page. Its commands wait for `r0`, which here is `db`, on every node."""
+    (step,) = steps_in(UPGRADING, "Upgrade a node")
+    cluster.wait_ok()
+    cluster.run(node, f"replctl node drain {node}")
+    cluster.type(node, step.text.replace("r0", "db"))
+    cluster.run(node, f"replctl node resume {node}")
+    cluster.wait_ok()
+
+
+def upgrade_in_turn(workload, upgrade_node, old_version):
+    cluster, upgraded = workload.cluster, []
+    with workload.stage("before"):
+        assert_upgraded_are(cluster, upgraded, old_version)
+    for node in NAMES:
+        with workload.stage(f"after-{node}"):
+            if cluster.primary("db") == node:
+                cluster.run(node, "replctl switch db --drop-clients")
+            upgrade_node(cluster, node)
+            upgraded.append(node)
+            assert_upgraded_are(cluster, upgraded, old_version)
+
+
+def assert_upgraded_are(cluster, upgraded, old_version):
+    expected = {node: repl.__version__ if node in upgraded else old_version for node in NAMES}
     assert {node: each["version"] for node, each in cluster.listed("nodes").items()} == expected
 
 
@@ -275,24 +305,32 @@ def assert_undeletes(cluster, content):
     assert is_equal
 
 
+def assert_nothing_is_lost(workload, deleted_content):
+    """Check all that was written. Both volumes must have three replicas by now."""
+    cluster = workload.cluster
+    assert_mount_has_kept_every_write(cluster, workload.appender)
+    for volume in VOLUMES:
+        assert_three_replicas_are_equal(cluster, volume)
+    workload.ledger.judge_file(cluster.backing("alpha", "db"))
+    assert_snapshots_are_unchanged(cluster, workload.snapshots)
+    assert_backups_restore(cluster, workload.backups)
+    assert_undeletes(cluster, deleted_content)
+    cluster.wait_ok()
+    for log in cluster.site.folder.glob("*/var/log/repld.service.log"):
+        assert "Traceback" not in log.read_text(), log
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_cluster_in_use_follows_the_changelog_from_0_4_to_three_replicas_and_loses_nothing():
     with blank_site(names=NAMES) as site:
         cluster = Cluster(site)
-        set_up_release_0_4(cluster)
+        set_up(cluster, RELEASE_0_4, db_options="--nodes beta,gamma")
         deleted_content = delete_volume_with_data(cluster)
 
         with Appender(cluster.root("gamma") / "srv/data/log") as appender:
             workload = Workload(cluster, appender)
-            with workload.stage("before"):
-                assert_upgraded_are(cluster, [])
-            upgraded = []
-            for node in NAMES:
-                with workload.stage(f"after-{node}"):
-                    upgrade_node(cluster, node)
-                    upgraded.append(node)
-                    assert_upgraded_are(cluster, upgraded)
+            upgrade_in_turn(workload, upgrade_by_changelog, "0.4.0")
             with workload.stage("three-replicas"):
                 for node in NAMES:
                     cluster.follow("2. Restart each voter", node)
@@ -303,13 +341,24 @@ def test_cluster_in_use_follows_the_changelog_from_0_4_to_three_replicas_and_los
                 # The holder's monitor still runs 0.4.0, and must find the new replica.
                 cluster.run("gamma", "replctl switch r0 --to gamma")
 
-        assert_mount_has_kept_every_write(cluster, appender)
-        for volume in REPLICAS:
-            assert_three_replicas_are_equal(cluster, volume)
-        workload.ledger.judge_file(cluster.backing("alpha", "db"))
-        assert_snapshots_are_unchanged(cluster, workload.snapshots)
-        assert_backups_restore(cluster, workload.backups)
-        assert_undeletes(cluster, deleted_content)
-        cluster.wait_ok()
-        for log in site.folder.glob("*/var/log/repld.service.log"):
-            assert "Traceback" not in log.read_text(), log
+        assert_nothing_is_lost(workload, deleted_content)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_cluster_in_use_with_three_replicas_follows_the_guide_from_0_5_and_loses_nothing():
+    with blank_site(names=NAMES) as site:
+        cluster = Cluster(site)
+        set_up(cluster, RELEASE_0_5, db_options="replicas=3")
+        deleted_content = delete_volume_with_data(cluster)
+
+        with Appender(cluster.root("gamma") / "srv/data/log") as appender:
+            workload = Workload(cluster, appender)
+            upgrade_in_turn(workload, upgrade_by_guide, "0.5.0")
+            with workload.stage("restarted"):
+                cluster.run("alpha", "replctl volume restart db --drop-clients")
+                cluster.run("alpha", "replctl set r0 replicas=3")
+                # The holder's monitor still runs 0.5.0.
+                cluster.run("gamma", "replctl switch r0 --to gamma")
+
+        assert_nothing_is_lost(workload, deleted_content)
