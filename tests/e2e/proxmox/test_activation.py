@@ -95,6 +95,17 @@ def test_a_backup_gives_no_new_hold_to_a_guest_that_has_a_failed_device(site, al
 
 
 @pytest.mark.slow
+def test_only_a_guest_that_has_a_failed_device_cannot_save_its_memory(site, alpha, guest, disk):
+    other = site.new_guest()
+    with opened(alpha.path(disk)):
+        end_hold(site, disk)
+        wait_for(lambda: not Folder(site.nodes["alpha"].folder, disk).load(), what="it has failed")
+        error = refusal(alpha.alloc, guest, name=f"vm-{guest}-state-suspend-2027-01-04")
+        alpha.alloc(other, name=f"vm-{other}-state-monday")
+    assert error.code == "HOLD_LOST"
+
+
+@pytest.mark.slow
 def test_a_live_migration_can_copy_a_local_disk_to_this_storage(site, guest):
     beta = site.storage("beta")
     disk = beta.alloc(guest)

@@ -9,6 +9,7 @@ import pytest
 
 from repl.attach.host import stack
 from tests.e2e.proxmox.scene import import_disk, kept_busy, opened, read, refusal, stream, write
+from tests.support.attached import own_mounts
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import ctl, kept_by, listed
 
@@ -191,6 +192,18 @@ def test_a_containers_backup_mounts_its_snapshot_and_then_deletes_it(site, alpha
         assert (folder / "file").read_text() == "in the container"
     finally:
         subprocess.run(["umount", folder], check=True)
+    alpha.on_disk("volume_snapshot_delete", disk, "vzdump", 0)
+    assert site.snapshots(disk) == []
+
+
+@pytest.mark.slow
+def test_a_containers_backup_that_is_killed_does_not_keep_its_snapshot(site, alpha, tmp_path):
+    disk = alpha.alloc(site.new_guest(), 32 << 10)
+    subprocess.run(["mkfs.ext4", "-q", alpha.activate(disk)], check=True)
+    alpha.on_disk("volume_snapshot", disk, "vzdump")
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as init, own_mounts():
+        device = replace(alpha, host_pid=init.pid).activate(disk, "vzdump")
+        subprocess.run(["mount", "-o", "ro,noload", device, tmp_path], check=True)
     alpha.on_disk("volume_snapshot_delete", disk, "vzdump", 0)
     assert site.snapshots(disk) == []
 

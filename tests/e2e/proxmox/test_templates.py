@@ -230,6 +230,13 @@ def test_a_template_follows_the_undoing_of_its_restore(site, alpha, volume, rest
     assert read(alpha.activate(clone)) == b"before the restore"
 
 
+@pytest.mark.slow
+def test_a_task_that_skips_the_activation_does_not_get_the_data_from_before_a_restore(
+    site, restored_base
+):
+    assert not site.storage("beta").path(restored_base).exists()
+
+
 @pytest.fixture
 def restored_without_undo(site, volume, restored_base):
     """The restored template, without the snapshots that tell of its restore."""
@@ -247,10 +254,10 @@ def test_a_linked_clone_gets_a_restore_that_has_left_no_trace(site, alpha, resto
 
 @pytest.mark.slow
 def test_a_full_clone_gets_such_a_restore_while_an_earlier_one_reads_on(
-    site, restored_without_undo
+    site, volume, restored_without_undo
 ):
     beta = site.storage("beta")
-    with beta.path(restored_without_undo).open("rb") as earlier:
+    with (beta.control.parent / "proxmox" / volume).open("rb") as earlier:
         assert read(beta.activate(restored_without_undo)) == b"in the backup"
         assert earlier.read(MIB).rstrip(b"\0") == b"before the restore"
 

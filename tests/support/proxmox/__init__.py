@@ -53,6 +53,8 @@ class Storage:
     api_version: int = 0
     #: The folder for the storage's lock and the plugin's records, which all nodes share.
     lock_folder: Path | None = None
+    #: The process that stands for the host's init.
+    host_pid: int = field(default_factory=os.getpid)
 
     @property
     def config(self) -> dict[str, Any]:
@@ -65,6 +67,7 @@ class Storage:
         migrated_from: str = "",
         aborts_wait: bool = False,
         frees_result: bool = False,
+        returns_path: bool = False,
         repetitions: int = 1,
     ) -> dict[str, Any]:
         """Call a method, and return the answer of `call.pl`. Raises PluginError.
@@ -73,6 +76,7 @@ class Storage:
 
         aborts_wait: a user stops the task as the method begins to wait for the cluster.
         frees_result: the same task deletes the disk that `alloc_image` has returned.
+        returns_path: the same task asks for the path of the disk that it has activated.
         """
         request = {
             "method": method,
@@ -84,6 +88,8 @@ class Storage:
             else os.devnull,
             "records_folder": str((self.lock_folder or self.control.parent) / "proxmox-records"),
             "frees_result": int(frees_result),
+            "returns_path": int(returns_path),
+            "host_pid": self.host_pid,
             "guests": self.proxmox.guests,
             "has_quorum": int(self.proxmox.has_quorum),
             "path": f"{self.programs}:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -139,8 +145,8 @@ class Storage:
 
     def activate(self, disk: str, snapshot: str | None = None, migrated_from: str = "") -> Path:
         """Activate a disk, and return its path."""
-        self.on_storage("activate_volume", disk, snapshot, {}, {}, migrated_from=migrated_from)
-        return self.path(disk, snapshot)
+        options = {"migrated_from": migrated_from, "returns_path": True}
+        return Path(self.on_storage("activate_volume", disk, snapshot, {}, {}, **options)[0])
 
     def deactivate(self, disk: str, snapshot: str | None = None) -> None:
         self.on_storage("deactivate_volume", disk, snapshot, {})

@@ -44,6 +44,7 @@ $PVE::Storage::Custom::Repl::Files::RECORDS_FOLDER = $request->{records_folder};
 $PVE::Cluster::HAS_QUORUM = $request->{has_quorum};
 %PVE::Cluster::GUESTS = $request->{guests}->%*;
 $PVE::Storage::Custom::Repl::Daemon::PROGRAM_PATH = $request->{path};
+$PVE::Storage::Custom::Repl::Daemon::HOST_PID = $request->{host_pid};
 if (my $version = $request->{api_version}) {
     no warnings 'once';
     *PVE::Storage::APIVER = sub () { $version };
@@ -87,6 +88,10 @@ my $has_succeeded = eval {
     if ($request->{frees_result}) {
         splice @arguments, 2, @arguments - 2, $results[0];
         call('free_image');
+    }
+    if ($request->{returns_path}) {
+        @arguments = @arguments[1, 2, 0, 3];
+        @results = call('path');
     }
     1;
 };

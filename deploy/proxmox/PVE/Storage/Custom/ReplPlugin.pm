@@ -23,7 +23,8 @@ use PVE::INotify;
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
 use PVE::Storage::Custom::Repl::Files
     qw(random_hex record_undos recorded_undos replace_link with_lock_of);
-use PVE::Storage::Custom::Repl::Guests qw(has_user_on is_migrating may_be_used_on why_not_taken);
+use PVE::Storage::Custom::Repl::Guests
+    qw(has_user_on is_migrating is_used_by may_be_used_on why_not_taken);
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
 
@@ -196,6 +197,10 @@ sub is_template ($volname, $snapname) {
     return is_base($volname) && !$snapname;
 }
 
+# By the name of a template's volume: the process that has activated it. For any other process, the
+# link may lead to the data from before a restore.
+my %activator_of;
+
 # Proxmox also asks for the path of a cloud-init disk that it is about to create.
 sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     my ($vtype, $name, $vmid) = $class->parse_volname($volname);
@@ -203,7 +208,8 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$name};
     my $volume = $disk ? volume_of($disk) : free_volume_name($daemon->get('cluster'), $name);
     my $device = $daemon->device_path(with_snapshot($volume, $snapname));
-    my $path = is_template($name, $snapname) ? $daemon->template_path($volume) : $device;
+    my $has_link = is_template($name, $snapname) && ($activator_of{$volume} // 0) == $$;
+    my $path = $has_link ? $daemon->template_path($volume) : $device;
     return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 
@@ -286,8 +292,19 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $volname, $size_kib, @
     my $size_bytes = volume_bytes(1024 * checked($size_kib, qr/[0-9]{1,15}(?:\.[0-9]+)?/, 'size'));
     $volname ||= $class->find_free_diskname($storeid, $scfg, $vmid);
     my $name = $class->name_for_guest($volname, $vmid);
+    require_no_lost_disk(daemon($scfg), $storeid, $vmid) if $name =~ /\Avm-$VMID-state-/;
     create_disk($storeid, $scfg, $name, size_bytes => $size_bytes);
     return $name;
+}
+
+# From its saved memory, a guest with a failed device would go on with a working one.
+sub require_no_lost_disk ($daemon, $storeid, $vmid) {
+    my $failed = $daemon->post('failed-devices')->{open};
+    my @disks = values disks_in(current($daemon, 'cluster/owned'), $storeid)->%*;
+    my $lost = first { $failed->{ $_->{name} } && is_used_by($vmid, $_) } @disks or return;
+    my $what = "The memory of guest $vmid cannot be saved.";
+    my $why = "this node has lost $lost->{volname}, which may lack writes that the guest has made";
+    return fail('HOLD_LOST', $what, $why, 'stop the guest, and start it again');
 }
 
 # Create a disk with this `size_bytes`, or as a copy of this `source`.
@@ -498,6 +515,7 @@ sub attach_template ($daemon, $volume) {
         my $detach = sub { detach($daemon, with_snapshot($volume, $earlier)) };
         unless_code(['ATTACH_BUSY', 'DEVICE_IN_USE'], $detach);
     }
+    $activator_of{$volume} = $$;
     return $link;
 }
 
@@ -530,7 +548,7 @@ sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 
 # A node that was away may still have the device of a deleted snapshot with this name.
 sub attach_snapshot ($daemon, $name) {
-    my $attach = sub { $daemon->replctl('attach', $name, '--no-partitions') };
+    my $attach = sub { $daemon->replctl_on_host('attach', $name, '--no-partitions') };
     return if unless_code(['ATTACH_IMPOSSIBLE'], $attach);
     detach($daemon, $name);
     $attach->();

@@ -20,6 +20,8 @@ our @EXPORT_OK = qw(checked fail has_code number patiently printable unless_code
 
 # Where the Debian package and pip install replctl.
 our $PROGRAM_PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin';
+# A process that has the host's mount namespace.
+our $HOST_PID = 1;
 
 # pvestatd asks every storage in turn, so a daemon that hangs must not keep it for long.
 my $QUERY_TIMEOUT_S = 5;
@@ -144,9 +146,23 @@ sub read_all ($self, $socket, $timeout_s) {
 
 # Run replctl without a shell, and return its result. It has time limits of its own.
 sub replctl ($self, @arguments) {
+    return $self->run(['replctl'], @arguments);
+}
+
+# A container's backup or copy mounts a snapshot in a namespace of its own. A device's monitor that
+# began there would keep that namespace, and so the mounts of a task that is killed.
+sub replctl_on_host ($self, @arguments) {
+    my $host = "/proc/$HOST_PID/ns/mnt";
+    my $own = readlink '/proc/self/ns/mnt';
+    my $is_on_host = (readlink($host) // $own) eq $own;
+    my @prefix = $is_on_host ? () : ('nsenter', "--mount=$host", '--');
+    return $self->run([@prefix, 'replctl'], @arguments);
+}
+
+sub run ($self, $command, @arguments) {
     local $ENV{PATH} = $PROGRAM_PATH;
     delete local @ENV{qw(IFS CDPATH ENV BASH_ENV TERM)};
-    open(my $output, '-|', 'replctl', '--json', '--socket', $self->{socket_path}, @arguments)
+    open(my $output, '-|', $command->@*, '--json', '--socket', $self->{socket_path}, @arguments)
         or fail('TOOL_MISSING', 'Cannot run replctl.', "$!", 'install the package repl');
     my $text = do { local $/ = undef; readline $output };
     close $output;

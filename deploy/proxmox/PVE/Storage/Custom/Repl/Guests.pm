@@ -10,7 +10,7 @@ use List::Util qw(any);
 
 use PVE::Cluster;
 
-our @EXPORT_OK = qw(has_user_on is_migrating may_be_used_on why_not_taken);
+our @EXPORT_OK = qw(has_user_on is_migrating is_used_by may_be_used_on why_not_taken);
 
 # Return why `$node` may not take the disk from these holders, or ''.
 sub why_not_taken ($disk, $node, @holders) {
@@ -30,6 +30,10 @@ sub why_not_taken ($disk, $node, @holders) {
 
 sub has_user_on ($node, $disk) {
     return any { $_->{node} eq $node } users_of($disk);
+}
+
+sub is_used_by ($vmid, $disk) {
+    return any { $_->{vmid} eq $vmid } users_of($disk);
 }
 
 sub is_migrating ($disk) {
