@@ -352,6 +352,8 @@ class Run:
 
             def line(self) -> tuple[str, str]:
                 found = line_of(run.client, run.volume)
+                # The rules are this replica's, and another volume may have got its name by now.
+                run.client.volume_here(run.volume)
                 return found["id"], found["root"]
 
             def back_up(self, compared_percent: float, before: Callable[[], None], /) -> Manifest:

@@ -266,7 +266,9 @@ class Supervisor:
         await self._stack.enter_async_context(self._servers)
         self._open_arbiter(voters)
         proxy_lost, on_client = partial(self._emit, "TLS_PROXY_ENDED"), self._certificates.on_client
-        self._nbd_listener = NbdListener(self._config, self.workers, proxy_lost, on_client)
+        self._nbd_listener = NbdListener(
+            self._config, self.workers, proxy_lost, on_client, self._is_former
+        )
         self.reloader.follow(self._nbd_listener.reconfigure)
         # The stack unwinds in reverse, so the TLS proxies stop after the workers. The workers' last
         # replies to TLS clients still pass through them.
@@ -506,7 +508,8 @@ class Supervisor:
         if not name or (is_here and not self._is_former(name)):
             return None
         nodes = [node for node in self.locate(name) if node != self._config.node.name]
-        return Relay(self.remote_nodes, name, nodes) if nodes else None
+        former_ids = participant.former_ids(name) if participant else ()
+        return Relay(self.remote_nodes, name, nodes, former_ids) if nodes else None
 
     async def volume_here(self, name: str) -> VolumeStatus:
         volume = await self._worker(name).ask_volume()

@@ -1,13 +1,18 @@
 """A node that has missed a deletion keeps the volume in use, and a new volume has its name."""
 
 import contextlib
+import time
 
 import pytest
 
 from repl.api.client import Client
+from repl.api.jobs import MakeBackup
+from repl.backup.taking.run import back_up_for_daemon
+from repl.messages.errors import Refused
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.cluster.test_namesakes import create, read
 from tests.e2e.snapshots import steps
+from tests.support import libnbd
 from tests.support.daemon import wait_for
 from tests.support.listing import cluster_of, ctl, error_of, listed, wait_healthy
 
@@ -92,6 +97,21 @@ def test_a_backup_has_the_present_volume(nodes, beta, tmp_path):
     ctl(beta, "backup", "create", "db", "far")
     ctl(beta, "backup", "restore", "far", "db@latest", str(tmp_path / "image"))
     assert (tmp_path / "image").read_bytes() == content
+
+
+def test_a_scheduled_turn_does_not_apply_its_rules_to_the_present_volume(nodes, beta):
+    ctl(nodes["alpha"], "backup", "create", "db", "far")
+    now_s = int(time.time())
+    job = MakeBackup(
+        "db", "run", "far", None, None, every_s=now_s - 3600, keep={"last": 1}, now_s=now_s
+    )
+    with pytest.raises(Refused, match="no replica of the present db"):
+        back_up_for_daemon(Client(str(beta.control)), job)
+
+
+def test_a_new_client_does_not_get_a_snapshot_of_the_former_volume(beta):
+    with pytest.raises(libnbd.load().Error):
+        steps.read(beta, "db@monday")
 
 
 def test_a_restore_onto_the_former_volume_is_refused(nodes, beta):

@@ -254,6 +254,14 @@ class Participant:
 
         return tuple(sorted((r.node for r in entry.placed if r.node != self.node), key=rank))
 
+    def former_ids(self, name: str) -> set[str]:
+        """Return the ids of the volumes that had this name before the present one, if any."""
+        catalogue = self.copy.catalogue
+        if catalogue.named(name) is None:
+            return set()
+        named = (each for each in catalogue.volumes.values() if each.has_had(name))
+        return {f"{each.id:016x}" for each in named if each.is_deleted or each.name != name}
+
     def is_superseded(self, name: str) -> bool:
         return self._reconciler.is_superseded(name)
 

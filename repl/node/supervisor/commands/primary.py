@@ -18,7 +18,7 @@ from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected
 from repl.messages.errors import NoSuchThing, ReplError
 from repl.node.supervisor.commands.call import Call, handles
-from repl.node.supervisor.remote.relay import run_on
+from repl.node.supervisor.remote.relay import is_former, run_on
 
 _FOR_THE_PRIMARY: Final = (
     commands.FailoverPause,
@@ -50,20 +50,22 @@ def _primary_peer(volume: VolumeStatus) -> str:
 
 async def locate(call: Call, name: str) -> str:
     """Return the primary of any volume, or else a node with a replica. Raises NoSuchThing."""
-    is_former = call.participant is not None and call.participant.is_superseded(name)
-    nodes = [call.config.node.name] if name in call.volumes.workers and not is_former else []
+    is_superseded = call.participant is not None and call.participant.is_superseded(name)
+    nodes = [call.config.node.name] if name in call.volumes.workers and not is_superseded else []
     nodes += call.participant.locate(name) if call.participant else ()
-    if not nodes:
-        raise NoSuchThing(f"There is no volume {name[:64]}.", "no node has it", "replctl list")
+    former_ids = call.participant.former_ids(name) if call.participant else ()
     answering = []
-    for node in nodes:
+    for node in tuple(nodes):
         with contextlib.suppress(ReplError):
             volume = await status_on(call, node, name)
-            if volume.get("is_former"):
+            if is_former(volume, former_ids):
+                nodes.remove(node)
                 continue
             if found := node if volume["role"] == "primary" else _primary_peer(volume):
                 return found
             answering.append(node)
+    if not nodes:
+        raise NoSuchThing(f"There is no volume {name[:64]}.", "no node has it", "replctl list")
     return (answering or nodes)[0]
 
 

@@ -105,13 +105,16 @@ class NbdListener:
         workers: Mapping[str, WorkerProcess],
         proxy_lost: Callable[[str], None] | None = None,
         on_client: Callable[[Credentials], None] = lambda _client: None,
+        is_former: Callable[[str], bool] = lambda _name: False,
     ) -> None:
         """Set up the listener without accepting clients yet.
 
         `proxy_lost` is called with a message when a TLS proxy process ends unexpectedly.
         `on_client` is called for each client that may use the volume that it asks for.
+        `is_former` says whether another volume has got the name of a volume on this node.
         """
         self._on_client = on_client
+        self._is_former = is_former
         self._config = config
         self._node_name = config.node.name
         self._workers = workers
@@ -194,6 +197,9 @@ class NbdListener:
         refused = refusal(client, self._config.volumes[worker.name].clients)
         if refused is not None:
             return refused
+        if at and self._is_former(worker.name):
+            why = f"{self._node_name} has only the snapshots of an earlier {worker.name}"
+            return Refusal(Reply.ERR_UNKNOWN, why)
         if at:
             return await _snapshot_export(worker, snapshot)
         if self._config.volumes[worker.name].is_copying:

@@ -5,7 +5,7 @@ The callee answers for its own replica, or asks its primary. So no request goes 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final, TypeVar
 
 from repl.api.commands import (
@@ -54,10 +54,24 @@ async def run_on(
         raise
 
 
-class Relay:
-    """One request about the volume `name`, whose replicas are on `nodes`. Raises ReplError."""
+def is_former(volume: VolumeStatus, former_ids: Collection[str]) -> bool:
+    """Return whether a status is of a volume that has given its name up.
 
-    def __init__(self, remote: RemoteNodes, name: str, nodes: Sequence[str]) -> None:
+    A node does not say so itself if it runs release 0.5, or has not heard of that from etcd.
+    """
+    return bool(volume.get("is_former")) or volume.get("entry_id") in former_ids
+
+
+class Relay:
+    """One request about the volume `name`, whose replicas are on `nodes`. Raises ReplError.
+
+    former_ids: the catalogue's ids of the volumes that had this name earlier.
+    """
+
+    def __init__(
+        self, remote: RemoteNodes, name: str, nodes: Sequence[str], former_ids: Collection[str] = ()
+    ) -> None:
+        self._former_ids = former_ids
         self._remote = remote
         self._name = name
         self._nodes = nodes
@@ -67,9 +81,8 @@ class Relay:
 
         async def ask(node: str) -> NodeStatus:
             status = await self._remote.status(node)
-            if all(
-                each["name"] != self._name or each.get("is_former") for each in status["volumes"]
-            ):
+            named = (each for each in status["volumes"] if each["name"] == self._name)
+            if all(is_former(each, self._former_ids) for each in named):
                 raise NoSuchThing(f"there is no volume {self._name} on {node}")
             for each in status["volumes"]:
                 each["answered_by"] = node
@@ -79,20 +92,37 @@ class Relay:
 
     async def volume(self) -> VolumeStatus:
         async def ask(node: str) -> VolumeStatus:
-            volume = await self._remote.volume(node, self._name)
-            if volume.get("is_former"):
-                raise NoSuchThing(f"there is no volume {self._name} on {node}")
-            return relayed_from(node, volume) | {"answered_by": node}
+            return relayed_from(node, await self._present_on(node)) | {"answered_by": node}
 
         return await self._first(ask, is_query=True)
+
+    async def _present_on(self, node: str) -> VolumeStatus:
+        """Return the volume's status on a node. Raises NoSuchThing if that has a former one."""
+        volume = await self._remote.volume(node, self._name)
+        if is_former(volume, self._former_ids):
+            why = "it still has the replica of an earlier volume of that name"
+            raise NoSuchThing(f"there is no volume {self._name} on {node}", why)
+        return volume
+
+    async def _require_present(self, node: str) -> None:
+        """Keep a command from a node that has a former volume, or that does not tell."""
+        try:
+            await self._present_on(node)
+        except ReplError as error:
+            if error.code != "NODE_SILENT":
+                raise
+            raise Refused(error.what, error.why, error.advice, code="NODE_UNREACHABLE") from None
 
     async def run(self, command: Command, caller_fd: int | None) -> JsonObject:
         if command.is_local or (isinstance(command, VerifyRun) and command.alone):
             raise no_replica_here(self._name, self._nodes)
-        return await self._first(
-            lambda node: run_on(self._remote, node, command, self._name, caller_fd),
-            is_query=command.route.startswith("GET"),
-        )
+
+        async def ask(node: str) -> JsonObject:
+            if self._former_ids:
+                await self._require_present(node)
+            return await run_on(self._remote, node, command, self._name, caller_fd)
+
+        return await self._first(ask, is_query=command.route.startswith("GET"))
 
     async def _first(self, ask: Callable[[str], Awaitable[_T]], *, is_query: bool) -> _T:
         """Ask the nodes in turn. A command that one of them may have run goes to no other."""

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from repl.api.commands import Acquire
-from repl.messages.errors import Refused
+from repl.messages.errors import Refused, TimedOut
 from repl.node.supervisor.remote.relay import Relay
 from tests.node.supervisor.services.stage import in_loop
 
@@ -32,3 +32,35 @@ async def test_a_stopped_replica_is_passed_over():
 async def test_a_stopped_replica_is_named_if_no_other_answers(code):
     with pytest.raises(Refused, match="alpha refuses"):
         await acquire(alpha="VOLUME_STOPPED", beta=code)
+
+
+def relay_of_reused_name(**entry_ids):
+    """Return a relay to nodes that run these entries. A node without one is silent."""
+
+    async def volume(node, name):
+        if node not in entry_ids:
+            raise TimedOut(f"{node} is silent.", "it was told to", "wait", code="NODE_SILENT")
+        return {"name": name, "entry_id": entry_ids[node]}
+
+    async def status(node):
+        return {"node": node, "volumes": [await volume(node, "r0")]}
+
+    async def run(node, *_arguments):
+        return {"node": node}
+
+    remote = SimpleNamespace(run=run, volume=volume, status=status)
+    return Relay(remote, "r0", ["alpha", "beta"], {"deleted"})
+
+
+@pytest.mark.parametrize("alpha", [{"alpha": "deleted"}, {}])
+@in_loop
+async def test_a_command_goes_only_to_a_node_that_shows_the_present_volume(alpha):
+    relay = relay_of_reused_name(beta="present", **alpha)
+    assert await relay.run(Acquire(node="gamma"), None) == {"node": "beta"}
+
+
+@pytest.mark.parametrize("query", [Relay.volume, Relay.status])
+@in_loop
+async def test_a_former_volume_does_not_answer_for_the_present_one(query):
+    with pytest.raises(Refused, match="No node that has r0 answers"):
+        await query(relay_of_reused_name(beta="deleted"))
