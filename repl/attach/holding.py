@@ -128,9 +128,12 @@ class AnyVolumes(DaemonVolumes):
         With `take_over`, the hold of a second node ends, and this node's device keeps working.
         """
         record = self._folder(volume).load()
-        if record is not None and not record.holder:
-            self._refuse_former(volume)
-        if record is None or not (self._needs_hold or (self._take_over and record.holder)):
+        if record is None:
+            return
+        self._refuse_former(volume)
+        if self._holds_other_volume(record):
+            raise _without_hold(volume, self._client.status()["node"], record.device)
+        if not (self._needs_hold or (self._take_over and record.holder)):
             return
         me = self._client.status()["node"]
         holders = holders_of(read_volume(self._client.volume(volume)))
@@ -152,12 +155,21 @@ class AnyVolumes(DaemonVolumes):
             self._confirm_alone(volume, me, record)
 
     def _refuse_former(self, volume: str) -> None:
-        """Raise Refused if the device on this node's replica has a former volume's data."""
+        """Raise Refused if this node keeps a former volume, which its device then leads to."""
         former = None
         with contextlib.suppress(ReplError):  # a device that exists needs no daemon
             former = self._former(volume)
         if former is not None:
             raise former_volume_refusal(volume, former["namesake"])
+
+    def _holds_other_volume(self, record: Record) -> bool:
+        """Return whether a holder's device has another id than the volume that has its name."""
+        if not (record.volume_id and record.guardian.alive):
+            return False
+        present_id = ""
+        with contextlib.suppress(ReplError):  # a device that exists needs no daemon
+            present_id = read_volume(self._client.volume(record.volume)).get("volume_id", "")
+        return present_id not in ("", record.volume_id)
 
     def _confirm_alone(self, volume: str, me: str, record: Record) -> None:
         """Raise ReplError unless the primary knows only the hold of this device."""

@@ -67,6 +67,7 @@ class NodeService:
 
     def _stage(self, name: str, staging: str, capability: Message) -> None:
         """Attach and mount the volume. Only a publish gives the hold, so this undoes no fence."""
+        filesystem = arguments.filesystem_for([capability])
         if self._attached(name) is None:
             if Folder(self._run, name).load() is not None:  # its monitor is dead, or ending
                 self._detach(name, staging)
@@ -75,10 +76,11 @@ class NodeService:
                 text = f"{name} is not published on this node."
                 raise CallFailed(StatusCode.FAILED_PRECONDITION, text)
             self._programs.replctl("attach", name, "--keep-hold")
-        elif PendingReleases(self._run).find(name) is not None:
-            # An operator's `detach` could not finish. An attach cancels it.
+        elif not filesystem or PendingReleases(self._run).find(name) is not None:
+            # Like a mount, an attach refuses the device of an earlier volume of this name.
+            # It also cancels an operator's `detach` that could not finish.
             self._programs.replctl("attach", name, "--keep-hold")
-        if filesystem := arguments.filesystem_for([capability]):
+        if filesystem:
             with arguments.hiding(capability.mount.mount_flags):
                 is_new = self._mount(name, staging, filesystem, capability.mount)
                 is_unused = is_new or not self._targets(staging)
