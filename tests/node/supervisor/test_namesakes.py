@@ -39,6 +39,12 @@ def test_the_advice_names_the_device_of_a_snapshot():
     assert "replctl detach r0@monday" in problem["next"]
 
 
+def test_the_advice_names_the_node_of_a_holder():
+    held = volume(clients=1, holder={"node": "gamma", "number": 1})
+    step = namesakes.problem_of(held, None, "beta", [], None)["next_steps"][0]
+    assert (step["node"], step["command"]) == ("gamma", "replctl detach r0")
+
+
 def test_only_a_command_that_ends_its_use_reaches_the_former_volume():
     commands = [Demote(), Adopt(discard=True), Release(node="beta")]
     reached = [namesakes.is_for_former(each, volume(), "beta") for each in commands]
@@ -48,6 +54,12 @@ def test_only_a_command_that_ends_its_use_reaches_the_former_volume():
 def test_a_node_without_etcd_does_not_advise_to_discard_a_replica():
     entry = SimpleNamespace(name="r0", replica_on=lambda node: node)
     assert "--discard" not in str(namesakes.beside_former(refused(), entry, None))
+
+
+def test_no_node_advises_to_discard_a_replica_because_the_third_is_refused():
+    entry = SimpleNamespace(name="r0", replica_on=lambda node: node)
+    status = volume(replicas={"third": refused()["peers"][0] | {"name": "gamma"}})
+    assert "--discard" not in str(namesakes.beside_former(status, entry, None))
 
 
 def test_a_replica_of_the_same_entry_with_other_data_may_still_be_discarded():

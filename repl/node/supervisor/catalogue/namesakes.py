@@ -12,6 +12,7 @@ from typing import Final
 from repl.api import commands
 from repl.api.declaration import Command
 from repl.api.problems import problem_status, with_advice
+from repl.api.replicas import other_replicas
 from repl.api.schema import (
     PeerStatus,
     ProblemStatus,
@@ -83,6 +84,9 @@ def _ending_use(former: VolumeStatus, devices: Sequence[SnapshotDeviceStatus]) -
         detach = f"replctl detach {name}"
         steps += Step("if its device is still there", detach)
         steps += forcing(detach, "if that device is frozen, force it")
+    elif former["clients"] and (holders := holders_of(former)):
+        for holder in holders:
+            steps += Step("unmount it, or", f"replctl detach {name}", node=holder["node"])
     elif former["clients"]:
         steps += Step(f"disconnect its NBD clients: {', '.join(former['client_names'][:8])}")
     if former.get("snapshot_clients"):
@@ -96,7 +100,7 @@ def _ending_use(former: VolumeStatus, devices: Sequence[SnapshotDeviceStatus]) -
 def as_former(status: VolumeStatus, problem: ProblemStatus) -> VolumeStatus:
     """Return the former volume's status, marked and with no advice but that of `problem`."""
     advice = Advice.from_json(problem)
-    status = _with_cause(status, status["peers"], problem["why"], advice)
+    status = _with_cause(status, other_replicas(status), problem["why"], advice)
     for peer in refused_peers(status):  # what it has reported is about the present volume
         peer["role"] = peer["disk_state"] = "unknown"
     status["is_former"] = True
@@ -109,7 +113,7 @@ def as_former(status: VolumeStatus, problem: ProblemStatus) -> VolumeStatus:
 
 
 def refused_peers(status: VolumeStatus) -> list[PeerStatus]:
-    return [each for each in status["peers"] if each["connection_state"] == "refused"]
+    return [each for each in other_replicas(status) if each["connection_state"] == "refused"]
 
 
 def beside_former(
@@ -152,6 +156,8 @@ def _with_cause(
     status = with_advice(status, advice)
     status["why"] = why
     status["peers"] = [advised(each) if each in peers else each for each in status["peers"]]
+    if (replicas := status.get("replicas")) and (third := replicas["third"]) and third in peers:
+        status["replicas"] = replicas | {"third": advised(third)}
     if not status["promotable"]["ok"]:
         status["promotable"] = with_advice(status["promotable"], advice)
     return status
