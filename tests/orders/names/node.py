@@ -72,7 +72,9 @@ class NamedNode(Node):
     def backups_of(self, replica):
         """Return the open `Backups` of a replica that is starting."""
         site = SimpleNamespace(control=self.control, emit=partial(self.emit, replica.name))
-        services = SimpleNamespace(site=site, run_on_peer=partial(_run_on_peer, replica))
+        group = SimpleNamespace(accepted_forks=dict)
+        run_on_peer = partial(_run_on_peer, replica)
+        services = SimpleNamespace(site=site, group=group, run_on_peer=run_on_peer)
         backups = Backups(
             replica.name,
             replica.settings.entry_id,
