@@ -477,7 +477,7 @@ class Volume:
         source = self._source_for(peer)
         if source is not None:
             heal, rescue = self.verification.urgent.heal, self.verification.rescue.ask
-            source.chunk_damaged(number, data, spans, heal, rescue)
+            source.chunk_damaged(number, data, spans, heal, rescue, self.verification.share_lost)
 
     def has_damage(self, offset: int, length: int) -> bool:
         """Return whether a range has a block that is listed as damaged on this replica."""

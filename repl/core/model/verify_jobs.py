@@ -15,6 +15,8 @@ from repl.core.wire import DIGEST_BYTES
 
 #: Stands for the digest of a unit that the disk cannot read.
 UNREADABLE = bytes(DIGEST_BYTES)
+#: The digest of a whole block of zeroes.
+BLANK = bytes.fromhex("3ee8dc4f9e7ee49593d76fe148c689ba")
 #: The chunks that a sweep reads at once.
 READS_MAX = 4
 
@@ -170,6 +172,8 @@ class Keep:
     """Store the results for the next process."""
 
     results: Results
+    #: Unless it is None, the job's end is reported, with its error if it has one.
+    number: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -87,17 +87,20 @@ def owed_by_source(target: Peer) -> list[Bitmap]:
     return [remaining] if is_exact(target) else [remaining, suspect]
 
 
+def may_run_as_resync(target: Peer) -> bool:
+    """Whether this node allows `Form.AS_RESYNC`."""
+    volume = target.volume
+    return volume.intents.allows_wide and not (volume.is_primary or volume.record.outdated)
+
+
 def choose(target: Peer, their_bytes: int | None) -> Form:
     """Choose the form of the crash-recovery resync of which this node is the source."""
     volume, theirs = target.volume, target.their_hello
     assert theirs is not None
-    if (
-        their_bytes is None
-        or not volume.intents.allows_wide
-        or volume.is_primary
-        or volume.record.outdated
-    ):
+    if their_bytes is None or not may_run_as_resync(target):
         return Form.ORDINARY
+    if target.has_unrecorded_loss:
+        return Form.AS_RESYNC
     if is_exact(target):
         # The writes that were not durable are few. Only the target's own doubts add more.
         total_bytes = their_bytes if theirs.crashed else 0

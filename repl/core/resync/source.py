@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from repl.core.handshake.decision import Action
 from repl.core.model.bitmap import Bitmap, runs_of
@@ -85,6 +86,8 @@ class _Chunk:
     withheld: tuple[Bitmap, int] | None = None
     #: If it has lost blocks: (offset, data) of all the others.
     parts: list[tuple[int, bytes]] | None = None
+    #: Has the target store the digests of its lost blocks. It is called with the `seq` of `parts`.
+    share: Callable[[int], None] | None = None
 
 
 def _blocks_of(spans: list[Span]) -> list[int]:
@@ -125,6 +128,12 @@ class Source:
         self._unrecorded: set[int] = set()
         #: The chunks that wait for that: (when to read it again, the call that does so).
         self._retries: deque[tuple[float, Callable[[], None]]] = deque()
+        #: Since when a target has kept chunks waiting so.
+        self._declined_s: float | None = None
+        #: The chunks that were sent without their lost blocks, and are not applied: (seq, chunk).
+        self._unshared: list[tuple[int, _Chunk]] = []
+        #: The number of such chunks, applied or not, whose digests the target has yet to confirm.
+        self._unconfirmed = 0
         #: How often a newcomer has been sent a chunk without its lost blocks.
         self.zeroed_chunks = 0
         #: Reservations that were requested and not yet released, whether granted or not.
@@ -274,6 +283,8 @@ class Source:
             return
         while self._retries and self._retries[0][0] <= self._volume.now:
             self._retries.popleft()[1]()
+        if self._unshared:
+            self._share_applied()
         window_bytes = WINDOW_BYTES
         is_paced = self.target_is_inconsistent
         if is_paced:
@@ -298,7 +309,7 @@ class Source:
             waits_for_link = self._peer.name in load.backed_up
             mostly_reads = len(self._chunks) > len(self._window) and not waits_for_link
             self.pace.end_turn(mostly_reads=mostly_reads)
-        is_pending = self._chunks or self._asked or self._reserved or self._unreadable
+        is_pending = self._chunks or self._asked or self._reserved or self.waits_for_heal
         if not (self._copy.count or self._compare.count or is_pending):
             self._finish()
 
@@ -493,6 +504,7 @@ class Source:
         spans: list[Span],
         heal: Callable[[list[Span], Callable[[list[Span]], None]], None],
         rescue: Callable[[Peer, list[Span], Callable[[set[int], set[int]], None]], None],
+        share: Callable[[Peer, list[int], Callable[[bool], None]], None],
     ) -> None:
         """Have the damaged blocks of a chunk healed and read it again, or send it without them."""
         chunk = self._chunks.get(number)
@@ -513,6 +525,8 @@ class Source:
                 zeroed = spans_of(chunk.offset, len(data), mask)
                 chunk.parts += [(offset, bytes(length)) for offset, length in zeroed]
                 self.zeroed_chunks += 1
+            elif self._peer.their_hello is not None and self._peer.their_hello.digests_level:
+                chunk.share = partial(self._share, chunk, _blocks_of(spans), share)
             self.chunk_read(number, 0, None)
             if is_postponed:
                 heal(spans, _ignore)
@@ -523,7 +537,7 @@ class Source:
 
         def give_up(lost: set[int], spared: set[int]) -> None:
             if not self._unrecorded.isdisjoint(lost):
-                self._retries.append((self._volume.now + RECORD_RETRY_S, retry))
+                self._retry_later(retry)
                 return
             self._lost |= lost
             self._spared |= spared
@@ -536,6 +550,56 @@ class Source:
                 give_up(set(_blocks_of(lost)), set())
 
         heal(spans, on_healed)
+
+    def _retry_later(self, retry: Callable[[], None]) -> None:
+        """Wait for a target that has not recorded a loss, unless that keeps both from serving."""
+        peer, volume = self._peer, self._volume
+        self._retries.append((volume.now + RECORD_RETRY_S, retry))
+        if self._declined_s is None:
+            self._declined_s = volume.now
+        is_overdue = volume.now - self._declined_s > volume.timeouts.peer_timeout_s
+        is_recovering = peer.source is self and self.action is Action.SETTLE_SOURCE
+        if is_overdue and is_recovering and recovery.may_run_as_resync(peer):
+            peer.has_unrecorded_loss = True
+            peer.drop("it cannot record a lost block: the handshake begins anew")
+
+    def _share_applied(self) -> None:
+        acked_seq = self._peer.acked_seq
+        applied = [each for each in self._unshared if each[0] <= acked_seq]
+        self._unshared = [each for each in self._unshared if each[0] > acked_seq]
+        for seq, chunk in applied:
+            assert chunk.share is not None
+            chunk.share(seq)
+
+    def _share(
+        self,
+        chunk: _Chunk,
+        left_out: list[int],
+        share: Callable[[Peer, list[int], Callable[[bool], None]], None],
+        seq: int,
+    ) -> None:
+        """Keep the lost-block rule: a chunk stays dirty until the target has its lost digests."""
+
+        def retry() -> None:
+            self._unconfirmed -= 1
+            self._lost.difference_update(left_out)
+            self._compare.mark(chunk.offset, chunk.length)
+
+        def on_shared(is_shared: bool) -> None:
+            if not is_shared:
+                self._retry_later(retry)
+                return
+            self._unconfirmed -= 1
+            self._declined_s = self._declined_s if self._retries else None
+            self._on_parts_complete(seq, chunk)
+
+        # A block that was skipped without a check may be unreadable, and have no digest yet.
+        blocks = [at for at in left_out if at in self._lost or self._has_digest(at)]
+        share(self._peer, blocks, on_shared)
+
+    def _has_digest(self, offset: int) -> bool:
+        coverage = self._volume.coverage
+        return coverage.is_on and not coverage.uncovered.any_in(offset, 1)
 
     def set_unrecorded(self, piece: Span, lost: list[Span]) -> None:
         """Keep the lost-block rule: of this piece, the target has yet to record these blocks."""
@@ -558,20 +622,28 @@ class Source:
 
     def has_lost_without_digest(self) -> bool:
         """Return whether this resync has given up a block whose loss no stored digest proves."""
-        coverage = self._volume.coverage
-        return any(not coverage.is_on or coverage.uncovered.any_in(at, 1) for at in self._lost)
+        return not all(map(self._has_digest, self._lost))
 
     def _send_parts(self, chunk: _Chunk, parts: list[tuple[int, bytes]]) -> None:
-        if not parts:
-            self._window_bytes -= chunk.length
-            self._done(chunk.offset, chunk.length)
-            self._dirty.merge(self._kept)
-            return
         seq = 0
         for offset, data in parts:
             seq = self._peer.send_numbered(Type.RESYNC_WRITE, offset, len(data), 0, data)
-        self._sent(seq, chunk.length, sum([len(data) for _offset, data in parts]))
-        self._equal.append((seq, chunk.offset, chunk.length))
+        if parts:
+            self._sent(seq, chunk.length, sum([len(data) for _offset, data in parts]))
+        else:
+            self._window_bytes -= chunk.length
+        if chunk.share is not None:
+            self._unshared.append((seq, chunk))
+            self._unconfirmed += 1
+        else:
+            self._on_parts_complete(seq, chunk)
+
+    def _on_parts_complete(self, seq: int, chunk: _Chunk) -> None:
+        if seq > self._cleared_durable:
+            self._equal.append((seq, chunk.offset, chunk.length))
+        else:
+            self._done(chunk.offset, chunk.length)
+            self._dirty.merge(self._kept)
 
     def target_can_take_over(self, span: Span) -> bool:
         """Return whether a write to a range still waits for the target, which is a valid replica.
@@ -773,7 +845,7 @@ class Source:
     @property
     def waits_for_heal(self) -> bool:
         """Whether a chunk with a damaged block waits for a check with the other replicas."""
-        return bool(self._unreadable)
+        return bool(self._unreadable or self._unconfirmed)
 
     @property
     def waits_for_writes(self) -> bool:
@@ -792,6 +864,7 @@ class Source:
         self._finishing = True
         self._is_first_pass = False
         peer = self._peer
+        peer.has_unrecorded_loss = False
         self._target_durable = peer.sent_seq
         self._here_durable = False
         if peer.keeps_log and self._writes.has_unlogged_write:

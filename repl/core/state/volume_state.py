@@ -705,6 +705,10 @@ class Peer:
         #: See `is_exact`.
         self._is_exact = any(known.is_exact for known in volume.record.peers if known.name == name)
 
+        # Owner: resync/source.py
+        #: A crash-recovery resync has stalled at a lost block, and none has got past it since.
+        self.has_unrecorded_loss = False
+
         # Owner: membership/connect.py
         self.decision: Decision | None = None
         self.terms = HandshakeTerms()

@@ -176,12 +176,20 @@ class Digests:
         self._adopt(request)
 
         def on_batch_ended() -> None:
-            # A consistent target can be promoted anyway, and clients may wait for its resync.
-            is_declined = bool(self.error) and volume.record.inconsistent
+            is_declined = bool(self.error) or any(map(self._has_uncovered_bit, request.spans))
             answer = partial(then, VerifyResult(is_declined=is_declined))
             volume.commits.request(answer, with_maps=True)
 
         self._answer_in_time(True, on_batch_ended)
+
+    def _has_uncovered_bit(self, span: Span) -> bool:
+        """Return whether a bit of `uncovered` is set whose blocks all lie in a span."""
+        uncovered = self._coverage.uncovered
+        bit_bytes = 1 << uncovered.block_shift
+        start, end = span[0] + -span[0] % bit_bytes, sum(span)
+        if end < uncovered.size_bytes:
+            end -= end % bit_bytes
+        return start < end and uncovered.any_in(start, end - start)
 
     @property
     def is_target(self) -> bool:

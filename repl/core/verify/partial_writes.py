@@ -3,6 +3,8 @@
 **The partial-write rule.** Such a block is healed first. If this node cannot get its content, a
 write to a part of it is rejected, as a disk rejects one to a part of a bad sector. Otherwise the
 damaged rest of the block would pass for data, and a resync would copy it over the good one.
+
+Above 1 TiB, that also holds for a write to another block with the same bit in `uncovered`.
 """
 
 from __future__ import annotations
@@ -48,12 +50,20 @@ class PartialWrites:
             lost = (
                 _within(self._state.damaged, rests) if healed.is_interrupted else healed.unreadable
             )
-            if any(_shares_a_block(each, offset, offset + length) for each in lost):
+            if self._is_rolling_back:
+                # A rollback cannot end without each of its writes.
+                lost = [each for each in lost if _shares_a_block(each, offset, offset + length)]
+            if lost:
                 then(Verdict.REJECT)
             else:
                 then(Verdict.PROCEED)
 
         self._urgent.heal_for_write(self._damage_in(rests), on_healed)
+
+    @property
+    def _is_rolling_back(self) -> bool:
+        record = self._volume.record
+        return bool(record.lineage and record.generation.rollback_to)
 
     def _rests_of(self, span: Span) -> list[tuple[int, int]]:
         """Return (start, end) of the parts of its first and last block that a write leaves."""

@@ -20,7 +20,7 @@ from repl.core.model.verify_jobs import Fail, VerifyResult
 from repl.core.replication.range_locks import Reservation
 from repl.core.replication.writes import ClientWrites
 from repl.core.verify import suspicion
-from repl.core.verify.proof import UnitProof, judge, stored_form
+from repl.core.verify.proof import UnitProof, blank_in, judge, stored_form
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.requests import PIECE_BYTES_MAX, Then, VerifyRequest, VerifyStep, span_bytes
 
@@ -211,6 +211,8 @@ class _Check(Check):
         self._healed = [0, 0]
         #: The blocks that `_prove_loss` has tried to give a digest.
         self._marked = 0
+        #: The blocks that were zeroes here in the last comparison.
+        self._blank = 0
 
     def _compare(self) -> None:
         if not self.is_over:
@@ -224,6 +226,7 @@ class _Check(Check):
         if not self._goes_on(here, there):
             return
         proof = judge(here, there, is_in_sync=self._is_in_sync)
+        self._blank = blank_in(here)
         if self._aim.fetches:
             self._fetch(proof)
             return
@@ -440,7 +443,7 @@ class _Check(Check):
     def _note_lost(self, proof: UnitProof, lost: int) -> None:
         # If all replicas have the same content, the digest may be at fault.
         if self._peer is not None and self._is_in_sync and not self._replicas.lacks_a_replica:
-            lost &= proof.unequal
+            lost &= proof.unequal | self._blank
         self.outcome.lost = self._spans(lost)
 
     def _current_there(self, mask: int) -> int:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import reduce
 
 from repl.core.model.coverage import STORED_BYTES
-from repl.core.model.verify_jobs import UNREADABLE, VerifyResult
+from repl.core.model.verify_jobs import BLANK, UNREADABLE, VerifyResult
 from repl.core.verify.requests import stored_of
 from repl.core.wire import DIGEST_BYTES
 
@@ -159,6 +159,16 @@ def judge_three(answers: list[VerifyResult]) -> TrioProof:
                 proof.adoptable |= bit
         proof.expected += min(valid, default=bytes(STORED_BYTES))
     return proof
+
+
+def blank_in(answer: VerifyResult) -> int:
+    """Return the blocks that are zeroes.
+
+    A new replica has zeroes in place of a lost block. Once each replica has been replaced, all
+    agree on those. So such an agreement casts no doubt on the stored digest.
+    """
+    starts = range(0, len(answer.data), DIGEST_BYTES)
+    return sum(answer.data.startswith(BLANK, at) << block for block, at in enumerate(starts))
 
 
 def stored_form(digests: bytes) -> bytes:

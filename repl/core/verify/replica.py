@@ -21,6 +21,7 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import Span, overlapping
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import VerifyResult
+from repl.core.model.verify_results import Results
 from repl.core.state.undo import UndoCause, keep_version
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.digests import Digests
@@ -45,6 +46,8 @@ class LocalReplica:
         self.is_in_repair = False
         #: Lists damage of this replica.
         self.on_seen: Callable[[Seen], None] = lambda _seen: None
+        #: Returns the results, which have that list.
+        self.results: Callable[[], Results] = Results
 
     def on_job_done(self, number: int, result: VerifyResult) -> None:
         """Continue with the result of a job."""
@@ -127,7 +130,17 @@ class LocalReplica:
         if self._volume.third is not None:
             # That node may lack the blocks too. A resync from here must then tell it of the loss.
             _mark_dirty(self._volume.third, request.spans)
-        self.digests.carry_out(request, is_valid, then)
+        for span in request.spans if self._volume.coverage.is_on else ():
+            self._volume.coverage.uncover(*span)  # its old digest goes even if nothing is stored
+
+        def on_kept(result: VerifyResult) -> None:
+            if result.error or not is_valid():
+                then(DECLINED)
+            else:
+                self.digests.carry_out(request, is_valid, then)
+
+        # The list goes first, because a source does not ask a target again that has the digest.
+        self._keep_list(on_kept)
 
     def _list_zeroes(
         self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then
@@ -139,7 +152,19 @@ class LocalReplica:
         self._list(request.spans)
         every_block = mask_of(request.offset, [(request.offset, request.length)])
         adoption = replace(request, step=VerifyStep.ADOPT, detail=every_block)
-        self.digests.carry_out(adoption, is_valid, then)
+
+        def on_adopted(result: VerifyResult) -> None:
+            if result.is_declined or not request.spans:
+                then(result)
+            else:
+                self._keep_list(lambda kept: then(DECLINED if kept.error else result))
+
+        # The adoption must watch for changes from this turn on.
+        self.digests.carry_out(adoption, is_valid, on_adopted)
+
+    def _keep_list(self, then: Then) -> None:
+        """Store the list of damage. After a restart without it, reads would get the blocks."""
+        self._volume.outbox.add_verify_job(jobs.Keep(self.results(), self._number(then)))
 
     def _list(self, spans: list[Span]) -> None:
         node_id = self._volume.record.node_id

@@ -61,8 +61,8 @@ class VerifyStep(enum.IntEnum):
     WANTED = 11
     #: Have the snapshots save the blocks. It needs `Hello.saves`.
     SAVE = 12
-    #: To a newcomer: list the blocks, which are zeroes for lost ones, and store the given digests
-    #: for the whole range. It needs `Hello.digests_level`.
+    #: To a resync's target: store the given digests for the whole range, and list the selected
+    #: blocks, which are zeroes for lost ones. It needs `Hello.digests_level`.
     LOST = 13
 
 
@@ -181,10 +181,13 @@ def _is_possible(request: VerifyRequest) -> bool:
         return (
             step in _HASHING or len(request.data) == request.units * DIGEST_BYTES + _HOLE_END.size
         )
+    has_digests = len(request.data) == -(-request.length // BLOCK_BYTES) * STORED_BYTES
+    if step is VerifyStep.LOST:
+        return 0 < request.length <= UNIT_BYTES_MAX and has_digests
     if not 0 < request.length <= PIECE_BYTES_MAX or not request.spans:
         return False
-    if step in (VerifyStep.ADOPT, VerifyStep.LOST):
-        return len(request.data) == -(-request.length // BLOCK_BYTES) * STORED_BYTES
+    if step is VerifyStep.ADOPT:
+        return has_digests
     return step in (VerifyStep.READ, VerifyStep.SAVE) or len(request.data) == span_bytes(
         request.spans
     )

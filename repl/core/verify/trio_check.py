@@ -15,7 +15,7 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import Span
 from repl.core.model.verify_jobs import VerifyResult
 from repl.core.verify.pieces import Aim, Check, PieceOutcome
-from repl.core.verify.proof import TrioProof, judge_three, stored_form
+from repl.core.verify.proof import TrioProof, blank_in, judge_three, stored_form
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.requests import VerifyRequest, VerifyStep, span_bytes
 from repl.core.verify.trio import HERE, PLACES, Trio
@@ -171,7 +171,8 @@ class TrioCheck(Check):
 
     def _note_lost(self, proof: TrioProof, damaged: int) -> None:
         # If all replicas have the same content, the digest may be at fault.
-        self.outcome.lost = self._spans(damaged & proof.unequal | proof.unsupplied(HERE))
+        beyond_doubt = proof.unequal | blank_in(proof.answers[HERE])
+        self.outcome.lost = self._spans(damaged & beyond_doubt | proof.unsupplied(HERE))
 
     def _adopt(self, proof: TrioProof, here: VerifyResult) -> None:
         """Have the digests stored that the replicas lack. The reservation keeps them true."""

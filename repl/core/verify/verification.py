@@ -36,6 +36,7 @@ from repl.core.verify.background import Background
 from repl.core.verify.checked_reads import CheckedReads
 from repl.core.verify.failed_reads import FailedReads
 from repl.core.verify.links import Link, Links
+from repl.core.verify.losses import share_digests
 from repl.core.verify.pair import Pair
 from repl.core.verify.partial_writes import PartialWrites
 from repl.core.verify.pieces import Pieces
@@ -89,6 +90,7 @@ class Verification(Feature):
         self._listed = self.results.differences, self.results.damage
         self.replica = LocalReplica(volume, self.state)
         self.replica.on_seen = self._note
+        self.replica.results = lambda: self.results
         self.digests = self.replica.digests
         #: The checks of this replica alone.
         self._alone = Pieces(Replicas(volume, self.replica), writes)
@@ -179,6 +181,15 @@ class Verification(Feature):
         if cut:
             self.urgent.fetch([(start, stop - start) for start, stop in cut], on_fetched)
         return bool(cut)
+
+    def share_lost(self, target: Peer, blocks: list[int], then: Callable[[bool], None]) -> None:
+        """Have a resync's target store the digests of blocks that were left out."""
+        link = self._links.to(target)
+        if link is None:
+            then(False)
+            return
+        self.is_active = True
+        share_digests(link.pair, blocks, then)
 
     def cover_of_read(self, offset: int, length: int) -> Cover | None:
         """Return the blocks of a client's read to compare; see `CheckedReads.cover_of`."""

@@ -19,6 +19,7 @@ from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.verify_jobs import VerifyResult
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import Peer, ResyncObserver, VolumeState
+from repl.core.verify.losses import share_digests
 from repl.core.verify.pair import Pair
 from repl.core.verify.pieces import Pieces
 from repl.core.verify.replica import LocalReplica
@@ -104,6 +105,13 @@ class Zeroes:
             )
             yield is_taken
             if not is_taken.value:
+                return
+        if 1 << self._volume.coverage.uncovered.block_shift > PIECE_BYTES_MAX:
+            # No piece has all the blocks of a bit.
+            are_shared: Awaited[bool] = Awaited()
+            share_digests(pair, source.lost_blocks, are_shared.set)
+            yield are_shared
+            if not are_shared.value:
                 return
         stored: Awaited[VerifyResult] = Awaited()
         pair.ask(VerifyRequest(VerifyStep.STORE), stored.set, is_remote=True)

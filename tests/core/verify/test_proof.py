@@ -5,8 +5,9 @@ from dataclasses import asdict
 import pytest
 
 from repl.core.model.verify_jobs import UNREADABLE, VerifyResult
-from repl.core.verify.proof import judge, stored_form
+from repl.core.verify.proof import blank_in, judge, stored_form
 from repl.core.verify.requests import pack_stored
+from repl.disk.replica.uncached import digest_of_zeroes
 
 DIGESTS = {name: name.encode() * 16 for name in "abc"} | {"-": UNREADABLE}
 #: Each replica: its content, then its stored digest. A dash is unreadable content, or no digest.
@@ -64,3 +65,8 @@ def test_either_leader_reaches_the_same_verdict(blocks):
 @pytest.mark.parametrize("blocks", IN_A_RESYNC, ids=" ".join)
 def test_digests_of_a_resyncs_target_count_for_nothing(blocks):
     assert verdict(*blocks, is_in_sync=False) == set(IN_A_RESYNC[blocks].split())
+
+
+def test_a_block_of_zeroes_is_known_by_its_digest() -> None:
+    answer = VerifyResult(DIGESTS["a"] + digest_of_zeroes(4096) + UNREADABLE)
+    assert blank_in(answer) == 0b010

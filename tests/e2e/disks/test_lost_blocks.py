@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+import shutil
 from collections.abc import Iterator
 
 import pytest
@@ -12,7 +13,7 @@ from tests.e2e.cluster.test_moves import begin_move
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.disks.test_disk_errors import has_failed
 from tests.e2e.snapshots import steps
-from tests.e2e.verify.test_damage import block_at, block_of, start_covered
+from tests.e2e.verify.test_damage import block_at, block_of, start_covered, switch, wait_covered
 from tests.e2e.verify.test_verify import UNSAMPLED, damage, verify
 from tests.support import libnbd
 from tests.support.daemon import MIB, Node, VolumeSpec
@@ -25,6 +26,8 @@ pytestmark = pytest.mark.slow
 BLOCK, AT = 4096, 8192
 WITH_DIGESTS = VolumeSpec("r0", SMALL_BYTES)
 WITHOUT_DIGESTS = VolumeSpec("r0", SMALL_BYTES, ("digests = false",))
+#: Two of its blocks share a bit in the bitmaps. Its backings are sparse.
+HUGE = VolumeSpec("r0", 2 << 40)
 
 
 def block_on(node: Node) -> bytes | None:
@@ -65,6 +68,54 @@ def test_the_peer_does_not_serve_its_older_block_after_a_switch() -> None:
         pair.wait_in_sync()
         pair.alpha.ctl_ok("demote", "r0")
         pair.beta.promote()
+        assert block_on(pair.beta) in (None, written)
+
+
+def leave_out_a_block(pair: Pair) -> bytes:
+    """Resync beta without a block that it has missed, and that is damaged. Return its data."""
+    pair.start_in_sync(primary=pair.alpha)
+    write(pair.alpha)
+    pair.beta.stop()
+    written = write(pair.alpha)
+    verify(pair.alpha, "--alone")
+    wait_covered(pair.alpha)
+    damage(pair.alpha, AT)
+    pair.beta.start()
+    pair.wait_in_sync()
+    return written
+
+
+def test_in_a_huge_volume_a_write_to_the_next_block_does_not_hide_the_loss() -> None:
+    with Pair.make((HUGE,)) as pair:
+        written = leave_out_a_block(pair)
+        with contextlib.suppress(libnbd.load().Error), steps.connected(pair.alpha) as handle:
+            handle.pwrite(bytes(BLOCK), AT + BLOCK)
+        assert block_on(pair.alpha) in (None, written)
+
+
+def test_the_peer_of_a_huge_volume_does_not_serve_its_older_block() -> None:
+    with Pair.make((HUGE,)) as pair:
+        written = leave_out_a_block(pair)
+        pair.alpha.ctl_ok("demote", "r0")
+        pair.beta.promote()
+        pair.alpha.stop()
+        assert block_on(pair.beta) in (None, written)
+
+
+def replace_disk(pair: Pair, node: Node) -> None:
+    node.stop()
+    node.backing().unlink()
+    shutil.rmtree(node.state_dir)
+    node.start()
+    pair.wait_in_sync()
+
+
+def test_a_lost_block_does_not_read_as_zeroes_after_both_disks_were_replaced() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        written = leave_out_a_block(pair)
+        replace_disk(pair, pair.beta)
+        switch(pair, pair.beta)
+        replace_disk(pair, pair.alpha)
         assert block_on(pair.beta) in (None, written)
 
 

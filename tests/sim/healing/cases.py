@@ -24,7 +24,8 @@ from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.features import plan_of
 from tests.sim.geometry import MIB, Geometry, applied
 from tests.sim.healing import seeds
-from tests.sim.healing.checker import work_of
+from tests.sim.healing.checker import disk_of, work_of
+from tests.sim.healing.disk import Flaw
 from tests.sim.healing.work import FILE_NAME, KEEPS
 from tests.sim.ledger import Op, OpKind
 from tests.sim.network import Link
@@ -76,8 +77,10 @@ class Pair:
 
 
 @contextlib.contextmanager
-def paired(snapshot_bytes: int = 0, features: tuple[str, ...] = ()) -> Iterator[Pair]:
-    geometry = Geometry(size_bytes=2 * MIB, first_bytes=MIB // 2)
+def paired(
+    snapshot_bytes: int = 0, features: tuple[str, ...] = (), block_shift: int = 12
+) -> Iterator[Pair]:
+    geometry = Geometry(size_bytes=2 * MIB, first_bytes=MIB // 2, block_shift=block_shift)
     plan = replace(
         plan_of(2, features),
         geometry=geometry,
@@ -132,6 +135,34 @@ def leave_out_a_block_that_cannot_be_recorded(pair: Pair) -> None:
     pair.scenario.run(30.0)
     if not pair.secondary.core.record.inconsistent:
         raise Violation(Rule.READ_DAMAGE, f"the target has joined, and could serve its byte {AT}")
+
+
+def leave_out_a_block_that_cannot_be_listed(pair: Pair) -> None:
+    work_of(pair.secondary).stores_results = False
+    pair.lose_secondary()
+    pair.write(AT)
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.secondary.start()
+    pair.scenario.run(30.0)
+    if not pair.secondary.core.record.inconsistent:
+        raise Violation(Rule.READ_DAMAGE, f"after a restart, the target could serve its byte {AT}")
+
+
+def leave_out_a_block_that_shares_its_bit(pair: Pair) -> None:
+    leave_out_a_block(pair)
+    if pair.checker.stored(pair.secondary, AT) != pair.checker.stored(pair.primary, AT):
+        raise Violation(Rule.READ_DAMAGE, f"the target has joined without a digest of byte {AT}")
+
+
+def read_a_lost_block_that_is_zeroes_on_both(pair: Pair) -> None:
+    for node in (pair.primary, pair.secondary):
+        for place in range(AT, AT + BLOCK_BYTES, SECTOR_BYTES):
+            zeroes = Flaw(bytes(SECTOR_BYTES), pair.world.clock.wall_clock_s, False)
+            disk_of(node).plant(place, zeroes)
+        pair.checker.spoiled_on(node).add(AT)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    if not pair.fetch().lost:
+        raise Violation(Rule.READ_DAMAGE, f"the lost byte {AT} reads as zeroes")
 
 
 def leave_out_a_block_of_a_snapshot(pair: Pair) -> None:
@@ -233,6 +264,9 @@ CASES = {
     for case in (
         leave_out_a_block,
         leave_out_a_block_that_cannot_be_recorded,
+        leave_out_a_block_that_cannot_be_listed,
+        leave_out_a_block_that_shares_its_bit,
+        read_a_lost_block_that_is_zeroes_on_both,
         leave_out_a_block_of_a_snapshot,
         crash_before_an_overwritten_block_is_saved,
         write_between_the_reads_of_a_verify,
@@ -251,7 +285,8 @@ _WITH_SNAPSHOTS = (leave_out_a_block_of_a_snapshot, crash_before_an_overwritten_
 def play(name: str) -> None:
     """Play a case. Raises `Violation`."""
     needs_snapshots = CASES[name] in _WITH_SNAPSHOTS
-    with paired(snapshot_bytes=8 * MIB if needs_snapshots else 0) as pair:
+    block_shift = 14 if CASES[name] is leave_out_a_block_that_shares_its_bit else 12
+    with paired(8 * MIB if needs_snapshots else 0, block_shift=block_shift) as pair:
         CASES[name](pair)
 
 

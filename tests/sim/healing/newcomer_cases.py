@@ -523,6 +523,23 @@ def a_sector_without_a_digest_becomes_unreadable(move: Copied) -> None:
         move.expect_good_block(move.newcomer)
 
 
+@copied_case()
+def a_repair_takes_the_kept_copy_from_the_newcomer(move: Copied) -> None:
+    with seeds.without_background_passes():
+        move.pair.scenario.run(1.0)
+        seeds.ask(move.pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        move.pair.scenario.run(10.0)
+        move.pair.checker.spoil(move.staying, AT)
+        seeds.ask(move.pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], 30.0)
+        move.reconnect()
+        move.allow_swap()
+        move.finish()
+        move.pair.scenario.run(5.0)
+    move.pair.checker.on_choice()
+    run_order(move.pair.scenario, [move.staying], VerifyOrder(source=move.newcomer.name))
+    move.expect_good_block(move.newcomer, move.staying)
+
+
 def play(name: str) -> None:
     """Play a case. Raises `Violation`."""
     with paired(features=("moves",)) as pair:

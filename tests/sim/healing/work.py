@@ -59,6 +59,8 @@ class DigestWork:
         self.refuses_repairs = False
         #: Whether `state_dir` has more free space than the digest file leaves to others.
         self.has_room = True
+        #: Whether it has room for a new file of results.
+        self.stores_results = True
         self.reads = ReadWork(node, self, ReadCheck.OFF if mode == OLDER else read_check)
 
     @property
@@ -141,8 +143,15 @@ class DigestWork:
     def exempt(self, spans: list[Span]) -> None:
         """The simulated store takes no samples."""
 
-    def keep(self, results: Results) -> None:
-        self._node.later(0.01, partial(self._files.__setitem__, self._node.node_id, results))
+    def keep(self, results: Results, then: Callable[[str], None]) -> None:
+        node_id = self._node.node_id
+
+        def store() -> None:
+            if self.stores_results:
+                self._files[node_id] = results
+            then("" if self.stores_results else "no room in the simulated state_dir")
+
+        self._node.later(0.01, store)
 
     # The backing.
 

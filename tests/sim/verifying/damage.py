@@ -307,10 +307,15 @@ class _Disk:
         self._is_preparing |= len(spans) > self._exempt_spans
         self._exempt_spans = len(spans)
 
-    def keep(self, results: Results) -> None:
+    def keep(self, results: Results, then) -> None:
         node, node_id = self._node, self._node.node_id
         self._damage.check(node, results)
-        node.later(0.01, lambda: self._damage.files.update({node_id: results}))
+
+        def store() -> None:
+            self._damage.files[node_id] = results
+            then("")
+
+        node.later(0.01, store)
 
     # The backing.
 

@@ -136,13 +136,15 @@ class VerifyHost:
     def exempt(self, spans: list[Span]) -> None:
         self._files.exempt_from_samples(spans)
 
-    def keep(self, results: Results) -> None:
+    def keep(self, results: Results, then: Callable[[str], None]) -> None:
         assert self._file is not None
         self._file_thread = self._file_thread or IoThreads(self._loop, "results", 1)
-        self._file_thread.run(retrying, self._file.store, results, done=self._on_kept)
+        done = partial(self._on_kept, then)
+        self._file_thread.run(retrying, self._file.store, results, done=done)
 
-    def _on_kept(self, _result: None, error: Exception | None) -> None:
+    def _on_kept(self, then: Callable[[str], None], _result: None, error: Exception | None) -> None:
         if error is not None and not self._has_warned:
             text = f"the result of the verify will not survive a restart of this node: {error}"
             self._in_turn(partial(self._volume.note, "warning", text))
         self._has_warned = error is not None
+        self._in_turn(partial(then, "" if error is None else repr(error)))

@@ -49,7 +49,7 @@ class JobHost(Protocol):
     def hole_end(self, offset: int) -> int: ...
     def read(self, offset: int, length: int) -> memoryview: ...
     def exempt(self, spans: list[Span]) -> None: ...
-    def keep(self, results: Results) -> None: ...
+    def keep(self, results: Results, then: Callable[[str], None]) -> None: ...
 
 
 class _Check:
@@ -125,9 +125,13 @@ class VerifyJobs:
             elif isinstance(job, Exempt):
                 host.exempt(job.spans)
             elif isinstance(job, Keep):
-                host.keep(job.results)
+                host.keep(job.results, partial(self._on_kept, job))
             else:
                 host.after(0.0, partial(self._failed, job.reason))
+
+    def _on_kept(self, job: Keep, error: str) -> None:
+        if job.number is not None:
+            self._done(job.number, VerifyResult(error=error))
 
     def _digest(self, job: Digest) -> VerifyResult:
         end, hole_end = job.offset + job.length, self._host.hole_end(job.offset)
