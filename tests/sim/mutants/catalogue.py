@@ -1645,12 +1645,12 @@ MUTANTS: tuple[Mutant, ...] = (
         case="leave_out_a_block",
     ),
     mutant(
-        "leave-the-target-its-old-digest",
+        "tell-the-target-nothing-of-a-loss",
         "_Check._outdate_there",
         "self._have_adopted(lost, proof.expected, on_answered, is_remote=True)",
         "on_answered(VerifyResult())",
-        *_STALE,
-        case="leave_out_a_block",
+        Rule.READ_DAMAGE,
+        case="leave_out_a_block_that_cannot_be_listed",
     ),
     mutant(
         "heal-only-the-leader",
