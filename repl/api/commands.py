@@ -362,6 +362,16 @@ class Fence(Command, verb="fence", result="volume", runs_in=BOTH, timeout_s=40, 
     number: Annotated[int, "the number of its hold, or 0 if it has none"] = 0
 
 
+class Mark(Command, verb="mark", route="", result="volume", timeout_s=40, needs_caller=True):
+    """On the primary: store a new `overwrite_id` on every member. The data and the holds stay."""
+
+
+class GroupMark(
+    Command, verb="group-mark", route="", result="", runs_in=SUPERVISOR, timeout_s=Mark.timeout_s
+):
+    """Have the worker run `mark`, for the primary of the volume whose services mount this one."""
+
+
 class HolderSync(Command, verb="holder-sync", route="", result="state why", runs_in=SUPERVISOR):
     """Sync this node's device, because its hold is about to end. The primary repeats it."""
 

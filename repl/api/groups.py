@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from repl.api.schema import VolumeStatus
+from repl.messages.steps import Step
 
 
 def fork_of(volume: VolumeStatus) -> str:
@@ -14,6 +15,12 @@ def fork_of(volume: VolumeStatus) -> str:
         return ""
     overwrite_id = volume.get("overwrite_id")
     return f"{line['id']}/{overwrite_id}" if overwrite_id else line["id"]
+
+
+def start_step(volume: VolumeStatus) -> Step:
+    """Return the advice for services that an operator has stopped. It accepts a group's data."""
+    words = "check that all its volumes are of one instant, then" if volume.get("group") else ""
+    return Step(words, f"replctl services start {volume['name']}")
 
 
 def overwrite_warnings(volume: VolumeStatus) -> tuple[str, ...]:

@@ -925,7 +925,7 @@ class VolumeStatus(TypedDict):
     standby: NotRequired[Annotated[StandbyStatus | None, "Null for an ordinary volume."]]
     line: NotRequired[Annotated[LineStatus, "The fork that its new backups belong to."]]
     overwrite_id: NotRequired[
-        Annotated[str, "Changes when a rollback or a restore begins or ends; empty before any."]
+        Annotated[str, "Changes with each rollback, restore, or acceptance of its group's data."]
     ]
     unmarked: NotRequired[
         Annotated[

@@ -412,6 +412,11 @@ class Fence:
         parts.holding.fence(number, self.volume_id, self.hold)
 
 
+class Mark:
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.holding.mark(number)
+
+
 # Forwarding.
 
 

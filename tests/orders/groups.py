@@ -12,13 +12,13 @@ import time
 from dataclasses import dataclass, replace
 
 from repl.api import cluster_commands as orders
-from repl.api.commands import ServicesStart, ServicesStop
+from repl.api.commands import Mark, ServicesStart, ServicesStop
 from repl.api.placeholders import error_status
 from repl.cluster.catalogue.model import encoding
 from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.config.services import other_mounts
 from repl.core.model.lineage import Origin
-from repl.messages.errors import ReplError
+from repl.messages.errors import Refused, ReplError
 from tests.orders.actors import NAMES, SIZE_BYTES
 from tests.orders.renames import RenameChecks, RenameWorld, RenamingOperator
 from tests.orders.replica import TYPO, Replica, Services
@@ -136,10 +136,21 @@ class GroupReplica(Replica):
 
     def roll_back(self) -> None:
         """Do what a rollback does to a group. It tells neither etcd nor another volume."""
-        self._is_overwriting = True
-        self._new_generation(self.link)
-        self._is_overwriting = False
+        self._mark()
         self._end_use()
+
+    def _mark(self) -> None:
+        self._is_overwriting = True
+        self._new_generation(*filter(None, [self.link]))
+        self._is_overwriting = False
+
+    async def run(self, command, _caller_fd=None):
+        if not isinstance(command, Mark):
+            return await super().run(command)
+        if not self.can_acknowledge:
+            raise Refused("It is not marked.", code="NOT_PRIMARY")
+        self._mark()
+        return {}
 
     def _with_marks(self, generation):
         inherited = self.record.generation.overwrite_id if self.record.lineage else 0
@@ -306,7 +317,7 @@ class GroupChecks(RenameChecks):
                 self.fail("guest", f"{entry.name} is to mount the disk of a guest")
 
     def on_forced(self, leader: GroupReplica) -> None:
-        if not leader.services.group.unrecorded_forks() and leader.settings.former_start is None:
+        if leader.settings.former_start is None:
             self._world.seen["forced"] += 1
             self.forced.add(leader.settings.entry_id)
 

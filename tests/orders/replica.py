@@ -56,7 +56,8 @@ class Services:
     def _cluster(self):
         participant = self._replica.node.participant
         copy = participant.copy
-        return Cluster(copy.view, participant.inquiry.answers, copy.try_refresh)
+        inquiry = participant.inquiry
+        return Cluster(copy.view, inquiry.answers, inquiry.run, copy.change)
 
     def _entry_id(self):
         return self._replica.settings.entry_id

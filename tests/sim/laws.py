@@ -69,6 +69,8 @@ class Laws:
         self.marked = 0
         #: Extents of the largest request that was made here.
         self._largest = 0
+        #: The test gives the action `Mark`.
+        self.allows_marks = False
 
     def _broken(self, text: str) -> Violation:
         return Violation(Rule.ORDER, f"{self._name}: {text}")
@@ -122,6 +124,8 @@ class Laws:
             return
         new, old = record.lineage[:2]
         expected = old.overwrite_id if new.rollback_to == old.rollback_to else new.id
+        if self.allows_marks and new.overwrite_id == new.id:
+            return
         if new.overwrite_id != expected and new.counter == old.counter + 1:
             raise Violation(Rule.LINEAGE, f"{self._name}: {new.origin.value} has the wrong mark")
 

@@ -174,6 +174,13 @@ class Holding(Feature):
         else:
             self._start(number, wanted)
 
+    def mark(self, number: int) -> None:
+        """Store a generation with a new `overwrite_id` as safely as a hold. The holds stay."""
+        if (verdict := self._judge()).ok:
+            self._start(number, self._volume.record.holds, must_mark=True)
+        else:
+            self._volume.answer(number, verdict)
+
     def on_dismissed(self, dismissal: Dismissal) -> None:
         """Take the data path's report that no request of the dismissed connections is left."""
         if dismissal == self._dismissal:
@@ -207,13 +214,13 @@ class Holding(Feature):
         volume = self._volume
         return not (volume.unconfirmed_peers or volume.lease.reads_wait or volume.is_provisional)
 
-    def _start(self, number: int, wanted: Holds) -> None:
+    def _start(self, number: int, wanted: Holds, must_mark: bool = False) -> None:
         volume = self._volume
         self._number = number
         self._until_s = volume.now + CHANGE_S_MAX
         self.state.has_command = True
         volume.hooks.ask_for_polls()
-        self._procedure.start(self._change(wanted))
+        self._procedure.start(self._change(wanted, must_mark))
         former = volume.record.holds
         if wanted == former:
             return
@@ -230,16 +237,17 @@ class Holding(Feature):
         self.state.is_changing, self._volume.outbox.changed = is_changing, True
         self._rollback.update()
 
-    def _change(self, wanted: Holds) -> Steps:
+    def _change(self, wanted: Holds, must_mark: bool) -> Steps:
         """Store the holds everywhere. A repeated command also confirms an interrupted one."""
         volume = self._volume
         writes = self._writes
         former = volume.record.holds
+        outdated_id = volume.record.generation.overwrite_id if must_mark else None
         if self.state.is_changing:
             yield lambda: writes.drained and not writes.pending
         elif self._dismissal is not None:
             yield lambda: self._is_dismissed
-        while volume.record.holds != wanted:
+        while volume.record.holds != wanted or volume.record.generation.overwrite_id == outdated_id:
             if not self.state.is_changing:
                 yield from self._hold_requests()
             yield self._rollback.flush()
@@ -253,7 +261,9 @@ class Holding(Feature):
             else:
                 renewed: Awaited[None] = Awaited()
                 current = volume.record.generation
-                self._generations.renew(current.rollback_to, current.standby, renewed.end, wanted)
+                self._generations.renew(
+                    current.rollback_to, current.standby, renewed.end, wanted, must_mark
+                )
                 yield renewed
                 writes.freezes.thaw(_FREEZE)
         # A flush ends when each member has stored the generation, or has been removed.

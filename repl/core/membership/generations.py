@@ -49,6 +49,8 @@ class Generations:
         self._standby: str | None = None
         #: The same for the holds.
         self._holds: Holds | None = None
+        #: Whether that generation gets a new `overwrite_id` even without a rollback.
+        self._must_mark = False
         #: The line of the backup that a standby holds, for its activation.
         self.followed_line = 0
         #: The id of a generation that is being stored while writes go on, or 0.
@@ -581,7 +583,14 @@ class Generations:
             for peer in volume.peers.values()
         )
 
-    def renew(self, rollback_to: int, standby: str, then: Step, holds: Holds | None = None) -> None:
+    def renew(
+        self,
+        rollback_to: int,
+        standby: str,
+        then: Step,
+        holds: Holds | None = None,
+        must_mark: bool = False,
+    ) -> None:
         """Start a generation with the same set and these marks. No write may be in flight.
 
         `then` is also called if this node has ceased to be primary, and nothing was changed.
@@ -591,6 +600,7 @@ class Generations:
         self._rollback_to = rollback_to
         self._standby = standby
         self._holds = holds
+        self._must_mark = must_mark
         self._sync(lambda: self._renew_synced(then))
 
     def _renew_synced(self, then: Step) -> None:
@@ -666,8 +676,9 @@ class Generations:
             line, followed = Line(new_id, self.followed_line, new_id), record.generation.standby
         rollback_to = record.generation.rollback_to
         overwrite_id = record.generation.overwrite_id
-        if self._rollback_to is not None and self._rollback_to != rollback_to:
+        if self._rollback_to is not None:
             rollback_to = self._rollback_to
+        if self._must_mark or rollback_to != record.generation.rollback_to:
             overwrite_id = new_id
         ancestors, inherited_former = former_member.inheritance(volume, origin)
         former = former or inherited_former
@@ -712,6 +723,7 @@ class Generations:
         """
         self._volume.generation_change = self._rollback_to = self._standby = None
         self._holds = None
+        self._must_mark = False
         self._step = None
         then()
         self._volume.hooks.on_handshakes_unblocked()

@@ -100,7 +100,8 @@ class Generation:
     former: int = 0
     #: All three replicas keep the recording rule, so any two may serve after a power cut.
     records_grants: bool = False
-    #: The id of the last generation that began or ended a rollback or a restore, or 0.
+    #: The id of the last generation that began or ended a rollback or a restore, or with which an
+    #: operator accepted the volumes of a group. 0 before any.
     overwrite_id: int = 0
 
     def __post_init__(self) -> None:

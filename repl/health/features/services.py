@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from repl.api.groups import start_step
 from repl.api.schema import ServiceStatus, VolumeStatus
 from repl.api.status import advice_of_blocker, primary_services
 from repl.health.finding import CRITICAL, DEGRADED, Finding, Findings
@@ -27,9 +28,7 @@ def trouble(volume: VolumeStatus) -> Finding | None:
         return Finding(level, "services", what, step, f"{what}. {volume['why']}".strip())
 
     if primary_services(volume) == "held":
-        return finding(
-            "an operator has stopped its services", f"replctl services start {volume['name']}"
-        )
+        return finding("an operator has stopped its services", start_step(volume))
     blockers = services["blockers"] if (services := volume.get("services")) else []
     peers, is_primary = [peer["name"] for peer in volume["peers"]], volume["role"] == "primary"
     # The primary's reasons come first.

@@ -182,7 +182,7 @@ class Supervisor:
         participant = Participant(self.reloader, self._volumes, inquiry, host)
         copy = participant.copy
         self.locate = participant.locate
-        self._volumes.cluster = Cluster(copy.view, inquiry.answers, copy.try_refresh)
+        self._volumes.cluster = Cluster(copy.view, inquiry.answers, inquiry.run, copy.change)
         self._volumes.covering_store = CoveredVolumes(copy).store_of
         self._volumes.dropouts.follow(copy)
         self._volumes.snapshots.temporaries.may_be_copied = partial(temporaries.may_be_copied, copy)

@@ -173,8 +173,13 @@ def test_the_wait_names_its_cause(cluster, fork, event):
 
 def test_a_start_is_the_first_until_each_volume_has_an_accepted_fork(cluster):
     leader = groups.with_forks(cluster.volume, {cluster.volume.id: "1"})
-    assert group_start.is_first_start(leader, {})
-    assert not group_start.is_first_start(leader, {cluster.catalogue.named("wal").id: "1"})
+    assert group_start.is_first_start(leader, ["wal"])
+    leader = groups.with_forks(leader, {cluster.catalogue.named("wal").id: "1"})
+    assert not group_start.is_first_start(leader, ["wal"])
+
+
+def test_a_volume_that_is_taken_out_needs_no_fork(cluster):
+    assert not group_start.is_first_start(cluster.volume, [])
 
 
 def test_a_volume_is_not_taken_unless_its_primary_knows_the_same_leader(cluster):

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.core.actions import Acquire, Fence, Release
+from repl.core.actions import Acquire, Fence, Mark, Release
 from repl.core.handshake import hello
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.holder import Hold, Ticket
@@ -155,3 +155,21 @@ def test_a_peer_that_would_forget_the_holder_is_no_member_of_a_held_volume(pair,
     pair.wait(pair.world.established)
     assert pair.tell(pair.alpha, Acquire("gamma")) == "PEER_TOO_OLD"
     assert pair.judge(pair.alpha, None) == ""
+
+
+@pytest.mark.parametrize("holder", ["", "gamma"])
+def test_a_mark_is_stored_on_both_members_and_keeps_the_holds(holder):
+    pair = Pair()
+    if holder:
+        assert pair.tell(pair.alpha, Acquire(holder)) == ""
+    before = pair.alpha.core.record
+    pair.alpha.laws.allows_marks = pair.beta.laws.allows_marks = True
+    assert pair.tell(pair.alpha, Mark()) == ""
+    for node in (pair.alpha, pair.beta):
+        assert node.core.record.generation.overwrite_id != before.generation.overwrite_id
+        assert node.core.record.holds == before.holds
+
+
+def test_only_the_primary_marks():
+    pair = Pair()
+    assert pair.tell(pair.beta, Mark()) == "NOT_PRIMARY"

@@ -280,6 +280,45 @@ def test_services_wait_without_etcd_after_a_rollback_that_their_nodes_have_misse
     expect_wait_for_an_operator(service)
 
 
+def test_services_wait_when_a_split_brain_undoes_a_fork_that_etcd_never_saw(service):
+    alpha, beta, gamma = service.lab.nodes
+    service.wait_wal_on(alpha)
+    alpha.ctl_ok("services", "stop", "data")
+    gamma.ctl_ok("volume", "stop", "wal")
+    alpha.ctl_ok("services", "start", "data")
+    service.commit_on(alpha)
+    alpha.ctl_ok("switch", "data", "--to", "beta")
+    beta.ctl_ok("services", "stop", "data")
+    for node in (beta, gamma):
+        service.lab.kill_voter(node)
+    alpha.ctl_ok("volume", "stop", "wal")
+    gamma.ctl_ok("volume", "start", "wal")
+    wait_for(lambda: ctl(gamma, "promote", "wal", "--lose-data", "wal"), DEADLINE_S)
+    beta.ctl_ok("services", "start", "data")
+    beta.machine.call("sh", "-c", "echo later | tee /srv/wal/later /srv/db/later")
+    beta.ctl_ok("services", "stop", "data")
+
+    gamma.ctl_ok("demote", "wal")
+    alpha.ctl_ok("volume", "start", "wal")
+    resolve = ("splitbrain", "resolve", "wal", "--keep", "alpha", "--confirm", "wal")
+    wait_for(lambda: ctl(gamma, *resolve), DEADLINE_S, "the split-brain is resolved")
+    wait_for(lambda: ctl(alpha, "promote", "wal"), DEADLINE_S, "alpha serves wal")
+    beta.ctl_ok("demote", "data")
+    alpha.ctl("promote", "data")
+    expect_wait_for_an_operator(service)
+
+
+def test_no_first_start_goes_unrecorded(service):
+    alpha, beta, gamma = service.lab.nodes
+    alpha.ctl_ok("set", "data", "start=mount:/srv/db")
+    alpha.ctl_ok("services", "stop", "data")
+    alpha.ctl_ok("set", "data", f"start+={WAL}")
+    for node in (beta, gamma):
+        service.lab.kill_voter(node)
+    alpha.ctl("services", "start", "data")
+    assert "/srv/wal" not in mounts_on(alpha)
+
+
 def test_running_services_outlast_an_outage_of_the_other_volume_or_give_it_up(service):
     alpha, _beta, gamma = service.lab.nodes
 

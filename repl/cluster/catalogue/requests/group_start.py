@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from repl.cluster.catalogue.model.entries import VolumeEntry
@@ -55,23 +56,22 @@ def judge_fork(
         return None
     event = "promoted by force, adopted or restored after a loss"
     if expected.partition("/")[0] == fork.partition("/")[0]:
-        event = "rolled back or restored"
-    why = f"{volume.name} was {event}, so its data may be older than that of the other volumes"
+        event = "rolled back or restored, or used with a volume that went back in time"
+    why = f"{volume.name} was {event}, so its data may not fit that of the other volumes"
     advice = Step("check that they fit together, then", f"replctl services start {leader.name}")
     return Hindrance(volume.name, Cause.FORKED, why, advice)
 
 
-def is_first_start(leader: VolumeEntry, accepted: Forks) -> bool:
-    """Return whether this node knows no accepted fork of some volume of the group."""
-    known = {*forks_of(leader), *accepted}
-    return not known >= {leader.id, *(each.id for each in leader.mounted)}
+def is_first_start(leader: VolumeEntry, names: Collection[str]) -> bool:
+    """Return whether the services mount these volumes, and the entry lacks a fork for that."""
+    forks = [each.fork for each in leader.mounted if each.name in names]
+    return bool(forks) and not all([leader.fork, *forks])
 
 
-def unconfirmed_start(leader: VolumeEntry, problem: str) -> Hindrance:
-    """Return why a first start waits: another node may have recorded forks that this one missed."""
-    why = f"this node does not know on which data they ran last, and cannot read etcd: {problem}"
-    start = f"replctl services start {leader.name}"
-    advice = Step("bring etcd back, or check that the volumes fit together, then", start)
+def unrecorded_start(leader: VolumeEntry, problem: str) -> Hindrance:
+    """Return why a first start waits: without its record, any later data would pass too."""
+    why = f"their first start with these volumes must be recorded, and it cannot be: {problem}"
+    advice = Step("bring etcd back, and they start by themselves", "replctl failover status")
     return Hindrance(leader.name, Cause.FORKED, why, advice)
 
 

@@ -7,8 +7,10 @@ from collections.abc import AsyncIterator
 
 from repl.api.commands import (
     Demote,
+    GroupMark,
     JsonObject,
     MakeFollower,
+    Mark,
     ServicesCheck,
     ServicesForget,
     ServicesStart,
@@ -135,6 +137,12 @@ async def check_services(call: Call, _command: ServicesCheck) -> JsonObject:
 @handles(ServicesForget)
 async def forget_failures(call: Call, _command: ServicesForget) -> JsonObject:
     await call.lifecycle.services.forget_failures()
+    return {}
+
+
+@handles(GroupMark)
+async def mark_for_group(call: Call, _command: GroupMark) -> JsonObject:
+    await call.forward(Mark())
     return {}
 
 

@@ -8,6 +8,7 @@ from functools import partial
 
 from repl.api import copies
 from repl.api.commands import RestartReplica, RestartSight
+from repl.api.groups import start_step
 from repl.api.schema import VolumeStatus
 from repl.api.status import clients_that_hold, is_holder_client
 from repl.api.usage import SNAPSHOT_READ, dropping
@@ -88,7 +89,7 @@ class Replica:
             if found and found["state"] == "held":
                 what = f"Cannot restart {name} on {self._node}."
                 why = "an operator has stopped its services, and the switch would start them"
-                raise Refused(what, why, f"replctl services start {name}", code="VOLUME_BUSY")
+                raise Refused(what, why, start_step(self._completed(volume)), code="VOLUME_BUSY")
             typed = restart_in_turn(name, only_pending=command.only_pending)
             await services.check_giving(command.drop_clients, typed)
         self._check_clients(volume, command)

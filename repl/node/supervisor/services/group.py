@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
-from repl.api.commands import JsonObject, Release
+from repl.api.commands import GroupMark, JsonObject, Mark, Release
 from repl.api.declaration import Command
 from repl.api.groups import fork_of
 from repl.api.problems import problem_status
@@ -21,7 +21,7 @@ from repl.cluster.catalogue.placement import handovers
 from repl.cluster.catalogue.requests import group_requests, group_start
 from repl.cluster.catalogue.requests.answers import Answer, Answers
 from repl.cluster.catalogue.requests.group_start import Cause, Hindrance, primary_in
-from repl.messages.errors import Refused
+from repl.messages.errors import Refused, ReplError
 from repl.node.tasks import Tasks, set_within
 
 WAITING: Final = "SERVICES_WAITING"
@@ -32,18 +32,22 @@ ASK_PAUSE_S: Final = 0.3
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """The catalogue, and a way to ask some nodes about a volume."""
+    """The catalogue, and the ways to the nodes of a volume."""
 
     view: Callable[[], ClusterView]
     ask: Callable[[VolumeEntry, Iterable[str]], Awaitable[Answers]]
-    #: Reads the catalogue again. If etcd does not answer soon, it returns why, and else "".
-    refresh: Callable[[], Awaitable[str]]
+    #: Runs a command on a node, about the volume of that name.
+    run: Callable[[str, Command, str], Awaitable[JsonObject]]
+    #: Writes the entry that a function returns for etcd's present catalogue.
+    change: Callable[[Callable[[ClusterView], VolumeEntry | None]], Awaitable[object]]
 
 
 class Worker(Protocol):
     """The leader's worker on this node."""
 
     def last_volume(self) -> VolumeStatus: ...
+
+    async def await_volume(self) -> VolumeStatus: ...
 
     async def run(self, command: Command, /) -> JsonObject: ...
 
@@ -202,25 +206,34 @@ class Group:
 
     async def await_clearance(self) -> None:
         """Return when the services may start. Raises Refused if a hindrance lasts."""
-        await self._confirm_first_start()
+        until_s = time.monotonic() + LASTING_S
         while True:
             await self.look()
-            if not self.hindrances():
-                self.accept_forks()  # those of a first start
+            if self.hindrances():
+                if (hindrance := self.lasting_hindrance()) is not None:
+                    raise self.refusal(hindrance)
+            elif not self.names or not group_start.is_first_start(self._leader(), self.names):
                 return
-            if (hindrance := self.lasting_hindrance()) is not None:
-                raise self.refusal(hindrance)
+            else:
+                await self._record_first_start(is_last_try=time.monotonic() > until_s)
             await asyncio.sleep(ASK_PAUSE_S)
 
-    async def _confirm_first_start(self) -> None:
-        """Raise Refused if only an outdated catalogue may say that any data will do."""
-        until_s = time.monotonic() + LASTING_S
-        while group_start.is_first_start(self._leader(), self._accepted):
-            if not (problem := await self._cluster().refresh()):
-                return
-            if time.monotonic() > until_s:
-                raise self.refusal(group_start.unconfirmed_start(self._leader(), problem))
-            await asyncio.sleep(ASK_PAUSE_S)
+    async def _record_first_start(self, *, is_last_try: bool) -> None:
+        """Give the entry those forks of the last look that it lacks. Raises Refused."""
+        known = self._leader()
+        present = self._present_forks()
+
+        def recorded(view: ClusterView) -> VolumeEntry | None:
+            leader = view.catalogue.current(known)
+            # This node may have missed an earlier start, whose forks then decide.
+            new = groups.with_forks(leader, {**present, **groups.forks_of(leader)})
+            return None if new == leader or leader.is_deleted else new
+
+        try:
+            await self._cluster().change(recorded)
+        except ReplError as error:
+            if is_last_try:
+                raise self.refusal(group_start.unrecorded_start(known, error.why)) from None
 
     def refusal(self, hindrance: Hindrance) -> Refused:
         """Return the error for a hindrance. Only SERVICE_UNAVAILABLE makes this node unfit."""
@@ -267,24 +280,51 @@ class Group:
         return fork_of(status) if status["role"] == "primary" else ""
 
     async def accept_present_data(self) -> None:
-        """Take an operator's word that the volumes fit together."""
-        await self.look()
-        self.accept_forks()
+        """Take an operator's word that the volumes fit together. It needs no etcd.
 
-    def accept_forks(self) -> None:
-        """Let the services start on the data of the last look. It needs no etcd."""
-        if not self.names or not (fork := self._own_fork()):
+        Raises ReplError, with nothing accepted, unless each volume has a primary.
+        """
+        if not self.names:
             return
-        self._accepted[self._entry_id()] = fork
+        await self._look_at_all()
+        is_forked = any(each.cause is Cause.FORKED for each in self.hindrances())
+        if not (is_forked and self._own_fork()):
+            return
+        await self._await_primaries()
+        # A split-brain can return one volume to its former fork. The former forks of the others
+        # must not pass then, even on a node that never learns of this acceptance.
+        primaries = {name: self._sights[name].primary for name in self.names}
+        await self._worker.run(Mark())
+        for name, primary in primaries.items():
+            await self._cluster().run(primary, GroupMark(), name)
+        await self._look_at_all()
+        await self._await_primaries()
+        self._accepted |= self._present_forks()
+
+    async def _look_at_all(self) -> None:
+        await self._worker.await_volume()  # the last status may have an earlier fork
+        await self.look()
+
+    async def _await_primaries(self) -> None:
+        """Return when nothing but forks hinders a start. Raises Refused."""
+        until_s = time.monotonic() + LASTING_S
+        while others := [each for each in self.hindrances() if each.cause is not Cause.FORKED]:
+            if time.monotonic() > until_s:
+                raise self.refusal(others[0])
+            await asyncio.sleep(ASK_PAUSE_S)
+            await self.look()
+
+    def _present_forks(self) -> dict[int, str]:
+        """Return the forks of the last look. A node that is not the leader's primary has none."""
+        if not (fork := self._own_fork()):
+            return {}
+        forks = {self._entry_id(): fork}
         for name in self.names:
             entry = self.entry_of(name)
             answer = self.primary_answer(name)
-            if entry is not None and answer is not None and self._may_accept(name):
-                self._accepted[entry.id] = answer.fork
-
-    def _may_accept(self, name: str) -> bool:
-        hindrance = self._judge(name, self._sights[name].answers)
-        return hindrance is None or hindrance.cause is Cause.FORKED
+            if entry is not None and answer is not None:
+                forks[entry.id] = answer.fork
+        return forks
 
     def accepted_forks(self) -> dict[str, str]:
         """Return by name the forks on which the services may start, as far as this node knows."""

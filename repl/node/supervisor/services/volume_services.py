@@ -341,8 +341,6 @@ class VolumeServices:
 
     async def _on_retry(self, _command: RetryServices) -> Message:
         self._next_handover.reset()
-        if self.group.names:
-            await self._worker.await_volume()  # the last status may predate the end of a rollback
         await self.group.accept_present_data()
         self._runner.retry()
         await self._runner.look_for_losses()

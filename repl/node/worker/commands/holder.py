@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from repl.api.commands import Acquire, Admit, Fence, JsonObject, Release
+from repl.api.commands import Acquire, Admit, Fence, JsonObject, Mark, Release
 from repl.api.status import is_holder_client
 from repl.core import actions
 from repl.core.model.holder import Hold
@@ -66,6 +66,13 @@ async def fence(call: Call, command: Fence) -> JsonObject:
     action = actions.Fence(int(command.volume_id, 16), Hold(command.node, command.number))
     verdict = await retry(lambda: call.ask(action), call.is_wanted)
     require_granted(f"Cannot fence {command.node} off {name}", verdict)
+    return {}
+
+
+@handles(Mark)
+async def mark(call: Call, _command: Mark) -> JsonObject:
+    verdict = await retry(lambda: call.ask(actions.Mark()), call.is_wanted)
+    require_granted(f"Cannot prepare {call.served.name} for its services", verdict)
     return {}
 
 
