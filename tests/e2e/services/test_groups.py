@@ -412,7 +412,8 @@ def test_no_request_takes_the_volumes_apart_unasked(service):
     service.commit_on(alpha if alpha.volume("data")["serving"] else beta)
 
 
-def test_the_services_start_past_a_stopped_replica_that_was_last_reported_as_primary(service):
+@pytest.mark.parametrize("state", ["stopped", "cut_off"])
+def test_the_services_start_past_a_replica_that_was_last_reported_as_primary(service, state):
     alpha, beta, gamma = service.lab.nodes
     alpha.ctl_ok("switch", "data", "--to", "beta")
     beta.ctl_ok("services", "stop", "data")
@@ -422,5 +423,8 @@ def test_the_services_start_past_a_stopped_replica_that_was_last_reported_as_pri
         service.lab.kill_voter(node)
     alpha.ctl_ok("switch", "wal", "--to", "gamma")
     alpha.ctl_ok("volume", "stop", "wal")
+    if state == "cut_off":
+        service.lab.cut(alpha, gamma, replication_only=True)
+        alpha.ctl_ok("volume", "start", "wal")
     beta.ctl_ok("services", "start", "data")
     service.commit_on(beta)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Iterable
 from typing import Final, Protocol
 
@@ -23,6 +24,8 @@ from repl.node.supervisor.remote.remote_nodes import RemoteNodes
 ANSWER_TIMEOUT_S: Final = 4.0
 #: A node measures its snapshots before it lists them.
 LISTING_TIMEOUT_S: Final = 30.0
+#: For this long, a primary's own answer counts for more than the reports in etcd.
+RECENT_S: Final = 5.0
 
 
 class Local(Protocol):
@@ -38,6 +41,13 @@ class Inquiry:
 
     def __init__(self, node: str, local: Local, remote: RemoteNodes) -> None:
         self._node, self._local, self._remote = node, local, remote
+        #: By the id of a volume's entry: the last node that answered as its primary, and when.
+        self._primaries: dict[int, tuple[str, float]] = {}
+
+    def recent_primary(self, volume: VolumeEntry) -> str:
+        """Return the node that has just answered as the volume's primary, or ""."""
+        node, answered_s = self._primaries.get(volume.id, ("", 0.0))
+        return node if time.monotonic() - answered_s < RECENT_S else ""
 
     async def run(
         self,
@@ -56,6 +66,11 @@ class Inquiry:
         """Ask these nodes, or else those of its replicas and its newcomer, about a volume."""
         asked = list([each.node for each in volume.placed] if nodes is None else nodes)
         found = await asyncio.gather(*(self._answer(volume, node) for node in asked))
+        for node, answer in zip(asked, found, strict=True):
+            if answer is not None and answer.takes_writes:
+                self._primaries[volume.id] = node, time.monotonic()
+            elif node == self.recent_primary(volume):
+                del self._primaries[volume.id]
         return dict(zip(asked, found, strict=True))
 
     async def _answer(self, volume: VolumeEntry, node: str) -> Answer | None:

@@ -247,10 +247,14 @@ class Participant:
         if (entry := view.catalogue.named(name)) is None:
             return ()
 
-        def rank(node: str) -> tuple[bool, bool]:
+        # Without etcd, the reports keep naming a primary that has long been replaced.
+        recent = self.inquiry.recent_primary(entry)
+
+        def rank(node: str) -> tuple[bool, bool, bool]:
             replica = entry.replica_on(node)
             report = view.report_of(name, replica) if replica else None
-            return not (report and report.is_serving), node not in entry.nodes or report is None
+            is_reported = bool(report and report.is_serving)
+            return node != recent, not is_reported, node not in entry.nodes or report is None
 
         return tuple(sorted((r.node for r in entry.placed if r.node != self.node), key=rank))
 
