@@ -130,7 +130,7 @@ class Supervisor:
         self._remote_callers = RemoteCallers(self, call_tls)
         proxy_lost = partial(self._emit, "TLS_PROXY_ENDED")
         self._holders = HolderListener(
-            lambda: self._config, self.workers, proxy_lost, self._is_removed
+            lambda: self._config, self.workers, proxy_lost, self._is_removed, self._may_be_former
         )
         self._peer_listener = PeerListener(
             config, self.workers, self._remote_callers, self._holders, Strangers(self._emit)
@@ -473,6 +473,11 @@ class Supervisor:
         """Return whether this node runs an earlier volume of the name. A client can keep it so."""
         participant = self._participant
         return participant is not None and name in self.workers and participant.is_superseded(name)
+
+    def _may_be_former(self, name: str) -> bool:
+        """Like `_is_former`, but also true while this node could have missed a deletion."""
+        participant = self._participant
+        return participant is not None and (self._is_former(name) or not participant.copy.is_fresh)
 
     def _is_for_former(self, command: Command, name: str) -> bool:
         former = self.workers[name].last_volume()

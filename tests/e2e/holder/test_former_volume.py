@@ -1,4 +1,6 @@
-"""A holder keeps its device of a deleted volume, and a new volume has the name."""
+"""A primary keeps a deleted volume for its holder's device, and a new volume has the name."""
+
+import os
 
 import pytest
 
@@ -11,7 +13,9 @@ from tests.support.listing import cluster_of, code_of, ctl
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-def test_its_device_does_not_pass_for_the_present_volume():
+@pytest.fixture(scope="module")
+def scene():
+    """The former `db` stays on its primary. The present one is on gamma, and is to be there too."""
     with cluster() as nodes:
         alpha, beta, gamma = nodes
         scene = Scene(nodes, "db", "4MiB")
@@ -24,9 +28,29 @@ def test_its_device_does_not_pass_for_the_present_volume():
                 lambda: sum(each["up"] for each in cluster_of(gamma)["nodes"]) == 1, DEADLINE_S
             )
             ctl(gamma, "delete", "db", "--confirm", "db", exit_status=6)
-            ctl(gamma, "create", "db", "4MiB", "--allow-degraded")
+            ctl(gamma, "create", "db", "4MiB", "--allow-degraded", "--nodes", f"gamma,{node.name}")
         finally:
             alpha.thaw()
             beta.thaw()
         wait_for(lambda: node.status()["volumes"][0].get("is_former"), DEADLINE_S)
-        assert code_of(node, "attach", "db", *BY_FUSE) == "FORMER_VOLUME"
+        yield scene
+
+
+def test_its_device_does_not_pass_for_the_present_volume(scene):
+    assert code_of(scene.primary, "attach", "db", *BY_FUSE) == "FORMER_VOLUME"
+
+
+def test_a_device_of_the_present_volume_outlasts_a_search_that_asks_the_former_one(scene):
+    gamma, former = scene.gamma, scene.primary
+    wait_for(lambda: former.status()["volumes"][0]["serving"], DEADLINE_S)
+    with open(scene.attach(gamma, "--hold"), "r+b", buffering=0) as device:
+        ctl(gamma, "volume", "stop", "db", "--drop-clients")
+
+        def has_asked_former():
+            holds = gamma.status()["cluster"]["holds"]
+            return not holds or "another volume of that name" in holds[0]["frozen"]
+
+        wait_for(has_asked_former, DEADLINE_S)
+        ctl(gamma, "volume", "start", "db")
+        device.write(b"x" * 4096)
+        os.fsync(device.fileno())

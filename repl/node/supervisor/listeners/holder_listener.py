@@ -29,6 +29,7 @@ from repl.api.commands import Admit, SnapshotExport
 from repl.api.images import export_in_ticket
 from repl.api.snapshots import SnapshotTicket
 from repl.api.status import holder_client, holders_of
+from repl.attach.monitor.tunnel import volume_id_in
 from repl.config.settings import Config
 from repl.link.causes import LinkFailure
 from repl.link.preamble import Preamble
@@ -61,7 +62,8 @@ class HolderListener:
     """The admission of the cluster's devices, whose connections it passes to the workers.
 
     `proxy_lost` is called with a message when a TLS proxy ends unexpectedly. `is_removed` says
-    whether a node was removed from the cluster.
+    whether a node was removed from the cluster. `may_be_former` says whether another volume may
+    have got the name of a volume on this node.
     """
 
     def __init__(
@@ -70,11 +72,13 @@ class HolderListener:
         workers: Mapping[str, WorkerProcess],
         proxy_lost: Callable[[str], None],
         is_removed: Callable[[str], bool],
+        may_be_former: Callable[[str], bool],
     ) -> None:
         self._config = config
         self._workers = workers
         self._proxy_lost = proxy_lost
         self._is_removed = is_removed
+        self._may_be_former = may_be_former
         self._openings = itertools.count(1)
         #: Their processes start with the first device that needs them.
         self._proxies: TlsProxies | None = None
@@ -102,6 +106,7 @@ class HolderListener:
                 elif (export := export_in_ticket(ticket)) is not None:
                     admitted = await self._admit_writer(worker, asked.sender, export)
                 else:
+                    self._require_same_volume(worker, ticket)
                     admitted = await _admit_holder(worker, asked.sender, ticket)
             except ReplError as error:
                 await loop.sock_sendall(plain, _line({"error": error.to_json()}))
@@ -147,6 +152,16 @@ class HolderListener:
         export = ExportInfo(f"{worker.name}@{name}", size_bytes)
         reply = {"size_bytes": size_bytes, "ticket": ""}
         return _Admitted(reply, export, f"an import on {node}", {})
+
+    def _require_same_volume(self, worker: WorkerProcess, ticket: str) -> None:
+        """Keep the ticket of another volume from a worker that may have a former one.
+
+        As a primary it would answer HOLD_LOST, at which the present volume's device fails for good.
+        """
+        is_other = volume_id_in(ticket) != worker.last_volume().get("volume_id")
+        if is_other and self._may_be_former(worker.name):
+            what = f"{self._config().node.name} has no replica of that {worker.name}."
+            raise NoSuchThing(what, "it has another volume of that name")
 
     def _worker(self, name: str) -> WorkerProcess:
         if (worker := self._workers.get(name)) is None:
