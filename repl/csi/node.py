@@ -20,7 +20,6 @@ from repl.attach.growth_request import grow_attachment
 from repl.attach.host import immutable, mounts, stack, thawing
 from repl.attach.host.mounts import Mount
 from repl.attach.mount.filesystems import EXT
-from repl.attach.pending.store import PendingReleases
 from repl.attach.registry import Folder, Phase, Record, folders, forget_use, note_use
 from repl.config.constants import NAME_PATTERN
 from repl.csi import arguments
@@ -75,11 +74,9 @@ class NodeService:
             if holder is None or holder["node"] != self._cluster.own_node():
                 text = f"{name} is not published on this node."
                 raise CallFailed(StatusCode.FAILED_PRECONDITION, text)
-            self._programs.replctl("attach", name, "--keep-hold")
-        elif not filesystem or PendingReleases(self._run).find(name) is not None:
-            # Like a mount, an attach refuses the device of an earlier volume of this name.
-            # It also cancels an operator's `detach` that could not finish.
-            self._programs.replctl("attach", name, "--keep-hold")
+        # If a device exists, this refuses that of an earlier volume of this name.
+        # It also cancels an operator's `detach` that could not finish.
+        self._programs.replctl("attach", name, "--keep-hold")
         if filesystem:
             with arguments.hiding(capability.mount.mount_flags):
                 is_new = self._mount(name, staging, filesystem, capability.mount)
