@@ -468,3 +468,12 @@ def test_a_file_without_metadata_is_saved_although_it_has_a_former_name_of_the_v
     scene = Scene("erased", "erased").keep(entry_id=5, name="old", cause=DiscardCause.FOUND)
     scene.volume = replace(scene.volume, former_names=(FormerName("old", 1),))
     assert scene.recovery.state is State.WASTEBASKET
+
+
+def test_a_node_that_keeps_a_former_volume_is_not_merely_awaited():
+    scene = Scene("erased", "not started")
+    view = scene.view
+    former = report_with("v", 99, trouble=Trouble("VOLUME_IN_USE", "why", "its own step"))
+    reports = {**view.reports, "b": replace(view.reports["b"], replicas={"v": former})}
+    (step,) = recovery.advise(replace(view, reports=reports), scene.volume).ways
+    assert (step.node, step.command) == ("b", "replctl status")

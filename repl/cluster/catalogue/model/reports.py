@@ -457,6 +457,11 @@ class ClusterView:
         is_lasting = trouble is not None and trouble.is_final and trouble.code == "NODE_LAGS"
         return trouble if is_lasting else None
 
+    def is_behind_former(self, name: str, replica: PlacedReplica) -> bool:
+        """Return whether an earlier volume of this name is in use on the replica's node."""
+        trouble = self.trouble_of_namesake(name, replica)
+        return trouble is not None and trouble.code == "VOLUME_IN_USE"
+
     def trouble_of_namesake(self, name: str, replica: PlacedReplica) -> Trouble | None:
         """Return the trouble of another replica that has this one's name on its node."""
         if not self.is_up(replica.node) or replica.node not in self.reports:

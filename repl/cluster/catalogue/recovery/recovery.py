@@ -364,6 +364,9 @@ def _accept_half_copied(
 def _bring_back(survivor: Survivor) -> Step:
     node = survivor.node
     replica = survivor.replica
+    if survivor.is_behind_former:
+        words = "end the use of the earlier volume of this name. To see what uses it"
+        return Step(words, "replctl status", node)
     action = {
         Condition.NODE_DOWN: f"bring back {node}",
         Condition.UNMOUNTED: f"mount the disk {replica.folder} on {node}",
@@ -376,6 +379,8 @@ def _bring_back(survivor: Survivor) -> Step:
 def _return_or_give_up(volume: VolumeEntry, survivor: Survivor) -> list[Step | Advice]:
     node = survivor.node
     back = _bring_back(survivor)
+    if survivor.is_behind_former:
+        return [back]
     if survivor.condition is Condition.NODE_DOWN:
         return [back, _remove(node)]
     if survivor.condition is Condition.UNMOUNTED:

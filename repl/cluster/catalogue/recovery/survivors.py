@@ -50,6 +50,8 @@ class Survivor:
     replica: PlacedReplica
     condition: Condition
     report: ReplicaReport
+    #: Its node cannot open it while an earlier volume of that name is in use there.
+    is_behind_former: bool = False
 
     @property
     def node(self) -> str:
@@ -62,7 +64,9 @@ def of_volume(view: ClusterView, volume: VolumeEntry) -> list[Survivor]:
     for replica in volume.placed:
         report = view.report_of(volume.name, replica)
         condition = _condition(view, replica, report)
-        found.append(Survivor(replica, condition, report or ReplicaReport(volume.name)))
+        is_behind_former = view.is_behind_former(volume.name, replica)
+        report = report or ReplicaReport(volume.name)
+        found.append(Survivor(replica, condition, report, is_behind_former))
     return sorted(found, key=lambda each: _rank(each.report))
 
 

@@ -156,8 +156,7 @@ def former_volume_in_use(view: ClusterView, entry: VolumeEntry) -> dict[str, Any
     The replicas know only that they are of different volumes, and would advise to overwrite one.
     """
     for replica in entry.placed:
-        trouble = view.trouble_of_namesake(entry.name, replica)
-        if trouble is not None and trouble.code == "VOLUME_IN_USE":
+        if view.is_behind_former(entry.name, replica):
             why = f"{replica.node} still has an earlier volume of this name, which is in use there"
             end_use = "unmount or detach that volume and its snapshots. The rest needs no command"
             look = Step("to see what uses it", "replctl status")
