@@ -136,13 +136,44 @@ def test_clones_leave_one_device_and_only_temporary_snapshots(site, alpha, volum
     for _ in range(2):
         alpha.clone(base, site.new_guest())
     assert all(name.startswith("temporary-export-") for name in site.snapshots(volume))
-    assert len(list((alpha.control.parent / "devices").glob(f"{volume}@*"))) == 1
+    assert len(devices_of(alpha, volume)) == 1
 
 
 @pytest.mark.slow
 def test_parallel_full_clones_all_read_the_template(site, alpha, base):
     guests = [site.new_guest() for _ in range(5)]
     assert at_once(lambda _guest: read(alpha.activate(base)), guests) == [b"template"] * 5
+
+
+@pytest.mark.slow
+def test_a_backup_in_version_8_can_start_a_template_with_a_disk_that_it_excludes(alpha, base):
+    options = {"returns_path": True, "asks_path_first": True}
+    (path,) = alpha.on_storage("activate_volume", base, None, {}, **options)
+    assert read(Path(path)) == b"template"
+
+
+def devices_of(storage, volume):
+    return [each.resolve() for each in (storage.control.parent / "devices").glob(f"{volume}@*")]
+
+
+@pytest.mark.slow
+def test_a_device_that_a_containers_clone_is_about_to_mount_keeps_its_number(alpha, volume, base):
+    (device,) = alpha.on_storage("map_volume", base, None, overtaken_by="activate_volume")
+    assert Path(device) in devices_of(alpha, volume)
+
+
+@pytest.mark.slow
+def test_so_does_the_device_of_a_snapshot_while_its_container_stops(alpha, volume):
+    alpha.on_disk("volume_snapshot", volume, "vzdump")
+    (device,) = alpha.on_storage("map_volume", volume, "vzdump", overtaken_by="deactivate_volume")
+    assert devices_of(alpha, volume) == [Path(device)]
+
+
+@pytest.mark.slow
+def test_such_a_device_does_not_stay_after_its_task_has_ended(alpha, volume, base):
+    alpha.on_storage("map_volume", base, None)
+    latest = alpha.activate(base)
+    assert devices_of(alpha, volume) == [latest.resolve()]
 
 
 @pytest.mark.slow

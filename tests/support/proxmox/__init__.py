@@ -68,6 +68,8 @@ class Storage:
         aborts_wait: bool = False,
         frees_result: bool = False,
         returns_path: bool = False,
+        asks_path_first: bool = False,
+        overtaken_by: str = "",
         repetitions: int = 1,
     ) -> dict[str, Any]:
         """Call a method, and return the answer of `call.pl`. Raises PluginError.
@@ -77,6 +79,9 @@ class Storage:
         aborts_wait: a user stops the task as the method begins to wait for the cluster.
         frees_result: the same task deletes the disk that `alloc_image` has returned.
         returns_path: the same task asks for the path of the disk that it has activated.
+        asks_path_first: it asks before the activation, as a guest's start in Proxmox VE 8 does.
+        overtaken_by: the task resolves the path from `map_volume` to a device's number, which is
+            the result. Another task then calls this method for the disk, without a snapshot.
         """
         request = {
             "method": method,
@@ -89,6 +94,8 @@ class Storage:
             "records_folder": str((self.lock_folder or self.control.parent) / "proxmox-records"),
             "frees_result": int(frees_result),
             "returns_path": int(returns_path),
+            "asks_path_first": int(asks_path_first),
+            "overtaken_by": overtaken_by,
             "host_pid": self.host_pid,
             "guests": self.proxmox.guests,
             "has_quorum": int(self.proxmox.has_quorum),

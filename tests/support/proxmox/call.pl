@@ -3,7 +3,9 @@
 # `locked` has the requests that were posted under the storage's lock.
 use 5.036;
 
+use Cwd qw(realpath);
 use JSON;
+use POSIX qw(_exit);
 use Scalar::Util qw(tainted);
 use Time::HiRes qw(time);
 
@@ -77,9 +79,29 @@ sub call ($method) {
     return $plugin->cluster_lock_storage($request->{storage}, 1, undef, $action);
 }
 
+sub path_of_activated () {
+    return scalar PVE::Storage::Custom::ReplPlugin->path(@arguments[1, 2, 0, 3]);
+}
+
+# A task's link to a template ends with the task, and a test reads later. So follow that link.
+sub lasting ($path) {
+    return $path if $path !~ m{/proxmox/[^/]+\z};
+    return trusted(readlink($path) // $path);
+}
+
+sub call_in_another_task ($method) {
+    splice @arguments, 3;
+    my $pid = fork // die "$!\n";
+    _exit(eval { call($method); 1 } ? 0 : 1) if !$pid;
+    waitpid $pid, 0;
+    die "the other task has failed\n" if $?;
+    return;
+}
+
 my $method = $request->{method};
 my (@results, @seconds);
 my $has_succeeded = eval {
+    my $early_path = $request->{asks_path_first} ? path_of_activated() : undef;
     for (1 .. $request->{repetitions}) {
         my $began_s = time;
         @results = call($method);
@@ -90,8 +112,11 @@ my $has_succeeded = eval {
         call('free_image');
     }
     if ($request->{returns_path}) {
-        @arguments = @arguments[1, 2, 0, 3];
-        @results = call('path');
+        @results = (lasting($early_path // path_of_activated()));
+    }
+    if ($request->{overtaken_by}) {
+        @results = (trusted(realpath($results[0])));
+        call_in_another_task($request->{overtaken_by});
     }
     1;
 };

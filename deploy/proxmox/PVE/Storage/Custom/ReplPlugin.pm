@@ -22,7 +22,7 @@ use List::Util qw(any first max min);
 use PVE::INotify;
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
 use PVE::Storage::Custom::Repl::Files
-    qw(random_hex record_undos recorded_undos replace_link with_lock_of);
+    qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
 use PVE::Storage::Custom::Repl::Guests
     qw(has_user_on is_migrating is_used_by may_be_used_on why_not_taken);
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
@@ -197,19 +197,18 @@ sub is_template ($volname, $snapname) {
     return is_base($volname) && !$snapname;
 }
 
-# By the name of a template's volume: the process that has activated it. For any other process, the
-# link may lead to the data from before a restore.
-my %activator_of;
-
-# Proxmox also asks for the path of a cloud-init disk that it is about to create.
+# Proxmox also asks for the path of a cloud-init disk that it is about to create, and version 8 asks
+# before it activates a guest's disks. A template's path exists only once this process has activated
+# the disk, because an earlier activation may have the data from before a restore.
 sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     my ($vtype, $name, $vmid) = $class->parse_volname($volname);
     my $daemon = daemon($scfg);
     my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$name};
     my $volume = $disk ? volume_of($disk) : free_volume_name($daemon->get('cluster'), $name);
-    my $device = $daemon->device_path(with_snapshot($volume, $snapname));
-    my $has_link = is_template($name, $snapname) && ($activator_of{$volume} // 0) == $$;
-    my $path = $has_link ? $daemon->template_path($volume) : $device;
+    my $path =
+          is_template($name, $snapname)
+        ? task_link($daemon->link_path($volume))
+        : $daemon->device_path(with_snapshot($volume, $snapname));
     return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 
@@ -499,15 +498,19 @@ sub once_listed ($step) {
 }
 
 # Attach a new snapshot of a template's disk, and return the disk's path, which then leads to it.
-# A task that has an earlier snapshot open keeps that one.
-sub attach_template ($daemon, $volume) {
-    my $link = $daemon->template_path($volume);
+# A task that has an earlier snapshot open keeps that one. With `$is_pinned`, the path leads to this
+# very device, and later activations leave that attached for as long as this process runs.
+sub attach_template ($daemon, $volume, $is_pinned) {
+    my $link = $daemon->link_path($volume);
     my $renew = sub {
         my @earlier = grep { /\Atemporary-export-/ } attached_snapshots($daemon, $volume);
         my $name = with_snapshot($volume, take_temporary($daemon, $volume, 'export'));
         once_listed(sub { attach_snapshot($daemon, $name) });
-        replace_link($link, $daemon->device_path($name));
-        return \@earlier;
+        my $device = $daemon->device_path($name);
+        replace_link($link, $device);
+        replace_link(task_link($link), $is_pinned ? $device : $link);
+        my %has_task = map { $_ => 1 } targets_of_tasks($link);
+        return [grep { !$has_task{ $daemon->device_path(with_snapshot($volume, $_)) } } @earlier];
     };
 
     # Without the lock, a slower task could lead the path back to its older snapshot.
@@ -515,14 +518,13 @@ sub attach_template ($daemon, $volume) {
         my $detach = sub { detach($daemon, with_snapshot($volume, $earlier)) };
         unless_code(['ATTACH_BUSY', 'DEVICE_IN_USE'], $detach);
     }
-    $activator_of{$volume} = $$;
-    return $link;
+    return task_link($link);
 }
 
 # Activation, which decides who may write.
 
 sub activate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, $cache = {}, @) {
-    $class->map_volume($storeid, $scfg, $volname, $snapname);
+    attach($storeid, $scfg, $volname, $snapname);
     return 1 if $snapname || is_base($volname);
 
     # Proxmox passes one cache for all disks of a guest. No start may fail for lack of a warning.
@@ -532,18 +534,37 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, $cach
     return 1;
 }
 
+# Proxmox resolves this path to a device's number, and mounts that later. If the device were
+# detached in between, its number could pass to another disk.
 sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
+    return attach($storeid, $scfg, $volname, $snapname, is_pinned => 1);
+}
+
+sub attach ($storeid, $scfg, $volname, $snapname, %options) {
     my $daemon = daemon($scfg);
     my $attach = sub {
         my $disk = current_or_open_disk($daemon, $storeid, $volname);
-        return attach_template($daemon, volume_of($disk)) if is_template($volname, $snapname);
+        if (is_template($volname, $snapname)) {
+            return attach_template($daemon, volume_of($disk), $options{is_pinned});
+        }
         my $name = with_snapshot(volume_of($disk), $snapname);
+        pin_snapshot($daemon, volume_of($disk), $name) if $snapname && $options{is_pinned};
         $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
         return $daemon->device_path($name);
     };
 
     # The daemon may complete a pending release after `acquire` has found that hold.
     return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $attach);
+}
+
+# Keep the device of VOL@SNAPSHOT through its disk's deactivation, for as long as this process runs.
+sub pin_snapshot ($daemon, $volume, $name) {
+    my $link = $daemon->link_path($name);
+    my $pin = sub {
+        targets_of_tasks($link);    # removes the links of earlier backups
+        replace_link(task_link($link), $daemon->device_path($name));
+    };
+    return with_lock_of($daemon->link_path($volume), $pin);
 }
 
 # A node that was away may still have the device of a deleted snapshot with this name.
@@ -712,7 +733,12 @@ sub vacate ($daemon, $disk) {
 
 sub detach_unused_snapshots ($daemon, $volume) {
     for my $snapshot (attached_snapshots($daemon, $volume)) {
-        unless_code(['DEVICE_IN_USE'], sub { detach($daemon, with_snapshot($volume, $snapshot)) });
+        my $name = with_snapshot($volume, $snapshot);
+        my $detach = sub {
+            return if targets_of_tasks($daemon->link_path($name));
+            return unless_code(['DEVICE_IN_USE'], sub { detach($daemon, $name) });
+        };
+        with_lock_of($daemon->link_path($volume), $detach);
     }
     return;
 }

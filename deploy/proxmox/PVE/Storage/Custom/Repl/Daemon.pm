@@ -95,9 +95,10 @@ sub device_path ($self, $name) {
     return dirname($self->{socket_path}) . "/devices/$name";
 }
 
-# Return the path of a template's disk. It is a link to the device of its latest activation.
-sub template_path ($self, $volume) {
-    return dirname($self->{socket_path}) . "/proxmox/$volume";
+# Return the plugin's own place for VOL or VOL@SNAPSHOT, beside which the tasks have their links.
+# For a template, it is a link to the device of the latest activation.
+sub link_path ($self, $name) {
+    return dirname($self->{socket_path}) . "/proxmox/$name";
 }
 
 sub get ($self, $route, $timeout_s = undef) {

@@ -1,15 +1,16 @@
-# The plugin's own files: the links to templates' devices, and the records of its rollbacks.
+# The plugin's own files: the tasks' links to devices, and the records of its rollbacks.
 package PVE::Storage::Custom::Repl::Files;
 
 use 5.036;
 
 use Exporter qw(import);
 use Fcntl qw(LOCK_EX);
-use File::Basename qw(dirname);
+use File::Basename qw(basename dirname);
 
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail);
 
-our @EXPORT_OK = qw(random_hex record_undos recorded_undos replace_link with_lock_of);
+our @EXPORT_OK =
+    qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
 
 # It is in Proxmox's cluster filesystem, because the next rollback may run on another node.
 our $RECORDS_FOLDER = '/etc/pve/priv/repl';
@@ -35,6 +36,33 @@ sub replace_link ($link, $target) {
     symlink($target, $new) or unusable($link);
     rename($new, $link) or unusable($link);
     return;
+}
+
+# Return the place beside a link where this process has its own.
+sub task_link ($link) {
+    return "$link\@" . (task_id($$) or unusable("/proc/$$/stat"));
+}
+
+# Return the targets of the running processes' own links, and remove those of the ended ones.
+sub targets_of_tasks ($link) {
+    my $name = basename($link);
+    opendir(my $folder, dirname($link)) or unusable($link);
+    my @targets;
+    for my $entry (readdir $folder) {
+        my ($id, $pid) = $entry =~ /\A\Q$name\E@(([0-9]+)-[0-9]+)\z/ or next;
+        my $path = "$link\@$id";
+        task_id($pid) eq $id ? push @targets, readlink $path : unlink $path;
+    }
+    return @targets;
+}
+
+# Return a process's id and its start time, because ids are reused. Return '' if it has ended.
+sub task_id ($pid) {
+    open(my $file, '<', "/proc/$pid/stat") or return '';
+    my $text = do { local $/ = undef; readline $file };
+    close $file;
+    my ($start_ticks) = ($text // '') =~ /\A.*\) (?:\S+ ){19}([0-9]+) /s or return '';
+    return checked("$pid-$start_ticks", qr/[0-9]+-[0-9]+/, 'process id');
 }
 
 # Return the ids of the snapshots that the plugin's rollbacks have taken of a volume.
