@@ -477,7 +477,10 @@ class Supervisor:
     def _may_be_former(self, name: str) -> bool:
         """Like `_is_former`, but also true while this node could have missed a deletion."""
         participant = self._participant
-        return participant is not None and (self._is_former(name) or not participant.copy.is_fresh)
+        settings = self._config.volumes.get(name)
+        if participant is None or settings is None or not settings.entry_id:
+            return False
+        return self._is_former(name) or not participant.copy.is_fresh
 
     def _is_for_former(self, command: Command, name: str) -> bool:
         former = self.workers[name].last_volume()
