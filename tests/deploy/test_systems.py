@@ -17,7 +17,8 @@ PACKAGE = """
 rm -rf dist
 make deb
 trap 'apt-get -y purge repl' EXIT
-apt-get -y install --no-install-recommends ./dist/repl_*.deb
+apt-get -y install --no-install-recommends ./dist/repl_*.deb e2fsprogs
+dpkg --listfiles repl | grep html/searchindex.js
 cd "$(mktemp -d)"
 cat > repld.toml <<END
 node = { name = "alpha", state_dir = "$PWD/state" }
