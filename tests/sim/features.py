@@ -16,6 +16,7 @@ from tests.sim import (
     failover,
     growth,
     holders,
+    marks,
     moves,
     orders,
     resting,
@@ -69,6 +70,7 @@ FEATURES: dict[str, Callable[[Plan], Plan]] = {
     "limits": lambda plan: replace(plan, is_limited=True),
     "older": _with_older_nodes,
     "clones": with_clones,
+    "marks": marks.with_marks,
 }
 #: Each row is one draw: the chances of its alternatives. With the rest, a seed has none of them.
 _DRAWS: tuple[dict[str, float], ...] = (
@@ -92,8 +94,9 @@ _LANE_CHANCE = 0.5
 _MIGRATIONS_CHANCE = 0.6
 _LIMITS_CHANCE = 0.2
 _OLDER_CHANCE = 0.2
-#: Only new seeds draw it, so that the tests' seeds keep their plans.
+#: Only new seeds draw these, so that the tests' seeds keep their plans.
 _CLONES_CHANCE = 0.3
+_MARKS_CHANCE = 0.25
 #: The most features of a small set, beside `three` and the wanted ones.
 SMALL_SET_MAX = 3
 #: A volume with three replicas has none of these, or moves its replicas in another way.
@@ -131,6 +134,8 @@ def features_of(seed: int, wanted: Iterable[str] = ()) -> frozenset[str]:
         features.add("older")
     if seed >= FIRST_NEW_SEED and random.Random(f"has clones {seed}").random() < _CLONES_CHANCE:
         features.add("clones")
+    if seed >= FIRST_NEW_SEED and random.Random(f"has marks {seed}").random() < _MARKS_CHANCE:
+        features.add("marks")
     if seed >= FIRST_NEW_SEED and seed % 2:
         return _thinned(seed, frozenset(features), frozenset(wanted))
     return frozenset(features)
@@ -166,7 +171,7 @@ def plan_of(seed: int, features: Iterable[str] | None = None) -> Plan:
     lies = actions.drawn(lie=True) if "lies" in names else []
     plan = make_plan(seed, actions.drawn(lie=False), lies, actions.drawn(lie=False, aimed=True))
     plan = replace(plan, features=tuple(sorted(drawn)))
-    has_many = len(names - {"lane", "migrations", "limits", "older", "clones"}) > _FEW
+    has_many = len(names - {"lane", "migrations", "limits", "older", "clones", "marks"}) > _FEW
     if has_many and plan.geometry.size_bytes > 8 << 20:
         plan = replace(plan, geometry=replace(plan.geometry, size_bytes=(4 << 20) + 512))
     for name, add in FEATURES.items():

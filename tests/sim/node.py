@@ -318,6 +318,7 @@ class Node:
         self._seen = _NOTHING_SEEN
         self._ports, self._swap_id = {}, loaded.record.move_generation
         self.laws = self.last_known = Laws(self.name, loaded.record, loaded.maps)
+        self.laws.allows_marks = self.world.allows_marks
         self.world.exactness.on_started(self, has_crashed=not loaded.record.clean, trust=trust)
         self.volume = self.open(loaded, self.boot_number, self.world.random_id, trust)
         self.volume.set_zeroes_test(_is_zeroes)

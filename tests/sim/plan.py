@@ -99,6 +99,8 @@ class Plan:
     holders: bool = False
     #: Those devices also join each other, as for a migration.
     migrations: bool = False
+    #: An operator accepts the volumes of a group, of which this is one.
+    marks: bool = False
     #: Background work follows the node's budget, and an idle volume dozes.
     is_paced: bool = False
     #: Clients' requests wait for I/O limits.

@@ -36,6 +36,7 @@ from tests.sim.healing import seeds as healing
 from tests.sim.healing.checker import Checker as DigestChecker
 from tests.sim.lane import seeds as lanes
 from tests.sim.ledger import Op, OpKind, sector_bytes
+from tests.sim.marks import Marks
 from tests.sim.network import Link
 from tests.sim.node import Node
 from tests.sim.operators import Operators
@@ -139,6 +140,8 @@ class Scenario:
             self.bad_sectors = BadSectors(self)
         if plan.snapshot_bytes:
             snapshots.enable(world, plan.snapshot_bytes, self.digests if plan.digests else None)
+        if plan.marks:
+            self.marks = Marks(world)
         if plan.rests:
             resting.Supervisors(world)
         lanes.enable(world, plan)

@@ -115,6 +115,8 @@ class World:
         self.on_seen: list[Callable[[Node], None]] = []
         #: The same, for whoever does not care which node it was.
         self.on_change: list[Callable[[], None]] = []
+        #: The nodes may be given the action `Mark`.
+        self.allows_marks = False
         #: Called after each step of a commit that stores a record.
         self.on_record: list[Callable[[], None]] = []
         #: Called after each frame from a peer and each commit, with the node and a description.

@@ -1457,6 +1457,14 @@ MUTANTS: tuple[Mutant, ...] = (
         features="snapshots",
     ),
     mutant(
+        "grant-a-mark-without-a-generation",
+        "Holding.mark",
+        "must_mark=True",
+        "must_mark=False",
+        Rule.LINEAGE,
+        features="marks",
+    ),
+    mutant(
         "drop-the-mark-of-a-rollback-at-a-promotion",
         "Generations.promote",
         "self._volume.record.generation.rollback_to or image_id",
