@@ -204,6 +204,8 @@ async def _vacated_on(
             await participant.inquiry.run(primary, ServicesStop(), entry.name, SERVICES_TIMEOUT_S)
         yield
     except ReplError:
+        if entry.mounted:
+            raise  # the start would accept volumes of different instants
         with contextlib.suppress(ReplError):  # its status says that they are held
             await participant.inquiry.run(primary, ServicesStart(), entry.name, SERVICES_TIMEOUT_S)
         raise
