@@ -443,9 +443,11 @@ class Supervisor:
     async def volume(self, name: str) -> VolumeStatus:
         relay = self._relay(name)
         volume = await (self._advised(name, relay.volume()) if relay else self.volume_here(name))
-        if self._config.cluster is None:
+        if self._participant is None:
             return volume
-        return await with_present_holds(self._beside_former(volume, name), self.remote_nodes)
+        volume = self._beside_former(volume, name)
+        recent_primary = self._participant.recent_primary(name)
+        return await with_present_holds(volume, self.remote_nodes, recent_primary)
 
     async def run(self, command: Command, name: str = "", caller_fd: int | None = None) -> Message:
         if isinstance(command, Acquire) and command.node == self._config.node.name:

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from repl.api.client import Client
+from repl.api.commands import Acquire
 from tests.support.attached import refusal
 from tests.support.daemon import wait_for
 from tests.support.lab_cluster import ClusterLab, InstalledNode
@@ -428,3 +430,19 @@ def test_the_services_start_past_a_replica_that_was_last_reported_as_primary(ser
         alpha.ctl_ok("volume", "start", "wal")
     beta.ctl_ok("services", "start", "data")
     service.commit_on(beta)
+
+
+@pytest.mark.parametrize("command", ["volume stop", "disconnect"])
+def test_the_services_start_past_their_own_nodes_replica_of_the_other_volume(service, command):
+    alpha, beta, gamma = service.lab.nodes
+    beta.ctl_ok("volume", "stop", "data")
+    alpha.ctl_ok("services", "stop", "data")
+    alpha.ctl_ok("switch", "wal", "--to", "gamma")
+    alpha.ctl_ok(*command.split(), "wal")
+    # The node has a hold without a device, as after a crash. No new device may get that number.
+    left = Client(str(gamma.control)).run(Acquire(node="alpha"), "wal")["number"]
+    alpha.ctl_ok("services", "start", "data")
+    service.commit_on(alpha)
+    assert gamma.volume("wal")["holder"]["number"] > left
+    alpha.ctl_ok("services", "stop", "data")
+    assert gamma.volume("wal")["holder"] is None

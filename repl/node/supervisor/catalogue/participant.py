@@ -258,6 +258,12 @@ class Participant:
 
         return tuple(sorted((r.node for r in entry.placed if r.node != self.node), key=rank))
 
+    def recent_primary(self, name: str) -> str:
+        """Return another node that has just answered as the volume's primary, or ""."""
+        entry = self.copy.view().catalogue.named(name)
+        node = "" if entry is None else self.inquiry.recent_primary(entry)
+        return "" if node == self.node else node
+
     def former_ids(self, name: str) -> set[str]:
         """Return the ids of the volumes that had this name before the present one, if any."""
         catalogue = self.copy.catalogue

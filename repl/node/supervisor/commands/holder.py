@@ -24,13 +24,14 @@ from repl.config.settings import Config, PeerSettings
 from repl.libvirt.departures import STATUS_FOLDER, departing_guests
 from repl.libvirt.tokens import device_tokens
 from repl.link import preamble
-from repl.messages.errors import NoSuchThing, Refused, UsageError
+from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import current_record, failed_but_open
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.commands.fencing import Ending, forward_after_syncs
 from repl.node.supervisor.commands.primary import primary_elsewhere
+from repl.node.supervisor.remote.present_holds import PRIMARY_TIMEOUT_S
 
 
 @handles(Acquire)
@@ -51,6 +52,12 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
     if command.beside:
         _check_migration(call, command, what)
     if primary := await primary_elsewhere(call):
+        return await call.remote_nodes.run(primary, command, name, caller_fd=call.caller_fd)
+    if command.force and (found := await _unconnected_primary(call, command.node)):
+        primary, theirs = found
+        # This replica could not tell the caller of a hold that a crashed device has left.
+        left = (each["number"] for each in holders_of(theirs) if each["node"] == me)
+        command = Acquire(**{**vars(command), "stale": next(left, 0)})
         return await call.remote_nodes.run(primary, command, name, caller_fd=call.caller_fd)
     if config.volumes[name].is_creating or call.worker.gate.is_closing:
         why = "it is still being created"
@@ -91,6 +98,24 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
         # A monitor of an older release would reconnect once the hold has ended.
         record.guardian.signal(record.force_signal)
     return result
+
+
+async def _unconnected_primary(call: Call, holder: str) -> tuple[str, VolumeStatus] | None:
+    """Return the primary and its status, for a holder whose own replica is stopped or cut off.
+
+    The node knows that primary while its services mount the volume. Only the holder's own node
+    looks for it, so no request goes round.
+    """
+    if call.participant is None or holder != call.config.node.name:
+        return None
+    node = call.participant.recent_primary(call.name)
+    if not node or call.worker.last_volume()["role"] == "primary":
+        return None
+    try:
+        theirs = await call.remote_nodes.volume(node, call.name, PRIMARY_TIMEOUT_S)
+    except ReplError:
+        return None
+    return (node, theirs) if theirs["role"] == "primary" else None
 
 
 def _check_migration(call: Call, command: Acquire, what: str) -> None:
@@ -140,6 +165,8 @@ async def fence(call: Call, command: Fence) -> JsonObject:
 async def _at_the_primary(call: Call, command: Release | Fence, ending: Ending) -> JsonObject:
     if primary := await primary_elsewhere(call):
         return await call.remote_nodes.run(primary, command, call.name, caller_fd=call.caller_fd)
+    if found := await _unconnected_primary(call, command.node):
+        return await call.remote_nodes.run(found[0], command, call.name, caller_fd=call.caller_fd)
     return await forward_after_syncs(call, command, ending)
 
 

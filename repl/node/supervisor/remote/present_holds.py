@@ -18,12 +18,17 @@ from repl.node.supervisor.remote.remote_nodes import RemoteNodes
 PRIMARY_TIMEOUT_S: Final = 2.0
 
 
-async def with_present_holds(volume: VolumeStatus, remote: RemoteNodes) -> VolumeStatus:
-    """Return a replica's status with the primary's holds, or unchanged if no primary answers."""
+async def with_present_holds(
+    volume: VolumeStatus, remote: RemoteNodes, recent_primary: str
+) -> VolumeStatus:
+    """Return a replica's status with the primary's holds, or unchanged if no primary answers.
+
+    recent_primary: the node to ask if the replica is not connected to a primary, or "".
+    """
     is_member_of_pair = is_in_sync(volume) and not volume.get("replicas")
     if volume["role"] == "primary" or is_member_of_pair:
         return volume
-    primary = _primary_of(volume)
+    primary = _primary_of(volume) or recent_primary
     if not primary:
         return volume
     try:
