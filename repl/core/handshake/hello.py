@@ -26,7 +26,7 @@ PROTOCOL_VERSION = 3
 #: Which rules of failover this release keeps. Those of level 1 came with release 0.6.
 FAILOVER_LEVEL = 1
 #: The same for stored digests. Level 1 keeps the durability rule, and knows `VerifyStep.LOST`.
-DIGESTS_LEVEL = 1
+DIGESTS_LEVEL = 2
 #: A lineage on the wire has at most this many entries; `lineage.extend` keeps far fewer.
 LINEAGE_MAX = 256
 COUNTER_MAX = 1 << 48

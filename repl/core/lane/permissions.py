@@ -70,7 +70,7 @@ def _against_changes(volume: VolumeState) -> Decline | None:
         return Decline.DISK_FULL
     if volume.record.size_bytes != volume.size_bytes:
         return Decline.GROWTH
-    if volume.listed or volume.coverage.guards.ranges:
+    if volume.listed or volume.coverage.guards.ranges or volume.coverage.condemned.maybe_stored:
         return Decline.DAMAGE
     if volume.gate.is_closed:
         return Decline.SNAPSHOT

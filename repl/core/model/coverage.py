@@ -16,7 +16,8 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.differences import BLOCK_BYTES, Differences, Span
+from repl.core.model.condemned import Condemned
+from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind, overlapping
 from repl.core.model.guards import Guards
 
 EXTENT_SHIFT: Final = 20
@@ -24,6 +25,8 @@ EXTENT_BYTES: Final = 1 << EXTENT_SHIFT
 EXTENT_BLOCKS: Final = EXTENT_BYTES // BLOCK_BYTES
 #: The stored digest of a block is this many leading bytes of its full digest.
 STORED_BYTES: Final = 3
+#: Stands for the digest of a lost block whose right content is not known.
+LOSS_MARK: Final = bytes(STORED_BYTES)
 #: Reads that begin within this time share a watch, because each watch slows every write.
 WATCH_SHARED_S: Final = 1.0
 WATCHES_MAX: Final = 3
@@ -42,8 +45,21 @@ class Cover:
     covered: int
     #: The numbers of the range's extents that have a table.
     tabled: tuple[int, ...]
-    #: Where the next extent with a table begins, behind the range; else the volume's end.
+    #: Where the next extent with a table or a condemned block begins, behind the range; else the
+    #: volume's end.
     untabled_end: int
+    #: The condemned ranges that it meets. Such a block without a digest reads as `LOSS_MARK`.
+    condemned: Differences = ()
+
+    @property
+    def may_accuse(self) -> bool:
+        """Whether a block of the range can be found damaged."""
+        return bool(self.covered or self.condemned)
+
+    @property
+    def may_accuse_hole(self) -> bool:
+        """Whether a hole in the range may be damage."""
+        return bool(self.tabled or self.condemned)
 
 
 class ChangeWatch:
@@ -93,10 +109,16 @@ class Coverage:
     """The two bitmaps, and the watches. `digests_id` is 0 while the replica has no digests."""
 
     def __init__(
-        self, uncovered: Bitmap, tabled: Bitmap, digests_id: int, guarded: Differences = ()
+        self,
+        uncovered: Bitmap,
+        tabled: Bitmap,
+        digests_id: int,
+        guarded: Differences = (),
+        condemned: Differences = (),
     ) -> None:
         self.uncovered = uncovered
         self.guards = Guards(uncovered, guarded)
+        self.condemned = Condemned(condemned)
         self.tabled = tabled
         self.digests_id = digests_id
         self.is_on = bool(digests_id)
@@ -114,6 +136,8 @@ class Coverage:
     def on_change(self, offset: int, length: int) -> None:
         """Record that a range is about to change."""
         uncovered = self.uncovered
+        if self.condemned.ranges:
+            self.release_condemned(offset, length)
         if not uncovered.all_in(offset, length):
             if self._outgoing is not None:
                 self._mark_outgoing(self._outgoing, offset, length)
@@ -123,8 +147,14 @@ class Coverage:
         if offset < self._narrow_end and self._narrow_start < offset + length:
             self._tell_narrow(offset, length)
 
+    def release_condemned(self, offset: int, length: int) -> None:
+        """Record that the whole blocks of a range are the data, or are about to become it."""
+        self.condemned.release(offset, length, self.uncovered.size_bytes)
+
     def on_changes(self, spans: list[Span]) -> None:
         """Like `on_change`, for many ranges at once."""
+        for span in spans if self.condemned.ranges else ():
+            self.release_condemned(*span)
         were_covered = self.uncovered.mark_spans(spans)
         if self._outgoing is not None:
             self._outgoing.mark_spans(were_covered)
@@ -201,10 +231,13 @@ class Coverage:
             covered = set_blocks(self.uncovered, offset, size) ^ _all_blocks(size)
             if self._outgoing is not None:
                 covered |= set_blocks(self._outgoing, offset, size)
-            if covered:
+            condemned = overlapping(self.condemned.ranges, offset, offset + size)
+            if covered or condemned:
                 extent = offset >> EXTENT_SHIFT
                 tabled = (extent,) if self.tabled.is_set(extent) else ()
-                covers.append(Cover(self.digests_id, offset, size, covered, tabled, offset + size))
+                covers.append(
+                    Cover(self.digests_id, offset, size, covered, tabled, offset + size, condemned)
+                )
             offset += size
         return covers
 
@@ -214,7 +247,7 @@ class Coverage:
         A snapshot's save still compares the outgoing blocks with theirs.
         """
         offset, length = self.span_of(extent)
-        cover = self.cover(offset, length)
+        cover = replace(self.cover(offset, length), condemned=())
         if self._outgoing is None:
             return cover
         return replace(cover, covered=cover.covered | set_blocks(self._outgoing, offset, length))
@@ -243,6 +276,7 @@ class Coverage:
 
         The hole may itself be damage, so a digest may describe other content there.
         """
+        self.release_condemned(offset, length)
         if self.is_on:
             for span in spans_in(self.tabled, offset, length, True):
                 self.on_change(*span)
@@ -295,8 +329,11 @@ class Coverage:
         tabled = tuple([extent for extent in extents if self.tabled.is_set(extent)])
         behind = self.tabled.next_run((offset + length) >> EXTENT_SHIFT)
         untabled_end = self.tabled.size_bytes if behind is None else behind[0] << EXTENT_SHIFT
+        if (ahead := first_behind(self.condemned.ranges, offset + length)) is not None:
+            untabled_end = min(untabled_end, ahead.start >> EXTENT_SHIFT << EXTENT_SHIFT)
         untabled_end = max(untabled_end, offset + length)
-        return Cover(self.digests_id, offset, length, covered, tabled, untabled_end)
+        condemned = overlapping(self.condemned.ranges, offset, offset + length)
+        return Cover(self.digests_id, offset, length, covered, tabled, untabled_end, condemned)
 
     def cover_if_any(self, offset: int, length: int) -> Cover | None:
         """Like `cover`, and fast for a short range. None if no block of it is covered."""

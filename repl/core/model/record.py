@@ -128,6 +128,8 @@ class VolumeRecord:
     digests_serial: int = 0
     #: The start and the end of each range whose digests outlive a crash. See `guards.py`.
     guarded: tuple[int, ...] = ()
+    #: The same for the ranges that are known not to be the data. See `condemned.py`.
+    condemned: tuple[int, ...] = ()
     #: The nodes of the last move: the former peer, and the one that has taken its place.
     moved_from: str = ""
     moved_to: str = ""
@@ -315,6 +317,10 @@ class VolumeRecord:
     def with_guarded(self, guarded: tuple[int, ...]) -> VolumeRecord:
         """Name the guarded ranges. The commit of this record must store `uncovered` too."""
         return replace(self, guarded=guarded)
+
+    def with_condemned(self, condemned: tuple[int, ...]) -> VolumeRecord:
+        """Name the condemned ranges."""
+        return replace(self, condemned=condemned)
 
     def with_voided_holder(self, number: int) -> VolumeRecord:
         """Take the source's `voided_holder` at the end of a resync, together with its data."""

@@ -452,6 +452,9 @@ class Receiver:
         if self._changes_nothing(kind, flags):
             if kind is Type.ZERO:
                 self._volume.coverage.on_hole_zeroed(offset, length)
+            else:
+                # The source has the data. If this replica has the same, no write follows.
+                self._volume.coverage.release_condemned(offset, length)
             self._queue(job)
             return
         self._log_for_extra(seq, offset, length)

@@ -88,6 +88,8 @@ class Trims:
             # A listed hole may be damage. Its trim changes the peer, and so needs an intent.
             start = max(start, write.offset)
             parts = joined([*parts, (start, min(stop, end) - start)])
+        if condemned := volume.coverage.condemned.within(write.offset, write.length):
+            parts = joined(parts + condemned)
         write.limit_changes(parts)
         self._schedule(write)
 

@@ -599,6 +599,8 @@ class Source:
 
     def _has_digest(self, offset: int) -> bool:
         coverage = self._volume.coverage
+        if coverage.condemned.within(offset, 1):
+            return True  # it has the mark of a loss at least
         return coverage.is_on and not coverage.uncovered.any_in(offset, 1)
 
     def set_unrecorded(self, piece: Span, lost: list[Span]) -> None:

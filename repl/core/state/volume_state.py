@@ -242,7 +242,11 @@ class VolumeState:
         self.lease = ReadLease(lease_s)
         self.maps = maps
         self.coverage = Coverage(
-            maps.uncovered, maps.tabled, record.digests_id, guards.ranges_of(record.guarded)
+            maps.uncovered,
+            maps.tabled,
+            record.digests_id,
+            guards.ranges_of(record.guarded),
+            guards.ranges_of(record.condemned),
         )
         self.intents = Intents(maps.intents, self.coverage)
         self.intents.allows_wide = self.intents.may_widen = wide_intents

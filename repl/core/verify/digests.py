@@ -15,6 +15,7 @@ from functools import partial
 
 from repl.core.model import guards
 from repl.core.model import verify_jobs as jobs
+from repl.core.model.condemned import spans_within
 from repl.core.model.coverage import (
     EXTENT_SHIFT,
     STORED_BYTES,
@@ -80,6 +81,9 @@ class Digests:
         self.in_flight: Callable[[], Iterable[Span]] = tuple
         #: Why the last batch could not be stored. Empty if it was.
         self.error = ""
+        #: Called when `Coverage.condemned` has changed.
+        self.on_condemned_changed: Callable[[], None] = lambda: None
+        self._coverage.condemned.on_changed = self._store_condemned
         self._hot = HotExtents()
         self._scanned: dict[int, _Scanned] = {}
         self._queue: list[_Accepted] = []
@@ -96,6 +100,7 @@ class Digests:
         from the peer.
         """
         if self._coverage.is_on and trust is Trust.REFUTED:
+            self.release_all()
             self.restart()
         elif self._coverage.is_on and has_crashed:
             # The bits of a change are stored only before its intent is cleared.
@@ -115,6 +120,39 @@ class Digests:
         kept.ranges = union(kept.ranges, guards.ranges_of(wanted))
         volume.change_record(volume.record.with_guarded(wanted))
         volume.commits.request(on_stored, with_maps=True)
+
+    def _store_condemned(self) -> None:
+        volume, condemned = self._volume, self._coverage.condemned
+
+        def on_stored() -> None:
+            if volume.commits.stored.condemned == volume.record.condemned:
+                condemned.on_stored()
+
+        edges = tuple([at for each in condemned.ranges for at in each[:2]])
+        volume.change_record(volume.record.with_condemned(edges))
+        volume.commits.request(on_stored, with_maps=True)
+        self.on_condemned_changed()
+
+    def release_all(self) -> None:
+        """Forget the condemned blocks, because this may be another backing."""
+        self._coverage.release_condemned(0, self._coverage.uncovered.size_bytes)
+
+    def condemn(self, spans: list[Span]) -> None:
+        """Record that these blocks are not the data."""
+        if spans:
+            self._keep_for_loss()
+        if self._coverage.is_on:
+            self._coverage.condemned.add(spans)
+
+    def _keep_for_loss(self) -> None:
+        """Override `digests = false`. Only a replica with digests tells lost blocks from data."""
+        self.configure(True)
+
+    def _set_condemned(self, request: VerifyRequest, then: Then) -> None:
+        for span in spans_of(request.offset, request.length, ~request.detail):
+            self._coverage.release_condemned(*span)
+        self.condemn(request.spans)
+        self._volume.commits.request(lambda: then(VerifyResult()))
 
     def on_damage_found(self, blocks: Collection[int]) -> None:
         """Take the blocks that the start has listed. Their digests hold, also under an intent."""
@@ -143,6 +181,8 @@ class Digests:
 
     def _restart(self, digests_id: int) -> None:
         volume = self._volume
+        if not digests_id:
+            self.release_all()  # no write would release them from now on
         volume.commits.empty(MapName.UNCOVERED)
         volume.commits.empty(MapName.TABLED)
         self._coverage.restart(digests_id, is_zeroes=volume.record.known_zeroes)
@@ -156,6 +196,8 @@ class Digests:
             then(self._wanted(request.offset, is_alone=bool(request.detail)))
         elif step in (VerifyStep.SCAN, VerifyStep.EXAMINE):
             self._scan(request, is_valid, then)
+        elif step is VerifyStep.CONDEMN:
+            self._set_condemned(request, then)
         elif step is VerifyStep.ADOPT and self.is_target:
             self._record_loss(request, then)
         else:
@@ -168,8 +210,7 @@ class Digests:
     def _record_loss(self, request: VerifyRequest, then: Then) -> None:
         """Keep the lost-block rule: store the digests of blocks that are left out, or decline."""
         volume = self._volume
-        # Nothing else tells these blocks from data, so this overrides `digests = false`.
-        self.configure(True)
+        self._keep_for_loss()
         # The old digests must go even if the file cannot be written.
         for span in request.spans if self._coverage.is_on else ():
             self._coverage.uncover(*span)
@@ -252,12 +293,17 @@ class Digests:
             self._scan(request, is_valid, then)
             return
         untouched = mask_of(offset, watch.untouched(offset, length))
+        # A change of the block itself would have released it, so one beside it does not count.
+        condemned = mask_of(offset, spans_within(cover.condemned, offset, length))
+        released = condemned & ~mask_of(offset, self._coverage.condemned.within(offset, length))
+        condemned &= ~released
+        untouched = (untouched | condemned) & ~released
         missing = spans_of(offset, length, cover.covered & ~found.valid & untouched)
         for span in missing:
             self._coverage.uncover(*span)
         if request.step is VerifyStep.EXAMINE:
             self._coverage.release(watch)
-            stored = requests.pack_stored(found.digests, found.valid & untouched)
+            stored = requests.pack_stored(found.digests, found.valid & untouched, condemned)
             then(VerifyResult(result.data, result.hole_end, stored))
             return
         lacking = spans_of(offset, length, ~found.valid & untouched)

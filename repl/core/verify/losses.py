@@ -8,13 +8,23 @@ No reservation is needed, for the reason that `zeroes.py` gives.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from repl.core.model.coverage import mask_of, spans_of
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.verify_jobs import VerifyResult
 from repl.core.verify.pair import Pair
-from repl.core.verify.requests import PIECE_BYTES_MAX, VerifyRequest, VerifyStep, stored_of
+from repl.core.verify.proof import compare
+from repl.core.verify.requests import (
+    PIECE_BYTES_MAX,
+    VerifyRequest,
+    VerifyStep,
+    can_condemn,
+    condemned_in,
+    stored_of,
+)
 
 
 def share_digests(pair: Pair, blocks: Iterable[int], then: Callable[[bool], None]) -> None:
@@ -22,17 +32,58 @@ def share_digests(pair: Pair, blocks: Iterable[int], then: Callable[[bool], None
 
     `then` learns whether it has all of them now. It may be called at once.
     """
+    blocks = sorted(blocks)
     left = _ranges_with(pair, blocks)
 
     def go_on(is_shared: bool) -> None:
         if not (is_shared and left):
             then(is_shared)
         elif pair.check_term():
-            _share(pair, left.pop(), go_on)
+            start, length = left.pop()
+            inside = blocks[bisect_left(blocks, start) : bisect_left(blocks, start + length)]
+            wanted = sum(1 << (at - start) // BLOCK_BYTES for at in set(inside))
+            _share(pair, (start, length), wanted, go_on)
         else:
             then(False)
 
     go_on(True)
+
+
+def certainly_lost(here: VerifyResult) -> int:
+    """Return the examined blocks that this replica lacks, and that no write has touched since."""
+    unreadable = compare(here.data, here.data).unreadable_here
+    untouched = sum(
+        1 << block for block in range(unreadable.bit_length()) if stored_of(here, block)
+    )
+    return condemned_in(here) | unreadable & untouched
+
+
+def condemn_there(
+    pair: Pair, span: Span, blocks: int, here: VerifyResult, then: Callable[[bool], None]
+) -> None:
+    """Have the peer condemn some blocks of a span, which this replica has just examined.
+
+    `then` learns whether it has. It cannot, unless all of them are `certainly_lost`.
+    """
+    if blocks & ~certainly_lost(here) or not blocks or not can_condemn(pair.peer):
+        then(False)
+        return
+    pieces = [
+        (at, min(PIECE_BYTES_MAX, offset + length - at))
+        for offset, length in spans_of(*span, blocks)
+        for at in range(offset, offset + length, PIECE_BYTES_MAX)
+    ]
+    answers: list[VerifyResult] = []
+
+    def on_answered(answer: VerifyResult) -> None:
+        answers.append(answer)
+        if len(answers) == len(pieces):
+            then(not any(each.is_declined for each in answers))
+
+    # All are sent in this turn, and so before a write that would release the blocks.
+    for piece in pieces:
+        request = VerifyRequest(VerifyStep.CONDEMN, *piece, mask_of(piece[0], [piece]))
+        pair.ask(request, on_answered, is_remote=True)
 
 
 def _ranges_with(pair: Pair, blocks: Iterable[int]) -> list[Span]:
@@ -48,7 +99,7 @@ def _ranges_with(pair: Pair, blocks: Iterable[int]) -> list[Span]:
     return ranges
 
 
-def _share(pair: Pair, span: Span, then: Callable[[bool], None]) -> None:
+def _share(pair: Pair, span: Span, wanted: int, then: Callable[[bool], None]) -> None:
     examination = VerifyRequest(VerifyStep.EXAMINE, *span, BLOCK_BYTES)
 
     def examine_here(there: VerifyResult) -> None:
@@ -60,7 +111,7 @@ def _share(pair: Pair, span: Span, then: Callable[[bool], None]) -> None:
     def send(there: VerifyResult, here: VerifyResult) -> None:
         digests = _stored_in(here, examination.units)
         if not all(digests):
-            then(False)
+            condemn_there(pair, span, wanted, here, then)
         elif digests == _stored_in(there, examination.units):
             then(True)
         else:

@@ -110,6 +110,9 @@ class Pair(Replicas):
         ):
             then(VerifyResult())
             return
+        if request.step is VerifyStep.CONDEMN and not requests.can_condemn(self.peer):
+            then(VerifyResult())
+            return
         if request.step > VerifyStep.SYNC and not self.peer_knows_digests:
             if request.step not in requests.OLDER_STEPS:
                 then(VerifyResult(bytes(request.result_bytes), self.volume.size_bytes))
@@ -153,6 +156,8 @@ class Pair(Replicas):
 
         def answer(result: VerifyResult) -> None:
             self._served -= 1
+            if request.step is VerifyStep.EXAMINE and not requests.can_condemn(peer):
+                result = requests.without_condemned(result)
             if peer.connection_number == connection:
                 requests.send_result(peer, number, result if is_valid() else DECLINED)
 

@@ -20,9 +20,17 @@ from repl.core.model.verify_jobs import Fail, VerifyResult
 from repl.core.replication.range_locks import Reservation
 from repl.core.replication.writes import ClientWrites
 from repl.core.verify import suspicion
-from repl.core.verify.proof import UnitProof, blank_in, judge, stored_form
+from repl.core.verify.proof import UnitProof, beyond_doubt, judge, stored_form
 from repl.core.verify.replicas import Replicas
-from repl.core.verify.requests import PIECE_BYTES_MAX, Then, VerifyRequest, VerifyStep, span_bytes
+from repl.core.verify.requests import (
+    PIECE_BYTES_MAX,
+    Then,
+    VerifyRequest,
+    VerifyStep,
+    can_condemn,
+    condemned_in,
+    span_bytes,
+)
 
 PIECE_BYTES = PIECE_BYTES_MAX
 
@@ -151,6 +159,14 @@ class Check:
     def _spans(self, mask: int) -> list[Span]:
         return spans_of(self._offset, self._length, mask)
 
+    def _sentence(
+        self, answer: VerifyResult, *, damaged: int, unreadable: int, lost: int, accepted: int
+    ) -> VerifyRequest | None:
+        """Return the request that makes a replica's condemned blocks fit a diagnosis, if any."""
+        before = condemned_in(answer)
+        after = (before & (damaged | unreadable) | lost & damaged) & ~accepted
+        return None if after == before else self._request(VerifyStep.CONDEMN, after)
+
     def _may_copy(self, step: VerifyStep) -> bool:
         return step is VerifyStep.HEAL or self._aim.on_concluded is None
 
@@ -211,8 +227,8 @@ class _Check(Check):
         self._healed = [0, 0]
         #: The blocks that `_prove_loss` has tried to give a digest.
         self._marked = 0
-        #: The blocks that were zeroes here in the last comparison.
-        self._blank = 0
+        #: `beyond_doubt` of the last comparison.
+        self._beyond_doubt = 0
 
     def _compare(self) -> None:
         if not self.is_over:
@@ -226,7 +242,10 @@ class _Check(Check):
         if not self._goes_on(here, there):
             return
         proof = judge(here, there, is_in_sync=self._is_in_sync)
-        self._blank = blank_in(here)
+        self._beyond_doubt = beyond_doubt([here, there], proof.unequal)
+        self._condemn(proof, here, there)
+        if self.is_over:
+            return
         if self._aim.fetches:
             self._fetch(proof)
             return
@@ -257,7 +276,10 @@ class _Check(Check):
         if self._is_leaving_out and (unproven := unsupplied & ~proof.knows(here)):
             self._prove_loss(proof, unproven)
             return
-        lost = (proof.damaged_here & ~proof.good_there | unsupplied) & ~proof.knows(there)
+        recorded = proof.knows(there)
+        if self._peer is not None and can_condemn(self._peer):
+            recorded &= condemned_in(there)
+        lost = (proof.damaged_here & ~proof.good_there | unsupplied) & ~recorded
         self._note_lost(proof, proof.damaged_here | unsupplied)
         if self._aim.heals:
             self._note_unrecorded(lost)
@@ -267,6 +289,29 @@ class _Check(Check):
         if self._is_in_sync and (here.stored or there.stored):
             self._adopt(proof, here)
         self._complete(proof)
+
+    def _condemn(self, proof: UnitProof, here: VerifyResult, there: VerifyResult) -> None:
+        """Keep the condemnation rule. A resync's target is told by `_outdate_there` instead."""
+        replicas, aim = self._replicas, self._aim
+        is_pair = self._peer is not None and self._is_in_sync
+        lost = 0
+        if is_pair and not replicas.lacks_a_replica:
+            lost = self._beyond_doubt & (proof.damaged_here | proof.unreadable_here)
+            lost &= proof.damaged_there | proof.unreadable_there
+        elif not replicas.volume.peers:
+            lost = proof.damaged_here
+        elif not is_pair and aim.gives_up and not aim.is_tentative and self._is_leaving_out:
+            lost = proof.damaged_here & ~proof.good_there
+        accepted = proof.damaged_here & ~proof.unequal if aim.source_id else 0
+        sides = [(here, proof.damaged_here, proof.unreadable_here, False)]
+        if is_pair:
+            sides.append((there, proof.damaged_there, proof.unreadable_there, True))
+        for answer, damaged, unreadable, is_remote in sides:
+            request = self._sentence(
+                answer, damaged=damaged, unreadable=unreadable, lost=lost, accepted=accepted
+            )
+            if request is not None and not self.is_over:
+                replicas.ask(request, lambda _result: None, is_remote=is_remote)
 
     def _unsupplied(self, proof: UnitProof) -> int:
         """Return the blocks that this replica cannot read, and that the peer cannot supply."""
@@ -441,9 +486,8 @@ class _Check(Check):
             self._complete(proof, is_certain=not doubted)
 
     def _note_lost(self, proof: UnitProof, lost: int) -> None:
-        # If all replicas have the same content, the digest may be at fault.
         if self._peer is not None and self._is_in_sync and not self._replicas.lacks_a_replica:
-            lost &= proof.unequal | self._blank
+            lost &= self._beyond_doubt
         self.outcome.lost = self._spans(lost)
 
     def _current_there(self, mask: int) -> int:

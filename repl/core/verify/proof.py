@@ -3,6 +3,8 @@
 A valid stored digest describes the content that the block has on every replica that is in sync. So
 the digest of one node also judges the other's block. Two valid digests that differ prove nothing.
 
+A condemned copy is damaged even without a digest, and so is each copy that equals it.
+
 Of three replicas, two that agree prove nothing either: one may be a copy of the other's damage.
 """
 
@@ -11,9 +13,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import reduce
 
-from repl.core.model.coverage import STORED_BYTES
+from repl.core.model.coverage import LOSS_MARK, STORED_BYTES
 from repl.core.model.verify_jobs import BLANK, UNREADABLE, VerifyResult
-from repl.core.verify.requests import stored_of
+from repl.core.verify.requests import condemned_in, stored_of
 from repl.core.wire import DIGEST_BYTES
 
 
@@ -67,6 +69,8 @@ def judge(here: VerifyResult, there: VerifyResult, *, is_in_sync: bool) -> UnitP
     """
     proof = compare(here.data, there.data)
     found_here, found_there = stored_form(here.data), stored_form(there.data)
+    condemned_here = condemned_in(here)
+    condemned_there = condemned_in(there) if is_in_sync else 0
     for block, at in enumerate(range(0, len(found_here), STORED_BYTES)):
         bit, mine, theirs = (
             1 << block,
@@ -74,9 +78,10 @@ def judge(here: VerifyResult, there: VerifyResult, *, is_in_sync: bool) -> UnitP
             found_there[at:][:STORED_BYTES],
         )
         each = [stored_of(here, block), *([stored_of(there, block)] if is_in_sync else [])]
-        valid = {digest for digest in each if digest}
+        valid = _binding([here, there], block) if is_in_sync else set(each) - {b""}
         is_equal = not proof.unequal & bit
-        if is_equal and (not valid or mine in valid):
+        is_condemned = (condemned_here | condemned_there) & bit
+        if is_equal and (mine in valid or not (valid or is_condemned)):
             proof.adoptable |= bit * (set(each) != {mine})
             valid = {mine}
         elif is_equal or len(valid) == 1:
@@ -86,12 +91,28 @@ def judge(here: VerifyResult, there: VerifyResult, *, is_in_sync: bool) -> UnitP
             proof.damaged_here |= for_here * (mine not in valid)
             proof.damaged_there |= for_there * (theirs not in valid)
             # With it, the damaged node still knows when its peer is away.
-            proof.adoptable |= bit * (b"" in each)
+            proof.adoptable |= bit * bool(valid and b"" in each)
+        elif is_condemned:
+            proof.damaged_here |= bit & condemned_here & ~proof.unreadable_here
+            proof.damaged_there |= bit & condemned_there & ~proof.unreadable_there
         elif not is_in_sync and stored_of(there, block) not in (b"", theirs):
             proof.damaged_there |= bit & ~proof.unreadable_there  # it must supply nothing
         proof.expected += min(valid, default=bytes(STORED_BYTES))
     assert not proof.good_here & proof.damaged_here and not proof.good_there & proof.damaged_there
     return proof
+
+
+def _binding(answers: list[VerifyResult], block: int) -> set[bytes]:
+    """Return the stored digests of a block that judge every replica.
+
+    The mark of a condemned copy says nothing of a different one, which may have been healed.
+    """
+    return {
+        digest
+        for each in answers
+        if (digest := stored_of(each, block))
+        and not (digest == LOSS_MARK and condemned_in(each) >> block & 1)
+    }
 
 
 @dataclass(slots=True)
@@ -141,13 +162,15 @@ def judge_three(answers: list[VerifyResult]) -> TrioProof:
     proof.unequal = reduce(
         int.__or__, (compare(answers[0].data, each.data).unequal for each in answers)
     )
+    condemned = [condemned_in(each) for each in answers]
     for block, at in enumerate(range(0, len(answers[0].data), DIGEST_BYTES)):
         bit = 1 << block
         found = [each.data[at : at + STORED_BYTES] for each in answers]
         stored = {stored_of(each, block) for each in answers}
-        valid = stored - {b""}
+        valid = _binding(answers, block)
         is_equal = not proof.unequal & bit
-        if is_equal and (not valid or found[0] in valid):
+        wrong = {digest for digest, mask in zip(found, condemned, strict=True) if mask & bit}
+        if is_equal and (found[0] in valid or not (valid or wrong)):
             valid = {found[0]}
             if stored != valid:
                 proof.adoptable |= bit
@@ -155,8 +178,11 @@ def judge_three(answers: list[VerifyResult]) -> TrioProof:
             for place, digest in enumerate(found):
                 verdicts = proof.good if digest in valid else proof.damaged
                 verdicts[place] |= bit & ~unreadable[place]
-            if b"" in stored:
+            if valid and b"" in stored:
                 proof.adoptable |= bit
+        else:
+            for place, digest in enumerate(found):
+                proof.damaged[place] |= bit * (digest in wrong) & ~unreadable[place]
         proof.expected += min(valid, default=bytes(STORED_BYTES))
     return proof
 
@@ -169,6 +195,15 @@ def blank_in(answer: VerifyResult) -> int:
     """
     starts = range(0, len(answer.data), DIGEST_BYTES)
     return sum(answer.data.startswith(BLANK, at) << block for block, at in enumerate(starts))
+
+
+def beyond_doubt(answers: list[VerifyResult], unequal: int) -> int:
+    """Return the blocks whose damage no agreement of the replicas excuses.
+
+    If all replicas have the same content, the digest may be at fault. That does not hold for
+    zeroes, or for a copy that is known not to be the data.
+    """
+    return reduce(int.__or__, map(condemned_in, answers), unequal | blank_in(answers[0]))
 
 
 def stored_form(digests: bytes) -> bytes:

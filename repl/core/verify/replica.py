@@ -80,6 +80,9 @@ class LocalReplica:
             self._prepare_write(request, is_valid, then, source)
         elif step is VerifyStep.SAVE:
             self._save(request.spans, lambda: then(VerifyResult()))
+        elif step is VerifyStep.CONDEMN and self.digests.is_target:
+            self.list_damage(request.spans)
+            self.digests.carry_out(request, is_valid, then)
         elif step is VerifyStep.LOST:
             self._list_zeroes(request, is_valid, then)
         elif step is VerifyStep.ADOPT and self.digests.is_target:
@@ -124,8 +127,9 @@ class LocalReplica:
         if not is_valid():
             then(DECLINED)
             return
+        self.digests.condemn(request.spans)
         # The source sends its list only after the resync, and may be gone by then.
-        self._list(request.spans)
+        self.list_damage(request.spans)
         self._volume.intents.mark_for_unlinked(request.spans)
         if self._volume.third is not None:
             # That node may lack the blocks too. A resync from here must then tell it of the loss.
@@ -149,7 +153,7 @@ class LocalReplica:
         if not self.digests.is_target:
             then(DECLINED)
             return
-        self._list(request.spans)
+        self.list_damage(request.spans)
         every_block = mask_of(request.offset, [(request.offset, request.length)])
         adoption = replace(request, step=VerifyStep.ADOPT, detail=every_block)
 
@@ -166,7 +170,8 @@ class LocalReplica:
         """Store the list of damage. After a restart without it, reads would get the blocks."""
         self._volume.outbox.add_verify_job(jobs.Keep(self.results(), self._number(then)))
 
-    def _list(self, spans: list[Span]) -> None:
+    def list_damage(self, spans: list[Span]) -> None:
+        """List these blocks as damaged on this replica."""
         node_id = self._volume.record.node_id
         for span in spans:
             self.on_seen(Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]}))
@@ -255,6 +260,8 @@ class LocalReplica:
         def on_durable(result: VerifyResult) -> None:
             for offset, length in spans if is_mend and not result.error else ():
                 self.state.sectors.on_repaired(offset, length, source.name)
+            for span in () if result.error else spans:
+                volume.coverage.release_condemned(*span)
             end(result)
 
         def end(result: VerifyResult) -> None:

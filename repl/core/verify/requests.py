@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import struct
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from repl.core.model.coverage import EXTENT_SHIFT, STORED_BYTES, spans_of
 from repl.core.model.differences import BLOCK_BYTES, Span
@@ -23,6 +23,11 @@ UNIT_BYTES_MAX = 1 << 20
 WINDOW_BYTES = 4 << 30
 #: The flags of a unit in the answer to `VerifyStep.SCAN`.
 CONTRADICTS, HAS_OFFER = 1, 2
+
+#: The flags of a block in the answer to `VerifyStep.EXAMINE`.
+_HAS_DIGEST, _IS_CONDEMNED = 1, 2
+#: The `Hello.digests_level` from which a node knows condemned blocks.
+_CONDEMNS_LEVEL = 2
 
 DECLINED = VerifyResult(is_declined=True)
 Then = Callable[[VerifyResult], None]
@@ -64,6 +69,8 @@ class VerifyStep(enum.IntEnum):
     #: To a resync's target: store the given digests for the whole range, and list the selected
     #: blocks, which are zeroes for lost ones. It needs `Hello.digests_level`.
     LOST = 13
+    #: Of the range, condemn the selected blocks and release all others. It needs `can_condemn`.
+    CONDEMN = 14
 
 
 _HASHING = (VerifyStep.DIGEST, VerifyStep.SCAN, VerifyStep.EXAMINE)
@@ -126,10 +133,18 @@ def agreed_in(store: VerifyRequest) -> tuple[bytes, int]:
     return store.data[: -_HOLE_END.size], _HOLE_END.unpack(store.data[-_HOLE_END.size :])[0]
 
 
-def pack_stored(digests: bytes, valid: int) -> bytes:
-    """Return `VerifyResult.stored` for EXAMINE: for each block a flag, then its digest."""
+def can_condemn(peer: Peer) -> bool:
+    """Return whether a connected peer knows `VerifyStep.CONDEMN`, and the flag of such a block."""
+    return peer.their_hello is not None and peer.their_hello.digests_level >= _CONDEMNS_LEVEL
+
+
+def pack_stored(digests: bytes, valid: int, condemned: int = 0) -> bytes:
+    """Return `VerifyResult.stored` for EXAMINE: for each block its flags, then its digest."""
     return b"".join(
-        b"\1" + digests[at : at + STORED_BYTES] if valid >> block & 1 else bytes(1 + STORED_BYTES)
+        bytes([_HAS_DIGEST | _IS_CONDEMNED * (condemned >> block & 1)])
+        + digests[at : at + STORED_BYTES]
+        if valid >> block & 1
+        else bytes(1 + STORED_BYTES)
         for block, at in enumerate(range(0, len(digests), STORED_BYTES))
     )
 
@@ -137,7 +152,21 @@ def pack_stored(digests: bytes, valid: int) -> bytes:
 def stored_of(result: VerifyResult, block: int) -> bytes:
     """Return the valid stored digest of a block in the answer to `VerifyStep.EXAMINE`, or b""."""
     packed = result.stored[block * (1 + STORED_BYTES) : (block + 1) * (1 + STORED_BYTES)]
-    return packed[1:] if packed[:1] == b"\1" else b""
+    return packed[1:] if packed and packed[0] & _HAS_DIGEST else b""
+
+
+def condemned_in(result: VerifyResult) -> int:
+    """Return the condemned blocks in the answer to `VerifyStep.EXAMINE`."""
+    flags = result.stored[:: 1 + STORED_BYTES]
+    return sum(1 << block for block, each in enumerate(flags) if each & _IS_CONDEMNED)
+
+
+def without_condemned(result: VerifyResult) -> VerifyResult:
+    """Return the answer to `VerifyStep.EXAMINE` as a peer can read it that cannot condemn."""
+    stored = bytearray(result.stored)
+    for at in range(0, len(stored), 1 + STORED_BYTES):
+        stored[at] &= _HAS_DIGEST
+    return replace(result, stored=bytes(stored))
 
 
 def span_bytes(spans: list[Span]) -> int:
@@ -181,6 +210,8 @@ def _is_possible(request: VerifyRequest) -> bool:
         return (
             step in _HASHING or len(request.data) == request.units * DIGEST_BYTES + _HOLE_END.size
         )
+    if step is VerifyStep.CONDEMN:
+        return 0 < request.length <= PIECE_BYTES_MAX and not request.data
     has_digests = len(request.data) == -(-request.length // BLOCK_BYTES) * STORED_BYTES
     if step is VerifyStep.LOST:
         return 0 < request.length <= UNIT_BYTES_MAX and has_digests

@@ -15,7 +15,7 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import Span
 from repl.core.model.verify_jobs import VerifyResult
 from repl.core.verify.pieces import Aim, Check, PieceOutcome
-from repl.core.verify.proof import TrioProof, blank_in, judge_three, stored_form
+from repl.core.verify.proof import TrioProof, beyond_doubt, judge_three, stored_form
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.requests import VerifyRequest, VerifyStep, span_bytes
 from repl.core.verify.trio import HERE, PLACES, Trio
@@ -55,6 +55,9 @@ class TrioCheck(Check):
         if not self._goes_on(*answers):
             return
         proof = judge_three(answers)
+        self._condemn(proof)
+        if self.is_over:
+            return
         if self._aim.fetches:
             self._fetch(proof)
             return
@@ -74,6 +77,23 @@ class TrioCheck(Check):
         if any(answer.stored for answer in answers):
             self._adopt(proof, answers[HERE])
         self._complete(proof)
+
+    def _condemn(self, proof: TrioProof) -> None:
+        """Keep the condemnation rule."""
+        lost = beyond_doubt(proof.answers, proof.unequal)
+        for place in PLACES:
+            lost &= proof.unusable(place)
+        accepted = 0 if self._kept is None else proof.damaged[HERE] & ~proof.unequal
+        for place, answer in enumerate(proof.answers):
+            request = self._sentence(
+                answer,
+                damaged=proof.damaged[place],
+                unreadable=proof.unreadable[place],
+                lost=lost,
+                accepted=accepted,
+            )
+            if request is not None and not self.is_over:
+                self._trio.ask_one(place, request, lambda _result: None)
 
     def _overruled(self, proof: TrioProof) -> int:
         """Return the good blocks that an operator's repair replaces with proven damage."""
@@ -170,9 +190,8 @@ class TrioCheck(Check):
     # The end.
 
     def _note_lost(self, proof: TrioProof, damaged: int) -> None:
-        # If all replicas have the same content, the digest may be at fault.
-        beyond_doubt = proof.unequal | blank_in(proof.answers[HERE])
-        self.outcome.lost = self._spans(damaged & beyond_doubt | proof.unsupplied(HERE))
+        certain = beyond_doubt(proof.answers, proof.unequal)
+        self.outcome.lost = self._spans(damaged & certain | proof.unsupplied(HERE))
 
     def _adopt(self, proof: TrioProof, here: VerifyResult) -> None:
         """Have the digests stored that the replicas lack. The reservation keeps them true."""

@@ -92,6 +92,7 @@ class Verification(Feature):
         self.replica.on_seen = self._note
         self.replica.results = lambda: self.results
         self.digests = self.replica.digests
+        self.digests.on_condemned_changed = self._note_own_damage
         #: The checks of this replica alone.
         self._alone = Pieces(Replicas(volume, self.replica), writes)
         self._alone.replicas.on_term_ended = partial(self._on_term_ended, self._alone)
@@ -137,6 +138,11 @@ class Verification(Feature):
         self.results = self._kept = self._told = results
         self._list(results)
         self._on_new_run()
+        # The results are stored later than the record, and their file may be gone.
+        listed = results.damage_of(self._volume.record.node_id).ranges
+        for start, end, _ in self._volume.coverage.condemned.ranges:
+            if not overlapping(listed, start, end):
+                self.replica.list_damage([(start, end - start)])
 
     def configure_digests(self, is_wanted: bool) -> None:
         """Begin to keep digests, or drop them. Until the first call, the peer sees no support."""
@@ -331,6 +337,8 @@ class Verification(Feature):
             if decision.action is Action.FULL_TARGET and self.results.differences:
                 keep_listed(self._volume)
             volume, is_source = self._volume, decision.action is Action.FULL_SOURCE
+            if not is_source:
+                self.digests.release_all()  # the source names what it leaves out
             if not is_source and not volume.record.has_known_content:
                 self.digests.restart()  # the backing may be another one
             if volume.third is None:
@@ -603,7 +611,7 @@ class Verification(Feature):
     def _list(self, results: Results) -> None:
         """Guard the differences against resyncs. Known damage must not refute the backing."""
         volume = self._volume
-        self.state.damaged = results.damage_of(volume.record.node_id).ranges
+        self._note_own_damage()
         if (results.differences, results.damage) != self._listed or not results.damage:
             self.digests.guard(union(*(each.ranges for each in results.damage)))
         if (results.differences, results.damage) != self._listed:
@@ -614,6 +622,11 @@ class Verification(Feature):
             self.checked_reads.on_listed()
             if volume.listed:
                 volume.commits.request()
+
+    def _note_own_damage(self) -> None:
+        """No merge of the results takes a condemned block off this replica's damage."""
+        listed = self.results.damage_of(self._volume.record.node_id).ranges
+        self.state.damaged = union(listed, self._volume.coverage.condemned.ranges)
 
     def _on_new_run(self) -> None:
         run = self.results.running

@@ -19,11 +19,16 @@ from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.verify_jobs import VerifyResult
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import Peer, ResyncObserver, VolumeState
-from repl.core.verify.losses import share_digests
+from repl.core.verify.losses import certainly_lost, condemn_there, share_digests
 from repl.core.verify.pair import Pair
 from repl.core.verify.pieces import Pieces
 from repl.core.verify.replica import LocalReplica
-from repl.core.verify.requests import PIECE_BYTES_MAX, VerifyRequest, VerifyStep, stored_of
+from repl.core.verify.requests import (
+    PIECE_BYTES_MAX,
+    VerifyRequest,
+    VerifyStep,
+    stored_of,
+)
 from repl.core.wire import Frame
 
 #: The least time between the beginnings of two attempts.
@@ -139,9 +144,13 @@ def _send(
     pair: Pair, examination: VerifyRequest, mask: int, is_taken: Awaited[bool], here: VerifyResult
 ) -> None:
     digests = [stored_of(here, block) for block in range(examination.units)]
-    if not all(digests):
-        is_taken.set(False)  # `Moves` has a block without a digest copied again
-        return
     offset = examination.offset
+    span = offset, examination.length
+    if not all(digests):
+        # `Moves` has a block copied again that has no digest, and is not condemned.
+        condemn_there(pair, span, mask, here, is_taken.set)
+        return
+    # The answer to `LOST` comes after a later commit.
+    condemn_there(pair, span, mask & certainly_lost(here), here, lambda _is_done: None)
     request = VerifyRequest(VerifyStep.LOST, offset, examination.length, mask, b"".join(digests))
     pair.ask(request, lambda there: is_taken.set(not there.is_declined), is_remote=True)

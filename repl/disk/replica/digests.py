@@ -18,12 +18,15 @@ from functools import lru_cache
 from xxhash import xxh3_64_digest, xxh3_128_digest
 
 from nbdserver.linux.shortage import is_shortage, retrying
+from repl.core.model.condemned import spans_within
 from repl.core.model.coverage import (
     EXTENT_BLOCKS,
     EXTENT_BYTES,
     EXTENT_SHIFT,
+    LOSS_MARK,
     STORED_BYTES,
     Cover,
+    mask_of,
     spans_of,
 )
 from repl.core.model.differences import BLOCK_BYTES, Span, blocks_of
@@ -178,6 +181,8 @@ class DigestFile:
         """
         if len(data) != cover.length:
             return False
+        if cover.condemned:
+            return False  # the table may have the digest of its older content
         found = stored_digests_of(data)
         if not cover.tabled:
             return found == stored_digests_of_zeroes(cover.length)
@@ -203,7 +208,16 @@ class DigestFile:
             digests += part
             if not first and whole != _NO_WHOLE:
                 wholes[start] = whole
-        return Expected(cover.offset, cover.length, bytes(digests), present & cover.covered, wholes)
+        valid = present & cover.covered
+        if cover.condemned:
+            condemned = spans_within(cover.condemned, cover.offset, cover.length)
+            marked = mask_of(cover.offset, condemned) & ~valid
+            for offset in blocks_of(spans_of(cover.offset, cover.length, marked)):
+                at = (offset - cover.offset) // BLOCK_BYTES * STORED_BYTES
+                digests[at : at + STORED_BYTES] = LOSS_MARK
+            valid |= marked
+            wholes = {}
+        return Expected(cover.offset, cover.length, bytes(digests), valid, wholes)
 
     def _read(self, digests_id: int, extent: int) -> _Table:
         try:

@@ -549,7 +549,7 @@ def _check_content(
     if verdict is Verdict.RESAMPLE:
         sampler.forget()
         # An operator may accept the replica as it is, and the digests may be of other content.
-        loaded.record = loaded.record.with_digests(0, 0)
+        loaded.record = loaded.record.with_digests(0, 0).with_condemned(())
     if verdict is Verdict.RESYNC:
         sampler.forget()
         damaged = {}

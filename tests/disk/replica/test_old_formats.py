@@ -41,6 +41,7 @@ ADDED = {
     14: ["facts.lineage.former", "facts.lineage.records_grants", "facts.armed_position"],
     15: ["facts.seed_id"],
     16: ["facts.lineage.overwrite_id"],
+    17: ["facts.condemned"],
 }
 #: Format → the number of its maps. A file of `SIZE_BYTES` ends with a page of each.
 MAPS = {1: 6, 2: 6, 3: 6, 4: 6, 5: 7, 6: 7} | dict.fromkeys(range(7, formats.FORMAT_VERSION), 9)

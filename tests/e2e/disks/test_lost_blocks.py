@@ -119,6 +119,22 @@ def test_a_lost_block_does_not_read_as_zeroes_after_both_disks_were_replaced() -
         assert block_on(pair.beta) in (None, written)
 
 
+def test_a_lost_block_stays_unreadable_without_any_digest_until_it_is_overwritten() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        leave_out_a_block(pair)
+        for node in (pair.beta, pair.alpha):
+            node.stop()
+            shutil.rmtree(node.state_dir / "digests")
+        pair.alpha.start(wait=False)
+        pair.beta.start()
+        pair.wait_in_sync()
+        pair.beta.promote()
+        assert block_on(pair.beta) is None
+        written = write(pair.beta)
+        switch(pair, pair.alpha)
+        assert block_on(pair.alpha) == written
+
+
 def test_without_digests_the_older_block_does_not_replace_the_lost_one() -> None:
     with Pair.make((WITHOUT_DIGESTS,)) as pair, lost_on_alpha(pair):
         pair.beta.start()

@@ -165,6 +165,29 @@ def read_a_lost_block_that_is_zeroes_on_both(pair: Pair) -> None:
         raise Violation(Rule.READ_DAMAGE, f"the lost byte {AT} reads as zeroes")
 
 
+def overwrite_a_block_that_was_left_out(pair: Pair) -> None:
+    """Only the condemnation holds the write back, as if a neighbour's write had stored its bit."""
+    leave_out_a_block(pair)
+    pair.scenario.run(10.0)
+    seeds.ask(pair.scenario, [(OpKind.WRITE, AT + BLOCK_BYTES, BLOCK_BYTES)], 30.0)
+    guards = pair.primary.core.coverage.guards
+    pair.primary.held.add("commits")
+    with mock.patch.object(guards, "holds_back", return_value=False):
+        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 0.5)
+    pair.primary.release()
+    pair.scenario.run(3.0)
+
+
+def lose_the_digests_of_a_block_that_was_left_out(pair: Pair) -> None:
+    leave_out_a_block(pair)
+    for node in (pair.primary, pair.secondary):
+        pair.checker.on_file_fault(node)
+        node.turn(node.core.verification.on_digest_file_lost)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    if not pair.fetch().lost:
+        raise Violation(Rule.READ_DAMAGE, f"the lost byte {AT} is served without its digest")
+
+
 def leave_out_a_block_of_a_snapshot(pair: Pair) -> None:
     verdicts = snapshots.take(pair.primary, "before")
     pair.until(lambda: verdicts)
@@ -267,6 +290,8 @@ CASES = {
         leave_out_a_block_that_cannot_be_listed,
         leave_out_a_block_that_shares_its_bit,
         read_a_lost_block_that_is_zeroes_on_both,
+        overwrite_a_block_that_was_left_out,
+        lose_the_digests_of_a_block_that_was_left_out,
         leave_out_a_block_of_a_snapshot,
         crash_before_an_overwritten_block_is_saved,
         write_between_the_reads_of_a_verify,

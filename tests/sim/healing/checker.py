@@ -7,6 +7,7 @@ planted. The promises hold for those. An *exposed* flaw may spread, and may get 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from repl.core.model.coverage import STORED_BYTES
@@ -15,8 +16,9 @@ from repl.core.model.read_check import ReadCheck
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched, StoreDigests
 from repl.core.model.verify_results import Results, RunState
-from repl.disk.replica.digests import stored_digests_of
+from repl.disk.replica.digests import Expected, stored_digests_of
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
+from tests.sim.healing.condemned import CondemnedBlocks
 from tests.sim.healing.disk import TAG_AT, TAGS_MAX, Flaw, FlawedDisk, block_of
 from tests.sim.healing.under_intents import UnderIntents
 from tests.sim.healing.work import KEEPS, OLDER, DigestWork
@@ -42,6 +44,12 @@ def work_of(node: Node) -> DigestWork:
     return node.digests
 
 
+def _in_file(node: Node, offset: int, length: int) -> Expected:
+    """Return the valid digests of a range, without the marks of condemned blocks."""
+    cover = replace(node.core.coverage.cover(offset, length), condemned=())
+    return work_of(node).digests.expected(cover)
+
+
 def blocks_in(ranges: Differences) -> set[int]:
     return {at for start, end, _ in ranges for at in range(start, end, BLOCK_BYTES)}
 
@@ -58,6 +66,7 @@ class Checker:
         #: How often each situation has come about.
         self.reached: Counter[str] = Counter()
         self._under_intents = UnderIntents(self.reached)
+        self._condemned = CondemnedBlocks(self.reached)
         #: By node: the blocks that have ever been wrong or unreadable there.
         self._spoiled: dict[str, set[int]] = {name: set() for name in world.every}
         #: By block: the digests that it has had with an exposed flaw.
@@ -94,6 +103,7 @@ class Checker:
             disk.known, disk.on_change = known, lambda at, node=node: self._on_change(node, at)
             node.digests = DigestWork(node, self, mode, ReadCheck(read_check))
         world.on_start.append(lambda node: work_of(node).on_start())
+        world.on_start.append(self._condemned.on_start)
         world.on_verify_jobs = lambda node, jobs: work_of(node).jobs.carry_out(jobs)
 
     def others_of(self, node: Node) -> list[Node]:
@@ -201,7 +211,7 @@ class Checker:
         coverage, length = node.core.coverage, self._length(node, block)
         if not coverage.is_on or length <= 0:
             return b""
-        expected = work_of(node).digests.expected(coverage.cover(block, length))
+        expected = _in_file(node, block, length)
         return expected.digests if expected.valid else b""
 
     def _on_change(self, node: Node, place: int) -> None:
@@ -218,7 +228,7 @@ class Checker:
         if not coverage.is_on or node.core.failed or node.is_tampered:
             return
         size_bytes = coverage.uncovered.size_bytes
-        expected = work_of(node).digests.expected(coverage.cover(0, size_bytes))
+        expected = _in_file(node, 0, size_bytes)
         for block in _blocks_of(expected.damaged(bytes(node.data.image[:size_bytes]))):
             stored = expected.digests[block // BLOCK_BYTES * STORED_BYTES :][:STORED_BYTES]
             if stored not in self._tolerated.get(block, ()) and block not in self._ambiguous:
@@ -285,6 +295,7 @@ class Checker:
 
     def on_repair(self, node: Node, place: int, sector: bytes, *, is_chosen: bool) -> bytes:
         """A heal, a mend or an operator's repair writes a sector. Return what reaches the disk."""
+        self._condemned.on_repair(node, block_of(place))
         disk, block = disk_of(node), block_of(place)
         if not is_chosen:
             self._check_accused(node, block, "a heal")
@@ -554,6 +565,7 @@ class Checker:
             self.check_digests(node)
             self._under_intents.look(node, is_new=is_new)
         self._expose_joined(node)
+        self._condemned.look(node, may_release=lambda block: self._may_release(node, block))
         for place, flaw in disk_of(node).flaws.items():
             is_kept = is_new and before is not None and before[1] and self._keeps_all(node)
             if is_kept and not flaw.is_exposed and before[1] != coverage.digests_id:
@@ -585,6 +597,11 @@ class Checker:
         if results is not self._results.get(node.name):
             self._results[node.name] = results
             self._check_results(node, results)
+
+    def _may_release(self, node: Node, block: int) -> bool:
+        """Whether a wrong block may cease to be condemned, although no write has changed it."""
+        is_target = node.core.record.inconsistent or node.core.verification.digests.is_target
+        return is_target or self.has_chosen or node.is_tampered or block in self._ambiguous
 
     def _expose_joined(self, node: Node) -> None:
         """A grow can enlarge the map's blocks, and so join a flaw's bit with one that is set."""

@@ -205,7 +205,8 @@ def a_listed_block_loses_its_digest(rebuild: Rebuild) -> None:
     rebuild.pair.checker.plant(rebuild.staying, AT, 1)
     rebuild.send_zeroes()
     rebuild.lose_digests()
-    rebuild.expect_equal_copy()
+    rebuild.finish()
+    rebuild.expect_failed_read()
 
 
 @rebuild_case
@@ -214,7 +215,8 @@ def a_listed_block_loses_its_digest_while_clients_are_held(rebuild: Rebuild) -> 
     rebuild.send_zeroes()
     rebuild.pair.until(lambda: rebuild.staying.core.state.is_changing_generation)
     rebuild.lose_digests()
-    rebuild.expect_equal_copy()
+    rebuild.finish()
+    rebuild.expect_failed_read()
 
 
 @rebuild_case

@@ -34,8 +34,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "vote-by-majority",
         "two_replicas_do_not_outvote_the_third",
         "judge_three",
-        'valid = stored - {b""}',
-        'valid = stored - {b""} or {each for each in found if found.count(each) == 2}',
+        "valid = _binding(answers, block)",
+        "valid = _binding(answers, block) or {each for each in found if found.count(each) == 2}",
     ),
     _bug(
         "outvote-an-absent-replica",

@@ -63,9 +63,9 @@ def _check_generation(fields: dict[str, Any], where: str) -> None:
 def _check_record(fields: dict[str, Any], where: str) -> None:
     if fields["node_id"] == 0 or fields["size_bytes"] == 0:
         raise FormatError(f"{where} has a node id or a size of 0")
-    guarded = fields["guarded"]
-    if len(guarded) % 2 or list(guarded) != sorted(guarded):
-        raise FormatError(f"{where}.guarded is not a list of ascending ranges")
+    for key in ("guarded", "condemned"):
+        if len(fields[key]) % 2 or list(fields[key]) != sorted(fields[key]):
+            raise FormatError(f"{where}.{key} is not a list of ascending ranges")
     position = fields["armed_position"]
     if position and len(position) != 1 + len(LogPosition._fields):
         raise FormatError(f"{where}.armed_position is not a position of a log")

@@ -71,7 +71,7 @@ class Checker:
         """Return the blocks of a hole, from `offset` on, whose digests are not those of zeroes."""
         spans: list[Span] = []
         for extent in range(offset >> EXTENT_SHIFT, (end - 1 >> EXTENT_SHIFT) + 1):
-            if any(cover.tabled for cover in self._covers.get(extent, ())):
+            if any(cover.may_accuse_hole for cover in self._covers.get(extent, ())):
                 start = max(offset, extent << EXTENT_SHIFT)
                 length = min(end, extent + 1 << EXTENT_SHIFT) - start
                 spans += self.damaged(start, bytes(length + -length % BLOCK_BYTES))

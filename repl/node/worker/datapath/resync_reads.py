@@ -192,13 +192,13 @@ class ResyncReader:
             self._backing.refuse_if_cut_short()
             if cover is None:
                 return _Found(hole_end)
-            if cover.tabled and (damaged := self._expected(cover).damaged(bytes(length))):
+            if cover.may_accuse_hole and (damaged := self._expected(cover).damaged(bytes(length))):
                 return _Found(0, bytearray(length), damaged=damaged)
             return _Found(min(hole_end, cover.untabled_end))
         buffer = bytearray(length)
         unreadable = self._read_into(buffer, offset, is_listed)
         self._backing.refuse_if_cut_short()
-        damaged = self._expected(cover).damaged(buffer) if cover and cover.covered else []
+        damaged = self._expected(cover).damaged(buffer) if cover and cover.may_accuse else []
         if damaged := spans_of(offset, length, mask_of(offset, damaged + unreadable)):
             # The check that follows reads the disk. If only the cache is wrong, so does the retry.
             os.posix_fadvise(self._backing.fileno(), offset, length, os.POSIX_FADV_DONTNEED)

@@ -151,7 +151,7 @@ class VerifyJobs:
             if check:
                 check.add(start, stop - start, digests[-1], data)
         if job.cover is not None:
-            hole_end = 0 if job.cover.tabled else min(hole_end, job.cover.untabled_end)
+            hole_end = 0 if job.cover.may_accuse_hole else min(hole_end, job.cover.untabled_end)
         checked = check.result() if check else None
         return VerifyResult(b"".join(digests), hole_end if hole_end >= end else 0, checked=checked)
 

@@ -1,0 +1,50 @@
+"""The set of blocks that are known not to be the data."""
+
+from dataclasses import replace
+
+from repl.core.model import retirement
+from repl.core.model.condemned import RANGES_MAX, Condemned
+from repl.core.model.differences import BLOCK_BYTES, blocks_of
+from repl.core.model.record import VolumeRecord
+
+SIZE_BYTES = 1 << 30
+
+
+def blocks_in(condemned: Condemned) -> set[int]:
+    return {at // BLOCK_BYTES for at in blocks_of(condemned.within(0, SIZE_BYTES))}
+
+
+def condemn(*spans: tuple[int, int]) -> Condemned:
+    condemned = Condemned(())
+    condemned.add([(first * BLOCK_BYTES, count * BLOCK_BYTES) for first, count in spans])
+    return condemned
+
+
+def test_a_change_releases_only_its_whole_blocks() -> None:
+    condemned = condemn((0, 3))
+    condemned.release(512, 2 * BLOCK_BYTES, SIZE_BYTES)
+    assert blocks_in(condemned) == {0, 2}
+
+
+def test_a_change_waits_until_its_release_is_stored() -> None:
+    condemned = condemn((0, 1))
+    condemned.release(0, BLOCK_BYTES, SIZE_BYTES)
+    assert condemned.holds_back(0, BLOCK_BYTES, SIZE_BYTES)
+    condemned.on_stored()
+    assert not condemned.holds_back(0, BLOCK_BYTES, SIZE_BYTES)
+
+
+def test_a_full_set_condemns_no_block_between_its_ranges() -> None:
+    condemned = condemn(*[(2 * each, 1) for each in range(RANGES_MAX + 1)])
+    assert blocks_in(condemned) == set(range(0, 2 * RANGES_MAX, 2))
+
+
+def test_a_full_set_releases_the_middle_of_a_range() -> None:
+    condemned = condemn(*[(4 * each, 3) for each in range(RANGES_MAX)])
+    condemned.release(BLOCK_BYTES, BLOCK_BYTES, SIZE_BYTES)
+    assert 1 not in blocks_in(condemned) and len(condemned.ranges) == RANGES_MAX
+
+
+def test_a_replica_keeps_its_condemned_blocks_as_a_new_volume() -> None:
+    record = replace(VolumeRecord(1, SIZE_BYTES), condemned=(0, BLOCK_BYTES))
+    assert retirement.as_new_volume(record, 2, 3, 0).condemned == record.condemned

@@ -1,0 +1,156 @@
+"""A lost block stays unreadable without its digest, and until it is overwritten, but no longer."""
+
+import pytest
+
+from repl.core.model.verify_jobs import VerifyOrder
+from tests.sim.disk import BLOCK_BYTES
+from tests.sim.healing import seeds
+from tests.sim.healing.cases import AT, Pair, leave_out_a_block, paired
+from tests.sim.healing.checker import work_of
+from tests.sim.healing.test_left_out import leave_the_target_alone
+from tests.sim.ledger import OpKind
+from tests.sim.node import Node
+from tests.sim.three import damage_cases
+from tests.sim.verifying.seeds import run_order
+
+LOST = [(AT, BLOCK_BYTES)]
+
+
+def uncover(node: Node) -> None:
+    """Drop the digest, as a grow does that joins its bit with one that is set."""
+    node.turn(lambda: node.core.coverage.uncover(AT, BLOCK_BYTES))
+
+
+def uncover_both(pair: Pair) -> None:
+    for node in (pair.primary, pair.secondary):
+        pair.checker.on_file_fault(node)
+        uncover(node)
+
+
+def lose_the_digest_file(pair: Pair, node: Node) -> None:
+    node.crash()
+    pair.checker.on_file_fault(node)
+    work_of(node).remove_file()
+    node.start()
+    pair.until(pair.world.established)
+
+
+def promote_again(pair: Pair) -> None:
+    pair.scenario.run(10.0)
+    pair.world.promote(pair.primary)
+    pair.until(lambda: pair.primary.serving)
+
+
+def test_two_replicas_that_missed_the_same_write_do_not_agree_on_the_older_block() -> None:
+    with damage_cases.with_digests() as three:
+        _, b, c = three.nodes
+        damage_cases.a_lost_block_stays_listed_when_the_two_that_missed_it_meet(three)
+        three.world.trio.place(b, (c.name,))
+        three.world.trio.place(c, (b.name,))
+        three.until(lambda: b.core.state.third is None and b.serving, 60.0)
+        three.await_pair(b, c)
+        found = []
+        b.turn(lambda: b.core.verification.fetch_damaged(damage_cases.AT, 1, found.append))
+        three.until(lambda: found)
+        assert found[0].lost
+
+
+@pytest.mark.parametrize("block_shift", [12, 14])
+def test_a_verify_keeps_a_lost_block_without_a_digest_unreadable(block_shift: int) -> None:
+    with paired(block_shift=block_shift) as pair:
+        leave_out_a_block(pair)
+        uncover_both(pair)
+        results = run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
+        assert results.lost
+        assert pair.fetch().lost == LOST
+
+
+def test_a_lost_block_stays_unreadable_after_a_rollback_has_written_its_neighbour() -> None:
+    with paired(block_shift=14) as pair:
+        leave_out_a_block(pair)
+        healer = pair.primary.core.parts.writes.heals.healer
+        healer.__class__ = type("RollingBack", (type(healer),), {"_is_rolling_back": True})
+        pair.checker.on_file_fault(pair.primary)
+        (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, AT + BLOCK_BYTES, BLOCK_BYTES)], 30.0)
+        assert op.acked
+        pair.scenario.run(20.0)
+        assert pair.fetch().lost == LOST
+
+
+def test_a_target_that_has_lost_its_digest_file_does_not_serve_its_older_block() -> None:
+    with paired() as pair:
+        leave_out_a_block(pair)
+        lose_the_digest_file(pair, pair.secondary)
+        uncover_both(pair)
+        leave_the_target_alone(pair)
+        assert pair.fetch().lost == LOST
+
+
+def test_a_block_that_a_verify_finds_lost_stays_so_without_a_digest() -> None:
+    with paired() as pair:
+        pair.checker.plant(pair.primary, AT, 1)
+        pair.checker.plant(pair.secondary, AT, 2)
+        run_order(pair.scenario, [pair.primary], VerifyOrder())
+        uncover_both(pair)
+        leave_the_target_alone(pair)
+        assert pair.fetch().lost == LOST
+
+
+def test_the_same_damage_on_both_is_served_if_no_resync_has_left_it_out() -> None:
+    with paired() as pair:
+        for node in (pair.primary, pair.secondary):
+            pair.checker.plant(node, AT, 1)
+        run_order(pair.scenario, [pair.primary], VerifyOrder())
+        assert not pair.fetch().lost
+
+
+@pytest.mark.parametrize("block_shift", [12, 14])
+def test_a_resync_ends_without_a_lost_block_that_has_no_digest(block_shift: int) -> None:
+    with paired(block_shift=block_shift) as pair:
+        leave_out_a_block(pair)
+        uncover_both(pair)
+        pair.world.compare_all(pair.secondary)
+        pair.until(lambda: not pair.world.established())
+        pair.until(pair.world.established)
+        leave_the_target_alone(pair)
+        assert pair.fetch().lost == LOST
+
+
+@pytest.mark.parametrize("block_shift", [12, 14])
+@pytest.mark.parametrize("is_target_read", [False, True])
+def test_an_overwritten_block_is_readable_after_a_crash_at_the_reply(
+    block_shift: int, is_target_read: bool
+) -> None:
+    with paired(block_shift=block_shift) as pair:
+        leave_out_a_block(pair)
+        (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        assert op.acked
+        for node in (pair.primary, pair.secondary):
+            node.crash()
+            node.start()
+        promote_again(pair)
+        if is_target_read:
+            leave_the_target_alone(pair)
+        assert not pair.fetch().lost
+
+
+def test_a_block_that_was_overwritten_without_the_target_is_readable_there() -> None:
+    with paired() as pair:
+        leave_out_a_block(pair)
+        pair.lose_secondary()
+        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        pair.secondary.start()
+        pair.until(pair.world.established)
+        leave_the_target_alone(pair)
+        assert not pair.fetch().lost
+
+
+@pytest.mark.parametrize("block_shift", [12, 14])
+def test_a_repair_accepts_a_lost_block_that_has_no_digest(block_shift: int) -> None:
+    with paired(block_shift=block_shift) as pair:
+        leave_out_a_block(pair)
+        uncover_both(pair)
+        pair.checker.on_choice()
+        run_order(pair.scenario, [pair.primary], VerifyOrder(source=pair.primary.name))
+        leave_the_target_alone(pair)
+        assert not pair.fetch().lost
