@@ -4,6 +4,7 @@ import os
 import struct
 import subprocess
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -206,6 +207,38 @@ def test_a_containers_backup_that_is_killed_does_not_keep_its_snapshot(site, alp
         subprocess.run(["mount", "-o", "ro,noload", device, tmp_path], check=True)
     alpha.on_disk("volume_snapshot_delete", disk, "vzdump", 0)
     assert site.snapshots(disk) == []
+
+
+@pytest.mark.slow
+def test_nor_does_the_backup_of_a_stopped_container_keep_its_disk(site, alpha, tmp_path):
+    disk = alpha.alloc(site.new_guest(), 32 << 10)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as init, own_mounts():
+        device = replace(alpha, host_pid=init.pid).activate(disk)
+        subprocess.run(["mkfs.ext4", "-q", device], check=True)
+        subprocess.run(["mount", device, tmp_path], check=True)
+    alpha.deactivate(disk)
+    assert site.holders(disk) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("snapshot", [None, "monday"])
+def test_a_late_deactivation_does_not_make_a_task_mount_another_disk(site, alpha, snapshot):
+    disk, other = (alpha.alloc(site.new_guest()) for _ in range(2))
+    write(alpha.activate(disk), b"the container's")
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    overtaking = {"overtaken_by": "deactivate_volume", "overtakes_snapshot": True}
+    (device,) = alpha.on_storage("map_volume", disk, snapshot, **overtaking)
+    write(alpha.activate(other), b"another guest's")
+    assert read(Path(device)) == b"the container's"
+
+
+@pytest.mark.slow
+def test_a_migration_deactivates_a_disk_that_a_running_task_has_once_mapped(site, alpha):
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    site.place(guest, "alpha", lock="migrate")
+    alpha.on_storage("map_volume", disk, None, overtaken_by="deactivate_volume")
+    assert site.holders(disk) == []
 
 
 @pytest.mark.slow

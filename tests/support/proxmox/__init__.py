@@ -70,6 +70,7 @@ class Storage:
         returns_path: bool = False,
         asks_path_first: bool = False,
         overtaken_by: str = "",
+        overtakes_snapshot: bool = False,
         repetitions: int = 1,
     ) -> dict[str, Any]:
         """Call a method, and return the answer of `call.pl`. Raises PluginError.
@@ -82,6 +83,7 @@ class Storage:
         asks_path_first: it asks before the activation, as a guest's start in Proxmox VE 8 does.
         overtaken_by: the task resolves the path from `map_volume` to a device's number, which is
             the result. Another task then calls this method for the disk, without a snapshot.
+        overtakes_snapshot: that task calls it for the same snapshot instead.
         """
         request = {
             "method": method,
@@ -96,6 +98,7 @@ class Storage:
             "returns_path": int(returns_path),
             "asks_path_first": int(asks_path_first),
             "overtaken_by": overtaken_by,
+            "overtakes_snapshot": int(overtakes_snapshot),
             "host_pid": self.host_pid,
             "guests": self.proxmox.guests,
             "has_quorum": int(self.proxmox.has_quorum),

@@ -90,7 +90,7 @@ sub lasting ($path) {
 }
 
 sub call_in_another_task ($method) {
-    splice @arguments, 3;
+    splice @arguments, 3 if !$request->{overtakes_snapshot};
     my $pid = fork // die "$!\n";
     _exit(eval { call($method); 1 } ? 0 : 1) if !$pid;
     waitpid $pid, 0;

@@ -548,7 +548,7 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
             return attach_template($daemon, volume_of($disk), $options{is_pinned});
         }
         my $name = with_snapshot(volume_of($disk), $snapname);
-        pin_snapshot($daemon, volume_of($disk), $name) if $snapname && $options{is_pinned};
+        pin($daemon, volume_of($disk), $name) if $options{is_pinned};
         $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
         return $daemon->device_path($name);
     };
@@ -557,11 +557,11 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
     return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $attach);
 }
 
-# Keep the device of VOL@SNAPSHOT through its disk's deactivation, for as long as this process runs.
-sub pin_snapshot ($daemon, $volume, $name) {
+# While this process runs, no other task's deactivation removes the device of VOL or VOL@SNAPSHOT.
+sub pin ($daemon, $volume, $name) {
     my $link = $daemon->link_path($name);
     my $pin = sub {
-        targets_of_tasks($link);    # removes the links of earlier backups
+        targets_of_tasks($link);    # removes the links of ended tasks
         replace_link(task_link($link), $daemon->device_path($name));
     };
     return with_lock_of($daemon->link_path($volume), $pin);
@@ -578,7 +578,7 @@ sub attach_snapshot ($daemon, $name) {
 
 sub attach_disk ($daemon, $disk) {
     my @options = ('--keep-hold', acquire($daemon, $disk));
-    $daemon->replctl('attach', volume_of($disk), '--no-partitions', @options);
+    $daemon->replctl_on_host('attach', volume_of($disk), '--no-partitions', @options);
     return;
 }
 
@@ -687,14 +687,27 @@ sub deactivate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) 
     my $daemon = daemon($scfg);
     my $deactivate = sub {
         my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$volname} or return;
-        my $volume = volume_of($disk);
-        return detach($daemon, with_snapshot($volume, $snapname)) if $snapname;
-
-        # Proxmox never repeats this call, so the daemon completes what cannot finish now.
-        return leave($daemon, $volume, '--deferred');
+        detach_unused_snapshots($daemon, volume_of($disk)) if !$snapname;
+        my $step = sub { deactivate_unless_pinned($daemon, $disk, $snapname) };
+        return with_lock_of($daemon->link_path(volume_of($disk)), $step);
     };
     patiently($SETTLE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY'], $deactivate);
     return 1;
+}
+
+# A container's stop and a clone deactivate its disks when the next task may have begun. The caller
+# must have the lock of the volume's link.
+sub deactivate_unless_pinned ($daemon, $disk, $snapname) {
+    my $name = with_snapshot(volume_of($disk), $snapname);
+    my $link = $daemon->link_path($name);
+    unlink task_link($link);
+
+    # A pin can outlast its mount by hours. A migration needs the hold, and keeps other tasks out.
+    return if targets_of_tasks($link) && !is_migrating($disk);
+    return detach($daemon, $name) if $snapname;
+
+    # Proxmox never repeats this call, so the daemon completes what cannot finish now.
+    return detach_disk($daemon, $name, '--deferred');
 }
 
 sub unmap_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
@@ -702,10 +715,12 @@ sub unmap_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 }
 
 # Remove this node's devices of the volume, and end its hold. Another node's hold stays.
-sub leave ($daemon, $volume, @options) {
-
-    # After a clone, Proxmox leaves a snapshot active.
+sub leave ($daemon, $volume) {
     detach_unused_snapshots($daemon, $volume);
+    return detach_disk($daemon, $volume);
+}
+
+sub detach_disk ($daemon, $volume, @options) {
 
     # This also ends the hold, but only warns if that fails.
     my $result = detach($daemon, $volume, @options);
@@ -731,6 +746,7 @@ sub vacate ($daemon, $disk) {
     return;
 }
 
+# After a clone, Proxmox leaves a snapshot active.
 sub detach_unused_snapshots ($daemon, $volume) {
     for my $snapshot (attached_snapshots($daemon, $volume)) {
         my $name = with_snapshot($volume, $snapshot);

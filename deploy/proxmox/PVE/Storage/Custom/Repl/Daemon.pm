@@ -150,7 +150,7 @@ sub replctl ($self, @arguments) {
     return $self->run(['replctl'], @arguments);
 }
 
-# A container's backup or copy mounts a snapshot in a namespace of its own. A device's monitor that
+# A container's backup or copy mounts its disks in a namespace of its own. A device's monitor that
 # began there would keep that namespace, and so the mounts of a task that is killed.
 sub replctl_on_host ($self, @arguments) {
     my $host = "/proc/$HOST_PID/ns/mnt";
