@@ -176,6 +176,14 @@ def publish_set(store, sources, before=lambda: None):
     return [each.manifest for each in create_set(store, sources, write, before)]
 
 
+def back_up_namesake(store, letters):
+    """Back up another volume that is called r0 too."""
+    image = Image(letters)
+    identity = dict.fromkeys(("volume_id", "line", "root_line"), "namesake")
+    image.redescribe(replace(image.describe(), **identity))
+    return create(store, image).manifest
+
+
 def back_up_together(store, *, mounts=(), **letters):
     """Back up the volumes that the keywords name. The first one has mounted `mounts`."""
     start = [{"service": f"mount:/srv/{name}", "volume": name} for name in mounts]

@@ -6,7 +6,7 @@ import pytest
 
 from repl.cli.main import main
 from tests.backup import test_commands
-from tests.backup.scene import file_of, published
+from tests.backup.scene import back_up_namesake, file_of, published
 
 run = test_commands.run
 filled = test_commands.filled
@@ -51,3 +51,11 @@ def test_a_dry_run_prints_bare_ids_only_for_a_script(filled, capsys, monkeypatch
     printed = capsys.readouterr()
     assert ids[0] in printed.err
     assert printed.out.split() == ([] if is_terminal else ids[:1])
+
+
+def test_a_dry_run_says_that_its_rules_reach_several_volumes_of_one_name(run, filled):
+    store, _ids = filled
+    back_up_namesake(store, "de")
+    reply = run("prune store --key-file key --volume r0 --keep-last 1 --dry-run")
+    (warning,) = reply["warnings"]
+    assert "r0 is the name of several volumes" in warning

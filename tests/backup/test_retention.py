@@ -15,7 +15,7 @@ from repl.messages.errors import ReplError
 from repl.node.supervisor.backups import keep_log, memory, tracker
 from repl.node.supervisor.backups.backups import is_expiry_due
 from repl.node.supervisor.backups.keep_log import KeepLog
-from tests.backup.scene import Memory, Scheduled, new_store
+from tests.backup.scene import Memory, Scheduled, back_up_namesake, new_store
 
 HOUR_S = 3600
 #: No period ends during a test, so the turns make no further backup.
@@ -218,6 +218,16 @@ def test_a_full_store_does_not_shorten_the_day_and_advises_a_prune(store, volume
         volume.turn(HOUR_S, keep=WEAK)
     assert raised.value.code == "STORE_FULL" and "--keep-weekly 4" in raised.value.next_step
     assert len(ids(store)) == 6
+
+
+def test_the_prune_that_a_full_store_advises_spares_a_namesake(store, volume, monkeypatch):
+    oldest = ids(store)[0]
+    back_up_namesake(store, "cd")
+    fill(store, monkeypatch)
+    with pytest.raises(ReplError) as raised:
+        volume.turn(HOUR_S, keep=WEAK)
+    assert f"--delete {oldest}" in raised.value.next_step
+    assert "--keep" not in raised.value.next_step
 
 
 def test_a_day_ends_on_a_full_store_too(store, volume, monkeypatch):

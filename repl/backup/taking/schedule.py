@@ -32,6 +32,8 @@ SURVEY: Final = "upkeep/survey"
 COLLECTION: Final = "upkeep/collection"
 #: For so long, other turns leave such work to the one that has begun it.
 CLAIM_S: Final = 3600
+#: The most backups that a line of advice names. It must fit into a notice to the peer.
+ADVISED_IDS_MAX: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -409,16 +411,26 @@ class _Turn:
         return retention.judge(sets, self._line, self._history, self._uptime())
 
     def _advice_for_full_store(self) -> Advice:
-        options = " ".join(f"--keep-{rule} {count}" for rule, count in self._rules.keep.items())
         return Advice(
             "free some space in the store",
             Step(
                 "the backups that only an earlier keep covers stay for a day. To delete them "
                 "now, check this list, and repeat it without --dry-run",
-                f"replctl backup prune {self._store.backend.words} --volume {self._volume.name} "
-                f"{options} --dry-run",
+                f"replctl backup prune {self._store.backend.words} {self._prune_options()} "
+                "--dry-run",
             ),
         )
+
+    def _prune_options(self) -> str:
+        """Return the options with which a prune deletes waiting backups of this line only."""
+        name = self._volume.name
+        tag = self._store.tag(self._line)
+        if any(each.line != tag for each in self._store.index(name)):
+            # Rules would also apply to those lines, which may be of another volume of this name.
+            waiting = [each for group in self._expiring or () for each in group["ids"]]
+            return " ".join(f"--delete {each}" for each in waiting[:ADVISED_IDS_MAX])
+        rules = " ".join(f"--keep-{rule} {count}" for rule, count in self._rules.keep.items())
+        return f"--volume {name} {rules}"
 
     def _tell(self) -> None:
         newest = self._newest_set

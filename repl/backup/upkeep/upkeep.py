@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections import Counter, defaultdict
 from collections.abc import Container, Sequence
 from itertools import islice
 from typing import Any, Final
@@ -170,6 +171,24 @@ def broken_sets(store: Store, unwanted: set[str]) -> list[str]:
         for set_id, ids in left.items()
         if (options := " ".join(f"--delete {each}" for each in ids if store.has_backup(each)))
     ]
+
+
+def shared_names(store: Store, volume: str | None, unwanted: set[str]) -> list[str]:
+    """Return a warning for each name that several volumes have, if a prune deletes under it."""
+    by_name = defaultdict(list)
+    for each in store.manifests(lambda _: None, volume):
+        by_name[each.volume].append(each)
+    warnings = []
+    for name, backups in sorted(by_name.items()):
+        lost = Counter(each.line for each in backups if each.id in unwanted)
+        if lost and len({each.volume_id for each in backups}) > 1:
+            counts = ", ".join(f"{count} of the fork {line}" for line, count in lost.items())
+            warnings.append(
+                f"{name} is the name of several volumes in this store, and the rules apply to "
+                f"each. They delete {counts}. To see whose those are:  "
+                f"replctl backup list {store.backend.words}"
+            )
+    return warnings
 
 
 def delete_backups(client: Client, store: Store, unwanted: set[str], *, alone: bool) -> Pruned:

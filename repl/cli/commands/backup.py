@@ -386,7 +386,10 @@ def prune(
     keep = {rule.removeprefix("keep_"): count for rule, count in counts.items() if count}
     unwanted = upkeep.unwanted_backups(store, volume, keep, delete, delete_line)
     reply: dict[str, Any] = {"deleted": sorted(unwanted), "dry_run": dry_run}
-    if (delete or delete_line) and (warnings := upkeep.broken_sets(store, unwanted)):
+    warnings = upkeep.broken_sets(store, unwanted) if delete or delete_line else []
+    if dry_run and keep:
+        warnings += upkeep.shared_names(store, volume, unwanted)
+    if warnings:
         reply["warnings"] = warnings
     if dry_run:
         preview = _preview_prune(store, unwanted)
