@@ -413,9 +413,13 @@ class DepartingGuests(
 
 
 class Route(
-    Command, verb="route", route="POST /v1/route", result="node tls replicas", runs_in=SUPERVISOR
+    Command,
+    verb="route",
+    route="POST /v1/route",
+    result="node tls replicas volume_id",
+    runs_in=SUPERVISOR,
 ):
-    """Tell a holder's monitor where the volume's replicas are, and how to connect to them."""
+    """Tell a holder where the volume's replicas are, how to reach them, and the catalogue's id."""
 
     volume: Annotated[str, "the volume's name"] = ""
 

@@ -132,7 +132,7 @@ class AnyVolumes(DaemonVolumes):
             return
         self._refuse_former(volume)
         if self._holds_other_volume(record):
-            raise _without_hold(volume, self._client.status()["node"], record.device)
+            raise self._of_earlier_volume(record)
         if not (self._needs_hold or (self._take_over and record.holder)):
             return
         me = self._client.status()["node"]
@@ -166,10 +166,34 @@ class AnyVolumes(DaemonVolumes):
         """Return whether a holder's device has another id than the volume that has its name."""
         if not (record.volume_id and record.guardian.alive):
             return False
-        present_id = ""
+        return self._present_id(record.volume) not in ("", record.volume_id)
+
+    def _present_id(self, volume: str) -> str:
+        """Return the id of the volume of this name, or "" if the daemon cannot tell it."""
+        with contextlib.suppress(ReplError):
+            if volume_id := read_volume(self._client.volume(volume)).get("volume_id"):
+                return volume_id
+        # The catalogue also knows a volume whose replicas are down, or still blank.
         with contextlib.suppress(ReplError):  # a device that exists needs no daemon
-            present_id = read_volume(self._client.volume(record.volume)).get("volume_id", "")
-        return present_id not in ("", record.volume_id)
+            route = self._client.run(Route(volume=volume), timeout_s=Route.timeout_s)
+            return str(route.get("volume_id", ""))
+        return ""
+
+    def refuse_holders_device(self, volume: str) -> None:
+        """Raise Refused if a holder's device has the name of a volume that is being created.
+
+        No node can hold such a volume yet, so the device leads to an earlier one.
+        """
+        record = self._folder(volume).load()
+        if record is not None and record.holder and record.guardian.alive:
+            raise self._of_earlier_volume(record)
+
+    def _of_earlier_volume(self, record: Record) -> Refused:
+        me = self._client.status()["node"]
+        refusal = _without_hold(record.volume, me, record.device)
+        refusal.why = f"its device {record.device} belongs to an earlier volume of that name"
+        refusal.advice = refusal.advice.on(me)
+        return refusal
 
     def _confirm_alone(self, volume: str, me: str, record: Record) -> None:
         """Raise ReplError unless the primary knows only the hold of this device."""

@@ -274,7 +274,9 @@ def mount(
     is_by_creation = bool(request.address)
 
     def check_locked() -> None:
-        if not is_by_creation:
+        if is_by_creation:
+            volumes.refuse_holders_device(request.volume)
+        else:
             _refuse_mkfs_device(client, request.volume)
             _refuse_hidden_device(client, request.volume)
             volumes.confirm_device(request.volume)

@@ -24,13 +24,14 @@ def device(monkeypatch):
     monkeypatch.setattr(Folder, "load", lambda _folder: record)
 
 
-def confirm(present_id):
+def confirm(present_id, id_in_catalogue=""):
     """Confirm the device on a node without a replica, which has the hold of the same number."""
     volume = recorded.volume(volume_id=present_id, holder={"node": "gamma", "number": 1})
     client = SimpleNamespace(
         socket_path="/run/repl/repld.sock",
         status=lambda: {"node": "gamma", "volumes": []},
         volume=lambda _name: volume,
+        run=lambda _route, timeout_s: {"volume_id": id_in_catalogue},
     )
     AnyVolumes(client, hold=True).confirm_device("r0")
 
@@ -42,3 +43,9 @@ def test_the_device_of_the_present_volume_is_accepted():
 def test_the_device_of_an_earlier_volume_of_that_name_is_refused():
     with pytest.raises(Refused, match="Cannot attach r0"):
         confirm("00000000000000bb")
+
+
+def test_the_catalogue_decides_if_no_replica_tells_an_id():
+    confirm("", DEVICES_ID)
+    with pytest.raises(Refused, match="Cannot attach r0"):
+        confirm("", "00000000000000bb")

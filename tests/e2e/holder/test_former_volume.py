@@ -1,5 +1,6 @@
 """A primary keeps a deleted volume for its holder's device, and a new volume has the name."""
 
+import contextlib
 import os
 
 import pytest
@@ -13,25 +14,30 @@ from tests.support.listing import cluster_of, code_of, ctl
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
+@contextlib.contextmanager
+def only_gamma_up(nodes):
+    alpha, beta, gamma = nodes
+    alpha.freeze()
+    beta.freeze()
+    try:
+        wait_for(lambda: sum(each["up"] for each in cluster_of(gamma)["nodes"]) == 1, DEADLINE_S)
+        yield
+    finally:
+        alpha.thaw()
+        beta.thaw()
+
+
 @pytest.fixture(scope="module")
 def scene():
     """The former `db` stays on its primary. The present one is on gamma, and is to be there too."""
     with cluster() as nodes:
-        alpha, beta, gamma = nodes
+        gamma = nodes["gamma"]
         scene = Scene(nodes, "db", "4MiB")
         node = scene.primary
         scene.attach(node, "--hold")
-        alpha.freeze()
-        beta.freeze()
-        try:
-            wait_for(
-                lambda: sum(each["up"] for each in cluster_of(gamma)["nodes"]) == 1, DEADLINE_S
-            )
+        with only_gamma_up(nodes):
             ctl(gamma, "delete", "db", "--confirm", "db", exit_status=6)
             ctl(gamma, "create", "db", "4MiB", "--allow-degraded", "--nodes", f"gamma,{node.name}")
-        finally:
-            alpha.thaw()
-            beta.thaw()
         wait_for(lambda: node.status()["volumes"][0].get("is_former"), DEADLINE_S)
         yield scene
 

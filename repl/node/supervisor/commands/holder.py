@@ -229,7 +229,9 @@ async def route(call: Call, command: Route) -> JsonObject:
         if node in known
     ]
     tls = None if config.tls is None else dataclasses.asdict(config.tls)
-    return {"node": me, "tls": tls, "replicas": replicas}
+    entry = call.participant.copy.catalogue.named(command.volume) if call.participant else None
+    volume_id = f"{entry.volume_id:016x}" if entry and entry.volume_id else ""
+    return {"node": me, "tls": tls, "replicas": replicas, "volume_id": volume_id}
 
 
 def _self_as_peer(config: Config) -> PeerSettings:
