@@ -18,10 +18,13 @@ from collections.abc import Callable, Hashable
 from dataclasses import replace
 from functools import partial
 
+from repl.core.model.coverage import spans_of
+from repl.core.model.differences import Span
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import VerifyResult
 from repl.core.state.volume_state import Peer
 from repl.core.verify import requests
+from repl.core.verify.proof import judge, matching
 from repl.core.verify.replica import LocalReplica
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.requests import DECLINED, Then, VerifyRequest, VerifyStep
@@ -38,6 +41,8 @@ class Pair(Replicas):
         super().__init__(peer.volume, replica)
         self.peer = self.other = peer
         self._served = 0
+        #: For a leader that cannot condemn: the last answer about each piece with condemned blocks.
+        self._examined: dict[Span, VerifyResult] = {}
 
     @property
     def peer_knows_digests(self) -> bool:
@@ -157,12 +162,34 @@ class Pair(Replicas):
         def answer(result: VerifyResult) -> None:
             self._served -= 1
             if request.step is VerifyStep.EXAMINE and not requests.can_condemn(peer):
+                self._note_examined(request, result)
                 result = requests.without_condemned(result)
             if peer.connection_number == connection:
                 requests.send_result(peer, number, result if is_valid() else DECLINED)
 
         self._served += 1
+        if request.step is VerifyStep.ADOPT:
+            self._release_accepted(request)
         self.replica.carry_out(request, is_valid, answer, peer)
+
+    def _note_examined(self, request: VerifyRequest, result: VerifyResult) -> None:
+        """Release what matches its digest, because a leader that cannot condemn never does."""
+        span = request.offset, request.length
+        self._examined.pop(span, None)
+        if requests.condemned_in(result):
+            self._examined[span] = result
+            proof = judge(result, result, is_in_sync=True)
+            self._release(span, result, ~(proof.damaged_here | proof.unreadable_here))
+
+    def _release_accepted(self, adoption: VerifyRequest) -> None:
+        """Release what that leader's repair accepts. Its reservation has kept the content."""
+        span = adoption.offset, adoption.length
+        if (examined := self._examined.pop(span, None)) is not None:
+            self._release(span, examined, adoption.detail & matching(examined, adoption.data))
+
+    def _release(self, span: Span, examined: VerifyResult, blocks: int) -> None:
+        for each in spans_of(*span, blocks & requests.condemned_in(examined)):
+            self.volume.coverage.release_condemned(*each)
 
     def on_cancel(self) -> None:
         """Handle VERIFY_CANCEL: write nothing more for the peer's earlier requests."""

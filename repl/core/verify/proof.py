@@ -206,6 +206,16 @@ def beyond_doubt(answers: list[VerifyResult], unequal: int) -> int:
     return reduce(int.__or__, map(condemned_in, answers), unequal | blank_in(answers[0]))
 
 
+def matching(answer: VerifyResult, digests: bytes) -> int:
+    """Return the examined blocks whose content has these digests, which are in the stored form."""
+    found = stored_form(answer.data)
+    equal = sum(
+        (found[at : at + STORED_BYTES] == digests[at : at + STORED_BYTES]) << block
+        for block, at in enumerate(range(0, len(found), STORED_BYTES))
+    )
+    return equal & ~compare(answer.data, answer.data).unreadable_here
+
+
 def stored_form(digests: bytes) -> bytes:
     """Return the digests of blocks as they are stored."""
     return b"".join(digests[at : at + STORED_BYTES] for at in range(0, len(digests), DIGEST_BYTES))

@@ -27,6 +27,7 @@ from repl.core.model.budget import Budget
 from repl.core.model.coverage import EXTENT_BYTES, Cover, Coverage, spans_in
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.snapshot_index import BACKUP, Snapshot, SnapshotIndex
+from repl.core.replication.zeroings import joined
 from repl.disk.replica.snapshots import reading
 from repl.disk.replica.snapshots.area import Area
 from repl.disk.replica.snapshots.checking import Checker, Contradicted, Patch
@@ -243,7 +244,7 @@ def holes_to_check(
     covers: list[Cover] = []
     left_bytes = HOLE_CHECKS_MAX * EXTENT_BYTES
     for length, flags in extents:
-        for start, size in spans_in(coverage.tabled, offset, length, True) if flags else ():
+        for start, size in _doubtful(coverage, offset, length) if flags else ():
             first = start - start % BLOCK_BYTES
             end = min(start + size + -(start + size) % BLOCK_BYTES, first + left_bytes)
             covers += coverage.covers_of_unsaved(first, end - first)
@@ -253,6 +254,12 @@ def holes_to_check(
         kept.append((length, flags))
         offset += length
     return kept, covers
+
+
+def _doubtful(coverage: Coverage, offset: int, length: int) -> list[Span]:
+    """Return the parts of a hole that may be damage."""
+    tabled = spans_in(coverage.tabled, offset, length, True)
+    return joined(tabled + coverage.condemned.within(offset, length))
 
 
 def as_data(offset: int, extents: Extents, spans: list[Span]) -> list[tuple[int, int]]:

@@ -6,6 +6,7 @@ import contextlib
 import random
 import shutil
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from tests.e2e.cluster.test_moves import begin_move
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.disks.test_disk_errors import has_failed
 from tests.e2e.snapshots import steps
+from tests.e2e.snapshots.test_damage import new_store
 from tests.e2e.verify.test_damage import block_at, block_of, start_covered, switch, wait_covered
 from tests.e2e.verify.test_verify import UNSAMPLED, damage, verify
 from tests.support import libnbd
@@ -20,6 +22,7 @@ from tests.support.daemon import MIB, Node, VolumeSpec
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
 from tests.support.placed import Trio, wait_move
+from tests.support.released import RELEASE_0_5, released_tree
 
 pytestmark = pytest.mark.slow
 
@@ -119,20 +122,52 @@ def test_a_lost_block_does_not_read_as_zeroes_after_both_disks_were_replaced() -
         assert block_on(pair.beta) in (None, written)
 
 
+def remove_digests(pair: Pair) -> None:
+    for node in (pair.beta, pair.alpha):
+        node.stop()
+        shutil.rmtree(node.state_dir / "digests")
+    pair.alpha.start(wait=False)
+    pair.beta.start()
+    pair.wait_in_sync()
+
+
 def test_a_lost_block_stays_unreadable_without_any_digest_until_it_is_overwritten() -> None:
     with Pair.make((WITH_DIGESTS,)) as pair:
         leave_out_a_block(pair)
-        for node in (pair.beta, pair.alpha):
-            node.stop()
-            shutil.rmtree(node.state_dir / "digests")
-        pair.alpha.start(wait=False)
-        pair.beta.start()
-        pair.wait_in_sync()
+        remove_digests(pair)
         pair.beta.promote()
         assert block_on(pair.beta) is None
         written = write(pair.beta)
         switch(pair, pair.alpha)
         assert block_on(pair.alpha) == written
+
+
+def test_a_backup_does_not_take_a_lost_block_without_a_digest_for_a_hole(tmp_path: Path) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        pair.start_in_sync(primary=pair.alpha)
+        pair.beta.stop()
+        steps.write(pair.alpha, (AT, BLOCK))
+        verify(pair.alpha, "--alone")
+        wait_covered(pair.alpha)
+        damage(pair.alpha, AT)
+        pair.beta.start()
+        pair.wait_in_sync()
+        remove_digests(pair)
+        pair.beta.promote()
+        store = new_store(pair.beta, tmp_path)
+        done = pair.beta.ctl("--json", "backup", "create", "r0", *store, "--here")
+        assert "DATA_DAMAGED" in done.stdout
+
+
+def test_a_write_is_readable_in_a_block_that_a_repair_of_release_0_5_has_accepted() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        pair.alpha.root = released_tree(RELEASE_0_5)
+        leave_out_a_block(pair)
+        verify(pair.alpha, exit_status=10)
+        verify(pair.alpha, "--repair", "--from", "beta", "--confirm", "r0")
+        written = steps.write(pair.alpha, (AT, 512))[AT : AT + BLOCK]
+        switch(pair, pair.beta)
+        assert block_on(pair.beta) == written
 
 
 def test_without_digests_the_older_block_does_not_replace_the_lost_one() -> None:
