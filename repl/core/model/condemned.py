@@ -58,10 +58,10 @@ class Condemned:
             left.remove(min(left, key=lambda each: each.differing_bytes))
         self._set(tuple(left))
 
-    def holds_back(self, offset: int, length: int, size_bytes: int) -> bool:
-        """Return whether a change, whose blocks are released in memory, must wait for a commit."""
-        start, end = _whole_blocks(offset, length, size_bytes)
-        return start < end and bool(overlapping(self.maybe_stored, start, end))
+    def holds_back(self, offset: int, length: int) -> bool:
+        """Return whether a change must wait for a commit, which stores the releases so far."""
+        # That includes a change to a part of a block, which a repair may just have released.
+        return bool(overlapping(self.maybe_stored, offset, offset + length))
 
     def on_stored(self) -> None:
         """Record that the stored record has exactly `ranges`."""

@@ -127,8 +127,7 @@ class Intents:
             if coverage.guards.ranges:
                 ready = not coverage.guards.holds_back(offset, length)
             if coverage.condemned.maybe_stored:
-                size_bytes = coverage.uncovered.size_bytes
-                ready &= not coverage.condemned.holds_back(offset, length, size_bytes)
+                ready &= not coverage.condemned.holds_back(offset, length)
         first = offset >> self.shift
         last = (offset + length - 1) >> self.shift
         hot = self.hot

@@ -159,7 +159,7 @@ class Receiver:
             if volume.gate.is_on and not self._passes_gate(job):
                 break
             if not pins.admits(offset, length, payload):
-                self._hold_for_pin(job)
+                self._hold_for_commit(job)
                 break
             pins.note(offset)
             self._unsynced.add(offset, length)
@@ -450,12 +450,16 @@ class Receiver:
             # The source may lose what it sends or compares, until the end of the resync.
             peer.mark_dirty(offset, length)
         if self._changes_nothing(kind, flags):
+            coverage = self._volume.coverage
             if kind is Type.ZERO:
-                self._volume.coverage.on_hole_zeroed(offset, length)
+                coverage.on_hole_zeroed(offset, length)
             else:
                 # The source has the data. If this replica has the same, no write follows.
-                self._volume.coverage.release_condemned(offset, length)
-            self._queue(job)
+                coverage.release_condemned(offset, length)
+            if kind is Type.ZERO and coverage.condemned.holds_back(offset, length):
+                self._hold_for_commit(job)
+            else:
+                self._queue(job)
             return
         self._log_for_extra(seq, offset, length)
         if kind in _RESYNC:
@@ -478,8 +482,8 @@ class Receiver:
         self._awaits_intents = True
         self._cold = job
 
-    def _hold_for_pin(self, job: ApplyJob) -> None:
-        """Hold this frame and all later ones until a commit has removed the pins in its range."""
+    def _hold_for_commit(self, job: ApplyJob) -> None:
+        """Hold this frame and all later ones until a commit has stored what frees its range."""
         self.hold()
         self._volume.commits.request(lambda: self._proceed(job))
 
@@ -587,7 +591,7 @@ class Receiver:
                 return False
             pins = self._volume.commits.pins
             if not pins.admits(offset, length, payload if kind is _WRITE else None):
-                self._hold_for_pin(job)
+                self._hold_for_commit(job)
                 return False
             pins.note(offset)
             self._unsynced.add(offset, length)

@@ -28,7 +28,7 @@ def refusal(
         return volume.reason("seed-damaged")
     if exchange.is_doubted(snapshot_id):
         return volume.reason("seed-unverified")
-    if volume.listed:
+    if volume.listed or volume.coverage.condemned.ranges:
         # The snapshot may share the listed blocks with the backing.
         return volume.reason("seed-differs")
     return None

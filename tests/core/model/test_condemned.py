@@ -29,9 +29,15 @@ def test_a_change_releases_only_its_whole_blocks() -> None:
 def test_a_change_waits_until_its_release_is_stored() -> None:
     condemned = condemn((0, 1))
     condemned.release(0, BLOCK_BYTES, SIZE_BYTES)
-    assert condemned.holds_back(0, BLOCK_BYTES, SIZE_BYTES)
+    assert condemned.holds_back(0, BLOCK_BYTES)
     condemned.on_stored()
-    assert not condemned.holds_back(0, BLOCK_BYTES, SIZE_BYTES)
+    assert not condemned.holds_back(0, BLOCK_BYTES)
+
+
+def test_a_write_to_a_part_of_an_accepted_block_waits_until_its_release_is_stored() -> None:
+    condemned = condemn((0, 1))
+    condemned.release(0, BLOCK_BYTES, SIZE_BYTES)
+    assert condemned.holds_back(512, 512)
 
 
 def test_a_full_set_condemns_no_block_between_its_ranges() -> None:

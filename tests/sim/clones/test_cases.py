@@ -35,6 +35,13 @@ def test_a_damaged_snapshot_gives_no_seed():
         assert snapshots.seed_refusal(it.snapshot.id).name == "seed-damaged"
 
 
+def test_a_condemned_block_that_no_result_lists_gives_no_seed():
+    with source() as it:
+        core = it.node.core
+        it.node.turn(lambda: core.verification.digests.condemn([(AT, BLOCK_BYTES)]))
+        assert core.snapshots.seed_refusal(it.snapshot.id).name == "seed-differs"
+
+
 def test_a_newcomer_gives_no_seed_before_it_has_stored_its_doubt():
     with source() as it:
         snapshots = it.node.core.snapshots

@@ -134,6 +134,22 @@ def test_an_overwritten_block_is_readable_after_a_crash_at_the_reply(
         assert not pair.fetch().lost
 
 
+def test_a_trim_of_a_hole_is_acknowledged_only_when_the_secondary_has_stored_its_release() -> None:
+    with paired() as pair:
+        node = pair.secondary
+        seeds.ask(pair.scenario, [(OpKind.TRIM, 0, node.core.size_bytes)], 30.0)
+        pair.scenario.run(20.0)
+        commits = node.core.state.commits
+        node.turn(lambda: node.core.verification.digests.condemn([(AT, 16 * BLOCK_BYTES)]))
+        pair.until(lambda: commits.stored.condemned)
+        pair.world.set_slow(node, 100.0)
+        # Each trim races with a commit, whose duration is random.
+        for offset in range(AT, AT + 15 * BLOCK_BYTES, BLOCK_BYTES):
+            (op,) = seeds.ask(pair.scenario, [(OpKind.TRIM, offset, BLOCK_BYTES)], 30.0)
+            assert op.acked
+            assert commits.stored.condemned[0] == offset + BLOCK_BYTES
+
+
 def test_a_block_that_was_overwritten_without_the_target_is_readable_there() -> None:
     with paired() as pair:
         leave_out_a_block(pair)
