@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable
 from unittest import mock
 
+from repl.core.model import condemned
 from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.verify import checked_reads
@@ -224,6 +225,12 @@ def a_block_that_no_replica_has_is_listed(pair: Pair) -> None:
     read(pair.scenario)
     lost = blocks_in(pair.primary.core.verification.results.lost)
     expect(lost == {AT}, Rule.READ_DAMAGE, "the block is not listed as lost")
+
+
+@case
+def a_lost_block_is_listed_although_no_more_can_be_condemned(pair: Pair) -> None:
+    with mock.patch.object(condemned, "RANGES_MAX", 0):
+        a_block_that_no_replica_has_is_listed(pair)
 
 
 @case

@@ -1875,7 +1875,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "Verification.configure_digests",
         "is_wanted or are_needed",
         "is_wanted",
-        Rule.READ_DAMAGE,
+        Rule.LAUNDERED,
         case="the_newcomer_restarts_without_digests",
         cases="tests.sim.healing.newcomer_cases",
     ),

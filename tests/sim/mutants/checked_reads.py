@@ -87,7 +87,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _bug(
         "lost-block-is-not-listed",
-        "a_block_that_no_replica_has_is_listed",
+        "a_lost_block_is_listed_although_no_more_can_be_condemned",
         Edit("conclude", "listed |= damaged & unequal", "pass"),
         Rule.READ_DAMAGE,
     ),
