@@ -112,11 +112,14 @@ class AdvisedOperator:
         return [
             way
             for way in ways_of(Advice(*steps))
-            if any(map(self._command_of, way)) and all(self._is_true(s.words) for s in way)
+            if any(map(self._command_of, way)) and all(map(self._is_true, way))
         ]
 
-    def _is_true(self, words: str) -> bool:
-        every = self._world.every
+    def _is_true(self, step: Step) -> bool:
+        every, words = self._world.every, step.words
+        if "if its node is primary" in words:
+            node = every[step.node]
+            return node.running and node.core.status()["role"] == "primary"
         if "if none is left" in words:
             return not any(map(_is_consistent, self._world.replicas.values()))
         match = _IF_GONE.search(words)
