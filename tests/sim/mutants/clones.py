@@ -38,7 +38,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "seed-with-listed-damage",
         "listed_damage_gives_no_seed",
-        Edit("refusal", "if volume.listed:", "if False:"),
+        Edit("refusal", "if volume.listed or", "if"),
     ),
     _backed_up(
         "seed-of-a-damaged-snapshot",
