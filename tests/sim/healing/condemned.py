@@ -56,6 +56,9 @@ class CondemnedBlocks:
             elif is_changed and not is_flawed:
                 text = f"a crash of {node.name} would leave the overwritten byte {block} unreadable"
                 raise Violation(Rule.ACCUSED, text)
+            elif not is_flawed:
+                # A write to a part has replaced the flaw. A later one could not be seen to land.
+                wrong.remove(block)
         for start, end, _ in stored:
             for block in set(range(start, end, BLOCK_BYTES)) - wrong:
                 is_kept = node.core.coverage.condemned.within(block, 1)
