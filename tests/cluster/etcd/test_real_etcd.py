@@ -311,13 +311,20 @@ def test_reads_of_many_volumes_share_requests_that_add_nothing_to_the_log(monkey
         stored = {f"k{number}": f"\xff{number}" * 60 for number in range(0, KEYS_MAX + 1, 2)}
         await client.put({f"{settings.prefix}/{key}": value for key, value in stored.items()})
         meter, keys = PositionMeter(client), [f"k{number}" for number in range(KEYS_MAX + 1)]
-        before = await meter.position("k", is_fresh=True)
-        with mock.patch.object(client, "_read", wraps=client._read) as requests:
-            found = await read(arbiter, keys)
-        wanted = [(number, stored.get(key), before) for number, key in enumerate(keys)]
-        assert [(each.number, each.value, each.position) for each in found] == wanted
-        assert requests.call_count <= 6  # two batches, and two reads for the position of each
-        assert await meter.position("k", is_fresh=True) == before
+
+        async def read_in_a_quiet_log():
+            """A new cluster adds entries of its own for a while, such as its version."""
+            before = await meter.position("k", is_fresh=True)
+            with mock.patch.object(client, "_read", wraps=client._read) as requests:
+                found = await read(arbiter, keys)
+            after = await meter.position("k", is_fresh=True)
+            is_quiet = {after, *(each.position for each in found)} == {before}
+            return is_quiet and (found, requests.call_count)
+
+        found, request_count = await eventually(read_in_a_quiet_log, bool)
+        wanted = [(number, stored.get(key)) for number, key in enumerate(keys)]
+        assert [(each.number, each.value) for each in found] == wanted
+        assert request_count <= 6  # two batches, and two reads for the position of each
         voters.send_signal(signal.SIGKILL)
         assert all(each.error for each in await read(arbiter, "ab"))
         await arbiter.close()
