@@ -52,7 +52,7 @@ def test_the_lane_carries_recalls_withdraws_and_prepares() -> None:
     ],
 )
 def test_the_lane_works_beside_other_features(features: str, wanted: set[str]) -> None:
-    assert set(_counts(range(12, 13), features)) >= USUAL | wanted
+    assert set(_counts(range(12, 14), features)) >= USUAL | wanted
 
 
 @pytest.mark.slow
