@@ -39,7 +39,7 @@ class Condemned:
         return spans_within(self.ranges, offset, length)
 
     def add(self, spans: Iterable[Span]) -> None:
-        """Condemn these blocks, as far as there is room. The rest has only its digests."""
+        """Condemn these blocks, up to `RANGES_MAX` ranges. Only digests protect the others."""
         ranges = self.ranges
         for offset, length in spans:
             wider = union(ranges, (Difference(offset, offset + length, length),))

@@ -85,7 +85,8 @@ class Rescue:
 
     def _rescue(self, newcomer: Peer, lost: list[Span], then: Rescued) -> Steps:
         checks = self._zeroes.checks_with(newcomer)
-        # A request overtakes the stream, in which the good block may still be on its way.
+        # The newcomer may answer a verify request before it applies the frames sent earlier.
+        # One of those may carry the good block, so the source waits for their acknowledgement.
         sent_seq = newcomer.sent_seq
         yield lambda: newcomer.acked_seq >= sent_seq
         spared: set[int] = set()
