@@ -128,6 +128,8 @@ class Node:
         self.ambiguous: set[int] = set()
         #: Its next start finds no evidence for its backing, as after a crash under wide intents.
         self.is_unproven = False
+        #: What its last start has made of its backing.
+        self.trust = Trust.PROVEN
         #: It has begun an undo version since the replicas were last in sync.
         self.keeps_version = False
         #: It lost power, and was not started since.
@@ -296,6 +298,7 @@ class Node:
         if self.is_unproven and not loaded.record.clean and trust is not Trust.REFUTED:
             trust = Trust.UNPROVEN
         self.is_unproven = False
+        self.trust = trust
         if trust is not Trust.PROVEN:
             self.say(f"its backing is {trust.value}")
         self._notice_what_was_stored(loaded.record)

@@ -16,6 +16,7 @@ from itertools import permutations
 from unittest import mock
 
 from repl.core import actions as commands
+from repl.core.model.pins import Trust
 from repl.core.model.record import VolumeRecord
 from tests.sim.arbiter import Path, claimant, parse
 from tests.sim.ledger import Op, OpKind
@@ -148,6 +149,14 @@ def _must_serve(stage: Stage, first: Node, second: Node) -> bool:
     return True
 
 
+def _is_member_doubted(first: Node, second: Node) -> bool:
+    """A member with an unproven backing may be a restored image. Its follower waits for a third."""
+    for member, follower in ((first, second), (second, first)):
+        if follower.stored_facts().is_follower:
+            return member.trust is Trust.UNPROVEN and follower.trust is not Trust.UNPROVEN
+    return False
+
+
 def _have_met(member: VolumeRecord, follower: VolumeRecord) -> bool:
     """The secondary and a new follower get their first contact token a moment after the join."""
     return not _tokens(member, follower).isdisjoint(_tokens(follower, member))
@@ -192,6 +201,7 @@ def _play(stage: Stage, order: str) -> None:
     else:
         is_due = _must_serve(stage, first, second)
         second.start()
+        is_due = is_due and not _is_member_doubted(first, second)
         if not _serves(stage, TWO_SERVE_S) and is_due:
             text = f"{first.name} and {second.name} are back, and do not serve: {stage._state()}"
             raise Violation(Rule.LIVENESS, text)
