@@ -31,7 +31,7 @@ from repl.cluster.catalogue.model.reports import (
 from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
 from repl.cluster.catalogue.recovery import recovery, restoring
 from repl.cluster.catalogue.recovery.recovery import State
-from repl.cluster.catalogue.requests import answers, orders
+from repl.cluster.catalogue.requests import answers, effects, orders
 from repl.cluster.catalogue.requests.answers import Answer
 from repl.cluster.catalogue.views import overview
 from repl.messages.errors import Refused
@@ -477,3 +477,13 @@ def test_a_node_that_keeps_a_former_volume_is_not_merely_awaited():
     reports = {**view.reports, "b": replace(view.reports["b"], replicas={"v": former})}
     (step,) = recovery.advise(replace(view, reports=reports), scene.volume).ways
     assert (step.node, step.command) == ("b", "replctl status")
+
+
+def test_no_command_waits_for_a_node_on_which_another_volume_has_the_name():
+    scene = Scene("erased", "not started")
+    view = scene.view
+    clash = Trouble("NAME_IN_BOTH", "why", "its own step", is_final=True)
+    other = report_with("v", 99, trouble=clash)
+    reports = {**view.reports, "b": replace(view.reports["b"], replicas={"v": other})}
+    lags = effects.of_settings(replace(view, reports=reports), scene.volume, 0)
+    assert [each.trouble for each in lags if each.node == "b"] == [clash]

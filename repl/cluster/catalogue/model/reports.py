@@ -452,10 +452,11 @@ class ClusterView:
         return self.last_report_of(name, replica) if self.is_up(replica.node) else None
 
     def obstacle_to(self, name: str, replica: PlacedReplica) -> Trouble | None:
-        """Return the trouble of a node that runs an unknown replica in place of this one."""
+        """Return the trouble of a node that runs another replica in place of this one for good."""
         trouble = self.trouble_of_namesake(name, replica)
-        is_lasting = trouble is not None and trouble.is_final and trouble.code == "NODE_LAGS"
-        return trouble if is_lasting else None
+        if trouble is None or not trouble.is_final:
+            return None
+        return trouble if trouble.code in ("NODE_LAGS", "NAME_IN_BOTH") else None
 
     def is_behind_former(self, name: str, replica: PlacedReplica) -> bool:
         """Return whether an earlier volume of this name is in use on the replica's node."""
