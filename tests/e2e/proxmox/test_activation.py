@@ -3,7 +3,9 @@
 import hashlib
 import random
 import re
+import signal
 import subprocess
+from dataclasses import replace
 
 import pytest
 
@@ -97,12 +99,72 @@ def test_a_backup_gives_no_new_hold_to_a_guest_that_has_a_failed_device(site, al
 @pytest.mark.slow
 def test_only_a_guest_that_has_a_failed_device_cannot_save_its_memory(site, alpha, guest, disk):
     other = site.new_guest()
+    site.place(guest, "alpha", config=f"scsi0: repl:{disk}\n")
     with opened(alpha.path(disk)):
         end_hold(site, disk)
         wait_for(lambda: not Folder(site.nodes["alpha"].folder, disk).load(), what="it has failed")
         error = refusal(alpha.alloc, guest, name=f"vm-{guest}-state-suspend-2027-01-04")
         alpha.alloc(other, name=f"vm-{other}-state-monday")
     assert error.code == "HOLD_LOST"
+
+
+@pytest.mark.slow
+def test_nor_can_it_hibernate_to_a_second_storage_of_this_type(site, alpha, guest, disk):
+    second = replace(alpha, name="triple")
+    site.place(guest, "alpha", config=f"scsi0: repl:{disk}\n")
+    with opened(alpha.path(disk)):
+        end_hold(site, disk)
+        error = refusal(second.alloc, guest, name=f"vm-{guest}-state-suspend-2027-01-04")
+    assert error.code == "HOLD_LOST"
+
+
+@pytest.fixture
+def saving_memory(site, guest, disk):
+    """The guest has begun the snapshot `monday`, whose RAM is on another storage."""
+    drive = f"scsi0: repl:{disk},size=4M\n"
+    memory = f"vmstate: nfs:{guest}/vm-{guest}-state-monday.raw\n"
+    site.place(guest, "alpha", lock="snapshot", config=f"{drive}\n[monday]\n{drive}{memory}")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("saving_memory")
+def test_a_snapshot_can_have_its_memory_on_another_storage(site, alpha, disk):
+    with opened(alpha.path(disk)):
+        alpha.on_disk("volume_snapshot", disk, "monday")
+    assert site.snapshots(disk) == ["monday"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("saving_memory")
+def test_a_lost_disk_gets_no_such_snapshot(site, alpha, disk):
+    with opened(alpha.path(disk)):
+        end_hold(site, disk)
+        wait_for(lambda: not Folder(site.nodes["alpha"].folder, disk).load(), what="it has failed")
+        assert refusal(alpha.on_disk, "volume_snapshot", disk, "monday").code == "HOLD_LOST"
+    assert site.snapshots(disk) == []
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("saving_memory")
+def test_nor_does_it_before_its_device_has_noticed_the_loss(site, alpha, disk):
+    monitor = Folder(site.nodes["alpha"].folder, disk).load().guardian
+    with opened(alpha.path(disk)):
+        monitor.signal(signal.SIGSTOP)
+        try:
+            end_hold(site, disk)
+            error = refusal(alpha.on_disk, "volume_snapshot", disk, "monday")
+        finally:
+            monitor.signal(signal.SIGCONT)
+    assert error.code == "HOLD_LOST"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("saving_memory")
+def test_a_lost_disk_still_gets_a_snapshot_without_memory(site, alpha, disk):
+    with opened(alpha.path(disk)):
+        end_hold(site, disk)
+        alpha.on_disk("volume_snapshot", disk, "tuesday")
+    assert site.snapshots(disk) == ["tuesday"]
 
 
 @pytest.mark.slow

@@ -17,14 +17,14 @@ use parent qw(PVE::Storage::Plugin);
 
 use Compress::Zlib qw(crc32);
 use JSON ();
-use List::Util qw(any first max min);
+use List::Util qw(any first max min uniq);
 
 use PVE::INotify;
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
 use PVE::Storage::Custom::Repl::Files
     qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
 use PVE::Storage::Custom::Repl::Guests
-    qw(has_user_on is_migrating is_used_by may_be_used_on why_not_taken);
+    qw(disks_used_by has_user_on is_migrating is_snapshot_with_ram may_be_used_on why_not_taken);
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
 
@@ -291,19 +291,34 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $volname, $size_kib, @
     my $size_bytes = volume_bytes(1024 * checked($size_kib, qr/[0-9]{1,15}(?:\.[0-9]+)?/, 'size'));
     $volname ||= $class->find_free_diskname($storeid, $scfg, $vmid);
     my $name = $class->name_for_guest($volname, $vmid);
-    require_no_lost_disk(daemon($scfg), $storeid, $vmid) if $name =~ /\Avm-$VMID-state-/;
+    require_no_lost_disk(daemon($scfg), $vmid) if $name =~ /\Avm-$VMID-state-/;
     create_disk($storeid, $scfg, $name, size_bytes => $size_bytes);
     return $name;
 }
 
+# The guest's disks may be on other storages of this type.
+sub require_no_lost_disk ($daemon, $vmid) {
+    my $listing = current($daemon, 'cluster/owned');
+    my @labels = map { $_->{owner} // '' } $listing->{volumes}->@*;
+    my @storeids = uniq map { m{\Aproxmox/([^/]+)/} } @labels;
+    my @disks = map { values disks_in($listing, $_)->%* } @storeids;
+    return require_not_lost($daemon, disks_used_by($vmid, @disks));
+}
+
 # From its saved memory, a guest with a failed device would go on with a working one.
-sub require_no_lost_disk ($daemon, $storeid, $vmid) {
+sub require_not_lost ($daemon, @disks) {
     my $failed = $daemon->post('failed-devices')->{open};
-    my @disks = values disks_in(current($daemon, 'cluster/owned'), $storeid)->%*;
-    my $lost = first { $failed->{ $_->{name} } && is_used_by($vmid, $_) } @disks or return;
-    my $what = "The memory of guest $vmid cannot be saved.";
+    my $lost = first { $failed->{ $_->{name} } || is_about_to_fail($daemon, $_) } @disks or return;
+    my $what = "The guest's memory cannot be saved.";
     my $why = "this node has lost $lost->{volname}, which may lack writes that the guest has made";
     return fail('HOLD_LOST', $what, $why, 'stop the guest, and start it again');
+}
+
+# Return whether this node has a device of the disk, but no longer its hold.
+sub is_about_to_fail ($daemon, $disk) {
+    my $volume = volume_of($disk);
+    return 0 if !-l $daemon->device_path($volume);
+    return patiently($SETTLE_WAIT_S, \@UNSETTLED, sub { !(holds($daemon, $volume))[0] });
 }
 
 # Create a disk with this `size_bytes`, or as a copy of this `source`.
@@ -831,7 +846,11 @@ sub volume_snapshot_needs_fsfreeze (@) {
 
 sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $daemon = daemon($scfg);
-    my $volume = volume_of(current_or_open_disk($daemon, $storeid, $volname));
+    my $disk = current_or_open_disk($daemon, $storeid, $volname);
+
+    # The RAM may be on any storage, and the disk may have been lost while that was being saved.
+    require_not_lost($daemon, $disk) if is_snapshot_with_ram($disk, $snapname);
+    my $volume = volume_of($disk);
     $daemon->post("volumes/$volume/snapshot-create", name => snapshot_name($snapname));
     return;
 }

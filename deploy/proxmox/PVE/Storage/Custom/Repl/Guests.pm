@@ -10,7 +10,8 @@ use List::Util qw(any);
 
 use PVE::Cluster;
 
-our @EXPORT_OK = qw(has_user_on is_migrating is_used_by may_be_used_on why_not_taken);
+our @EXPORT_OK =
+    qw(disks_used_by has_user_on is_migrating is_snapshot_with_ram may_be_used_on why_not_taken);
 
 # Return why `$node` may not take the disk from these holders, or ''.
 sub why_not_taken ($disk, $node, @holders) {
@@ -32,8 +33,16 @@ sub has_user_on ($node, $disk) {
     return any { $_->{node} eq $node } users_of($disk);
 }
 
-sub is_used_by ($vmid, $disk) {
-    return any { $_->{vmid} eq $vmid } users_of($disk);
+sub disks_used_by ($vmid, @disks) {
+    my ($guest) = grep { $_->{vmid} eq $vmid } guests() or return;
+    my $text = drives_text($guest);
+    return grep { has_drive($text, $_) } @disks;
+}
+
+# Proxmox writes a snapshot's section before it has the disks' snapshots taken.
+sub is_snapshot_with_ram ($disk, $snapname) {
+    my @sections = map { sections(config_of($_) // '') } guests();
+    return any { /\A\[\Q$snapname\E\]/ && /^vmstate:/m && has_drive($_, $disk) } @sections;
 }
 
 sub is_migrating ($disk) {
@@ -56,18 +65,18 @@ sub may_be_used_on ($node, $disk) {
 # Return the guests that have the disk as a drive or a mount point, or else the one in its name.
 sub users_of ($disk) {
     my @guests = guests();
-    my @users = grep { uses($_, $disk) } @guests;
+    my @users = grep { has_drive(drives_text($_), $disk) } @guests;
     return @users if @users;
 
     # Proxmox fills a disk that it has named itself before a configuration has that disk.
     return grep { $disk->{has_own_name} && $_->{vmid} eq $disk->{vmid} } @guests;
 }
 
-# A drive that is being plugged in is still a pending change.
-sub uses ($guest, $disk) {
+# Return the present configuration and the pending changes, which have a drive during its hot-plug.
+sub drives_text ($guest) {
     my ($present, @others) = sections(config_of($guest) // '');
     my @pending = grep { /\A\[(?:PENDING|pve:pending)\]/i } @others;
-    return any { has_drive($_, $disk) } $present, @pending;
+    return join '', $present, @pending;
 }
 
 # Return the present configuration, and then each snapshot and the pending changes.
