@@ -268,6 +268,16 @@ def test_a_task_that_skips_the_activation_does_not_get_the_data_from_before_a_re
     assert not site.storage("beta").path(restored_base).exists()
 
 
+@pytest.mark.slow
+def test_the_import_of_an_efi_disk_gets_the_restored_data_without_an_activation(
+    site, restored_base
+):
+    beta = site.storage("beta")
+    question = ("volume_has_feature", beta.config, "copy", "repl", restored_base, None)
+    (path,) = beta.call(*question, returns_path=True)
+    assert read(Path(path)) == b"in the backup"
+
+
 @pytest.fixture
 def restored_without_undo(site, volume, restored_base):
     """The restored template, without the snapshots that tell of its restore."""

@@ -79,7 +79,7 @@ class Storage:
 
         aborts_wait: a user stops the task as the method begins to wait for the cluster.
         frees_result: the same task deletes the disk that `alloc_image` has returned.
-        returns_path: the same task asks for the path of the disk that it has activated.
+        returns_path: the same task then asks for the disk's path.
         asks_path_first: it asks before the activation, as a guest's start in Proxmox VE 8 does.
         overtaken_by: the task resolves the path from `map_volume` to a device's number, which is
             the result. Another task then calls this method for the disk, without a snapshot.

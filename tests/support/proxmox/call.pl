@@ -79,8 +79,10 @@ sub call ($method) {
     return $plugin->cluster_lock_storage($request->{storage}, 1, undef, $action);
 }
 
-sub path_of_activated () {
-    return scalar PVE::Storage::Custom::ReplPlugin->path(@arguments[1, 2, 0, 3]);
+sub path_of_disk () {
+    my @order = $request->{method} eq 'volume_has_feature' ? (0, 3, 2, 4) : (1, 2, 0, 3);
+    my ($path) = PVE::Storage::Custom::ReplPlugin->path(@arguments[@order]);
+    return $path;
 }
 
 # A task's link to a template ends with the task, and a test reads later. So follow that link.
@@ -101,7 +103,7 @@ sub call_in_another_task ($method) {
 my $method = $request->{method};
 my (@results, @seconds);
 my $has_succeeded = eval {
-    my $early_path = $request->{asks_path_first} ? path_of_activated() : undef;
+    my $early_path = $request->{asks_path_first} ? path_of_disk() : undef;
     for (1 .. $request->{repetitions}) {
         my $began_s = time;
         @results = call($method);
@@ -112,7 +114,7 @@ my $has_succeeded = eval {
         call('free_image');
     }
     if ($request->{returns_path}) {
-        @results = (lasting($early_path // path_of_activated()));
+        @results = (lasting($early_path // path_of_disk()));
     }
     if ($request->{overtaken_by}) {
         @results = (trusted(realpath($results[0])));

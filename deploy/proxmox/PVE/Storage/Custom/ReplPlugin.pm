@@ -143,7 +143,12 @@ sub status ($class, $storeid, $scfg, @) {
     return (space($cluster, $replicas, values disks_in($cluster, $storeid)->%*), 1);
 }
 
+# By a template's disk: the process that has asked whether it can be copied, and has not activated
+# it since. Proxmox asks before each copy, but then imports an EFI disk without an activation.
+my %copier_of;
+
 sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, $snapname = undef, @) {
+    $copier_of{"$storeid:$volname"} = $$ if $feature eq 'copy' && is_template($volname, $snapname);
     my @features =
           $snapname ? qw(clone copy snapshot)
         : is_base($volname) ? qw(clone copy sparseinit)
@@ -204,6 +209,8 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     my ($vtype, $name, $vmid) = $class->parse_volname($volname);
     my $daemon = daemon($scfg);
     my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$name};
+    my $is_for_copy = $disk && !$snapname && ($copier_of{ $disk->{volid} } // 0) == $$;
+    attach($storeid, $scfg, $name, undef) if $is_for_copy;
     my $volume = $disk ? volume_of($disk) : free_volume_name($daemon->get('cluster'), $name);
     my $path =
           is_template($name, $snapname)
@@ -560,6 +567,7 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
     my $attach = sub {
         my $disk = current_or_open_disk($daemon, $storeid, $volname);
         if (is_template($volname, $snapname)) {
+            delete $copier_of{"$storeid:$volname"};
             return attach_template($daemon, volume_of($disk), $options{is_pinned});
         }
         my $name = with_snapshot(volume_of($disk), $snapname);
