@@ -126,6 +126,17 @@ def test_a_volume_stays_claimed_while_a_failed_trial_would_bring_its_mount_back(
     assert code_of(planned, cluster, "spare", mount("wal")) == "VOLUME_IN_GROUP"
 
 
+@pytest.mark.parametrize("other", ["wal", ""])
+def test_the_whole_list_that_last_ran_returns_after_several_changes(cluster, other):
+    cluster.write(replace(planned(cluster, "db", "start+=mount:/srv/db"), trial=None))
+    ran = cluster.volume.settings["start"]
+    entry = (
+        f'service = "mount:/srv/wal", volume = "{other}"' if other else 'service = "mount:/srv/db"'
+    )
+    cluster.write(planned(cluster, "db", f'start+={{ {entry}, options = "noatime" }}'))
+    assert list(planned(cluster, "db", "start+=unit:typo").trial.former) == ran
+
+
 def test_a_backup_carries_the_name_of_the_mounted_volume(cluster):
     assert without_secrets(cluster.volume.settings) == cluster.volume.settings
 

@@ -336,7 +336,8 @@ def change(view: ClusterView, volume: VolumeEntry, changes: Sequence[str]) -> Vo
     old, new = keys.services_of(volume), keys.services_of(changed)
     if new == old:
         return changed
-    former = old if volume.trial is None else [e for e in new if e in volume.trial.former]
+    # Only a whole list is safe to return to. A part of it may lack the mount of a service.
+    former = old if volume.trial is None else volume.trial.former
     is_tried = any(each not in former for each in new) and view.are_upgraded(volume.nodes)
     changed = replace(changed, trial=Trial(tuple(former)) if is_tried else None, rejection=None)
     return group_requests.with_mounted(view, changed)
