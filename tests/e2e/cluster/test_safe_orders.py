@@ -257,6 +257,14 @@ def test_a_setting_that_drops_snapshots_names_them_and_needs_a_confirmation(node
     wait_for(lambda: not ctl(alpha, "snapshot", "list", "db")["snapshots"])
 
 
+def test_a_start_that_puts_the_former_services_back_says_so(nodes, programs):
+    alpha, beta, gamma = nodes
+    create(alpha, "db", f"start+=command:{programs / 'app'}")
+    ctl(alpha, "services", "stop", "db")
+    ctl(gamma, "set", "db", f"start+=command:{programs / 'broken'}")
+    assert code_of(beta, "services", "start", "db") == "SERVICE_REJECTED"
+
+
 def test_a_service_that_cannot_start_is_taken_out_and_the_others_run_on(nodes, programs):
     alpha, _beta, gamma = nodes
     app = f"command:{programs / 'app'}"

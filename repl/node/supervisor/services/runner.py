@@ -223,6 +223,10 @@ class Runner:
             return State.WAITING
         return State.STOPPED if self.error is None else State.UNFORMATTED
 
+    def has_list(self, settings: Sequence[ServiceSettings]) -> bool:
+        """Return whether this `start` list is in effect."""
+        return [each.settings for each in self.services] == list(settings)
+
     def state_of(self, service: Service) -> State:
         """Return the state of one service."""
         return self._started.get(service, State.STOPPED)
@@ -333,7 +337,7 @@ class Runner:
     def change(self, settings: Sequence[ServiceSettings]) -> None:
         """Take another list. The services before the first one that differs keep running."""
         old, self._site.directory = self.services, mount_point_of(settings)
-        if [each.settings for each in old] == list(settings):
+        if self.has_list(settings):
             return
         self._group.names = list(other_mounts(settings))
         same = 0

@@ -340,12 +340,21 @@ class VolumeServices:
         )
 
     async def _on_retry(self, _command: RetryServices) -> Message:
+        former = self._runner.former
+        is_on_trial = former is not None and not self._runner.has_list(former)
         self._next_handover.reset()
         await self.group.accept_present_data()
         self._runner.retry()
         await self._runner.look_for_losses()
         await self._runner.check()
         await self._runner.await_start()
+        if is_on_trial and former is not None and self._runner.has_list(former):
+            raise Refused(
+                f"The changed services of {self._site.volume} did not start.",
+                "the former `start` list is put back, and its services are started",
+                Step("to see which one has failed", f"replctl events {self._site.volume}"),
+                code="SERVICE_REJECTED",
+            )
         if self._runner.obstacles and (self._runner.is_down or self._runner.state is State.RUNNING):
             raise self._runner.obstacles[0]
         return {}
