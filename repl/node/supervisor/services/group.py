@@ -195,6 +195,10 @@ class Group:
                 found.append(Hindrance(name, Cause.UNSERVED, why, f"replctl list {name}"))
         return list(filter(None, found))
 
+    def is_forked(self) -> bool:
+        """Return whether an operator must accept a fork, by the last look."""
+        return any(each.cause is Cause.FORKED for each in self.hindrances())
+
     def lasting_hindrance(self) -> Hindrance | None:
         """Return the first hindrance that is more than a moment of a switch or a failover."""
         for each in self.hindrances():
@@ -287,8 +291,7 @@ class Group:
         if not self.names:
             return
         await self._look_at_all()
-        is_forked = any(each.cause is Cause.FORKED for each in self.hindrances())
-        if not (is_forked and self._own_fork()):
+        if not (self.is_forked() and self._own_fork()):
             return
         await self._await_primaries()
         # A split-brain can return one volume to its former fork. The former forks of the others

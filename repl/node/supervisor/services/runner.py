@@ -614,6 +614,7 @@ class Runner:
     async def _watch(self) -> None:
         while True:
             await self._group.look()
+            self._review_failure()
             self._review_wait()
             await self.look_for_losses()
             if self._starting is None and not self._is_start_due:
@@ -626,6 +627,15 @@ class Runner:
                 await asyncio.sleep(UNFORMATTED_PAUSE_S)
                 if self.state is State.UNFORMATTED and is_mounted(self._site):
                     self.retry()
+
+    def _review_failure(self) -> None:
+        """Repeat a failed start now if it would end in a wait for an operator.
+
+        The advice for a failure is `services start`, which would accept the volumes unchecked.
+        """
+        if self._next_start.is_pending and self._group.is_forked():
+            self._next_start.cancel()
+            self._repeat_start()
 
     def _review_wait(self) -> None:
         """Start the services that wait if they may, or else keep their reason up to date."""

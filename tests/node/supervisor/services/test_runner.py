@@ -9,6 +9,7 @@ from repl.config.services import parse_service
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import runner
 from repl.node.supervisor.services.backoff import Backoff
+from repl.node.supervisor.services.group import Group
 from repl.node.supervisor.services.runner import Duty, State, StopReason
 from tests.node.supervisor.services.stage import in_loop, until
 
@@ -256,6 +257,16 @@ async def test_primary_repeats_a_failure_until_its_cause_has_gone(stage, monkeyp
     stage.mend(trouble)
     await until(lambda: stage.calls()[-3:] == ["monitor a"] * 3)
     assert (opened.state, opened.error, opened.is_down) == (State.RUNNING, None, False)
+
+
+@in_loop
+async def test_a_failed_start_is_repeated_without_its_pause_after_a_fork(stage, monkeypatch):
+    stage.make("fail-start-a")
+    opened = stage.open("a")
+    with pytest.raises(ReplError):
+        await serve(opened)
+    monkeypatch.setattr(Group, "is_forked", lambda _group: True)
+    await until(lambda: stage.calls().count("start a") >= 2)
 
 
 @in_loop
