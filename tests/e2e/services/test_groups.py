@@ -8,7 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from repl.api.client import Client
-from repl.api.commands import Acquire
+from repl.api.commands import Acquire, BackupTable
+from repl.api.groups import fork_of
+from repl.node.supervisor.catalogue.inquiry import RECENT_S
 from tests.support.attached import refusal
 from tests.support.daemon import wait_for
 from tests.support.lab_cluster import ClusterLab, InstalledNode
@@ -177,6 +179,12 @@ def test_the_services_wait_for_a_primary_and_after_a_forced_promotion_for_an_ope
     assert not mounts_on(beta)
     gamma.ctl_ok("services", "start", "data")
     service.commit_on(beta)
+
+    def is_recorded() -> bool:
+        table = Client(str(beta.control)).run(BackupTable(), "data")
+        return table["accepted_fork"] == fork_of(beta.volume("data"))
+
+    wait_for(is_recorded, DEADLINE_S, "the catalogue has the accepted forks")
     beta.kill()
     beta.start()
     service.commit_on(beta)
@@ -385,7 +393,8 @@ def test_no_request_takes_the_volumes_apart_unasked(service):
     alpha, beta, gamma = service.lab.nodes
     assert "mounted by data" in gamma.ctl_ok("list", "wal")
     alpha.ctl_ok("clone", "data", "copy")
-    beta.ctl_ok("attach", "copy", "--hold")
+    # Another holder would draw the primary to itself, and for a moment no node would serve.
+    service.lab.node(listed(alpha, "copy")["primary"]).ctl_ok("attach", "copy", "--hold")
     typo = 'start+={ service = "mount:/srv/more", volume = "copy" }'
     assert refusal(gamma, "set", "data", typo)["code"] == "VOLUME_IN_USE"
     alpha.ctl_ok("create", "blank", "16MiB")
