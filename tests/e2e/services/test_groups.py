@@ -23,7 +23,7 @@ APP = '{ service = "command:/etc/repl/commands/app", monitor = true }'
 PROGRAM = """#!/bin/sh
 case "$1" in
     start)   mountpoint -q /srv/db && mountpoint -q /srv/wal && touch /run/app ;;
-    stop)    rm -f /run/app ;;
+    stop)    test ! -e /run/slow || sleep "$(cat /run/slow)"; rm -f /run/app ;;
     monitor) test -e /run/app -a ! -e /run/crash ;;
 esac
 """
@@ -203,15 +203,8 @@ def test_an_operator_starts_the_services_of_a_forced_leader_without_etcd(service
     service.commit_on(beta)
 
 
-def test_a_leader_is_not_restored_or_started_alone_without_an_operators_word(service):
+def lose_the_disks_of_the_leader(service: Service) -> None:
     alpha, beta, _gamma = service.lab.nodes
-    store = str(service.lab.folder / "store")
-    alpha.ctl_ok("backup", "init", store, "--no-key")
-    backup = ctl(alpha, "backup", "create", "data", store)["id"]
-    restore = ("backup", "restore", store, backup, "--volume", "data")
-    alpha.ctl_ok("services", "stop", "data")
-    assert "also uses wal" in unconfirmed(alpha, *restore)
-
     backings = listed(alpha, "data")["backings"]
     for node in (beta, alpha):
         node.kill()
@@ -219,6 +212,18 @@ def test_a_leader_is_not_restored_or_started_alone_without_an_operators_word(ser
         node.machine.call("rm", backings[node.name])
         node.start()
     service.lab.wait_listed()
+
+
+def test_a_leader_is_not_restored_or_started_alone_without_an_operators_word(service):
+    alpha = service.alpha
+    store = str(service.lab.folder / "store")
+    alpha.ctl_ok("backup", "init", store, "--no-key")
+    backup = ctl(alpha, "backup", "create", "data", store)["id"]
+    restore = ("backup", "restore", store, backup, "--volume", "data")
+    alpha.ctl_ok("services", "stop", "data")
+    assert "also uses wal" in unconfirmed(alpha, *restore)
+
+    lose_the_disks_of_the_leader(service)
     alpha.ctl_ok(*restore, "--if-lost")
     service.wait_state(alpha, "waiting")
     alpha.ctl_ok("services", "start", "data")
@@ -455,3 +460,16 @@ def test_the_services_start_past_their_own_nodes_replica_of_the_other_volume(ser
     assert gamma.volume("wal")["holder"]["number"] > left
     alpha.ctl_ok("services", "stop", "data")
     assert gamma.volume("wal")["holder"] is None
+
+
+def test_a_volume_that_is_taken_out_is_released_past_a_stopped_replica(service):
+    alpha, beta, gamma = service.lab.nodes
+    beta.ctl_ok("volume", "stop", "data")
+    alpha.ctl_ok("services", "stop", "data")
+    alpha.ctl_ok("switch", "wal", "--to", "gamma")
+    alpha.ctl_ok("volume", "stop", "wal")
+    alpha.ctl_ok("services", "start", "data")
+    alpha.machine.write_file("/run/slow", str(RECENT_S + 1))
+    alpha.ctl("set", "data", "start=mount:/srv/db")  # it cannot take effect on beta
+    wait_for(lambda: mounts_on(alpha) == {"/srv/db"}, DEADLINE_S, "wal is unmounted")
+    wait_for(lambda: gamma.volume("wal")["holder"] is None, DEADLINE_S, "wal is released")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from pathlib import Path
 
@@ -100,22 +101,28 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
     return result
 
 
-async def _unconnected_primary(call: Call, holder: str) -> tuple[str, VolumeStatus] | None:
+async def _unconnected_primary(
+    call: Call, holder: str, *, asks_all: bool = False
+) -> tuple[str, VolumeStatus] | None:
     """Return the primary and its status, for a holder whose own replica is stopped or cut off.
 
     The node knows that primary while its services mount the volume. Only the holder's own node
     looks for it, so no request goes round.
+    asks_all: if it knows none, ask each node of the volume.
     """
     if call.participant is None or holder != call.config.node.name:
         return None
-    node = call.participant.recent_primary(call.name)
-    if not node or call.worker.last_volume()["role"] == "primary":
+    if call.worker.last_volume()["role"] == "primary":
         return None
-    try:
-        theirs = await call.remote_nodes.volume(node, call.name, PRIMARY_TIMEOUT_S)
-    except ReplError:
-        return None
-    return (node, theirs) if theirs["role"] == "primary" else None
+    nodes = call.participant.locate(call.name) if asks_all else ()
+    if recent := call.participant.recent_primary(call.name):
+        nodes = (recent,)
+    for node in nodes:
+        with contextlib.suppress(ReplError):
+            theirs = await call.remote_nodes.volume(node, call.name, PRIMARY_TIMEOUT_S)
+            if theirs["role"] == "primary":
+                return node, theirs
+    return None
 
 
 def _check_migration(call: Call, command: Acquire, what: str) -> None:
@@ -165,7 +172,7 @@ async def fence(call: Call, command: Fence) -> JsonObject:
 async def _at_the_primary(call: Call, command: Release | Fence, ending: Ending) -> JsonObject:
     if primary := await primary_elsewhere(call):
         return await call.remote_nodes.run(primary, command, call.name, caller_fd=call.caller_fd)
-    if found := await _unconnected_primary(call, command.node):
+    if found := await _unconnected_primary(call, command.node, asks_all=True):
         return await call.remote_nodes.run(found[0], command, call.name, caller_fd=call.caller_fd)
     return await forward_after_syncs(call, command, ending)
 
