@@ -14,7 +14,7 @@ from typing import Any, Final
 from repl.api import cluster_commands as commands
 from repl.api import orders
 from repl.api.client import Client
-from repl.api.commands import SnapshotDelete, SnapshotList
+from repl.api.commands import BackupTable, SnapshotDelete, SnapshotList
 from repl.api.schema import ListedStandby, StandbyStatus
 from repl.api.status import read_volume
 from repl.backup.access import known_fates
@@ -165,13 +165,21 @@ def restore(
         error.why += f"\n{name} admits no client until a restore has finished"
         raise
     off = []
-    if lost_ranges(store, backup) and "start" in entry["settings"]:
+    if lost_ranges(store, backup) and "start" in entry["settings"] and not _waits(client, name):
         # A program could make more of the damage.
         off = [carried.word("start", entry["settings"]["start"])]
         observer.warn(f"the data is incomplete, so this setting is removed: {off[0]}")
         request(commands.ClusterSet, id=entry["id"], settings="start=")
     request(commands.ClusterRestoreFinish, id=entry["id"], backup=backup.id)
     return done, off
+
+
+def _waits(client: Client, name: str) -> bool:
+    """Return whether the volume's new fork keeps the services of its group stopped.
+
+    Without its `start` list the group would end, and a later one would accept any data.
+    """
+    return bool(client.run(BackupTable(), name).get("accepted_fork"))
 
 
 def beside_a_join(attempt: Callable[[], Applied]) -> Applied:

@@ -473,3 +473,18 @@ def test_a_volume_that_is_taken_out_is_released_past_a_stopped_replica(service):
     alpha.ctl("set", "data", "start=mount:/srv/db")  # it cannot take effect on beta
     wait_for(lambda: mounts_on(alpha) == {"/srv/db"}, DEADLINE_S, "wal is unmounted")
     wait_for(lambda: gamma.volume("wal")["holder"] is None, DEADLINE_S, "wal is released")
+
+
+def test_the_services_of_a_salvaged_leader_wait_for_an_operator(service):
+    alpha = service.alpha
+    store = service.lab.folder / "store"
+    alpha.ctl_ok("backup", "init", store, "--no-key")
+    alpha.machine.call("sh", "-c", "head -c 4M /dev/urandom > /srv/db/table")
+    backup = ctl(alpha, "backup", "create", "data", str(store))["id"]
+    max(store.glob("chunks/*/*"), key=lambda each: each.stat().st_size).unlink()
+    service.commit_on(alpha)
+    alpha.ctl_ok("services", "stop", "data")
+    lose_the_disks_of_the_leader(service)
+    restore = ("backup", "restore", store, backup, "--volume", "data", "--if-lost", "--salvage")
+    assert alpha.ctl(*restore).returncode == 10
+    service.wait_state(alpha, "waiting")
