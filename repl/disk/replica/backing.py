@@ -560,27 +560,32 @@ class Backing:
 
     def stamp(self) -> Stamp:
         """Return the stamp that identifies this backing."""
-        status = os.fstat(self._fd)
-        if self.kind is BackingKind.BLOCK:
-            serial = block_identity(status.st_rdev)
-            return Stamp(self.kind, self.size_bytes, device=status.st_rdev, serial=serial)
-        tag, taggable = "", True
-        try:
-            raw = retrying(os.getxattr, self._fd, TAG_ATTRIBUTE, is_brief=True, on=may_pass)
-            tag = raw.decode("ascii", "replace")
-        except OSError as error:
-            if lacks_resources(error):
-                raise
-            if error.errno != errno.ENODATA:
-                taggable = False
-        return Stamp(
-            self.kind,
-            self.size_bytes,
-            device=status.st_dev,
-            inode=status.st_ino,
-            taggable=taggable,
-            tag=tag,
-        )
+        return stamp_of(self._fd, self.size_bytes)
+
+
+def stamp_of(file: int | str, size_bytes: int = 0) -> Stamp:
+    """Return the stamp of a descriptor or a path. It takes no lock. Raises OSError."""
+    status = os.stat(file)
+    if stat.S_ISBLK(status.st_mode):
+        serial = block_identity(status.st_rdev)
+        return Stamp(BackingKind.BLOCK, size_bytes, device=status.st_rdev, serial=serial)
+    tag, taggable = "", True
+    try:
+        raw = retrying(os.getxattr, file, TAG_ATTRIBUTE, is_brief=True, on=may_pass)
+        tag = raw.decode("ascii", "replace")
+    except OSError as error:
+        if lacks_resources(error):
+            raise
+        if error.errno != errno.ENODATA:
+            taggable = False
+    return Stamp(
+        BackingKind.FILE,
+        size_bytes,
+        device=status.st_dev,
+        inode=status.st_ino,
+        taggable=taggable,
+        tag=tag,
+    )
 
 
 def _open_unused(path: str, name: str) -> int | str:

@@ -257,6 +257,34 @@ def foreign_backing(name: str, path: str, metadata_path: str, reason: str) -> Re
     )
 
 
+def backing_of_other(name: str, path: str, owner: str) -> Refused:
+    """Build the error for a backing that the metadata of another volume describes."""
+    return Refused(
+        f"The backing {path} of volume {name} belongs to the volume {owner}.",
+        f"This node's metadata of {owner} was made for it. Disks were mixed up, or {owner} was "
+        "renamed to a name that was not free.",
+        Advice(
+            Step(
+                "give each volume its own backing again, then",
+                f"replctl config reload && {restart(name)}",
+            ),
+            "rename only one volume at a time, to a name that no other has",
+        ),
+        code="BACKING_FOREIGN",
+    )
+
+
+def adoption_of_other(name: str, path: str, owner: str, owners_metadata_path: str) -> Refused:
+    """Build the refusal to adopt or discard the backing of another volume."""
+    refusal = backing_of_other(name, path, owner)
+    refusal.advice += Step(
+        f"only if you have removed {owner} for good, make this node forget it first",
+        _move_away(owners_metadata_path),
+        loses=f"the replica of {owner} and its snapshots",
+    )
+    return refusal
+
+
 def _replace_small(name: str, path: str, kind: BackingKind) -> Step:
     command = _discard(name)
     if kind is BackingKind.BLOCK:

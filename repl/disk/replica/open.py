@@ -41,7 +41,7 @@ from repl.disk.replica.digests import FIRST_SERIAL
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT, Loaded, Metadata
 from repl.disk.replica.metadata.format import CHANGED_ID, PEER_SLOTS, Layout
-from repl.disk.replica.renaming import take_metadata
+from repl.disk.replica.renaming import other_owner, take_metadata
 from repl.disk.replica.samples import Sampler
 from repl.disk.replica.stamp import BackingKind, Stamp, difference
 from repl.disk.replica.undo import UndoArea
@@ -224,7 +224,14 @@ def open_replica(
         if file is None:
             file = _create_metadata(request, _creating_stamp(request), known_zeroes=True)
         undo.callback(file.close)
-        files = _open_with(request, file, undo)
+        try:
+            files = _open_with(request, file, undo)
+        except ReplError as error:
+            # The advice of these errors would replace the backing.
+            is_mismatch = error.code in ("BACKING_FOREIGN", "BACKING_SIZE")
+            if is_mismatch and (owner := other_owner(state_dir, name, backing_path)):
+                raise errors.backing_of_other(name, backing_path, owner) from error
+            raise
         if former:
             text = f"{name} has the backing of {former}, and has taken over its metadata"
             files.warnings.append(("VOLUME_RENAMED", text))
@@ -262,6 +269,9 @@ def adopt_replica(
     _check_peer_count(name, request.peer_names)
     with _explained(request), contextlib.ExitStack() as undo:
         metafile.make_volumes_dir(state_dir)
+        if owner := other_owner(state_dir, name, backing_path):
+            owners_path = metafile.metadata_path(state_dir, owner)
+            raise errors.adoption_of_other(name, backing_path, owner, owners_path)
         file = metafile.open_locked(request.metadata_path, name)
         if file is not None:
             undo.callback(file.close)

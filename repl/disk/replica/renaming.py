@@ -13,7 +13,7 @@ import os
 
 from nbdserver.linux.shortage import lacks_resources
 from repl.core.model.outbox import Commit
-from repl.disk.replica.backing import Backing
+from repl.disk.replica.backing import Backing, stamp_of
 from repl.disk.replica.block_identity import attachment_of
 from repl.disk.replica.digests import digests_path
 from repl.disk.replica.metadata import file as metafile
@@ -31,15 +31,10 @@ def take_metadata(state_dir: str, name: str, backing: Backing) -> str:
 
     Returns the former name, or "" unless exactly one file matches. Raises OSError and ReplError.
     """
-    stamp = backing.stamp()
-    matches = [
-        (former, body)
-        for former, body in _bodies(state_dir).items()
-        if _is_made_for(body, stamp, backing.path)
-    ]
+    matches = _made_for(state_dir, backing.stamp(), backing.path)
     if len(matches) != 1:
         return ""
-    ((former, body),) = matches
+    ((former, body),) = matches.items()
     file = metafile.open_locked(metafile.metadata_path(state_dir, former), former)
     if file is None:
         return ""
@@ -53,11 +48,25 @@ def take_metadata(state_dir: str, name: str, backing: Backing) -> str:
     return former
 
 
+def other_owner(state_dir: str, name: str, path: str) -> str:
+    """Return the other name whose metadata was made for the backing that `name` is to use.
+
+    Returns "" if there is none, or if the metadata of `name` was made for it too. Raises OSError.
+    """
+    matches = _made_for(state_dir, stamp_of(path), path) if exists(path) else {}
+    return "" if name in matches else min(matches, default="")
+
+
 def store_name(file: metafile.DiskMetadataFile, former: str, name: str) -> None:
     """Durably replace the volume's name inside locked metadata. Raises OSError and ReplError."""
     metadata = Metadata.load(file, former, file.path).metadata
     metadata.set_volume(name)
     metadata.carry_out(metadata.prepare(Commit(OPENING_COMMIT, metadata.record)))
+
+
+def _made_for(state_dir: str, stamp: Stamp, path: str) -> dict[str, Body]:
+    bodies = _bodies(state_dir)
+    return {name: body for name, body in bodies.items() if _is_made_for(body, stamp, path)}
 
 
 def _bodies(state_dir: str) -> dict[str, Body]:

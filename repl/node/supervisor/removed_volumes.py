@@ -11,13 +11,16 @@ import contextlib
 import json
 import os
 import secrets
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 from repl.config.settings import VolumeSettings
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.open import ReplicaFiles, open_replica
+from repl.disk.replica.renaming import other_owner
 from repl.messages.errors import ReplError
+from repl.messages.settings import restart
 from repl.node.supervisor.wastebasket import door
 from repl.system.files import exists, is_taken
 
@@ -50,8 +53,13 @@ def delete_data(state_dir: str, volume: VolumeSettings, node: str, volume_id: in
     return note
 
 
-def free_name(state_dir: str, volume: VolumeSettings, is_new: bool = False) -> str:
-    """Retire a removed volume's metadata, unless it belongs to the backing of `volume`.
+def free_name(
+    state_dir: str,
+    volume: VolumeSettings,
+    is_new: bool = False,
+    configured: Iterable[VolumeSettings] = (),
+) -> str:
+    """Retire a removed volume's metadata, unless `volume` or a `configured` one has its backing.
 
     is_new: an operator has declared the volume to be new, so no marker is needed.
     Returns a note for the operator. Raises OSError and ReplError.
@@ -62,7 +70,12 @@ def free_name(state_dir: str, volume: VolumeSettings, is_new: bool = False) -> s
         is_removed = is_new or marker.read_bytes() == expected
     except FileNotFoundError:
         is_removed = False
-    if is_removed and _is_another_volume(state_dir, volume):
+    if is_removed and (successor := _successor(state_dir, name, configured)):
+        note = (
+            f"{successor} has the backing of the former {name}, whose metadata stays for it. "
+            f"If {name} does not open, run this once {successor} has:  {restart(name)}"
+        )
+    elif is_removed and _is_another_volume(state_dir, volume):
         file = metafile.open_locked(metafile.metadata_path(state_dir, name), name)
         if file is not None:
             with contextlib.closing(file):
@@ -70,6 +83,17 @@ def free_name(state_dir: str, volume: VolumeSettings, is_new: bool = False) -> s
     with contextlib.suppress(FileNotFoundError):
         marker.unlink()
     return note
+
+
+def _successor(state_dir: str, name: str, configured: Iterable[VolumeSettings]) -> str:
+    """Return the volume that has the backing of the metadata `name` under another name, or ""."""
+    for each in configured:
+        if each.entry_id:
+            continue  # the catalogue renames its own files
+        with contextlib.suppress(OSError):  # another volume's failed disk must not block this name
+            if other_owner(state_dir, each.name, each.backing) == name:
+                return each.name
+    return ""
 
 
 def _is_another_volume(state_dir: str, volume: VolumeSettings) -> bool:

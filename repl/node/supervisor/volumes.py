@@ -147,7 +147,11 @@ class SupervisedVolumes:
     async def free_names(self) -> None:
         """Deal with the metadata of volumes that were removed, and are configured again."""
         for volume in self:
-            await self._in_state_dir(removed_volumes.free_name, volume.settings)
+            await self._free_name(self._config, volume.settings, is_new=False)
+
+    async def _free_name(self, config: Config, volume: VolumeSettings, *, is_new: bool) -> str:
+        configured = tuple(config.volumes.values())
+        return await self._in_state_dir(removed_volumes.free_name, volume, is_new, configured)
 
     async def stop_services(self) -> None:
         """Stop the services, and sync the devices that were attached by hand."""
@@ -174,7 +178,7 @@ class SupervisedVolumes:
 
     async def add(self, config: Config, name: str, by: str, is_new: bool) -> str:
         """Start a volume, unless Pacemaker decides that. Return a note for the operator."""
-        note = await self._in_state_dir(removed_volumes.free_name, config.volumes[name], is_new)
+        note = await self._free_name(config, config.volumes[name], is_new=is_new)
         volume = self._make(config, name)
         if self.arbiter is not None:
             self.arbiter.add(config, volume.worker, volume.lifecycle)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from repl.disk.replica.open import ReplicaFiles, open_replica
+from repl.disk.replica.open import ReplicaFiles, adopt_replica, open_replica
 from repl.disk.replica.snapshots import directories
 from repl.messages.errors import ReplError
 from repl.node.worker.volume import random_id
@@ -89,3 +90,33 @@ def test_undo_versions_keep_the_new_name_in_a_power_loss(
             pass
     cuts = folder.cuts_at_the_end(tmp_path_factory.mktemp("cuts"))
     assert {tuple(os.listdir(left / "state/undo")) for left in cuts} == {("data",)}
+
+
+@pytest.mark.parametrize("size_bytes", [1 << 19, 1 << 20])
+def test_backing_of_another_volume_is_named_and_no_advice_overwrites_it(
+    tmp_path: Path, node_id: int, size_bytes: int
+) -> None:
+    os.truncate(tmp_path / "other.img", size_bytes)
+    with pytest.raises(ReplError) as refusal, opened(tmp_path, "r0", "other.img"):
+        pass
+    assert "belongs to the volume other" in refusal.value.what
+    assert "adopt" not in refusal.value.next_step and "mv " not in refusal.value.next_step
+
+
+def discard(root: Path, name: str, image: str) -> None:
+    arguments = (str(root / "state"), name, 1 << 20, str(root / image), ("beta",), random_id)
+    adopt_replica(*arguments, discard=True).close()
+
+
+def test_backing_of_another_volume_is_not_discarded(tmp_path: Path, node_id: int) -> None:
+    with pytest.raises(ReplError, match="belongs to the volume r0"):
+        discard(tmp_path, "other", "r0.img")
+    with opened(tmp_path, "r0") as files:
+        assert files.record.node_id == node_id
+
+
+def test_backing_of_a_forgotten_volume_is_discarded(tmp_path: Path, node_id: int) -> None:
+    with pytest.raises(ReplError) as refusal:
+        discard(tmp_path, "other", "r0.img")
+    subprocess.run(refusal.value.advice.steps[-1].command, shell=True, check=True)
+    discard(tmp_path, "other", "r0.img")

@@ -1,0 +1,54 @@
+"""In the configuration files, a volume gets a name that another one has had."""
+
+import pytest
+
+from tests.support.daemon import MIB, VolumeSpec
+from tests.support.listing import code_of, ctl
+from tests.support.pair import Pair
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def pair():
+    """The volumes `a` and `b`, each with a snapshot and without a primary."""
+    with Pair.make((VolumeSpec("a", 4 * MIB), VolumeSpec("b", 4 * MIB))) as pair:
+        pair.start_in_sync(pair.alpha, ("a", "b"))
+        for name in "ab":
+            ctl(pair.alpha, "snapshot", "create", name, f"of-{name}")
+            ctl(pair.alpha, "demote", name)
+        yield pair
+
+
+def reload(node, **backings):
+    """Give each named volume the backing that was made for another name."""
+    node.volumes = tuple(VolumeSpec(name, 4 * MIB) for name in backings)
+    node.backing = lambda name: node.folder / f"{backings[name]}.img"
+    node.write_config()
+    ctl(node, "config", "reload")
+
+
+def snapshots(node, name):
+    node.wait_open(name)
+    return [each["name"] for each in ctl(node, "snapshot", "list", name)["snapshots"]]
+
+
+def test_swapped_names_lead_to_no_discard_and_can_be_put_back(pair):
+    beta = pair.beta
+    reload(beta, a="b", b="a")
+    beta.stop()
+    beta.start()
+    assert "adopt" not in beta.wait_closed("a")["problem"]["next"]
+    assert code_of(beta, "volume", "adopt", "a", "--discard", "--confirm=a") == "BACKING_FOREIGN"
+    beta.wait_closed("b")
+    reload(beta, a="a", b="b")
+    pair.wait_in_sync("a")
+    pair.wait_in_sync("b")
+
+
+def test_a_removed_volume_keeps_its_snapshots_if_it_returns_beside_a_namesake(pair):
+    for node in pair.nodes:
+        reload(node, b="b")
+    for node in pair.nodes:
+        reload(node, a="new", old="a", b="b")
+    assert snapshots(pair.alpha, "old") == ["of-a"]
