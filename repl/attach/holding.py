@@ -133,6 +133,8 @@ class AnyVolumes(DaemonVolumes):
         self._refuse_former(volume)
         if self._holds_other_volume(record):
             raise self._of_earlier_volume(record)
+        if record.holder and not record.volume_id and record.guardian.alive:
+            self._require_hold(record)
         if not (self._needs_hold or (self._take_over and record.holder)):
             return
         me = self._client.status()["node"]
@@ -167,6 +169,19 @@ class AnyVolumes(DaemonVolumes):
         if not (record.volume_id and record.guardian.alive):
             return False
         return self._present_id(record.volume) not in ("", record.volume_id)
+
+    def _require_hold(self, record: Record) -> None:
+        """Raise ReplError unless the volume of the device's name has the device's hold.
+
+        A monitor of release 0.5 records no id, so nothing else tells its volume from a namesake.
+        """
+        try:
+            me = self._client.status()["node"]
+        except ReplError:
+            return  # a device that exists needs no daemon
+        own = _hold_of(me, holders_of(read_volume(self._client.volume(record.volume))))
+        if own is None or own["number"] != record.holder:
+            raise _without_hold(record.volume, me, record.device)
 
     def _present_id(self, volume: str) -> str:
         """Return the id of the volume of this name, or "" if the daemon cannot tell it."""

@@ -9,8 +9,8 @@ from tests.e2e.holder.scene import DEADLINE_S
 from tests.e2e.holder.test_fencing import Scene, cluster
 from tests.e2e.holder.test_former_volume import only_gamma_up
 from tests.support.attached import BY_FUSE, mount_point
-from tests.support.daemon import wait_for
-from tests.support.listing import cluster_of, ctl, error_of, listed, wait_all_up, wait_healthy
+from tests.support.daemon import ROOT, wait_for
+from tests.support.listing import cluster_of, code_of, ctl, error_of, listed, wait_all_up, wait_healthy
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -73,3 +73,21 @@ def test_a_primary_that_could_have_missed_a_deletion_admits_its_own_holder(nodes
     ctl(scene.gamma, "detach", scene.name)
     with open(scene.attach(scene.gamma), "rb") as device:
         assert device.read(4096) == b"x" * 4096
+
+
+def test_a_device_of_release_0_5_does_not_pass_for_a_namesake():
+    with cluster("gamma") as nodes:
+        gamma = nodes["gamma"]
+        scene = Scene(nodes)
+        device = scene.attach(gamma)
+        gamma.stop()
+        gamma.root = ROOT
+        gamma.start()
+        wait_all_up(nodes.all)
+        assert scene.attach(gamma) == device
+        with only_gamma_up(nodes):
+            ctl(gamma, "delete", scene.name, "--confirm", scene.name, exit_status=6)
+        wait_all_up(nodes.all)
+        placement = ("--nodes", f"gamma,{scene.secondary.name}")
+        ctl(gamma, "create", scene.name, "16MiB", *placement, "--background")
+        assert code_of(gamma, "attach", scene.name, *BY_FUSE) == "VOLUME_HELD"
