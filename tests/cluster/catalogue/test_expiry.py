@@ -90,6 +90,17 @@ def test_beside_0_4_a_weakening_is_refused_if_the_store_cannot_be_asked():
     assert is_refused(change_of(WEAK, groups=None), "b")
 
 
+@pytest.mark.parametrize(
+    ("groups", "commands"),
+    [((GROUP,), ["replctl backup prune far --delete one --delete two --dry-run"]), (None, [])],
+)
+def test_the_refusal_advises_no_prune_that_could_reach_a_namesake(groups, commands):
+    change = change_of(WEAK, groups=groups)
+    with pytest.raises(Refused) as raised:
+        expiry.require_grace(view_of("b"), change.old, change.new, change.backups)
+    assert [each.command for each in raised.value.advice.steps if each.command] == commands
+
+
 def test_a_forecast_for_another_rule_does_not_count():
     harmless = change_of("backup.keep={ last = 13 }", groups=[]).backups
     assert is_refused(replace(change_of(WEAK), backups=harmless), "b")

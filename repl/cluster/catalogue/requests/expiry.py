@@ -13,6 +13,7 @@ from repl.config import retention
 from repl.config.backups import BackupSettings
 from repl.messages.errors import Refused
 from repl.messages.expiry import NAMED_MAX, ExpiryStatus, describe_expiries, describe_unknown_expiry
+from repl.messages.steps import Advice, Step
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,20 +83,25 @@ def require_grace(
     outdated = without_grace(view, old, new, (each.node for each in old.placed))
     if forecast is None or not outdated:
         return
+    nodes = " and ".join(outdated)
+    advice = Advice(f"upgrade {nodes}, and repeat the command")
     if forecast.groups is None:
         loss = f"it is not known which backups the new schedule would delete: {forecast.why}"
     elif ids := _deleted_within_day(forecast.groups):
         more = f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else ""
         loss = f"the new schedule would delete {', '.join(ids[:NAMED_MAX])}{more}"
+        # The rules of a prune would also reach other forks, and other volumes of this name.
+        options = " ".join(f"--delete {each}" for each in ids[:NAMED_MAX])
+        advice += Step(
+            "to delete these backups without that, see",
+            f"replctl backup prune {forecast.schedule.store} {options} --dry-run",
+        )
     else:
         return
-    nodes = " and ".join(outdated)
-    options = " ".join(f"--keep-{rule} {count}" for rule, count in forecast.schedule.keep)
     raise Refused(
         f"Not done: this change of {old.name} can delete backups at once.",
         f"{loss}\nan older release runs on {nodes}, and would not wait for a day",
-        f"upgrade {nodes}, and repeat the command. To delete backups without that, see:  "
-        f"replctl backup prune {forecast.schedule.store} --volume {old.name} {options} --dry-run",
+        advice,
         code="BACKUPS_AT_STAKE",
     )
 
