@@ -361,3 +361,28 @@ def test_an_undeleted_volume_is_not_sent_to_the_copy_that_has_taken_its_backups_
     with pytest.raises(ReplError) as refusal:
         choosing.named(reopened(store), "db@latest")
     assert real.id in refusal.value.next_step
+
+
+def notice(store, name, volume_id, line=None, now_s=LATER_S):
+    renames.record_found(reopened(store), name, volume_id, line or volume_id, now_s)
+
+
+def test_a_rename_in_files_takes_only_the_backups_of_that_volume(store):
+    own = back_up(store, "db", "v1").manifest.id
+    namesakes = back_up(store, "db", "v2").manifest.id
+    notice(store, "shop", "v1")
+    assert running(store) == {"shop": [own], "db": [namesakes]}
+
+
+def test_a_rename_in_files_is_found_from_a_later_fork(store):
+    own = back_up(store, "db", "v1").manifest.id
+    notice(store, "shop", "v1", line="forked")
+    assert running(store) == {"shop": [own]}
+
+
+def test_a_rename_back_in_files_counts_although_the_clock_is_behind(store):
+    back_up(store, "db", "v1")
+    notice(store, "shop", "v1")
+    newest = back_up(store, "shop", "v1").manifest.id
+    notice(store, "db", "v1", now_s=LATER_S - 100)
+    assert running(store) == {"db": [newest]}

@@ -80,11 +80,12 @@ def _without_copied(store: Store, heads: list[Manifest]) -> list[Manifest]:
 def _was_renamed_since(store: Store, older: Manifest, backup: Manifest) -> bool:
     """Return whether the volume of `older` was renamed after another volume's backup."""
     # The lines before and after the restore of a lost volume have different ids, and equal marks.
-    renames = _renames_of(store, older) - _renames_of(store, backup)
+    renames = renames_of(store, older) - renames_of(store, backup)
     return any(renamed_s >= backup.made_at_s for _name, renamed_s in renames)
 
 
-def _renames_of(store: Store, backup: Manifest) -> set[tuple[str, int]]:
+def renames_of(store: Store, backup: Manifest) -> set[tuple[str, int]]:
+    """Return the tag of the new name and the time of each rename of a backup's line."""
     line = store.tag(backup.line)
     marks = (each for each in store.rename_marks() if each.line == line and not each.through)
     return {(each.present, each.renamed_s) for each in marks}

@@ -13,7 +13,7 @@ from repl.backup.history.deletions import UNDELETIONS
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.rename_marks import RenameMark
 from repl.backup.store.store import Entry, Store
-from repl.messages.fates import Fate
+from repl.messages.fates import Fate, FormerName
 
 
 def assume(store: Store, fates: Sequence[Fate], volume: str = "") -> None:
@@ -37,6 +37,23 @@ def record(store: Store, fates: Sequence[Fate], volume: str = "") -> None:
         for each in lacking:
             store.write_note(each.key, {"volume": fate.name})
             store.require_object(each.key)
+
+
+def record_found(store: Store, volume: str, volume_id: str, line: str, now_s: int) -> None:
+    """Give a volume of the files the backups that it has made under other names. Raises ReplError.
+
+    No catalogue tells of its rename. The sign is that its line has no backup under its name.
+    """
+    if any(each.line == store.tag(line) for each in store.index(volume)):
+        return
+    heads = lines.indexed_heads(store, store.index())
+    own = [each for each in heads if each.volume_id == volume_id]
+    names = {each.volume for each in own} - {volume}
+    # The later of two marks counts, whatever the clocks say.
+    earlier_s = (renamed_s for each in own for _name, renamed_s in lines.renames_of(store, each))
+    until_s = max(now_s, max(earlier_s, default=0) + 1)
+    former_names = tuple(FormerName(name, until_s) for name in sorted(names))
+    record(store, [Fate(volume, volume_id, former_names=former_names)])
 
 
 def first_name(fates: Iterable[Fate], volume: str) -> str:

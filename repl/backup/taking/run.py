@@ -78,7 +78,7 @@ def back_up(
     store = access.open(volumes[0])
     volumes = with_mounted(client, volumes)
     volume, *others = volumes
-    _mark_renames(store, access.fates(), volumes)
+    _mark_renames(client, store, access.fates(), volumes)
     found, *_ = map(client.volume_here if here else client.volume, volumes)
     maker = found.get("answered_by")
     if not here and is_follower(read_volume(found)):
@@ -136,7 +136,7 @@ def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
         raise _replaced_store(store, job.volume)
     fates = access.fates()
     others = _mounted_by(client, job.volume)
-    _mark_renames(store, fates, [job.volume, *others])
+    _mark_renames(client, store, fates, [job.volume, *others])
     with observer.running(job.volume) as progress:
         rate = job.rate_bytes_per_s or None
         run = Run(client, job.volume, store, job.full, rate, progress, observer.warn, job.run)
@@ -157,7 +157,7 @@ def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
         return run.take_turn(rules, job.now_s, uptime)
 
 
-def _mark_renames(store: Store, fates: list[Fate], volumes: Sequence[str]) -> None:
+def _mark_renames(client: Client, store: Store, fates: list[Fate], volumes: Sequence[str]) -> None:
     """Store the marks of the renames from or to these names, before a backup has one.
 
     A store that is too full for them takes no backup either, but its schedule must still prune.
@@ -165,6 +165,11 @@ def _mark_renames(store: Store, fates: list[Fate], volumes: Sequence[str]) -> No
     try:
         for each in volumes:
             renames.record(store, fates, each)
+            status = client.volume(each)
+            # An older daemon does not tell the kind, and a blank replica has no id.
+            if status.get("in_catalogue") is False and (volume_id := status.get("volume_id")):
+                line = line_of(client, each)["id"]
+                renames.record_found(store, each, volume_id, line, int(time.time()))
     except ReplError as error:
         if error.code != "STORE_FULL":
             raise

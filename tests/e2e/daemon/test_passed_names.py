@@ -52,3 +52,23 @@ def test_a_removed_volume_keeps_its_snapshots_if_it_returns_beside_a_namesake(pa
     for node in pair.nodes:
         reload(node, a="new", old="a", b="b")
     assert snapshots(pair.alpha, "old") == ["of-a"]
+
+
+def test_the_backups_follow_their_volume_through_a_swap(pair):
+    alpha, store = pair.alpha, str(pair.folder / "store")
+    ctl(alpha, "backup", "init", store, "--no-key")
+
+    def back_up(name):
+        pair.wait_in_sync(name)
+        alpha.promote(name)
+        made = ctl(alpha, "backup", "create", name, store)
+        ctl(alpha, "demote", name)
+        return made["id"]
+
+    of_a, of_b = back_up("a"), back_up("b")
+    for backings in ({"t": "a", "b": "b"}, {"t": "a", "a": "b"}, {"b": "a", "a": "b"}):
+        for node in pair.nodes:
+            reload(node, **backings)
+    expected = {of_a: "b", of_b: "a", back_up("a"): "a", back_up("b"): "b"}
+    listed = ctl(alpha, "backup", "list", store)["backups"]
+    assert {each["id"]: each["volume"] for each in listed} == expected
