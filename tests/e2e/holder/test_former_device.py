@@ -10,7 +10,15 @@ from tests.e2e.holder.test_fencing import Scene, cluster
 from tests.e2e.holder.test_former_volume import only_gamma_up
 from tests.support.attached import BY_FUSE, mount_point
 from tests.support.daemon import ROOT, wait_for
-from tests.support.listing import cluster_of, code_of, ctl, error_of, listed, wait_all_up, wait_healthy
+from tests.support.listing import (
+    cluster_of,
+    code_of,
+    ctl,
+    error_of,
+    listed,
+    wait_all_up,
+    wait_healthy,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
