@@ -46,17 +46,19 @@ class Condemned:
             ranges = wider if len(wider) <= RANGES_MAX else ranges
         self._set(ranges)
 
-    def release(self, offset: int, length: int, size_bytes: int) -> None:
-        """Release the whole blocks of a range. The volume's last block may be short."""
+    def release(self, offset: int, length: int, size_bytes: int) -> list[Span]:
+        """Release the whole blocks of a range, and return them. The volume's last may be short."""
         start, end = _whole_blocks(offset, length, size_bytes)
         if start >= end or not overlapping(self.ranges, start, end):
-            return
+            return []
+        released = self.within(start, end - start)
         before = spans_within(self.ranges, 0, start)
         behind = spans_within(self.ranges, end, max(0, self.ranges[-1].end - end))
         left = [Difference(at, at + size, size) for at, size in before + behind]
         if len(left) > RANGES_MAX:
             left.remove(min(left, key=lambda each: each.differing_bytes))
         self._set(tuple(left))
+        return released
 
     def holds_back(self, offset: int, length: int) -> bool:
         """Return whether a change must wait for a commit, which stores the releases so far."""

@@ -17,7 +17,14 @@ from typing import Final
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.condemned import Condemned
-from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind, overlapping
+from repl.core.model.differences import (
+    BLOCK_BYTES,
+    Differences,
+    Span,
+    first_behind,
+    overlapping,
+    union,
+)
 from repl.core.model.guards import Guards
 
 EXTENT_SHIFT: Final = 20
@@ -132,12 +139,14 @@ class Coverage:
         #: The blocks that were covered when a change touched them, since the last snapshot. Such a
         #: block keeps its content until it is saved. None while no snapshot saves blocks.
         self._outgoing: Bitmap | None = None
+        #: The same for the blocks that were condemned, and so may have no digest.
+        self._outgoing_condemned = Condemned(())
 
     def on_change(self, offset: int, length: int) -> None:
         """Record that a range is about to change."""
         uncovered = self.uncovered
         if self.condemned.ranges:
-            self.release_condemned(offset, length)
+            self.release_for_change(offset, length)
         if not uncovered.all_in(offset, length):
             if self._outgoing is not None:
                 self._mark_outgoing(self._outgoing, offset, length)
@@ -148,13 +157,22 @@ class Coverage:
             self._tell_narrow(offset, length)
 
     def release_condemned(self, offset: int, length: int) -> None:
-        """Record that the whole blocks of a range are the data, or are about to become it."""
+        """Record that the whole blocks of a range are the data, also for the snapshots."""
         self.condemned.release(offset, length, self.uncovered.size_bytes)
+
+    def release_for_change(self, offset: int, length: int) -> None:
+        """Record that the whole blocks of a range are about to become the data.
+
+        For the snapshots, which save their present content, they stay condemned.
+        """
+        released = self.condemned.release(offset, length, self.uncovered.size_bytes)
+        if self._outgoing is not None:
+            self._outgoing_condemned.add(released)
 
     def on_changes(self, spans: list[Span]) -> None:
         """Like `on_change`, for many ranges at once."""
         for span in spans if self.condemned.ranges else ():
-            self.release_condemned(*span)
+            self.release_for_change(*span)
         were_covered = self.uncovered.mark_spans(spans)
         if self._outgoing is not None:
             self._outgoing.mark_spans(were_covered)
@@ -195,6 +213,7 @@ class Coverage:
 
     def on_repair(self, offset: int, length: int) -> None:
         """Record a change that no snapshot saves. The old digests then describe nothing."""
+        self.release_condemned(offset, length)
         self.on_change(offset, length)
         if self._outgoing is not None:
             shift = self._outgoing.block_shift
@@ -205,6 +224,7 @@ class Coverage:
         like = self.uncovered
         blank = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
         self._outgoing = blank if is_wanted else None
+        self._outgoing_condemned = Condemned(())
 
     @property
     def has_outgoing(self) -> bool:
@@ -213,9 +233,11 @@ class Coverage:
 
     @property
     def covers_any_unsaved(self) -> bool:
-        """Whether `has_outgoing`, and `covers_of_unsaved` may find a digest for some range."""
+        """Whether `has_outgoing`, and `covers_of_unsaved` may find a cover for some range."""
         if self._outgoing is None or not self.is_on:
             return False
+        if self.condemned.ranges or self._outgoing_condemned.ranges:
+            return True
         return bool(self._outgoing.count) or self.uncovered.count < self.uncovered.bits
 
     def covers_of_unsaved(self, offset: int, length: int) -> list[Cover]:
@@ -231,7 +253,7 @@ class Coverage:
             covered = set_blocks(self.uncovered, offset, size) ^ _all_blocks(size)
             if self._outgoing is not None:
                 covered |= set_blocks(self._outgoing, offset, size)
-            condemned = overlapping(self.condemned.ranges, offset, offset + size)
+            condemned = self.condemned_of_unsaved(offset, size)
             if covered or condemned:
                 extent = offset >> EXTENT_SHIFT
                 tabled = (extent,) if self.tabled.is_set(extent) else ()
@@ -240,6 +262,12 @@ class Coverage:
                 )
             offset += size
         return covers
+
+    def condemned_of_unsaved(self, offset: int, length: int) -> Differences:
+        """Return the ranges that meet a range, and are condemned unless the live delta has them."""
+        end = offset + length
+        outgoing = overlapping(self._outgoing_condemned.ranges, offset, end)
+        return union(overlapping(self.condemned.ranges, offset, end), outgoing)
 
     def cover_to_keep(self, extent: int) -> Cover:
         """Describe the digests that an extent's table must keep when it is written again.
@@ -276,7 +304,7 @@ class Coverage:
 
         The hole may itself be damage, so a digest may describe other content there.
         """
-        self.release_condemned(offset, length)
+        self.release_for_change(offset, length)
         if self.is_on:
             for span in spans_in(self.tabled, offset, length, True):
                 self.on_change(*span)

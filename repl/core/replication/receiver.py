@@ -455,7 +455,7 @@ class Receiver:
                 coverage.on_hole_zeroed(offset, length)
             else:
                 # The source has the data. If this replica has the same, no write follows.
-                coverage.release_condemned(offset, length)
+                coverage.release_for_change(offset, length)
             if kind is Type.ZERO and coverage.condemned.holds_back(offset, length):
                 self._hold_for_commit(job)
             else:

@@ -24,6 +24,7 @@ from nbdserver.wire.contexts import BASE_ALLOCATION
 from repl.api.snapshots import export_description
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.budget import Budget
+from repl.core.model.condemned import spans_within
 from repl.core.model.coverage import EXTENT_BYTES, Cover, Coverage, spans_in
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.snapshot_index import BACKUP, Snapshot, SnapshotIndex
@@ -259,7 +260,8 @@ def holes_to_check(
 def _doubtful(coverage: Coverage, offset: int, length: int) -> list[Span]:
     """Return the parts of a hole that may be damage."""
     tabled = spans_in(coverage.tabled, offset, length, True)
-    return joined(tabled + coverage.condemned.within(offset, length))
+    condemned = spans_within(coverage.condemned_of_unsaved(offset, length), offset, length)
+    return joined(tabled + condemned)
 
 
 def as_data(offset: int, extents: Extents, spans: list[Span]) -> list[tuple[int, int]]:

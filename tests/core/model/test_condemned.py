@@ -2,10 +2,13 @@
 
 from dataclasses import replace
 
+import pytest
+
 from repl.core.model import retirement
 from repl.core.model.condemned import RANGES_MAX, Condemned
+from repl.core.model.coverage import Coverage
 from repl.core.model.differences import BLOCK_BYTES, blocks_of
-from repl.core.model.record import VolumeRecord
+from repl.core.model.record import Bitmaps, VolumeRecord
 
 SIZE_BYTES = 1 << 30
 
@@ -54,3 +57,46 @@ def test_a_full_set_releases_the_middle_of_a_range() -> None:
 def test_a_replica_keeps_its_condemned_blocks_as_a_new_volume() -> None:
     record = replace(VolumeRecord(1, SIZE_BYTES), condemned=(0, BLOCK_BYTES))
     assert retirement.as_new_volume(record, 2, 3, 0).condemned == record.condemned
+
+
+def under_a_snapshot() -> Coverage:
+    """Return the coverage of a replica that has no digest, and whose first block is condemned."""
+    maps = Bitmaps.empty(SIZE_BYTES, ())
+    maps.uncovered.mark_all()
+    coverage = Coverage(maps.uncovered, maps.tabled, 7)
+    coverage.condemned.add([(0, BLOCK_BYTES)])
+    coverage.track_outgoing(True)
+    return coverage
+
+
+def is_condemned_for_a_save(coverage: Coverage) -> bool:
+    covers = coverage.covers_of_unsaved(0, BLOCK_BYTES) if coverage.covers_any_unsaved else []
+    return any(cover.condemned for cover in covers)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda coverage: coverage.on_change(0, BLOCK_BYTES),
+        lambda coverage: coverage.on_changes([(0, BLOCK_BYTES)]),
+        lambda coverage: coverage.on_hole_zeroed(0, BLOCK_BYTES),
+    ],
+    ids=["write", "batch", "trim"],
+)
+def test_a_block_that_a_change_releases_stays_condemned_for_its_save(change) -> None:
+    coverage = under_a_snapshot()
+    change(coverage)
+    assert is_condemned_for_a_save(coverage)
+
+
+def test_a_later_snapshot_shares_the_block_that_has_replaced_a_condemned_one() -> None:
+    coverage = under_a_snapshot()
+    coverage.on_change(0, BLOCK_BYTES)
+    coverage.track_outgoing(True)
+    assert not is_condemned_for_a_save(coverage)
+
+
+def test_a_snapshot_shares_a_condemned_block_that_was_repaired() -> None:
+    coverage = under_a_snapshot()
+    coverage.on_repair(0, BLOCK_BYTES)
+    assert not is_condemned_for_a_save(coverage)

@@ -18,7 +18,7 @@ from tests.e2e.snapshots.test_damage import new_store
 from tests.e2e.verify.test_damage import block_at, block_of, start_covered, switch, wait_covered
 from tests.e2e.verify.test_verify import UNSAMPLED, damage, verify
 from tests.support import libnbd
-from tests.support.daemon import MIB, Node, VolumeSpec
+from tests.support.daemon import MIB, ROOT, Node, VolumeSpec
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
 from tests.support.placed import Trio, wait_move
@@ -33,9 +33,9 @@ WITHOUT_DIGESTS = VolumeSpec("r0", SMALL_BYTES, ("digests = false",))
 HUGE = VolumeSpec("r0", 2 << 40)
 
 
-def block_on(node: Node) -> bytes | None:
+def block_on(node: Node, export: str = "r0") -> bytes | None:
     """Return what a client reads at `AT`, or None if the read fails."""
-    with contextlib.suppress(libnbd.load().Error), steps.connected(node) as handle:
+    with contextlib.suppress(libnbd.load().Error), steps.connected(node, export) as handle:
         return bytes(handle.pread(BLOCK, AT))
     return None
 
@@ -142,6 +142,26 @@ def test_a_lost_block_stays_unreadable_without_any_digest_until_it_is_overwritte
         assert block_on(pair.alpha) == written
 
 
+@pytest.mark.parametrize("change", ["write", "trim", "resync"])
+def test_a_snapshot_does_not_save_a_lost_block_without_a_digest_as_data(change: str) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        leave_out_a_block(pair)
+        remove_digests(pair)
+        pair.alpha.promote()
+        steps.create(pair.alpha, "before")
+        if change == "resync":
+            pair.beta.stop()
+        with steps.connected(pair.alpha) as handle:
+            if change == "trim":
+                handle.trim(BLOCK, AT)
+            else:
+                handle.pwrite(random.randbytes(BLOCK), AT)
+        if change == "resync":
+            pair.beta.start()
+            pair.wait_in_sync()
+        assert [block_on(node, "r0@before") for node in pair.nodes] == [None, None]
+
+
 def test_a_backup_does_not_take_a_lost_block_without_a_digest_for_a_hole(tmp_path: Path) -> None:
     with Pair.make((WITH_DIGESTS,)) as pair:
         pair.start_in_sync(primary=pair.alpha)
@@ -168,6 +188,22 @@ def test_a_write_is_readable_in_a_block_that_a_repair_of_release_0_5_has_accepte
         written = steps.write(pair.alpha, (AT, 512))[AT : AT + BLOCK]
         switch(pair, pair.beta)
         assert block_on(pair.beta) == written
+
+
+def test_the_step_after_an_upgrade_from_0_5_makes_a_loss_outlive_the_digests() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        for node in pair.nodes:
+            node.root = released_tree(RELEASE_0_5)
+        leave_out_a_block(pair)
+        for node in pair.nodes:
+            node.stop()
+            node.root = ROOT
+            node.start()
+            pair.wait_in_sync()
+        verify(pair.alpha, exit_status=10)
+        remove_digests(pair)
+        pair.beta.promote()
+        assert block_on(pair.beta) is None
 
 
 def test_without_digests_the_older_block_does_not_replace_the_lost_one() -> None:

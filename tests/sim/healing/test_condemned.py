@@ -1,5 +1,7 @@
 """A lost block stays unreadable without its digest, and until it is overwritten, but no longer."""
 
+from dataclasses import replace
+
 import pytest
 
 from repl.core.model.verify_jobs import VerifyOrder
@@ -170,3 +172,20 @@ def test_a_repair_accepts_a_lost_block_that_has_no_digest(block_shift: int) -> N
         run_order(pair.scenario, [pair.primary], VerifyOrder(source=pair.primary.name))
         leave_the_target_alone(pair)
         assert not pair.fetch().lost
+
+
+@pytest.mark.parametrize("is_right", [False, True])
+def test_beside_a_leader_that_cannot_condemn_only_a_block_with_its_digest_is_released(
+    is_right: bool,
+) -> None:
+    with paired() as pair:
+        leader, other = pair.primary, pair.secondary
+        if not is_right:
+            pair.checker.plant(other, AT, 1)
+        other.turn(lambda: other.core.verification.digests.condemn(LOST))
+        for node in (leader, other):
+            peer = node.core.state.peers[pair.world.other(node).name]
+            peer.their_hello = replace(peer.their_hello, digests_level=0)
+        pair.checker.plant(leader, AT, 2)  # so that the verify examines the block
+        run_order(pair.scenario, [leader], VerifyOrder())
+        assert other.core.coverage.condemned.within(*LOST[0]) == ([] if is_right else LOST)
