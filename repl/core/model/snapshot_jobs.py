@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.coverage import Cover
+from repl.core.model.differences import Differences
 from repl.core.model.snapshot_index import Snapshot, SnapshotIndex
 
 #: (offset, length).
@@ -122,12 +123,15 @@ class Lend:
 class Sum:
     """Hash the next blocks, from `cursor` on, in which a snapshot differs from another.
 
-    The XOR of all steps' payloads depends only on the content of the two.
+    The XOR of all steps' payloads depends only on the content of the two, except in `listed`.
     """
 
     snapshot_id: int
     base_id: int
     cursor: int
+    #: The replicas may differ in these ranges, and so may their copies of the other snapshot. A
+    #: saved block there counts even if it equals that snapshot's.
+    listed: Differences = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ from typing import Any, Final
 from repl.core import wire
 from repl.core.growth.state import GrowthState
 from repl.core.model import snapshot_jobs as jobs
+from repl.core.model.differences import union
 from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_index import ANCHOR, BACKUP, DELETED_MAX, IMAGE, Snapshot
 from repl.core.model.snapshot_jobs import SnapshotResult
@@ -325,7 +326,7 @@ class Exchange:
         bytes_max = min(wire.PAYLOAD_BYTES_MAX, self._volume.link_load.piece_bytes(peer.name))
         work: jobs.Send | jobs.Lend | jobs.Sum = jobs.Send(*ids, cursor, bytes_max)
         if fields.has("sum_against"):
-            work = jobs.Sum(ids[0], fields.number("sum_against"), cursor)
+            work = self._sum_job(ids[0], fields.number("sum_against"), cursor)
             is_held = bool(index.find(ids[0])) and work.base_id not in index.doubted
         if fields.has("length"):
             work = jobs.Lend(ids[0], cursor, fields.number("length"))
@@ -658,7 +659,7 @@ class Exchange:
             while cursor is not None:
                 step = self.ask(peer, cursor, body) if is_remote else Awaited[SnapshotResult]()
                 if not is_remote:
-                    self._keeper.submit(jobs.Sum(snapshot.id, base.id, cursor), step.set)
+                    self._keeper.submit(self._sum_job(snapshot.id, base.id, cursor), step.set)
                 until_s = volume.now + ANSWER_S
                 yield lambda: step() or is_over() or volume.now > until_s  # noqa: B023
                 for damage in step.value.damaged if step() else ():
@@ -668,6 +669,10 @@ class Exchange:
                 difference ^= int.from_bytes(step.value.payload)
                 cursor = step.value.cursor
         total.set(difference)
+
+    def _sum_job(self, snapshot_id: int, base_id: int, cursor: int) -> jobs.Sum:
+        listed = union(self._volume.listed, self._volume.coverage.condemned.ranges)
+        return jobs.Sum(snapshot_id, base_id, cursor, listed)
 
     def _wanted(self) -> tuple[Peer, Snapshot] | None:
         """Return the node to fetch from next, and the snapshot. The peer comes first."""

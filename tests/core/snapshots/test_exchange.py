@@ -22,6 +22,7 @@ class Scene:
         peer = mock.Mock(is_extra=False, phase=Phase.ESTABLISHED, connection_number=1)
         self.volume = mock.Mock(now=0.0, peers={"beta": peer}, extra=None, third=None)
         self.volume.record.everything_suspect = False
+        self.volume.listed = self.volume.coverage.condemned.ranges = ()
         self.keeper = SimpleNamespace(
             index=SnapshotIndex(snapshots=SNAPSHOTS, doubted=(OLDER, NEWER)),
             submit=mock.Mock(),

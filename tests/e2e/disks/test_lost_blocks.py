@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from repl.api.commands import SnapshotList
 from tests.e2e.cluster.test_moves import begin_move
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.disks.test_disk_errors import has_failed
@@ -18,7 +19,7 @@ from tests.e2e.snapshots.test_damage import new_store
 from tests.e2e.verify.test_damage import block_at, block_of, start_covered, switch, wait_covered
 from tests.e2e.verify.test_verify import UNSAMPLED, damage, verify
 from tests.support import libnbd
-from tests.support.daemon import MIB, ROOT, Node, VolumeSpec
+from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
 from tests.support.placed import Trio, wait_move
@@ -160,6 +161,21 @@ def test_a_snapshot_does_not_save_a_lost_block_without_a_digest_as_data(change: 
             pair.beta.start()
             pair.wait_in_sync()
         assert [block_on(node, "r0@before") for node in pair.nodes] == [None, None]
+
+
+def test_a_full_resync_does_not_make_a_lost_block_readable_in_a_snapshot() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        leave_out_a_block(pair)
+        steps.create(pair.alpha, "before")
+        pair.beta.ctl_ok("resync", "r0", "--full", "--from", "alpha")
+        wait_for(lambda: pair.beta.events("FULL_RESYNC_COMPARED"), what="the resync ends")
+
+        def is_trusted() -> bool:
+            (listed,) = steps.run(pair.beta, SnapshotList())["snapshots"]
+            return listed["nodes"] == steps.BOTH and not listed.get("suspect_on")
+
+        wait_for(is_trusted, what="the snapshot is no longer suspect")
+        assert block_on(pair.beta, "r0@before") is None
 
 
 def test_a_backup_does_not_take_a_lost_block_without_a_digest_for_a_hole(tmp_path: Path) -> None:

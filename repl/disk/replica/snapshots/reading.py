@@ -12,7 +12,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.differences import Span
+from repl.core.model.differences import Differences, Span, overlapping
 from repl.core.model.snapshot_index import BACKUP, IMAGE, Snapshot
 from repl.core.model.snapshot_jobs import SnapshotResult
 from repl.core.wire import DIGEST_BYTES
@@ -183,7 +183,9 @@ def send(
     return payload, None
 
 
-def sum_up(area: Area, snapshot_id: int, base_id: int, cursor: int) -> SnapshotResult:
+def sum_up(
+    area: Area, snapshot_id: int, base_id: int, cursor: int, listed: Differences
+) -> SnapshotResult:
     """Return the result of a `Sum`. It names the snapshot in which it meets damage."""
     size_bytes = _held(area, snapshot_id)[1].size_bytes
     total, left = 0, CHECK_BYTES // BLOCK_BYTES
@@ -199,7 +201,7 @@ def sum_up(area: Area, snapshot_id: int, base_id: int, cursor: int) -> SnapshotR
                 )
         for at in range(0, length, BLOCK_BYTES):
             own, other = (data[at : at + BLOCK_BYTES] for data in both)
-            if own != other:
+            if own != other or overlapping(listed, offset + at, offset + at + 1):
                 total ^= int.from_bytes(digest_of((offset + at).to_bytes(8) + own))
         if not (left := left - step):
             return SnapshotResult(payload=total.to_bytes(DIGEST_BYTES), cursor=first + step)

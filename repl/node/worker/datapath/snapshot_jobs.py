@@ -345,7 +345,9 @@ class SnapshotJobs:
                 lent = reading.read(area, work.snapshot_id, work.offset, work.length, checker)
                 return SnapshotResult(payload=bytes(lent), unsaved=tuple(checker.seen))
             if isinstance(work, jobs.Sum):
-                return reading.sum_up(area, work.snapshot_id, work.base_id, work.cursor)
+                return reading.sum_up(
+                    area, work.snapshot_id, work.base_id, work.cursor, work.listed
+                )
             if isinstance(work, jobs.Check):
                 damaged, count_bytes, cursor = reading.check(area, work.cursor)
                 return SnapshotResult(
