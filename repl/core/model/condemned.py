@@ -21,7 +21,8 @@ from repl.core.model.differences import (
 )
 
 #: The volume record holds so many ranges. They are never joined, which would condemn good blocks.
-RANGES_MAX: Final = 128
+#: So one more must still be within the limit of `union`.
+RANGES_MAX: Final = 999
 
 
 class Condemned:

@@ -43,6 +43,10 @@ def test_a_write_to_a_part_of_an_accepted_block_waits_until_its_release_is_store
     assert condemned.holds_back(512, 512)
 
 
+def test_the_set_holds_the_ranges_of_a_disk_with_much_scattered_damage() -> None:
+    assert len(blocks_in(condemn(*[(2 * each, 1) for each in range(900)]))) == 900
+
+
 def test_a_full_set_condemns_no_block_between_its_ranges() -> None:
     condemned = condemn(*[(2 * each, 1) for each in range(RANGES_MAX + 1)])
     assert blocks_in(condemned) == set(range(0, 2 * RANGES_MAX, 2))

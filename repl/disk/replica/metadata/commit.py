@@ -11,6 +11,7 @@ unknown until the next load.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -54,6 +55,8 @@ from repl.disk.replica.stamp import Stamp
 WRITE_BYTES_MAX = 1 << 20
 #: The number of the one commit that opening a replica may make. The core's numbers are 0 or above.
 OPENING_COMMIT = -1
+#: A record that is too long for its slot keeps so many condemned ranges.
+_CONDEMNED_RANGES_KEPT = 128
 
 #: The id of each bitmap that belongs to no peer, and its title in a report.
 _MAPS = {
@@ -448,7 +451,8 @@ def _choose(file: MetadataFile, name: str, path: str) -> Choice:
 def _encode_record(superblock: Superblock) -> bytes:
     """Encode the record. If it is too long, drop the permit texts of older generations.
 
-    Those texts are only informational. Raises ReplError if the record still does not fit.
+    Those texts are only informational. If it is still too long, drop most condemned ranges, which
+    digests protect too. Raises ReplError if the record does not fit even then.
     """
     try:
         return encode_superblock(superblock)
@@ -456,6 +460,10 @@ def _encode_record(superblock: Superblock) -> bytes:
         record = superblock.body.facts
         short = (*record.lineage[:1], *(replace(entry, permit="") for entry in record.lineage[1:]))
     body = replace(superblock.body, facts=replace(record, lineage=short))
+    with contextlib.suppress(FormatError):
+        return encode_superblock(replace(superblock, body=body))
+    condemned = record.condemned[: 2 * _CONDEMNED_RANGES_KEPT]
+    body = replace(body, facts=body.facts.with_condemned(condemned))
     try:
         return encode_superblock(replace(superblock, body=body))
     except FormatError as error:

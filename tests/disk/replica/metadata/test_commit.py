@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from repl.core.model.condemned import RANGES_MAX
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import Bitmaps, PeerRecord
@@ -357,6 +358,15 @@ def test_a_history_too_long_for_its_words_loses_the_words_and_keeps_the_history(
     assert [entry.id for entry in loaded] == [entry.id for entry in lineage]
     assert loaded[0] == lineage[0]
     assert loaded[1] == replace(lineage[1], permit="")
+
+
+def test_many_condemned_ranges_make_room_for_a_long_history() -> None:
+    disk, metadata = new_disk()
+    lineage = tuple(generation(number, number) for number in range(250, 0, -1))
+    condemned = tuple((1 << 45) + 4096 * each for each in range(2 * RANGES_MAX))
+    carry(metadata, Commit(1, replace(OPEN, lineage=lineage, condemned=condemned)))
+    loaded = Metadata.load(disk, NAME).record
+    assert (len(loaded.lineage), loaded.condemned) == (250, condemned[:256])
 
 
 def test_a_history_too_long_altogether_is_refused_and_changes_nothing() -> None:
