@@ -487,3 +487,13 @@ def test_no_command_waits_for_a_node_on_which_another_volume_has_the_name():
     reports = {**view.reports, "b": replace(view.reports["b"], replicas={"v": other})}
     lags = effects.of_settings(replace(view, reports=reports), scene.volume, 0)
     assert [each.trouble for each in lags if each.node == "b"] == [clash]
+
+
+def test_a_volume_that_began_on_one_replica_is_not_adopted_while_any_node_is_silent():
+    scene = Scene("erased", "erased")
+    begun = replace(scene.volume, lacks_second=True)
+    others = {"b": Answer(), "elsewhere": None}
+    answers.require_adoptable(scene.view, scene.volume, "a", others, loses_data=False)
+    with pytest.raises(Refused) as raised:
+        answers.require_adoptable(scene.view, begun, "a", others, loses_data=False)
+    assert "elsewhere does not answer" in raised.value.why

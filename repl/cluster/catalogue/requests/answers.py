@@ -241,11 +241,16 @@ def require_adoptable(
         raise Refused(what, f"{primary} serves it", advice, code="OTHER_REPLICA_HAS_DATA")
     whys = []
     for other, answer in others.items():
-        if answer is None:
-            is_gone = view.state_of(other) is NodeState.REMOVED or other not in volume.named_nodes
-            whys += [] if is_gone else [f"{other} has a replica, and does not answer"]
-        elif answer.report is not None and not answer.is_blank:
-            whys.append(f"{other} has a replica that may hold data")
+        if answer is not None:
+            if answer.report is not None and not answer.is_blank:
+                whys.append(f"{other} has a replica that may hold data")
+        elif view.state_of(other) is NodeState.REMOVED:
+            continue
+        elif other in volume.named_nodes:
+            whys.append(f"{other} has a replica, and does not answer")
+        elif volume.lacks_second:
+            # The entry may be old, and the node that it names as the second need not know that.
+            whys.append(f"{other} does not answer, and may have got its second replica")
     whys += [
         f"{other} keeps a former replica (replctl list --deleted)"
         for other, kept in view.kept()

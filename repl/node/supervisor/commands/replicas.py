@@ -16,7 +16,8 @@ from repl.node.supervisor.commands.call import Call, handles
 async def _ask_others(call: Call) -> tuple[ClusterView, VolumeEntry, Answers, list[str]] | None:
     """Return the cluster, the entry, the answers and the warnings; None for a volume of the files.
 
-    Without etcd the stored entry may be old, so every node is asked.
+    Without etcd the stored entry may be old, so every node is asked. So it is for an entry that
+    lacks its second replica, which a restored etcd may have brought back.
     """
     participant, entry_id = call.participant, call.config.volumes[call.name].entry_id
     if participant is None or not entry_id:
@@ -27,7 +28,7 @@ async def _ask_others(call: Call) -> tuple[ClusterView, VolumeEntry, Answers, li
     if (entry := view.catalogue.volumes.get(entry_id)) is None:
         raise NoSuchThing(f"The cluster has deleted {call.name}.", "", "replctl list")
     nodes = list(entry.named_nodes)
-    if not has_etcd:
+    if not has_etcd or entry.lacks_second:
         nodes += [n for n in view.catalogue.nodes if view.state_of(n) is not NodeState.REMOVED]
     others = await participant.inquiry.answers(entry, sorted(set(nodes) - {participant.node}))
     if call.volumes.workers.get(call.name) is not worker:
