@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from repl.api.client import Client
+from repl.api.commands import Release
 from tests.e2e.holder.scene import attaching_nodes
 from tests.support.cluster import install_programs
 from tests.support.listing import ctl, wait_all_up, wait_listed
@@ -66,6 +68,11 @@ def running_site(count: int) -> Iterator[Site]:
         nodes.start()
         wait_all_up(nodes.all)
         yield Site(nodes)
+
+
+def end_hold(site: Site, disk: str) -> None:
+    """End alpha's hold under its guest, as the power loss of a degraded primary does."""
+    Client(str(site.nodes["alpha"].control)).run(Release(node="alpha"), disk)
 
 
 def refusal(action: Callable[..., object], *arguments: object, **options: object) -> PluginError:

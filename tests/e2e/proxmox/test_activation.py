@@ -9,10 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from repl.api.client import Client
-from repl.api.commands import Release
 from repl.attach.registry import Folder
-from tests.e2e.proxmox.scene import at_once, opened, read, refusal, write, write_to
+from tests.e2e.proxmox.scene import at_once, end_hold, opened, read, refusal, write, write_to
 from tests.support.daemon import MIB, wait_for
 
 pytestmark = [pytest.mark.timeout(600)]
@@ -59,11 +57,6 @@ def test_a_clone_that_was_never_flushed_starts_whole_on_another_node(site, alpha
 
 def digest_of(path):
     return hashlib.sha256(path.read_bytes()).hexdigest()
-
-
-def end_hold(site, disk):
-    """End alpha's hold under its guest, as the power loss of a degraded primary does."""
-    Client(str(site.nodes["alpha"].control)).run(Release(node="alpha"), disk)
 
 
 def test_a_guest_whose_hold_has_ended_cannot_migrate(site, alpha, guest, disk):

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import subprocess
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,10 @@ class PluginError(Exception):
         super().__init__(text)
         found = re.search(r"\[([A-Z_]+)\]$", text)
         self.code = found[1] if found else ""
+
+
+class TaskEnded(PluginError):
+    """The plugin has ended its process, which Proxmox cannot ignore."""
 
 
 @dataclass
@@ -55,6 +60,8 @@ class Storage:
     lock_folder: Path | None = None
     #: The process that stands for the host's init.
     host_pid: int = field(default_factory=os.getpid)
+    #: What calls the plugin: a "worker", a command ("cli"), or pvedaemon itself ("priv").
+    process: str = "worker"
 
     @property
     def config(self) -> dict[str, Any]:
@@ -72,6 +79,7 @@ class Storage:
         overtaken_by: str = "",
         overtakes_snapshot: bool = False,
         repetitions: int = 1,
+        then: Sequence[Sequence[Any]] = (),
     ) -> dict[str, Any]:
         """Call a method, and return the answer of `call.pl`. Raises PluginError.
 
@@ -84,6 +92,7 @@ class Storage:
         overtaken_by: the task resolves the path from `map_volume` to a device's number, which is
             the result. Another task then calls this method for the disk, without a snapshot.
         overtakes_snapshot: that task calls it for the same snapshot instead.
+        then: the task's further steps. Each is a method with its arguments, or a FIFO to wait at.
         """
         request = {
             "method": method,
@@ -106,6 +115,8 @@ class Storage:
             "api_version": self.api_version,
             "aborts_wait": int(aborts_wait),
             "repetitions": repetitions,
+            "then": then,
+            "process": self.process,
         }
         environment = dict(os.environ)
         if migrated_from:
@@ -121,6 +132,8 @@ class Storage:
         )
         # The plugin's own notes have this prefix. Any other line is a warning from Perl.
         strays = [line for line in done.stderr.splitlines() if not line.startswith("repl: ")]
+        if done.returncode == 1 and not strays:
+            raise TaskEnded(done.stderr.strip())
         assert not done.returncode and not strays, done.stderr
         answer: dict[str, Any] = json.loads(done.stdout)
         if "error" in answer:

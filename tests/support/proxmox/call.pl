@@ -41,6 +41,7 @@ sub as_argument ($value) {
 
 my $request = decode_json(trusted($text));
 $PVE::INotify::NODE = $request->{node};
+$PVE::RESTEnvironment::PROCESS = $request->{process};
 $PVE::Storage::Plugin::LOCK_PATH = $request->{lock_path};
 $PVE::Storage::Custom::Repl::Files::RECORDS_FOLDER = $request->{records_folder};
 $PVE::Cluster::HAS_QUORUM = $request->{has_quorum};
@@ -53,8 +54,11 @@ if (my $version = $request->{api_version}) {
 }
 
 # Proxmox has checked the storage's name, and so it is not tainted.
-my @arguments = map { ($_ // '') eq $request->{storage} ? $_ : as_argument($_) }
-    $request->{arguments}->@*;
+sub as_arguments (@values) {
+    return map { ($_ // '') eq $request->{storage} ? $_ : as_argument($_) } @values;
+}
+
+my @arguments = as_arguments($request->{arguments}->@*);
 
 # This is what a task does when a user stops it.
 local $SIG{INT} = sub { die "interrupted by signal\n" };
@@ -100,6 +104,17 @@ sub call_in_another_task ($method) {
     return;
 }
 
+# A step is a method with its arguments, or the path of a FIFO whose end the task waits for.
+sub take_step ($step) {
+    if (!ref $step) {
+        open(my $fifo, '<', $step) or die "$!\n";
+        return readline $fifo;
+    }
+    my ($method, @values) = $step->@*;
+    @arguments = as_arguments(@values);
+    return call($method);
+}
+
 my $method = $request->{method};
 my (@results, @seconds);
 my $has_succeeded = eval {
@@ -109,6 +124,7 @@ my $has_succeeded = eval {
         @results = call($method);
         push @seconds, time - $began_s;
     }
+    take_step($_) for $request->{then}->@*;
     if ($request->{frees_result}) {
         splice @arguments, 2, @arguments - 2, $results[0];
         call('free_image');

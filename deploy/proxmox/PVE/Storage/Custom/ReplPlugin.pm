@@ -20,6 +20,7 @@ use JSON ();
 use List::Util qw(any first max min uniq);
 
 use PVE::INotify;
+use PVE::Storage::Custom::Repl::Copies qw(confirm_copy forget_copy watch_copy);
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
 use PVE::Storage::Custom::Repl::Files
     qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
@@ -237,6 +238,7 @@ sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
 }
 
 sub volume_size_info ($class, $scfg, $storeid, $volname, $timeout = undef, @) {
+    confirm_copy("$storeid:$volname");
     my $listing = daemon($scfg)->get('cluster/owned', $timeout);
     my $size = disk_in($listing, $storeid, $volname)->{size_bytes};
     return wantarray ? ($size, 'raw', $size, undef) : $size;
@@ -423,6 +425,7 @@ sub free_image ($class, $storeid, $scfg, $volname, @) {
 }
 
 sub delete_disk ($daemon, $storeid, $volname) {
+    forget_copy("$storeid:$volname");
     my $disk = unless_code(['NO_SUCH_VOLUME'], sub { current_disk($daemon, $storeid, $volname) });
     return if !$disk;
 
@@ -465,6 +468,7 @@ sub await_copies ($daemon, $volume) {
 
 sub create_base ($class, $storeid, $scfg, $volname, @) {
     refuse_base($volname, 'converted again');
+    confirm_copy("$storeid:$volname");
     my (undef, $name) = $class->parse_volname($volname);
     my $base = $name =~ s/\Avm-/base-/r;
     my $daemon = daemon($scfg);
@@ -563,6 +567,7 @@ sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 }
 
 sub attach ($storeid, $scfg, $volname, $snapname, %options) {
+    confirm_copy("$storeid:$volname");
     my $daemon = daemon($scfg);
     my $attach = sub {
         my $disk = current_or_open_disk($daemon, $storeid, $volname);
@@ -573,11 +578,17 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
         my $name = with_snapshot(volume_of($disk), $snapname);
         pin($daemon, volume_of($disk), $name) if $options{is_pinned};
         $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
+        watch_copy($disk->{volid}, $daemon->device_path($name)) if !$snapname && is_new($disk);
         return $daemon->device_path($name);
     };
 
     # The daemon may complete a pending release after `acquire` has found that hold.
     return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $attach);
+}
+
+# Return whether this process has created the disk, under a name that Proxmox gives to a copy.
+sub is_new ($disk) {
+    return $disk->{kind} =~ /\Adisk-/ && ($creator_of{ $disk->{id} } // 0) == $$;
 }
 
 # While this process runs, no other task's deactivation removes the device of VOL or VOL@SNAPSHOT.
@@ -704,6 +715,7 @@ sub refuse_held ($disk, $why, @holds) {
 }
 
 sub deactivate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
+    confirm_copy("$storeid:$volname");
 
     # A parallel clone may be about to open the device, which keeps no other node out.
     return 1 if is_base($volname);
@@ -995,6 +1007,7 @@ sub volume_import ($class, $scfg, $storeid, $stream, $volname, $format, $snapsho
 
     my $fill = sub {
         receive_device($stream, $class->map_volume($storeid, $scfg, $made), $size_bytes);
+        forget_copy("$storeid:$made");
 
         # Only a detach that has finished has flushed the data.
         my $daemon = daemon($scfg);

@@ -1,0 +1,98 @@
+"""A task that copies data into its new disk, as a full clone, a move or an import does."""
+
+import contextlib
+import os
+import random
+import signal
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+
+from repl.attach.registry import Folder
+from tests.e2e.proxmox.scene import end_hold, opened
+from tests.support.daemon import MIB, wait_for
+from tests.support.proxmox import TaskEnded
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+DATA = random.Random(0).randbytes(4 * MIB)
+
+
+@pytest.fixture
+def disk(site):
+    """The name of a disk that does not exist yet."""
+    return f"vm-{site.new_guest()}-disk-0"
+
+
+@contextlib.contextmanager
+def copying(storage, disk, next_method="volume_size_info"):
+    """Have a task create and activate the disk, and call `next_method` after the block."""
+    fifo = storage.lock_folder / f"{disk}.fifo"
+    os.mkfifo(fifo)
+    names = [storage.name, storage.config]
+    next_names = names[::-1] if next_method == "volume_size_info" else names
+    steps = [["activate_volume", *names, disk], str(fifo), [next_method, *next_names, disk]]
+    creation = ("alloc_image", disk.split("-")[1], "raw", disk, len(DATA) // 1024)
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(storage.on_storage, *creation, then=steps)
+        with fifo.open("w"):
+            yield storage.path(disk)
+        task.result()
+
+
+def convert(site, device):
+    """Copy as Proxmox does, which is without a flush."""
+    image = site.nodes.folder / "source.raw"
+    image.write_bytes(DATA)
+    subprocess.run(["qemu-img", "convert", "-n", "-f", "raw", image, device], check=True)
+
+
+def test_a_task_goes_on_only_when_its_copy_no_longer_depends_on_its_node(site, alpha, disk):
+    with contextlib.ExitStack() as stack:
+        with copying(alpha, disk) as device:
+            # A reader, such as udev, prevents the write-back at the last close.
+            stack.enter_context(device.open("rb"))
+            convert(site, device)
+        Folder(site.nodes["alpha"].folder, disk).load().guardian.signal(signal.SIGKILL)
+    assert alpha.activate(disk).read_bytes() == DATA
+
+
+@pytest.mark.parametrize(
+    ("process", "next_method"),
+    [
+        ("worker", "volume_size_info"),
+        ("worker", "activate_volume"),
+        ("worker", "create_base"),
+        ("cli", "deactivate_volume"),
+    ],
+)
+def test_a_task_ends_if_its_copy_is_lost(site, alpha, disk, process, next_method):
+    def task():
+        with copying(replace(alpha, process=process), disk, next_method) as device:
+            convert(site, device)
+            end_hold(site, disk)
+
+    with pytest.raises(TaskEnded, match="WRITES_LOST"):
+        task()
+
+
+def test_a_live_move_is_recorded_although_its_disk_has_failed_since(site, alpha, disk):
+    with contextlib.ExitStack() as guest, copying(alpha, disk) as device:
+        guest.enter_context(opened(device))
+        end_hold(site, disk)
+        wait_for(lambda: not device.exists())
+
+
+@pytest.mark.parametrize("next_method", ["deactivate_volume", "free_image"])
+def test_the_task_itself_does_not_keep_its_disk_in_use(site, alpha, disk, next_method):
+    with copying(alpha, disk, next_method) as device:
+        convert(site, device)
+    assert not device.exists()
+
+
+def test_pvedaemon_does_not_keep_a_disk_open_that_it_has_created(alpha, disk):
+    with copying(replace(alpha, process="priv"), disk) as device:
+        alpha.deactivate(disk)
+        assert not device.exists()
