@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import enum
+import hashlib
 from collections.abc import Collection
 from dataclasses import dataclass
 
 from repl.cluster.catalogue.model.entries import VolumeEntry
-from repl.cluster.catalogue.model.groups import Forks, forks_of
+from repl.cluster.catalogue.model.groups import Forks, forks_of, mounts_of
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests.answers import Answer, Answers
@@ -73,6 +74,37 @@ def unrecorded_start(leader: VolumeEntry, problem: str) -> Hindrance:
     why = f"their first start with these volumes must be recorded, and it cannot be: {problem}"
     advice = Step("bring etcd back, and they start by themselves", "replctl failover status")
     return Hindrance(leader.name, Cause.FORKED, why, advice)
+
+
+@dataclass(frozen=True, slots=True)
+class Lineup:
+    """What a primary of the leader tells its secondary about the group."""
+
+    node: str
+    #: The counter of the leader's entry there.
+    counter: int
+    #: The `mounts_digest` of the other volumes that its `start` list mounts.
+    mounts: str
+
+
+def mounts_digest(names: Collection[str]) -> str:
+    """Return a digest of the volumes' names, which fits into a notice however many they are."""
+    return hashlib.sha256(" ".join(sorted(names)).encode()).hexdigest()
+
+
+def judge_lineup(
+    node: str, leader: VolumeEntry, names: Collection[str], last: Lineup
+) -> Hindrance | None:
+    """Return why a list that mounts `names` must not follow that of the last primary.
+
+    A node without etcd still replicates, so it can get the data of a list that it has never seen.
+    """
+    is_current = leader.counter >= last.counter and set(mounts_of(leader)) == set(names)
+    if is_current or mounts_digest(names) == last.mounts:
+        return None
+    why = f"{node} has an outdated `start` list, which mounts other volumes than {last.node} did"
+    advice = Step(f"let {node} reach etcd, which has the new list", "replctl status", node=node)
+    return Hindrance(leader.name, Cause.FOREIGN, why, advice)
 
 
 def judge_mounted(

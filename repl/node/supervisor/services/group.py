@@ -20,7 +20,7 @@ from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView
 from repl.cluster.catalogue.placement import handovers
 from repl.cluster.catalogue.requests import group_requests, group_start
 from repl.cluster.catalogue.requests.answers import Answer, Answers
-from repl.cluster.catalogue.requests.group_start import Cause, Hindrance, primary_in
+from repl.cluster.catalogue.requests.group_start import Cause, Hindrance, Lineup, primary_in
 from repl.messages.errors import Refused, ReplError
 from repl.node.tasks import Tasks, set_within
 
@@ -75,6 +75,8 @@ class Group:
     ) -> None:
         #: The volumes that the `start` list in effect mounts.
         self.names: list[str] = []
+        #: What the last primary on another node has told, until this node has caught up with it.
+        self.last_lineup: Lineup | None = None
         self._node = node
         self._worker = worker
         self._cluster = cluster
@@ -114,6 +116,21 @@ class Group:
         if not self._entry_id():
             return True
         return handovers.would_stay(self._cluster().view(), self._leader(), node)
+
+    def lineup(self) -> JsonObject | None:
+        """Return what this node tells its secondary, if it is a primary of the catalogue."""
+        if not self._entry_id() or self._worker.last_volume()["role"] != "primary":
+            return None
+        return {"counter": self._leader().counter, "mounts": group_start.mounts_digest(self.names)}
+
+    def outdated_list(self) -> Hindrance | None:
+        """Return why this node must not start its list, even one that mounts no other volume."""
+        if self.last_lineup is None or not self._entry_id():
+            return None
+        found = group_start.judge_lineup(self._node, self._leader(), self.names, self.last_lineup)
+        if found is None:
+            self.last_lineup = None
+        return found
 
     # Asking.
 
@@ -201,6 +218,8 @@ class Group:
 
     def lasting_hindrance(self) -> Hindrance | None:
         """Return the first hindrance that is more than a moment of a switch or a failover."""
+        if outdated := self.outdated_list():
+            return outdated
         for each in self.hindrances():
             sight = self._sights.get(each.volume)
             lasted_s = -math.inf if sight is None else sight.asked_s - sight.since_s

@@ -18,6 +18,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from repl.cluster.catalogue.requests.group_start import Hindrance
 from repl.config.services import ServiceSettings, other_mounts
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import local_device, programs
@@ -256,6 +257,11 @@ class Runner:
         return self._group.unreached_successor()
 
     @property
+    def outdated_list(self) -> Hindrance | None:
+        """Why this node's list must not follow that of the last primary, if so."""
+        return self._group.outdated_list()
+
+    @property
     def _is_waiting(self) -> bool:
         return self.error is not None and self.error.code == WAITING
 
@@ -489,6 +495,9 @@ class Runner:
 
     async def _is_group_ready(self) -> bool:
         """Wait briefly for the other volumes that are to be mounted. No service starts without."""
+        if outdated := self.outdated_list:
+            self._give_up(self.services[0], self._group.refusal(outdated))
+            return False
         due = [e for e in _other_mounts(self.services) if self.state_of(e) is not State.RUNNING]
         try:
             if due:

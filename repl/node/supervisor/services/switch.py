@@ -443,6 +443,9 @@ class Switch:
         status = await self._worker.await_volume()
         _refuse_unfit(status, self._site.node)
         _refuse_replaced(status, self._site.node)
+        if outdated := self._runner.outdated_list:
+            what = f"Cannot switch {self._volume} to {self._site.node}."
+            raise Refused(what, outdated.why, outdated.advice, code="SERVICE_UNAVAILABLE")
         if obstacles := await self._runner.check():
             error = obstacles[0]
             advice = error.advice.on(self._site.node)

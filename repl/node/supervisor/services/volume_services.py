@@ -19,6 +19,7 @@ from repl.api import commands
 from repl.api.declaration import Command, PeerCommand
 from repl.api.replicas import is_outside_pair
 from repl.api.schema import ProblemStatus, VolumeStatus
+from repl.cluster.catalogue.requests.group_start import Lineup
 from repl.config.services import ServiceSettings
 from repl.config.settings import Config, VolumeSettings
 from repl.core.failover.controller import HEAD_START_S
@@ -413,10 +414,13 @@ class VolumeServices:
 
     def _send_report(self, *, asks: bool) -> None:
         self._sent, self._sent_s = reports.report_of(self._runner, self._site), time.monotonic()
-        self._calls.report({**self._sent, "asks": asks})
+        self._calls.report({**self._sent, "asks": asks, "lineup": self.group.lineup()})
 
     def _on_report(self, fields: Message) -> None:
         self._theirs = reports.read_report(fields)
+        match fields.get("lineup"):
+            case {"counter": int(counter), "mounts": str(mounts)}:
+                self.group.last_lineup = Lineup(self._peer, counter, mounts)
         if fields.get("asks") is True:
             self._send_report(asks=False)
         self._on_change()
