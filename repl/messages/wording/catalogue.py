@@ -172,6 +172,12 @@ CODES = {
         ),
         remedy="Correct the service on both nodes, and add it again.",
     ),
+    "SERVICES_KEPT": Code(
+        error="A changed service has failed. The former list was not put back, because it mounts "
+        "other volumes than those on which a program has already run.",
+        remedy="Correct the service, or take it out of the list. Before you go back to the former "
+        "volumes, give them what the program has written.",
+    ),
     "ORDER_UNCERTAIN": Code(
         error="The answer to a change of the catalogue was lost, so the change may or may not be "
         "recorded.",

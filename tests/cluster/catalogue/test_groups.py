@@ -13,6 +13,7 @@ from repl.cluster.catalogue.requests import group_requests, group_start, orders
 from repl.cluster.catalogue.requests.answers import Answer
 from repl.cluster.catalogue.requests.group_start import Cause
 from repl.config.redaction import without_secrets
+from repl.config.services import parse_service
 from repl.messages.errors import ReplError
 from tests.cluster.catalogue.three import GIB, Cluster
 from tests.support.replica_reports import changed_report
@@ -209,3 +210,25 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
     assert cause_of(cluster, {"b": Answer(secondary), "c": None}) is Cause.UNSERVED
     connected = Answer(replace(secondary, is_peer_primary=True))
     assert cause_of(cluster, {"b": connected, "c": None}) is Cause.UNREACHABLE
+
+
+@pytest.mark.parametrize(
+    ("former", "running", "failing", "may_return"),
+    [
+        ("db app", "db wal app", "ip", False),
+        ("db wal app", "db new app", "ip", False),
+        ("db wal app", "db app", "ip", False),
+        ("db wal app", "db new", "app", True),
+        ("db wal app", "db wal app", "ip", True),
+        ("db app", "db app wal other", "ip", True),
+        ("db", "db wal app", "ip", True),
+    ],
+)
+def test_a_former_list_starts_no_program_on_other_volumes(former, running, failing, may_return):
+    entries = {"db": "mount:/db", "app": "unit:app", "other": "unit:other", "ip": "ip:10.0.0.9/24"}
+    entries |= {name: {"service": "mount:/wal", "volume": name} for name in ("wal", "new")}
+    old, new = (
+        [parse_service(entries[word]) for word in words.split()]
+        for words in (former, f"{running} {failing}")
+    )
+    assert group_start.may_return(old, new, len(new) - 1) is may_return

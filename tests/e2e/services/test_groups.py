@@ -488,3 +488,16 @@ def test_the_services_of_a_salvaged_leader_wait_for_an_operator(service):
     restore = ("backup", "restore", store, backup, "--volume", "data", "--if-lost", "--salvage")
     assert alpha.ctl(*restore).returncode == 10
     service.wait_state(alpha, "waiting")
+
+
+def test_a_failed_change_puts_no_volume_back_that_the_application_has_run_without(service):
+    alpha = service.alpha
+    for node in service.lab.nodes:
+        program = node.folder / "etc/repl/commands/late"
+        program.write_text('#!/bin/sh\ntest "$1" != start\n')
+        program.chmod(0o755)
+    alpha.ctl_ok("clone", "wal", "new")
+    new = WAL.replace('"wal"', '"new"')
+    start = f'start=["mount:/srv/db", {new}, {APP}, "command:/etc/repl/commands/late"]'
+    assert refusal(alpha, "set", "data", start)["code"] == "SERVICES_KEPT"
+    assert listed(alpha, "data")["group"]["mounted"] == ["new"]

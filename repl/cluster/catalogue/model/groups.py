@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Final
 
 from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
@@ -14,6 +15,8 @@ from repl.config.services import other_mounts
 
 #: By the id of a volume's entry: a fork of its data, as `repl.api.groups.fork_of` names it.
 Forks = Mapping[int, str]
+#: The code of a failed trial whose list stays, because a program has used its volumes.
+KEPT: Final = "SERVICES_KEPT"
 
 
 def mounts_of(volume: VolumeEntry) -> dict[str, str]:

@@ -126,10 +126,11 @@ def with_facts(volume: VolumeEntry, primary: Primary) -> VolumeEntry | None:
     if (recorded := groups.with_forks(volume, primary.forks)) != volume:
         return recorded
     if volume.trial is not None and isinstance(primary.trial, Trouble):
-        former = keys.with_services(volume, volume.trial.former)
+        if primary.trial.code != groups.KEPT:
+            volume = keys.with_services(volume, volume.trial.former)
         # The stored format of an entry has only the text of the advice.
         rejection = replace(primary.trial, next_steps=())
-        return groups.without_unmounted(replace(former, trial=None, rejection=rejection))
+        return groups.without_unmounted(replace(volume, trial=None, rejection=rejection))
     if volume.trial is not None and primary.trial:
         return groups.without_unmounted(replace(volume, trial=None))
     if primary.report.size_bytes > volume.size_bytes:

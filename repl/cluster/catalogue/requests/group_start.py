@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import enum
 import hashlib
-from collections.abc import Collection
+import itertools
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from repl.cluster.catalogue.model.entries import VolumeEntry
@@ -12,6 +13,7 @@ from repl.cluster.catalogue.model.groups import Forks, forks_of, mounts_of
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests.answers import Answer, Answers
+from repl.config.services import ServiceSettings, other_mounts
 from repl.messages.steps import Step, Steps
 
 
@@ -130,6 +132,24 @@ def judge_mounted(
         why = f"{name} is in use: {answer.report.use.user}"
         return Hindrance(name, Cause.FOREIGN, why, "unmount or detach it, and stop its clients")
     return judge_fork(leader, other, answer.fork, accepted)
+
+
+def may_return(
+    former: Sequence[ServiceSettings], new: Sequence[ServiceSettings], running_count: int
+) -> bool:
+    """Return whether `former` may replace a list on trial, whose first services run.
+
+    A program that has written to one set of volumes must not start again on another.
+    """
+    if set(other_mounts(former)) == set(other_mounts(new)):
+        return True
+    pairs = zip(former, new, strict=False)
+    same = len(list(itertools.takewhile(lambda pair: pair[0].runs_like(pair[1]), pairs)))
+    return not (_has_program(new[same:running_count]) and _has_program(former[same:]))
+
+
+def _has_program(services: Sequence[ServiceSettings]) -> bool:
+    return any(each.kind in ("unit", "command") for each in services)
 
 
 def successors(primary: str, answer: Answer) -> set[str]:

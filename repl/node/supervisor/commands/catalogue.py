@@ -423,6 +423,17 @@ async def _settle(
     of_services = [each for each in changes if each.startswith("start")]
     wanted = keys.edited(entry.name, current.settings, of_services).get("start")
     is_settled = all(map(ordering.is_stuck, lags))
+    if current.rejection and current.rejection.code == groups.KEPT and entry.trial is not None:
+        raise Refused(
+            f"A new service of {entry.name} has failed. The new `start` list stays, because a "
+            "program has already run on its volumes.",
+            current.rejection.why,
+            Advice(
+                current.rejection.advice or "correct that",
+                Step("to see whether they run now", f"replctl status {entry.name}"),
+            ),
+            code="SERVICES_KEPT",
+        )
     if current.rejection and is_settled and wanted != current.settings.get("start"):
         has_more = len(of_services) < len(changes)
         rest = "Its other settings have changed." if has_more else "Nothing has changed."

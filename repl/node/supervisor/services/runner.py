@@ -6,7 +6,7 @@ knows nothing of the peer.
 
 No failure is final. A primary repeats a failed start, any node repeats a failed stop, and a
 secondary forgets its failed start so that the volume can come back. Each has its `Backoff`.
-Only a list that is on trial is given up: the former one then returns.
+Only a list that is on trial is given up: the former one then returns, unless `may_return` objects.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from repl.cluster.catalogue.requests.group_start import Hindrance
+from repl.cluster.catalogue.model.groups import KEPT
+from repl.cluster.catalogue.requests.group_start import Hindrance, may_return
 from repl.config.services import ServiceSettings, other_mounts
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import local_device, programs
@@ -334,6 +335,11 @@ class Runner:
             return False
         if error.code == "UNFORMATTED" and not former:
             return False  # no other service waits for the operator's mkfs
+        running = [each for each in self.services if self.state_of(each) is State.RUNNING]
+        if not may_return(former, self._ordered, len(running)):
+            why = f"{error.what.rstrip('.')}: {error.why}"
+            self.trial_outcome = ReplError(error.what, why, error.advice, code=KEPT)
+            return False
         self.trial_outcome = error
         text = f"{service.name} is taken out again: {error.why}"
         self._emit("SERVICE_REJECTED", text, service=service.name, error=error.code)

@@ -158,7 +158,7 @@ class VolumeServices:
 
     @property
     def trial_outcome(self) -> ReplError | bool:
-        """True once the services on trial run, or the error for which they were taken out."""
+        """True once the services on trial run, or the error that has ended their trial."""
         return self._runner.trial_outcome
 
     @property
