@@ -23,6 +23,18 @@ def start_step(volume: VolumeStatus) -> Step:
     return Step(words, f"replctl services start {volume['name']}")
 
 
+def promotion_warning(volume: VolumeStatus) -> str:
+    """Return what a forced promotion of this volume means for its group, or ""."""
+    if (group := volume.get("group")) is None:
+        return ""
+    name, leader = volume["name"], group["leader"]
+    others = " and ".join(each for each in (leader, *group["mounted"]) if each != name)
+    return (
+        f"The service that uses {name} also uses {others}. If it waits, check that these "
+        f"volumes still fit together before you run `replctl services start {leader}`."
+    )
+
+
 def overwrite_warnings(volume: VolumeStatus) -> tuple[str, ...]:
     """Return what to know before this volume alone is rolled back, or restored in place."""
     if (group := volume.get("group")) is None:

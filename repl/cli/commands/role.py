@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from repl.api.commands import Continue, Demote, Promote
+from repl.api.groups import promotion_warning
 from repl.api.replicas import other_replicas, swapped_out, third_of
 from repl.api.schema import PeerStatus, VolumeStatus, conform
 from repl.api.status import failover_blockers, is_worker_silent, read_volume
@@ -91,6 +92,9 @@ def promote(
     )
     reply = session.client.run(promotion, volume)
     _done(session, reply, f"{volume} is primary on this node")
+    is_forced = peer_dead is not None or lose_data is not None
+    if is_forced and (warning := promotion_warning(_known_volume(session, volume))):
+        write_words(f"Warning: {warning}")
 
 
 @click.command()

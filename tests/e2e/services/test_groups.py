@@ -170,7 +170,7 @@ def test_the_services_wait_for_a_primary_and_after_a_forced_promotion_for_an_ope
     assert beta.volume("data")["health"]["level"] == "critical"
     assert not beta.volume("data")["fitness"]["ailments"]
 
-    gamma.ctl_ok("promote", "wal", "--peer-dead", "alpha")
+    assert "also uses data" in gamma.ctl("promote", "wal", "--peer-dead", "alpha").stderr
     advice = "replctl services start data"
     wait_for(lambda: advice in beta.volume("data")["services"]["error"]["next"], DEADLINE_S)
     beta.kill()
