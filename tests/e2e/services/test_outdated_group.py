@@ -50,3 +50,11 @@ def test_a_forced_promotion_starts_nothing_of_the_outdated_list(service):
     service.lab.mend()
     wait_for(lambda: ctl(beta, "services", "start", "data"), DEADLINE_S, "beta has the new list")
     service.commit_on(beta)
+
+
+def test_no_backup_leaves_the_new_volume_out(service):
+    store = str(service.lab.folder / "store")
+    service.alpha.ctl_ok("backup", "init", store, "--no-key")
+    assert (
+        "outdated `start` list" in refusal(service.beta, "backup", "create", "data", store)["why"]
+    )

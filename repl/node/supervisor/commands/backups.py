@@ -31,7 +31,7 @@ from repl.api.replicas import is_follower
 from repl.cluster.catalogue.model import groups
 from repl.config.backups import StoreSettings
 from repl.config.key_index import PLACED_KEYS
-from repl.messages.errors import NoSuchThing, ReplError, TimedOut, UsageError
+from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut, UsageError
 from repl.node.supervisor.backups import child
 from repl.node.supervisor.commands import primary
 from repl.node.supervisor.commands.call import Call, handles
@@ -142,6 +142,10 @@ async def look_now(call: Call, _command: BackupDue) -> JsonObject:
 
 @handles(BackupTable)
 async def show_table(call: Call, _command: BackupTable) -> JsonObject:
+    # The settings decide which volumes a backup covers.
+    if outdated := call.lifecycle.services.group.outdated_list():
+        what = f"{call.config.node.name} cannot back {call.name} up."
+        raise Refused(what, outdated.why, outdated.advice, code="CATALOGUE_UNAVAILABLE")
     entry_id = call.volumes[call.name].settings.entry_id
     catalogue = call.participant.copy.catalogue if call.participant else None
     entry = catalogue.volumes.get(entry_id) if catalogue else None
