@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from typing import Final
 
 from nbdserver.linux.shortage import lacks_resources
 from repl.core.model.outbox import Commit
@@ -24,6 +25,10 @@ from repl.disk.replica.stamp import BackingKind, Stamp, difference
 from repl.disk.undo.file import folder_of
 from repl.messages.errors import ReplError
 from repl.system.files import exists, is_taken
+
+#: Is in the name under which a removed volume's files lie, once another volume has its name.
+#: No volume's name can have it.
+ASIDE: Final = "~"
 
 
 def take_metadata(state_dir: str, name: str, backing: Backing) -> str:
@@ -57,6 +62,11 @@ def other_owner(state_dir: str, name: str, path: str) -> str:
     return "" if name in matches else min(matches, default="")
 
 
+def is_made_for(state_dir: str, name: str, path: str) -> bool:
+    """Return whether the metadata of `name` was made for this backing. Raises OSError."""
+    return exists(path) and name in _made_for(state_dir, stamp_of(path), path)
+
+
 def store_name(file: metafile.DiskMetadataFile, former: str, name: str) -> None:
     """Durably replace the volume's name inside locked metadata. Raises OSError and ReplError."""
     metadata = Metadata.load(file, former, file.path).metadata
@@ -66,7 +76,15 @@ def store_name(file: metafile.DiskMetadataFile, former: str, name: str) -> None:
 
 def _made_for(state_dir: str, stamp: Stamp, path: str) -> dict[str, Body]:
     bodies = _bodies(state_dir)
-    return {name: body for name, body in bodies.items() if _is_made_for(body, stamp, path)}
+    # A volume that has only got another backing goes on. Its id must not get a second name, because
+    # its backups and its failover record go by the id.
+    in_use = {body.facts.volume_id for name, body in bodies.items() if ASIDE not in name}
+    return {
+        name: body
+        for name, body in bodies.items()
+        if _is_made_for(body, stamp, path)
+        and not (ASIDE in name and body.facts.volume_id in in_use)
+    }
 
 
 def _bodies(state_dir: str) -> dict[str, Body]:

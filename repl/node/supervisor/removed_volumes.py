@@ -18,10 +18,10 @@ from typing import Final
 from repl.config.settings import VolumeSettings
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.open import ReplicaFiles, open_replica
-from repl.disk.replica.renaming import other_owner
+from repl.disk.replica.renaming import is_made_for, other_owner
 from repl.messages.errors import ReplError
 from repl.messages.settings import restart
-from repl.node.supervisor.wastebasket import door
+from repl.node.supervisor.wastebasket import door, files
 from repl.system.files import exists, is_taken
 
 MARKER_VERSION: Final = 1
@@ -58,8 +58,9 @@ def free_name(
     volume: VolumeSettings,
     is_new: bool = False,
     configured: Iterable[VolumeSettings] = (),
+    node: str = "",
 ) -> str:
-    """Retire a removed volume's metadata, unless `volume` or a `configured` one has its backing.
+    """Set a removed volume's files aside, unless `volume` or a `configured` one has its backing.
 
     is_new: an operator has declared the volume to be new, so no marker is needed.
     Returns a note for the operator. Raises OSError and ReplError.
@@ -67,9 +68,10 @@ def free_name(
     name, note, marker = volume.name, "", _marker(state_dir, volume.name)
     try:
         expected = _marker_text(state_dir, name)
-        is_removed = is_new or marker.read_bytes() == expected
+        is_marked = marker.read_bytes() == expected
     except FileNotFoundError:
-        is_removed = False
+        is_marked = False
+    is_removed = is_marked or (is_new and exists(metafile.metadata_path(state_dir, name)))
     if is_removed and (successor := _successor(state_dir, name, configured)):
         note = (
             f"{successor} has the backing of the former {name}, whose metadata stays for it. "
@@ -79,10 +81,22 @@ def free_name(
         file = metafile.open_locked(metafile.metadata_path(state_dir, name), name)
         if file is not None:
             with contextlib.closing(file):
-                note = f"The metadata of the former {name} is now {file.retire()}."
+                is_of_files = is_marked or not volume.entry_id
+                if is_of_files and not is_made_for(state_dir, name, volume.backing):
+                    note = _set_aside(state_dir, volume, node)
+                else:
+                    note = f"The metadata of the former {name} is now {file.retire()}."
     with contextlib.suppress(FileNotFoundError):
         marker.unlink()
     return note
+
+
+def _set_aside(state_dir: str, volume: VolumeSettings, node: str) -> str:
+    alias = files.set_aside(state_dir, node, {"snapshot_dir": volume.snapshot_dir}, volume.name)
+    return (
+        f"The metadata of the former {volume.name} is now "
+        f"{metafile.metadata_path(state_dir, alias)}. Its snapshots stay under that name too."
+    )
 
 
 def _successor(state_dir: str, name: str, configured: Iterable[VolumeSettings]) -> str:

@@ -151,7 +151,8 @@ class SupervisedVolumes:
 
     async def _free_name(self, config: Config, volume: VolumeSettings, *, is_new: bool) -> str:
         configured = tuple(config.volumes.values())
-        return await self._in_state_dir(removed_volumes.free_name, volume, is_new, configured)
+        free_name = removed_volumes.free_name
+        return await self._in_state_dir(free_name, volume, is_new, configured, self._node)
 
     async def stop_services(self) -> None:
         """Stop the services, and sync the devices that were attached by hand."""

@@ -72,3 +72,40 @@ def test_the_backups_follow_their_volume_through_a_swap(pair):
     expected = {of_a: "b", of_b: "a", back_up("a"): "a", back_up("b"): "b"}
     listed = ctl(alpha, "backup", "list", store)["backups"]
     assert {each["id"]: each["volume"] for each in listed} == expected
+
+
+def replace_a(pair):
+    """Remove `a`, and give its name to a new volume that takes a snapshot."""
+    for backings in ({"b": "b"}, {"a": "new", "b": "b"}):
+        for node in pair.nodes:
+            reload(node, **backings)
+    pair.wait_in_sync("a")
+    pair.alpha.promote("a")
+    ctl(pair.alpha, "snapshot", "create", "a", "of-new")
+    ctl(pair.alpha, "demote", "a")
+
+
+def test_a_removed_volume_keeps_its_snapshots_while_another_has_its_name(pair):
+    replace_a(pair)
+    for node in pair.nodes:
+        reload(node, a="new", old="a", b="b")
+    pair.wait_in_sync("old")
+    assert [snapshots(pair.alpha, name) for name in ("old", "a")] == [["of-a"], ["of-new"]]
+
+
+def test_a_removed_volume_gets_its_name_back_with_its_snapshots(pair):
+    replace_a(pair)
+    for backings in ({"b": "b"}, {"a": "a", "b": "b"}):
+        for node in pair.nodes:
+            reload(node, **backings)
+    assert snapshots(pair.alpha, "a") == ["of-a"]
+
+
+def test_a_replaced_backing_does_not_return_as_a_twin_of_its_volume(pair):
+    beta = pair.beta
+    reload(beta, b="b")
+    reload(beta, a="new", b="b")
+    pair.wait_in_sync("a")
+    reload(beta, a="new", old="a", b="b")
+    assert beta.wait_closed("old")["problem"]["code"] == "BACKING_UNKNOWN"
+    ctl(beta, "volume", "adopt", "old")

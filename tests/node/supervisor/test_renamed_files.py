@@ -111,7 +111,7 @@ def test_the_metadata_that_a_removed_volume_has_left_under_the_new_name_is_kept(
         pass
     rename_files(machine.node, "db", RENAMED)
     machine.assert_has("shop", 7)
-    assert list(machine.state.glob("volumes/shop.meta.retired-*"))
+    assert list(machine.state.glob("volumes/shop~*.meta"))
 
 
 def test_nothing_moves_while_a_worker_has_the_replica_open(machine):

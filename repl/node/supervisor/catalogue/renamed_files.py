@@ -40,12 +40,12 @@ def rename_files(node: NodeSettings, former: str, volume: VolumeEntry) -> None:
         if not is_own:
             return
         _forget_armings(node, former, name)
+        if exists(new_path):  # a volume of the files has left it
+            files.set_aside(state_dir, node.name, volume.settings, name)
         files.move_files(state_dir, node.name, volume.settings, former, name)
         files.rename(str(memory.path_of(state_dir, former)), str(memory.path_of(state_dir, name)))
         if stored_name:
             store_name(file, stored_name, name)
-        if exists(new_path):  # a volume of the files has left it
-            files.rename(new_path, metafile.retired_path(new_path))
         files.rename(old_path, new_path)
 
 

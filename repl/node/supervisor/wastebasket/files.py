@@ -41,6 +41,7 @@ from repl.disk.replica.digests import digests_path
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT, read_body
 from repl.disk.replica.open import ReplicaFiles, adopt_replica, open_replica
+from repl.disk.replica.renaming import ASIDE
 from repl.disk.replica.snapshots import directories
 from repl.disk.replica.snapshots.records import read_index
 from repl.disk.undo.file import folder_of as undo_folder_of
@@ -233,6 +234,17 @@ def move_files(state_dir: str, node: str, settings: Mapping[str, Any], old: str,
     rename(source, target)
 
 
+def set_aside(state_dir: str, node: str, settings: Mapping[str, Any], name: str) -> str:
+    """Give the files of a removed volume a name that no volume can have, and return it.
+
+    The next volume of its name would delete its snapshots. A volume with its backing takes it over.
+    """
+    alias = f"{name}{ASIDE}{secrets.token_hex(4)}"
+    move_files(state_dir, node, settings, name, alias)
+    rename(metafile.metadata_path(state_dir, name), metafile.metadata_path(state_dir, alias))
+    return alias
+
+
 # Reading.
 
 
@@ -400,11 +412,11 @@ def bring_back(state_dir: str, node: str, kept_id: int, entry: VolumeEntry) -> b
         if not exists(replica.backing):
             os.stat(kept.backing)  # its disk may not be mounted
         rename(kept.backing, replica.backing)
+        if exists(new):  # a volume of the files has left it
+            set_aside(state_dir, node, kept.settings, entry.name)
         move_files(state_dir, node, kept.settings, alias_of(kept), entry.name)
         _give_identity(folder, kept.name, replica.backing, entry)
         metafile.make_volumes_dir(state_dir)
-        if exists(new):  # a volume of the files has left it
-            rename(new, metafile.retired_path(new))
     rename(old, new)
     shutil.rmtree(folder)
     return True
