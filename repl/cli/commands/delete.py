@@ -22,7 +22,7 @@ from repl.cli.output import Session, pass_session, write_words
 from repl.cluster.catalogue.requests.preview import Preview, describe
 from repl.messages import units
 from repl.messages.errors import ReplError
-from repl.messages.refusals import live_volume_refusal
+from repl.messages.refusals import live_volume_refusal, shared_name_refusal
 from repl.messages.sanitize import one_line
 
 _id_option = click.option(
@@ -134,7 +134,9 @@ class _Deletion:
 
 def _live_volume(cluster: Reply, name: str, volume_id: str | None) -> Reply | None:
     """Return the catalogue's volume of this name, unless `volume_id` is another one's."""
-    named = (each for each in cluster["volumes"] if each["name"] == name and each["id"])
+    named = [each for each in cluster["volumes"] if each["name"] == name and each["id"]]
+    if volume_id is None and len(named) > 1:
+        raise shared_name_refusal(name, {each["id"]: each["nodes"] for each in named})
     return next((each for each in named if volume_id in (None, each["id"])), None)
 
 

@@ -22,8 +22,10 @@ CODES = {
         remedy="Run `replctl import VOL`, or edit the files of both nodes.",
     ),
     "NAME_IN_BOTH": Code(
-        error="The catalogue and a node's files have a volume of the same name.",
-        remedy="Remove the table from the files and reload, or run `replctl delete VOL`.",
+        error="A volume of the catalogue has the same name as another, or as one of a node's "
+        "files.",
+        remedy="If both are in the catalogue, follow `replctl list VOL`. Otherwise remove the "
+        "table from the files and reload, or run `replctl delete VOL`.",
     ),
     "FORMER_VOLUME": Code(
         error="This node still has a deleted or renamed volume whose name another one has by now.",

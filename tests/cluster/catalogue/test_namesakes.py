@@ -191,3 +191,10 @@ def test_a_namesake_in_the_catalogue_does_not_pass_for_an_imported_volume():
 def test_a_repeated_import_finds_its_volume():
     replica = PlacedReplica("b", 1, "/srv/db.img", is_imported=True)
     assert import_beside((replica,)).id == REAL.id
+
+
+def test_a_name_of_two_live_volumes_is_not_enough_to_delete_one():
+    view, _inventories = cluster([], entries=[REAL, OTHER])
+    refusal = refusal_of(lambda: orders.to_delete(view, "db", 0, must_be_unique=False))
+    assert refusal.code == "NAME_IN_BOTH"
+    assert orders.to_delete(view, "db", OTHER.id, must_be_unique=False) == OTHER

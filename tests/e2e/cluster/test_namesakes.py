@@ -13,7 +13,7 @@ from tests.e2e.cluster.test_lost_disks import (
 )
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB, wait_for
-from tests.support.listing import code_of, ctl
+from tests.support.listing import cluster_of, code_of, ctl, listed, wait_healthy
 
 pytestmark = pytest.mark.slow
 
@@ -180,3 +180,32 @@ def test_restore_all_knows_a_restored_volume_under_another_name(tmp_path, steps)
         assert not any(read(nodes, "db"))
         ctl(primary_of(nodes, "db"), *restore_all, *backup_ids(alpha))
         assert read(nodes, "db") == content
+
+
+def test_two_volumes_with_one_name_are_reported_and_parted_without_a_loss(tmp_path):
+    with cluster(tmp_path / "store", 4) as nodes:
+        alpha, beta, gamma, delta = nodes
+        for node in (gamma, delta):
+            node.stop()
+        create(nodes, "db")
+        content = write(nodes, "db")
+        for node in (alpha, beta):
+            node.stop()
+        nodes.voters.kill()
+        nodes.voters.wipe()
+        nodes.start(gamma, delta)
+        creation = ("create", "db", "4MiB", "--nodes", "gamma,delta")
+        wait_for(lambda: gamma.ctl(*creation).returncode == 0, what="the name is taken again")
+        nodes.start(alpha, beta)
+
+        def are_reported():
+            volumes = cluster_of(gamma)["volumes"]
+            return [each["in_sync"] and "rename db" in each["next"] for each in volumes] == [1, 1]
+
+        wait_for(are_reported)
+        assert code_of(gamma, "delete", "db", "--purge", "--confirm", "db") == "NAME_IN_BOTH"
+        wait_for(lambda: gamma.ctl("rename", "db", "shop").returncode == 0, what="one is renamed")
+        for name in ("db", "shop"):
+            wait_healthy(gamma, name)
+        (first,) = (name for name, each in listed(gamma).items() if "alpha" in each["nodes"])
+        assert read(nodes, first) == content

@@ -555,6 +555,17 @@ class Catalogue:
         found = (v for v in self.volumes.values() if v.name == name and not v.is_deleted)
         return min(found, key=lambda each: each.id, default=None)
 
+    @cached_property
+    def shared_names(self) -> Mapping[str, Mapping[str, tuple[str, ...]]]:
+        """The names that several live volumes have, each with those volumes' nodes by their ids.
+
+        An etcd that was rebuilt or restored may not know that a name is taken.
+        """
+        found: dict[str, dict[str, tuple[str, ...]]] = {}
+        for each in self.live:
+            found.setdefault(each.name, {})[f"{each.id:016x}"] = each.nodes
+        return {name: volumes for name, volumes in found.items() if len(volumes) > 1}
+
     def merged(self, entries: Iterable[Entry]) -> Catalogue:
         """Add entries, and keep the newer of two copies. Only forgotten tombstones are dropped."""
         nodes, found, horizon = dict(self.nodes), {**self.volumes, **self.strays}, self.horizon

@@ -32,7 +32,7 @@ from repl.cluster.catalogue.requests import group_requests, leftovers
 from repl.messages import pvc, units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.fences import advice_for_fence, describe_hold
-from repl.messages.refusals import live_volume_refusal
+from repl.messages.refusals import live_volume_refusal, shared_name_refusal
 from repl.messages.steps import Advice, Step, Steps
 
 
@@ -369,6 +369,8 @@ def to_delete(view: ClusterView, name: str, entry_id: int, *, must_be_unique: bo
     """Return the volume that `delete` means: by its id, by its name, or else the last deleted."""
     if (stray := view.catalogue.strays.get(entry_id)) is not None and stray.name == name:
         return stray
+    if not entry_id and name in view.catalogue.shared_names:
+        raise shared_name_refusal(name, view.catalogue.shared_names[name])
     volumes = view.catalogue.volumes.values()
     gone = [e for e in volumes if e.name == name and e.is_deleted and entry_id in (0, e.id)]
     if not gone or (not entry_id and (view.catalogue.named(name) or in_files(view, name))):

@@ -13,6 +13,7 @@ from repl.cluster.catalogue.recovery import recovery, survivors
 from repl.cluster.catalogue.requests import imports
 from repl.cluster.catalogue.views import lacks, redundancy
 from repl.messages import pvc
+from repl.messages.refusals import shared_name_refusal
 from repl.messages.steps import Advice, Step, Steps
 
 _LEVELS: Final = ("critical", "degraded", "ok")
@@ -222,6 +223,10 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         n for n, each in view.reports.items() if entry.name in each.files and view.is_up(n)
     ]:
         found["why"] = found["why"] or f"the files of {twins[0]} also have such a volume"
+    if (sharing := view.catalogue.shared_names.get(entry.name)) and len(primaries) <= 1:
+        clash = shared_name_refusal(entry.name, sharing)
+        level = "degraded" if found["level"] == "ok" else found["level"]
+        found |= {"level": level, "why": clash.why, **clash.advice.to_json()}
     ordered = entry.move or entry.relocation
     move = ordered and {
         "leaving": ordered.leaving,

@@ -225,13 +225,13 @@ class Reconciler:
                 if not self.is_doomed(old) and old.id == entry.id:
                     troubles[name] = _other_replica(name, self._node)
                 elif not self._is_leaving(old):
-                    troubles[name] = _same_name(name, "another volume of the catalogue")
+                    troubles[name] = _name_in_catalogue(name)
             elif (
                 old is None
                 and name in config.volumes
                 and not _is_imported(replica, config.volumes[name])
             ):
-                troubles[name] = _same_name(name, "a volume of this node's files")
+                troubles[name] = _name_in_files(name)
             else:
                 held[name] = self._accepted(entry, old, troubles)
         return held
@@ -361,7 +361,7 @@ class Reconciler:
             if name in reloader.file_volumes:
                 # An imported volume's table is about to be removed.
                 is_final = not self.replica_of(entry).is_imported
-                trouble = _same_name(name, "a volume of this node's files")
+                trouble = _name_in_files(name)
                 troubles.setdefault(name, replace(trouble, is_final=is_final))
 
     async def _make_mount_point(self, volume: VolumeSettings) -> None:
@@ -417,9 +417,9 @@ class Reconciler:
         if self.replica_of(held).id != self.replica_of(entry).id:
             troubles[held.name] = _other_replica(entry.name, self._node)
         elif entry.name in self._reloader.file_volumes:
-            troubles[held.name] = _same_name(entry.name, "a volume of this node's files")
+            troubles[held.name] = _name_in_files(entry.name)
         elif namesake is not None and not self._is_leaving(namesake):
-            troubles[held.name] = _same_name(entry.name, "another volume of the catalogue")
+            troubles[held.name] = _name_in_catalogue(entry.name)
 
     async def _stop_for_rename(self, name: str, _held: VolumeEntry) -> None:
         try:
@@ -510,7 +510,16 @@ def _other_replica(name: str, node: str) -> Trouble:
     return Trouble("NODE_LAGS", why, advice, is_final=True)
 
 
-def _same_name(name: str, other: str) -> Trouble:
-    why = f"{name} is also the name of {other}. The one that was here first keeps running"
+def _name_in_files(name: str) -> Trouble:
     advice = f"remove [volumes.{name}] from the files and reload, or:  replctl delete {name}"
+    return _same_name(name, "a volume of this node's files", advice)
+
+
+def _name_in_catalogue(name: str) -> Trouble:
+    advice = f"to see both, and how to rename one:  replctl list {name}"
+    return _same_name(name, "another volume of the catalogue", advice)
+
+
+def _same_name(name: str, other: str, advice: str) -> Trouble:
+    why = f"{name} is also the name of {other}. The one that was here first keeps running"
     return Trouble("NAME_IN_BOTH", why, advice, is_final=True)
