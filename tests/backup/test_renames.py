@@ -364,7 +364,9 @@ def test_an_undeleted_volume_is_not_sent_to_the_copy_that_has_taken_its_backups_
 
 
 def notice(store, name, volume_id, line=None, now_s=LATER_S):
-    renames.record_found(reopened(store), name, volume_id, line or volume_id, now_s)
+    renames.record_found(
+        reopened(store), name, volume_id, line or volume_id, now_s, lambda _name: True
+    )
 
 
 def test_a_rename_in_files_takes_only_the_backups_of_that_volume(store):
@@ -386,3 +388,10 @@ def test_a_rename_back_in_files_counts_although_the_clock_is_behind(store):
     newest = back_up(store, "shop", "v1").manifest.id
     notice(store, "db", "v1", now_s=LATER_S - 100)
     assert running(store) == {"db": [newest]}
+
+
+def test_a_new_fork_takes_no_backups_from_a_name_that_ran_beside_its_own(store):
+    twins = back_up(store, "db", "v1").manifest.id
+    own = back_up(store, "shop", "v1").manifest.id
+    notice(store, "shop", "v1", line="forked")
+    assert running(store) == {"shop": [own], "db": [twins]}

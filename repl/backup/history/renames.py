@@ -6,7 +6,7 @@ as after a restore or an undelete. The backups of any other volume keep their na
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from repl.backup.history import lines, proof
 from repl.backup.history.deletions import UNDELETIONS
@@ -39,16 +39,28 @@ def record(store: Store, fates: Sequence[Fate], volume: str = "") -> None:
             store.require_object(each.key)
 
 
-def record_found(store: Store, volume: str, volume_id: str, line: str, now_s: int) -> None:
+def record_found(
+    store: Store,
+    volume: str,
+    volume_id: str,
+    line: str,
+    now_s: int,
+    has_left: Callable[[str], bool],
+) -> None:
     """Give a volume of the files the backups that it has made under other names. Raises ReplError.
 
-    No catalogue tells of its rename. The sign is that its line has no backup under its name.
+    No catalogue tells of its rename. The sign is that it has no backup under its name.
+    has_left: whether no volume with its id can still run under that other name. One does if a name
+    was reused before the peer had followed the rename.
     """
     if any(each.line == store.tag(line) for each in store.index(volume)):
         return
     heads = lines.indexed_heads(store, store.index())
     own = [each for each in heads if each.volume_id == volume_id]
-    names = {each.volume for each in own} - {volume}
+    names = {each.volume for each in own}
+    if volume in names:
+        return
+    names = set(filter(has_left, names))
     # The later of two marks counts, whatever the clocks say.
     earlier_s = (renamed_s for each in own for _name, renamed_s in lines.renames_of(store, each))
     until_s = max(now_s, max(earlier_s, default=0) + 1)

@@ -169,10 +169,17 @@ def _mark_renames(client: Client, store: Store, fates: list[Fate], volumes: Sequ
             # An older daemon does not tell the kind, and a blank replica has no id.
             if status.get("in_catalogue") is False and (volume_id := status.get("volume_id")):
                 line = line_of(client, each)["id"]
-                renames.record_found(store, each, volume_id, line, int(time.time()))
+                has_left = partial(_has_left, client, volume_id)
+                renames.record_found(store, each, volume_id, line, int(time.time()), has_left)
     except ReplError as error:
         if error.code != "STORE_FULL":
             raise
+
+
+def _has_left(client: Client, volume_id: str, name: str) -> bool:
+    """Return whether this node has no volume of this name, or one that shows another id."""
+    named = (each for each in client.status()["volumes"] if each["name"] == name)
+    return all(each["volume_id"] not in ("", volume_id) for each in named)
 
 
 def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:

@@ -109,3 +109,23 @@ def test_a_replaced_backing_does_not_return_as_a_twin_of_its_volume(pair):
     reload(beta, a="new", old="a", b="b")
     assert beta.wait_closed("old")["problem"]["code"] == "BACKING_UNKNOWN"
     ctl(beta, "volume", "adopt", "old")
+
+
+def test_a_name_that_is_reused_before_the_peer_has_renamed_moves_no_backups(pair):
+    beta, store = pair.beta, str(pair.folder / "store")
+    ctl(beta, "backup", "init", store, "--no-key")
+    for node in pair.nodes:
+        reload(node, old="a")
+        reload(node, old="a", a="new")
+        pair.wait_in_sync("a")  # alpha's new replica joins the volume that beta has not renamed
+    pair.alpha.wait_volume(lambda it: "resync old" in it["next"], "is refused", "old")
+    ctl(pair.alpha, "resync", "old", "--full", "--from", "beta", "--confirm=old")
+    beta.wait_volume(lambda it: "--lose-data" in it["next"], "is refused", "old")
+    ctl(beta, "promote", "old", "--lose-data", "old")
+    ctl(beta, "promote", "a")
+    expected = {}
+    for name in ("a", "old", "a"):
+        pair.wait_in_sync(name)
+        expected[ctl(beta, "backup", "create", name, store)["id"]] = name
+    listed = ctl(beta, "backup", "list", store)["backups"]
+    assert {each["id"]: each["volume"] for each in listed} == expected
