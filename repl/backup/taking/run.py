@@ -179,7 +179,7 @@ def _mark_renames(client: Client, store: Store, fates: list[Fate], volumes: Sequ
 def _has_left(client: Client, volume_id: str, name: str) -> bool:
     """Return whether this node has no volume of this name, or one that shows another id."""
     named = (each for each in client.status()["volumes"] if each["name"] == name)
-    return all(each["volume_id"] not in ("", volume_id) for each in named)
+    return all(each.get("volume_id", "") not in ("", volume_id) for each in named)
 
 
 def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:

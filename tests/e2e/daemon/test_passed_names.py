@@ -20,11 +20,15 @@ def pair():
         yield pair
 
 
-def reload(node, **backings):
+def configure(node, **backings):
     """Give each named volume the backing that was made for another name."""
     node.volumes = tuple(VolumeSpec(name, 4 * MIB) for name in backings)
     node.backing = lambda name: node.folder / f"{backings[name]}.img"
     node.write_config()
+
+
+def reload(node, **backings):
+    configure(node, **backings)
     ctl(node, "config", "reload")
 
 
@@ -111,13 +115,30 @@ def test_a_replaced_backing_does_not_return_as_a_twin_of_its_volume(pair):
     ctl(beta, "volume", "adopt", "old")
 
 
-def test_a_name_that_is_reused_before_the_peer_has_renamed_moves_no_backups(pair):
+def test_a_name_is_not_reused_until_the_peer_has_renamed_too(pair):
+    alpha = pair.alpha
+    reload(alpha, old="a", b="b")
+    alpha.wait_volume(lambda it: "LINK_UNKNOWN_VOLUME" in str(it["peers"]), "is refused", "old")
+    configure(alpha, old="a", b="b", a="new")
+    assert code_of(alpha, "config", "reload") == "VOLUME_BUSY"
+    reload(pair.beta, old="a", b="b")
+    pair.wait_in_sync("old")
+    for node in pair.nodes:
+        reload(node, old="a", b="b", a="new")
+    pair.wait_in_sync("a")
+
+
+def test_a_name_that_is_reused_too_early_in_a_restart_moves_no_backups(pair):
     beta, store = pair.beta, str(pair.folder / "store")
     ctl(beta, "backup", "init", store, "--no-key")
-    for node in pair.nodes:
-        reload(node, old="a")
-        reload(node, old="a", a="new")
-        pair.wait_in_sync("a")  # alpha's new replica joins the volume that beta has not renamed
+    reload(pair.alpha, old="a")
+    pair.alpha.stop()
+    configure(pair.alpha, old="a", a="new")
+    pair.alpha.start()
+    pair.wait_in_sync("a")  # alpha's new replica joins the volume that beta has not renamed
+    reload(beta, old="a")
+    reload(beta, old="a", a="new")
+    pair.wait_in_sync("a")
     pair.alpha.wait_volume(lambda it: "resync old" in it["next"], "is refused", "old")
     ctl(pair.alpha, "resync", "old", "--full", "--from", "beta", "--confirm=old")
     beta.wait_volume(lambda it: "--lose-data" in it["next"], "is refused", "old")
