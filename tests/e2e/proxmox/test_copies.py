@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from repl.attach.registry import Folder
-from tests.e2e.proxmox.scene import end_hold, opened
+from tests.e2e.proxmox.scene import end_hold, opened, running_site
 from tests.support.daemon import MIB, wait_for
 from tests.support.proxmox import TaskEnded
 
@@ -32,9 +32,14 @@ def copying(storage, disk, next_method="volume_size_info"):
     fifo = storage.lock_folder / f"{disk}.fifo"
     os.mkfifo(fifo)
     names = [storage.name, storage.config]
-    next_names = names[::-1] if next_method == "volume_size_info" else names
-    steps = [["activate_volume", *names, disk], str(fifo), [next_method, *next_names, disk]]
-    creation = ("alloc_image", disk.split("-")[1], "raw", disk, len(DATA) // 1024)
+    guest = disk.split("-")[1]
+    arguments = {
+        "volume_size_info": [*names[::-1], disk],
+        "list_images": [*names, guest],
+        "activate_storage": names,
+    }.get(next_method, [*names, disk])
+    steps = [["activate_volume", *names, disk], str(fifo), [next_method, *arguments]]
+    creation = ("alloc_image", guest, "raw", disk, len(DATA) // 1024)
     with ThreadPoolExecutor(1) as thread:
         task = thread.submit(storage.on_storage, *creation, then=steps)
         with fifo.open("w"):
@@ -65,6 +70,7 @@ def test_a_task_goes_on_only_when_its_copy_no_longer_depends_on_its_node(site, a
         ("worker", "volume_size_info"),
         ("worker", "activate_volume"),
         ("worker", "create_base"),
+        ("worker", "list_images"),
         ("cli", "deactivate_volume"),
     ],
 )
@@ -76,6 +82,18 @@ def test_a_task_ends_if_its_copy_is_lost(site, alpha, disk, process, next_method
 
     with pytest.raises(TaskEnded, match="WRITES_LOST"):
         task()
+
+
+def test_a_task_ends_if_its_copy_is_lost_with_the_daemon():
+    def task(site):
+        disk = f"vm-{site.new_guest()}-disk-0"
+        with copying(site.storage("alpha"), disk, "activate_storage") as device:
+            convert(site, device)
+            site.nodes["alpha"].ctl_ok("detach", disk, "--force")
+            site.nodes["alpha"].stop()
+
+    with running_site(2) as own_site, pytest.raises(TaskEnded, match="WRITES_LOST"):
+        task(own_site)
 
 
 def test_a_live_move_is_recorded_although_its_disk_has_failed_since(site, alpha, disk):

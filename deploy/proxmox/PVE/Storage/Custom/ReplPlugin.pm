@@ -20,7 +20,7 @@ use JSON ();
 use List::Util qw(any first max min uniq);
 
 use PVE::INotify;
-use PVE::Storage::Custom::Repl::Copies qw(confirm_copy forget_copy watch_copy);
+use PVE::Storage::Custom::Repl::Copies qw(confirm_copies confirm_copy forget_copy watch_copy);
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
 use PVE::Storage::Custom::Repl::Files
     qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
@@ -128,7 +128,11 @@ sub activate_storage ($class, $storeid, $scfg, @) {
         my $next = "pvesm set $storeid --shared 1";
         fail('USAGE', "The storage $storeid must be shared.", $why, $next);
     }
-    my $node = daemon($scfg)->get('cluster/owned')->{node};
+    my $node = eval { daemon($scfg)->get('cluster/owned')->{node} };
+    if (my $error = $@) {
+        confirm_copies();
+        die $error;
+    }
     if ($node ne this_node()) {
         my $what = 'Proxmox calls this node ' . this_node() . ", but repld calls it $node.";
         my $next = 'join the machine to the cluster under its name in Proxmox';
@@ -221,6 +225,7 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
 }
 
 sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
+    confirm_copies();
     my $disks = disks_in(daemon($scfg)->get('cluster/owned'), $storeid);
     my @images = map {
         +{

@@ -15,7 +15,7 @@ use POSIX ();
 use PVE::RESTEnvironment;
 use PVE::Storage::Custom::Repl::Daemon qw(fail);
 
-our @EXPORT_OK = qw(confirm_copy forget_copy watch_copy);
+our @EXPORT_OK = qw(confirm_copies confirm_copy forget_copy watch_copy);
 
 # By process and disk, because a forked task inherits this.
 my %devices;
@@ -51,6 +51,13 @@ sub confirm_copy ($volid) {
     my $next = 'keep the source, and remove this disk or its new guest. Then repeat the task';
     eval { fail('WRITES_LOST', "The new disk $volid is incomplete.", $why, $next) } or warn $@;
     return POSIX::_exit(1);
+}
+
+# A restore from a backup provider calls no method for its disks after the copy. It only activates
+# the storage and lists it, and ignores an error of both.
+sub confirm_copies () {
+    confirm_copy($_) for sort keys $devices{$$}->%*;
+    return;
 }
 
 # The mode of a descriptor's link tells how it was opened.
