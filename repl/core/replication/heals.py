@@ -67,7 +67,7 @@ class Heals:
         """
 
         def on_healed(verdict: Verdict) -> None:
-            if not self._volume.listed:
+            if not (self._volume.listed or self._volume.coverage.condemned.ranges):
                 verdict = Verdict.PROCEED  # no damage is left for the write to hide
             self._freezes.thaw_and_replace(_FREEZE, request, lambda: then(verdict))
 

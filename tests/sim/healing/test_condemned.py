@@ -189,3 +189,16 @@ def test_beside_a_leader_that_cannot_condemn_only_a_block_with_its_digest_is_rel
         pair.checker.plant(leader, AT, 2)  # so that the verify examines the block
         run_order(pair.scenario, [leader], VerifyOrder())
         assert other.core.coverage.condemned.within(*LOST[0]) == ([] if is_right else LOST)
+
+
+def test_a_partial_write_is_rejected_before_the_resync_has_listed_the_loss() -> None:
+    with paired() as pair:
+        pair.lose_secondary()
+        pair.write(AT)
+        pair.checker.plant(pair.primary, AT, 1)
+        pair.secondary.start()
+        core = pair.primary.core
+        pair.until(lambda: core.coverage.condemned.ranges)
+        assert not core.state.listed
+        (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, AT + 1024, 512)], 30.0)
+        assert op.ended is not None and not op.acked
