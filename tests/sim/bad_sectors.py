@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 #: How long a read of the drill may take.
 READ_S = 30.0
+#: The drill reaches the limit on errors without load, from this many before it.
+LAST_ERRORS = 16
 
 
 class BadSectors:
@@ -130,6 +132,10 @@ class BadSectors:
             client.start()
         rounds = ERRORS_MAX + 1 if scenario.plan.seed % 10 == 2 else 5
         for number in range(rounds):
+            if node.core.verification.state.sectors.status()["recent"] >= ERRORS_MAX - LAST_ERRORS:
+                # Another client's error could use up the limit during a mend, which fails the node.
+                for client in scenario.clients:
+                    client.stop()
             # A slow commit of the last round may have cost the peer, without which nothing mends.
             scenario.run_until(READ_S, world.established)
             if not world.established():

@@ -258,6 +258,8 @@ class Mover:
         checker = self._world.snapshots
         held = {each.id for each in newcomer.core.snapshots.keeper.index.snapshots}
         mine = {each.id for each in node.core.snapshots.keeper.index.snapshots}
+        # No node fetches a suspect copy, and the staying node keeps it.
+        mine -= set(node.core.snapshots.keeper.suspect_ids)
         lacking = [name for name, number in checker.taken.items() if number in mine - held]
         if lacking and not checker.excused:
             raise Violation(Rule.SNAPSHOT_KEPT, f"{newcomer.name} joins without {lacking}")
