@@ -11,7 +11,7 @@ from repl.cluster.catalogue.model import chronology, forgetting, keys, standbys
 from repl.cluster.catalogue.model.entries import Catalogue, Trouble, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.model.wastebasket import HealthProof, Worth
-from repl.cluster.catalogue.placement import degraded, handovers, rebuilding, third_replica
+from repl.cluster.catalogue.placement import clones, degraded, handovers, rebuilding, third_replica
 from repl.cluster.catalogue.recovery import kept_copies, recovery, survivors
 from repl.cluster.catalogue.requests import (
     answers,
@@ -321,7 +321,15 @@ def reserve_returns_at_once(_world):
 
 
 def daemon_ends_the_creation(_world):
+    """An import passes for a clone. The lack of its source does not undo it."""
     yield VolumeEntry, "awaited_image", ""
+    require_source_here = clones.require_source_here
+
+    def only_for_clones(catalogue, entry, node):
+        if entry.source_id:
+            require_source_here(catalogue, entry, node)
+
+    yield clones, "require_source_here", only_for_clones
 
 
 def abandoned_import_stays(_world):

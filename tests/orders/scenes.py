@@ -261,7 +261,7 @@ class ImportIsKilledBeforeItsFirstWrite(Scene, ImagesWorld):
     async def script(self):
         await self.create(image="/image")
         await asyncio.sleep(ABANDONED_S / 2)
-        if not self.replicas():
+        if not any(each.settings.is_creating for each in self.replicas()):
             self.checks.fail("finished", "a daemon has ended an import that may still be running")
         await self._await_rest()
 
