@@ -223,6 +223,11 @@ def _source(volume: VolumeState, run: VerifyRun) -> str | None:
     return node_names(volume).get(run.source_id)
 
 
+def _checked_node(volume: VolumeState, run: VerifyRun) -> str:
+    """Name the node of a self-check for a sentence. It may have left the volume since."""
+    return node_names(volume).get(run.alone_id, "a former node")
+
+
 def emit_damage(volume: VolumeState, old: Results, new: Results) -> None:
     """Report the damage that was found or healed since `old`. Each node does that."""
     for node_id, name in node_names(volume).items():
@@ -257,7 +262,9 @@ def emit_changes(volume: VolumeState, old: Results, new: Results) -> None:
         if is_first_verify(volume.record, run):
             told = volume.reason("first-verify-started", bytes=left)
         if run.alone_id:
-            told = reason("self-check-started", bytes=left, by=run.by, on=manner["alone_on"])
+            told = reason(
+                "self-check-started", bytes=left, by=run.by, on=_checked_node(volume, run)
+            )
         if run.cursor:
             told = reason("verify-resumed", started=told, offset=run.cursor)
         volume.emit("VERIFY_STARTED", told, offset=run.cursor, bytes=left, by=run.by, **manner)
@@ -284,7 +291,7 @@ def _outcome(volume: VolumeState, results: Results, run: VerifyRun) -> Reason:
     """Say what is left after a run. A self-check speaks only of its own replica."""
     if run.alone_id:
         count_bytes = total_bytes(results.damage_of(run.alone_id).ranges)
-        node = node_names(volume).get(run.alone_id)
+        node = _checked_node(volume, run)
         return reason("damaged" if count_bytes else "no-damage", bytes=count_bytes, on=node)
     if not (count_bytes := total_bytes(results.ranges)):
         return volume.reason("no-difference")
