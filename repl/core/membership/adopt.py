@@ -36,6 +36,7 @@ def adopt(
     keeps_digests = is_untouched and bool(volume.record.seed_id)
     if volume.coverage.is_on and not keeps_digests:
         # A new backing has digests, but an operator may have copied an image into it.
+        volume.coverage.release_condemned(0, volume.size_bytes)
         volume.coverage.on_change(0, volume.size_bytes)
     generations.adopt(lambda: volume.answer(number, granted(reason("adopted"))))
 

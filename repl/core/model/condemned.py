@@ -1,14 +1,14 @@
 """The blocks of this replica that are known not to be the data, with or without a digest.
 
 **The condemnation rule.** A block leaves this set only on positive evidence: a change of the whole
-block, content that matches its digest, or an operator's repair. **The release is stored before the
-change begins,** so no crash leaves an overwritten block unreadable. docs/internals/verify.md gives
-the rules.
+block, content that matches its digest, or an operator's repair. **The release is stored after the
+snapshots have saved the block, and before the change begins.** So no crash lets a snapshot share a
+lost block as data, or leaves an overwritten block unreadable. docs/internals/verify.md has more.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 
 from repl.core.model.differences import (
@@ -30,51 +30,80 @@ class Condemned:
 
     def __init__(self, ranges: Differences) -> None:
         self.ranges = ranges
+        #: What the volume record and the snapshots go by: also the blocks whose change is not due.
+        self.recorded = ranges
         #: They include those of the stored record, and of each record that may become that.
         self.maybe_stored = ranges
-        #: Puts `ranges` into the volume record.
+        #: Puts `recorded` into the volume record.
         self.on_changed: Callable[[], None] = lambda: None
 
     def within(self, offset: int, length: int) -> list[Span]:
         """Return the condemned parts of a range."""
         return spans_within(self.ranges, offset, length)
 
-    def add(self, spans: Iterable[Span]) -> None:
+    def add(self, spans: list[Span]) -> None:
         """Condemn these blocks, up to `RANGES_MAX` ranges. Only digests protect the others."""
-        ranges = self.ranges
-        for offset, length in spans:
-            wider = union(ranges, (Difference(offset, offset + length, length),))
-            ranges = wider if len(wider) <= RANGES_MAX else ranges
-        self._set(ranges)
+        self._set(_with(self.ranges, spans), _with(self.recorded, spans))
 
-    def release(self, offset: int, length: int, size_bytes: int) -> list[Span]:
-        """Release the whole blocks of a range, and return them. The volume's last may be short."""
-        start, end = _whole_blocks(offset, length, size_bytes)
-        if start >= end or not overlapping(self.ranges, start, end):
-            return []
-        released = self.within(start, end - start)
-        before = spans_within(self.ranges, 0, start)
-        behind = spans_within(self.ranges, end, max(0, self.ranges[-1].end - end))
-        left = [Difference(at, at + size, size) for at, size in before + behind]
-        if len(left) > RANGES_MAX:
-            left.remove(min(left, key=lambda each: each.differing_bytes))
-        self._set(tuple(left))
-        return released
+    def release(self, offset: int, length: int, size_bytes: int) -> None:
+        """Release the whole blocks of a range. The volume's last block may be short."""
+        blocks = _whole_blocks(offset, length, size_bytes)
+        self._set(_without(self.ranges, *blocks), _without(self.recorded, *blocks))
+
+    def release_for_change(self, offset: int, length: int, size_bytes: int) -> None:
+        """Like `release`, but the blocks stay in `recorded` until the change calls `admits`."""
+        self._set(_without(self.ranges, *_whole_blocks(offset, length, size_bytes)), self.recorded)
+
+    def is_releasing(self, offset: int, length: int) -> bool:
+        """Return whether a range has a block that has left `ranges`, but not `recorded`."""
+        return spans_within(self.recorded, offset, length) != self.within(offset, length)
+
+    def admits(self, offset: int, length: int) -> bool:
+        """Return whether a change may begin. If not, ask again after a commit.
+
+        The snapshots must have saved its blocks, because their release goes into the record now.
+        """
+        if self.is_releasing(offset, length):
+            start, end = offset - offset % BLOCK_BYTES, offset + length
+            end += -end % BLOCK_BYTES
+            left = _without(self.recorded, start, end)
+            self._set(self.ranges, _with(left, self.within(start, end - start)))
+        return not self.holds_back(offset, length)
 
     def holds_back(self, offset: int, length: int) -> bool:
-        """Return whether a change must wait for a commit, which stores the releases so far."""
+        """Return whether a range has a block that has left `recorded`, and may still be stored."""
         # That includes a change to a part of a block, which a repair may just have released.
-        return bool(overlapping(self.maybe_stored, offset, offset + length))
+        stored = spans_within(self.maybe_stored, offset, length)
+        return stored != spans_within(self.recorded, offset, length)
 
     def on_stored(self) -> None:
-        """Record that the stored record has exactly `ranges`."""
-        self.maybe_stored = self.ranges
+        """Record that the stored record has exactly `recorded`."""
+        self.maybe_stored = self.recorded
 
-    def _set(self, ranges: Differences) -> None:
-        if ranges != self.ranges:
+    def _set(self, ranges: Differences, recorded: Differences) -> None:
+        if (ranges, recorded) != (self.ranges, self.recorded):
             self.ranges = ranges
-            self.maybe_stored = union(self.maybe_stored, ranges)
+            self.recorded = recorded
+            self.maybe_stored = union(self.maybe_stored, recorded)
             self.on_changed()
+
+
+def _with(ranges: Differences, spans: list[Span]) -> Differences:
+    for offset, length in spans:
+        wider = union(ranges, (Difference(offset, offset + length, length),))
+        ranges = wider if len(wider) <= RANGES_MAX else ranges
+    return ranges
+
+
+def _without(ranges: Differences, start: int, end: int) -> Differences:
+    if start >= end or not overlapping(ranges, start, end):
+        return ranges
+    before = spans_within(ranges, 0, start)
+    behind = spans_within(ranges, end, max(0, ranges[-1].end - end))
+    left = [Difference(at, at + size, size) for at, size in before + behind]
+    if len(left) > RANGES_MAX:
+        left.remove(min(left, key=lambda each: each.differing_bytes))
+    return tuple(left)
 
 
 def spans_within(ranges: Differences, offset: int, length: int) -> list[Span]:

@@ -17,14 +17,7 @@ from typing import Final
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.condemned import Condemned
-from repl.core.model.differences import (
-    BLOCK_BYTES,
-    Differences,
-    Span,
-    first_behind,
-    overlapping,
-    union,
-)
+from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind, overlapping
 from repl.core.model.guards import Guards
 
 EXTENT_SHIFT: Final = 20
@@ -139,8 +132,6 @@ class Coverage:
         #: The blocks that were covered when a change touched them, since the last snapshot. Such a
         #: block keeps its content until it is saved. None while no snapshot saves blocks.
         self._outgoing: Bitmap | None = None
-        #: The same for the blocks that were condemned, and so may have no digest.
-        self._outgoing_condemned = Condemned(())
 
     def on_change(self, offset: int, length: int) -> None:
         """Record that a range is about to change."""
@@ -163,16 +154,14 @@ class Coverage:
     def release_for_change(self, offset: int, length: int) -> None:
         """Record that the whole blocks of a range are about to become the data.
 
-        For the snapshots, which save their present content, they stay condemned.
+        For the snapshots and after a crash, they stay condemned until `Condemned.admits`.
         """
-        released = self.condemned.release(offset, length, self.uncovered.size_bytes)
-        if self._outgoing is not None:
-            self._outgoing_condemned.add(released)
+        self.condemned.release_for_change(offset, length, self.uncovered.size_bytes)
 
     def on_changes(self, spans: list[Span]) -> None:
-        """Like `on_change`, for many ranges at once."""
-        for span in spans if self.condemned.ranges else ():
-            self.release_for_change(*span)
+        """Like `on_change`, for many changes that have begun."""
+        for span in spans if self.condemned.recorded else ():
+            self.release_condemned(*span)
         were_covered = self.uncovered.mark_spans(spans)
         if self._outgoing is not None:
             self._outgoing.mark_spans(were_covered)
@@ -224,7 +213,6 @@ class Coverage:
         like = self.uncovered
         blank = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
         self._outgoing = blank if is_wanted else None
-        self._outgoing_condemned = Condemned(())
 
     @property
     def has_outgoing(self) -> bool:
@@ -236,7 +224,7 @@ class Coverage:
         """Whether `has_outgoing`, and `covers_of_unsaved` may find a cover for some range."""
         if self._outgoing is None or not self.is_on:
             return False
-        if self.condemned.ranges or self._outgoing_condemned.ranges:
+        if self.condemned.recorded:
             return True
         return bool(self._outgoing.count) or self.uncovered.count < self.uncovered.bits
 
@@ -253,7 +241,7 @@ class Coverage:
             covered = set_blocks(self.uncovered, offset, size) ^ _all_blocks(size)
             if self._outgoing is not None:
                 covered |= set_blocks(self._outgoing, offset, size)
-            condemned = self.condemned_of_unsaved(offset, size)
+            condemned = overlapping(self.condemned.recorded, offset, offset + size)
             if covered or condemned:
                 extent = offset >> EXTENT_SHIFT
                 tabled = (extent,) if self.tabled.is_set(extent) else ()
@@ -262,12 +250,6 @@ class Coverage:
                 )
             offset += size
         return covers
-
-    def condemned_of_unsaved(self, offset: int, length: int) -> Differences:
-        """Return the ranges that meet a range, and are condemned unless the live delta has them."""
-        end = offset + length
-        outgoing = overlapping(self._outgoing_condemned.ranges, offset, end)
-        return union(overlapping(self.condemned.ranges, offset, end), outgoing)
 
     def cover_to_keep(self, extent: int) -> Cover:
         """Describe the digests that an extent's table must keep when it is written again.

@@ -114,7 +114,7 @@ class Intents:
     ) -> bool:
         """Record write `number`, and return whether it may change the backing.
 
-        That needs durable intents for all its regions, and what `guards.py` and `condemned.py` ask.
+        That needs durable intents for all its regions, and what `guards.py` asks.
         Unmarked regions are set in the bitmap and added to `coming`. If the result is False, the
         caller must request a commit and hold the data until that is durable. For a sequential
         stream, at least `ahead_extents` following extents are marked as well, if slots are free.
@@ -126,8 +126,6 @@ class Intents:
             coverage.on_change(offset, length)
             if coverage.guards.ranges:
                 ready = not coverage.guards.holds_back(offset, length)
-            if coverage.condemned.maybe_stored:
-                ready &= not coverage.condemned.holds_back(offset, length)
         first = offset >> self.shift
         last = (offset + length - 1) >> self.shift
         hot = self.hot

@@ -135,6 +135,7 @@ class Receiver:
             volume.outbox.apply,
             self._log.entries,
         )
+        condemned = volume.coverage.condemned
         index, seq, count = first, self._last_seq, len(frames)
         while index < count:
             kind, number, offset, length, its_generation, flags, payload = frames[index]
@@ -158,7 +159,8 @@ class Receiver:
                 break
             if volume.gate.is_on and not self._passes_gate(job):
                 break
-            if not pins.admits(offset, length, payload):
+            is_condemned = condemned.maybe_stored and not condemned.admits(offset, length)
+            if is_condemned or not pins.admits(offset, length, payload):
                 self._hold_for_commit(job)
                 break
             pins.note(offset)
@@ -456,10 +458,7 @@ class Receiver:
             else:
                 # The source has the data. If this replica has the same, no write follows.
                 coverage.release_for_change(offset, length)
-            if kind is Type.ZERO and coverage.condemned.holds_back(offset, length):
-                self._hold_for_commit(job)
-            else:
-                self._queue(job)
+            self._queue(job)
             return
         self._log_for_extra(seq, offset, length)
         if kind in _RESYNC:
@@ -586,9 +585,15 @@ class Receiver:
     def _queue(self, job: ApplyJob) -> bool:
         """Give a frame to the data path, and return True. Hold it if the gate or a pin must."""
         kind, seq, offset, length, payload = job.kind, job.seq, job.offset, job.length, job.payload
+        condemned = self._volume.coverage.condemned
+        # A DIGEST changes nothing, but the snapshots must save the blocks that it releases.
+        needs_save = kind is not Type.DIGEST or condemned.is_releasing(offset, length)
+        if needs_save and self._volume.gate.is_on and not self._passes_gate(job):
+            return False
+        if condemned.maybe_stored and not condemned.admits(offset, length):
+            self._hold_for_commit(job)
+            return False
         if kind is not Type.DIGEST:
-            if self._volume.gate.is_on and not self._passes_gate(job):
-                return False
             pins = self._volume.commits.pins
             if not pins.admits(offset, length, payload if kind is _WRITE else None):
                 self._hold_for_commit(job)

@@ -176,10 +176,13 @@ class ClientWrites:
             self._issue(write)
 
     def _issue(self, write: Write) -> None:
-        """Send a launched write to the local disk, once it touches no pin."""
+        """Send a launched write to the local disk, once it touches no pin or condemned block."""
         assert not write.holds, "receipt rule: a member does not know of this write"
         volume = self._volume
-        if volume.commits.pins.admits(
+        condemned = volume.coverage.condemned
+        if condemned.maybe_stored and not condemned.admits(write.offset, write.length):
+            self._issue_once_unpinned(write)
+        elif volume.commits.pins.admits(
             write.offset, write.length, write.op if write.kind is _WRITE else None
         ):
             write.stage = _ISSUED
@@ -326,7 +329,7 @@ class ClientWrites:
             self._issue(write)
 
     def _issue_once_unpinned(self, write: Write) -> None:
-        """Issue a write after the commit that removes the pins in its range."""
+        """Issue a write after the commit that removes the pins and condemned blocks in its range."""
         epoch = self._epoch
         self._volume.commits.request(lambda: self._issue(write) if epoch == self._epoch else None)
 

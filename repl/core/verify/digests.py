@@ -128,7 +128,7 @@ class Digests:
             if volume.commits.stored.condemned == volume.record.condemned:
                 condemned.on_stored()
 
-        edges = tuple([at for each in condemned.ranges for at in each[:2]])
+        edges = tuple([at for each in condemned.recorded for at in each[:2]])
         volume.change_record(volume.record.with_condemned(edges))
         volume.commits.request(on_stored, with_maps=True)
         self.on_condemned_changed()

@@ -260,7 +260,7 @@ def holes_to_check(
 def _doubtful(coverage: Coverage, offset: int, length: int) -> list[Span]:
     """Return the parts of a hole that may be damage."""
     tabled = spans_in(coverage.tabled, offset, length, True)
-    condemned = spans_within(coverage.condemned_of_unsaved(offset, length), offset, length)
+    condemned = spans_within(coverage.condemned.recorded, offset, length)
     return joined(tabled + condemned)
 
 

@@ -19,7 +19,7 @@ from tests.e2e.snapshots.test_damage import new_store
 from tests.e2e.verify.test_damage import block_at, block_of, start_covered, switch, wait_covered
 from tests.e2e.verify.test_verify import UNSAMPLED, damage, verify
 from tests.support import libnbd
-from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, wait_for
+from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, process_group_members, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
 from tests.support.placed import Trio, wait_move
@@ -161,6 +161,28 @@ def test_a_snapshot_does_not_save_a_lost_block_without_a_digest_as_data(change: 
             pair.beta.start()
             pair.wait_in_sync()
         assert [block_on(node, "r0@before") for node in pair.nodes] == [None, None]
+
+
+def test_a_crash_before_the_save_does_not_make_a_lost_block_readable_in_a_snapshot() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair, contextlib.ExitStack() as stack:
+        node = pair.alpha
+        disk = stack.enter_context(FailingDisk.make(node.folder / "disk"))
+        stack.callback(node.clean_up)
+        stack.callback(disk.release)
+        node.disk_folder = disk.mount
+        node.write_config()
+        leave_out_a_block(pair)
+        steps.create(pair.alpha, "before")
+        with steps.connected(pair.alpha) as handle:
+            disk.hold("read")  # a save reads the old block first
+            handle.aio_pwrite(random.randbytes(BLOCK), AT)
+            disk.wait_held("read")
+            group = node.begin_kill()
+            disk.release()
+            wait_for(lambda: not process_group_members(group), what="the worker is dead")
+            node.start()
+            pair.wait_in_sync()
+        assert [block_on(each, "r0@before") for each in pair.nodes] == [None, None]
 
 
 def test_a_full_resync_does_not_make_a_lost_block_readable_in_a_snapshot() -> None:
