@@ -82,6 +82,11 @@ class Guards:
         """Forget what is stored, because `uncovered` has a new size or was emptied."""
         self._withdrawn, self._storing = self._blank(), []
 
+    def has_interrupted_change(self, suspect: Bitmap) -> bool:
+        """Return whether a range under these write intents has lost a digest before a crash."""
+        spans = [(start, end - start) for start, end, _ in self.ranges]
+        return any(suspect.any_in(*span) and self._uncovered.any_in(*span) for span in spans)
+
     def uncover_after_crash(self, suspect: Bitmap) -> None:
         """Uncover each block under these write intents, except in the guarded ranges."""
         blocks = self._blank()

@@ -338,7 +338,8 @@ class Verification(Feature):
                 keep_listed(self._volume)
             volume, is_source = self._volume, decision.action is Action.FULL_SOURCE
             if not is_source:
-                self.digests.release_all()  # the source names what it leaves out
+                # The source names what it leaves out. The snapshots have yet to save the blocks.
+                volume.coverage.release_for_change(0, volume.size_bytes)
             if not is_source and not volume.record.has_known_content:
                 self.digests.restart()  # the backing may be another one
             if volume.third is None:

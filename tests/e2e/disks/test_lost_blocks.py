@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -163,7 +163,9 @@ def test_a_snapshot_does_not_save_a_lost_block_without_a_digest_as_data(change: 
         assert [block_on(node, "r0@before") for node in pair.nodes] == [None, None]
 
 
-def test_a_crash_before_the_save_does_not_make_a_lost_block_readable_in_a_snapshot() -> None:
+@contextlib.contextmanager
+def crashed_before_a_save(prepare: Callable[[Pair], object]) -> Iterator[Pair]:
+    """Yield a pair whose primary was killed in a write at `AT`, after the snapshot `before`."""
     with Pair.make((WITH_DIGESTS,)) as pair, contextlib.ExitStack() as stack:
         node = pair.alpha
         disk = stack.enter_context(FailingDisk.make(node.folder / "disk"))
@@ -171,7 +173,7 @@ def test_a_crash_before_the_save_does_not_make_a_lost_block_readable_in_a_snapsh
         stack.callback(disk.release)
         node.disk_folder = disk.mount
         node.write_config()
-        leave_out_a_block(pair)
+        prepare(pair)
         steps.create(pair.alpha, "before")
         with steps.connected(pair.alpha) as handle:
             disk.hold("read")  # a save reads the old block first
@@ -182,7 +184,42 @@ def test_a_crash_before_the_save_does_not_make_a_lost_block_readable_in_a_snapsh
             wait_for(lambda: not process_group_members(group), what="the worker is dead")
             node.start()
             pair.wait_in_sync()
-        assert [block_on(each, "r0@before") for each in pair.nodes] == [None, None]
+        yield pair
+
+
+def test_a_crash_before_the_save_does_not_make_a_lost_block_readable_in_a_snapshot() -> None:
+    with crashed_before_a_save(leave_out_a_block) as pair:
+        assert [block_on(node, "r0@before") for node in pair.nodes] == [None, None]
+
+
+def test_a_crash_before_the_save_does_not_leave_listed_damage_in_a_snapshot() -> None:
+    def list_damage(pair: Pair) -> None:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+
+    with crashed_before_a_save(list_damage) as pair:
+        wait_for(lambda: block_on(pair.alpha, "r0@before") == block_at(AT), what="it is right")
+
+
+def test_a_full_resync_does_not_save_a_lost_block_that_the_source_has_overwritten() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        leave_out_a_block(pair)
+        steps.create(pair.alpha, "before")
+        pair.beta.stop()
+        written = write(pair.alpha)
+        pair.alpha.ctl_ok("resync", "r0", "pause")
+        pair.beta.start()
+        pair.beta.wait_volume(lambda v: v["peers"][0]["resync"], "is a target")
+        pair.beta.ctl_ok("resync", "r0", "--full", "--from", "alpha", "--confirm", "r0")
+        pair.alpha.ctl_ok("resync", "r0", "resume")
+        pair.wait_in_sync()
+        assert block_on(pair.beta, "r0@before") is None
+        pair.beta.stop()
+        pair.beta.start()
+        pair.wait_in_sync()
+        switch(pair, pair.beta)
+        assert block_on(pair.beta) == written
 
 
 def test_a_full_resync_does_not_make_a_lost_block_readable_in_a_snapshot() -> None:
