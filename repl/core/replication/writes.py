@@ -329,7 +329,7 @@ class ClientWrites:
             self._issue(write)
 
     def _issue_once_unpinned(self, write: Write) -> None:
-        """Issue a write after the commit that removes the pins and condemned blocks in its range."""
+        """Issue a write after the commit that frees its range of pins and condemnations."""
         epoch = self._epoch
         self._volume.commits.request(lambda: self._issue(write) if epoch == self._epoch else None)
 
