@@ -270,7 +270,7 @@ HELLO_KEYS = """
     base_to discarded_id arbiter lease_ms forwards can_grow size_is_open verifies exact doubt
     digests digests_level snapshots standbys moves follows shares_holds failover_level wanted_vouch
     vouch three to_third dismisses_former only_asks saves voided_holder may_create wanted_volume_id
-    crashed checks_blank resumable seed_id
+    crashed checks_blank resumable seed_id taken_ids
 """
 
 

@@ -128,6 +128,8 @@ class Hello:
     is_copy_resumable: bool | None = None
     #: The id of the snapshot that the sender's fresh replica equals, or 0.
     seed_id: int = 0
+    #: As in the sender's `Placement`, while its replica is fresh.
+    taken_ids: tuple[int, ...] = ()
 
     @property
     def fresh(self) -> bool:
@@ -215,6 +217,7 @@ def build(
         voided_holder=record.voided_holder,
         may_create=placement.may_create or not record.fresh,
         wanted_volume_id=0 if placement.volume_id == record.volume_id else placement.volume_id,
+        taken_ids=placement.taken_ids if record.fresh else (),
     )
 
 
@@ -334,6 +337,7 @@ _PARSERS: dict[str, Callable[[Fields, str], Any]] = {
     "arbiter": partial(Fields.text, longest=100),
     "lineage": lambda fields, _key: lineage_from_fields(fields),
     "tokens": partial(Fields.numbers, most=2),
+    "taken_ids": Fields.numbers,
     "wanted_vouch": _vouch,
     "vouch": _vouch,
     "voided_holder": _holder_number,

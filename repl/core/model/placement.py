@@ -52,6 +52,8 @@ class Placement:
     #: With three replicas: a further node with a replica, which may yet take a place in `others`.
     #: It is the newcomer of a move or the replica that leaves.
     unlinked: str = ""
+    #: In the files: the ids of this node's other volumes, none of which a fresh replica may join.
+    taken_ids: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         assert len(self.others) <= 2 and not (self.others and self.move), self

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Container
 from typing import Final
 
 from nbdserver.linux.shortage import lacks_resources
@@ -65,6 +66,12 @@ def other_owner(state_dir: str, name: str, path: str) -> str:
 def is_made_for(state_dir: str, name: str, path: str) -> bool:
     """Return whether the metadata of `name` was made for this backing. Raises OSError."""
     return exists(path) and name in _made_for(state_dir, stamp_of(path), path)
+
+
+def volume_ids(state_dir: str, names: Container[str]) -> tuple[int, ...]:
+    """Return the ids that the metadata of these volumes has. Raises OSError."""
+    ids = {body.facts.volume_id for name, body in _bodies(state_dir).items() if name in names}
+    return tuple(sorted(ids - {0}))
 
 
 def store_name(file: metafile.DiskMetadataFile, former: str, name: str) -> None:

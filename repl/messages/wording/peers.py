@@ -68,6 +68,14 @@ TEMPLATES: dict[str, Template | str] = {
             loses="that replica's data",
         ),
     ),
+    "renamed-on-one": Template(
+        "The volume called {volume} on {node} has another name on {renamer}, where {volume} is "
+        "a new volume.",
+        Step(
+            "rename it in the files of {node} too, and reload. Then add the new {volume} there",
+            node="{node}",
+        ),
+    ),
     "foreign-replica": Template(
         "The replica on {node} does not belong to the cluster's volume {volume}.",
         Step("if the wrong disk is mounted on {node}, mount the right one", node="{node}"),

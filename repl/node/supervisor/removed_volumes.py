@@ -41,12 +41,6 @@ def mark_removed(state_dir: str, volume: VolumeSettings) -> str:
     return ""
 
 
-def was_renamed(state_dir: str, name: str) -> bool:
-    """Return whether another name has taken over a removed volume's metadata. Raises OSError."""
-    is_marked = exists(str(_marker(state_dir, name)))
-    return is_marked and not exists(metafile.metadata_path(state_dir, name))
-
-
 def delete_data(state_dir: str, volume: VolumeSettings, node: str, volume_id: int) -> str:
     """Delete a stopped volume's backing file, its snapshots and its state. Return a note.
 

@@ -34,6 +34,7 @@ from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
 from repl.core.model.budget import CELLS, Budget
 from repl.core.model.fitness import Ailment
+from repl.core.model.placement import Placement
 from repl.core.model.read_check import ReadCheck
 from repl.core.model.record import VolumeRecord
 from repl.core.model.throttle import ResyncPriority, ThrottleSettings
@@ -45,6 +46,7 @@ from repl.disk.replica import access
 from repl.disk.replica.backing import is_in_use
 from repl.disk.replica.errors import open_failure, shortage
 from repl.disk.replica.open import ReplicaFiles, adopt_replica, open_replica
+from repl.disk.replica.renaming import volume_ids
 from repl.disk.replica.rot_listing import list_damage
 from repl.disk.replica.snapshots import directories
 from repl.disk.replica.space import space_of
@@ -122,6 +124,8 @@ class ServedVolume:
         #: Set once a volume with `export = "any"` has been opened. It then has all clients.
         self.forwarding: Forwarding | None = None
         self._problem: ReplError | None = None
+        #: See `Placement.taken_ids`.
+        self._taken_ids: tuple[int, ...] = ()
         #: When the volume last failed to open, and the last shortage that the core was told of.
         self._tried_s = 0.0
         self._shortage = ""
@@ -204,10 +208,15 @@ class ServedVolume:
             self._snapshot_dir = SnapshotDir(self.settings, files)
             try:
                 list_damage(files, self.name, int(time.time()))
+                if files.record.fresh and self.settings.neighbours:
+                    self._taken_ids = volume_ids(state_dir, self.settings.neighbours)
             except OSError as error:
                 raise open_failure(str(error.filename or state_dir), self.name, error) from error
             undo.pop_all()
         return files
+
+    def _placement(self) -> Placement:
+        return replace(self.settings.placement, taken_ids=self._taken_ids)
 
     def _require_access(self, files: ReplicaFiles) -> None:
         """Raise Refused (RESOURCE_SHORTAGE) unless the files beside the replica can be used."""
@@ -256,7 +265,7 @@ class ServedVolume:
             wide_intents=self.settings.volume.wide_intents,
             trust=files.trust,
             damaged=files.damaged,
-            placement=self.settings.placement,
+            placement=self._placement(),
             budget=Budget(_BUDGET_CELLS),
         )
         self._engine = DataPath(
@@ -311,9 +320,7 @@ class ServedVolume:
         read_check = ReadCheck(settings.volume.read_check)
         self._engine.run_turn(partial(core.verification.set_read_check, read_check))
         self._limit_snapshots(core)
-        self._engine.command(
-            actions.TakePlacement(settings.placement, "".join(settings.peer_names))
-        )
+        self._engine.command(actions.TakePlacement(self._placement(), "".join(settings.peer_names)))
         self._links.reconfigure(settings, keep=(*core.peer_names, core.extra_name))
         self._point_forwarding()
         present = core.query(queries.throttle_settings)

@@ -62,6 +62,18 @@ def test_a_foreign_replica_does_not_fill_a_blank_one() -> None:
     assert pair.beta.volume.record.fresh
 
 
+def test_a_blank_replica_joins_no_volume_that_its_node_has_under_another_name() -> None:
+    pair = Pair(known_zeroes=False)
+    pair.alpha.adopt()
+    pair.run()
+    taken_ids = (pair.alpha.volume.record.volume_id,)
+    pair.beta.ask(actions.TakePlacement(Placement(taken_ids=taken_ids)))
+    pair.connect()
+    pair.run()
+    assert rule(pair.alpha) == rule(pair.beta) == "renamed-on-one"
+    assert pair.beta.volume.record.fresh
+
+
 def place_move(node: Node, newcomer: str, **fields: bool) -> dict:
     node.ask(actions.TakePlacement(Placement(move=Move("beta", newcomer, **fields)), "beta"))
     node.pair.run()

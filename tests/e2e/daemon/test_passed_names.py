@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB, VolumeSpec
 from tests.support.listing import code_of, ctl
 from tests.support.pair import Pair
@@ -115,38 +116,33 @@ def test_a_replaced_backing_does_not_return_as_a_twin_of_its_volume(pair):
     ctl(beta, "volume", "adopt", "old")
 
 
-def test_a_name_is_not_reused_until_the_peer_has_renamed_too(pair):
+def rename_and_reuse_by_reloads(node):
+    reload(node, old="a", b="b")
+    node.wait_open("old")
+    reload(node, old="a", b="b", a="new")
+
+
+def rename_and_reuse_in_a_restart(node):
+    node.stop()
+    configure(node, old="a", b="b", a="new")
+    node.start()
+    node.wait_open("old")
+    for action in ("stop", "start"):  # it may have found the metadata of the renamed volume
+        ctl(node, "volume", action, "a")
+
+
+@pytest.mark.parametrize("change", [rename_and_reuse_by_reloads, rename_and_reuse_in_a_restart])
+def test_a_reused_name_waits_until_the_peer_has_renamed_too(pair, change):
     alpha = pair.alpha
-    reload(alpha, old="a", b="b")
-    alpha.wait_volume(lambda it: "LINK_UNKNOWN_VOLUME" in str(it["peers"]), "is refused", "old")
-    configure(alpha, old="a", b="b", a="new")
-    assert code_of(alpha, "config", "reload") == "VOLUME_BUSY"
-    reload(pair.beta, old="a", b="b")
-    pair.wait_in_sync("old")
+    alpha.promote("a")
+    content = steps.write(alpha, (0, MIB), volume="a")
+    ctl(alpha, "demote", "a")
+    change(alpha)
     for node in pair.nodes:
-        reload(node, old="a", b="b", a="new")
-    pair.wait_in_sync("a")
-
-
-def test_a_name_that_is_reused_too_early_in_a_restart_moves_no_backups(pair):
-    beta, store = pair.beta, str(pair.folder / "store")
-    ctl(beta, "backup", "init", store, "--no-key")
-    reload(pair.alpha, old="a")
-    pair.alpha.stop()
-    configure(pair.alpha, old="a", a="new")
-    pair.alpha.start()
-    pair.wait_in_sync("a")  # alpha's new replica joins the volume that beta has not renamed
-    reload(beta, old="a")
-    reload(beta, old="a", a="new")
-    pair.wait_in_sync("a")
-    pair.alpha.wait_volume(lambda it: "resync old" in it["next"], "is refused", "old")
-    ctl(pair.alpha, "resync", "old", "--full", "--from", "beta", "--confirm=old")
-    beta.wait_volume(lambda it: "--lose-data" in it["next"], "is refused", "old")
-    ctl(beta, "promote", "old", "--lose-data", "old")
-    ctl(beta, "promote", "a")
-    expected = {}
-    for name in ("a", "old", "a"):
+        node.wait_volume(lambda it: "in the files of beta too" in it["next"], "is refused", "a")
+    change(pair.beta)
+    for name in ("a", "old"):
         pair.wait_in_sync(name)
-        expected[ctl(beta, "backup", "create", name, store)["id"]] = name
-    listed = ctl(beta, "backup", "list", store)["backups"]
-    assert {each["id"]: each["volume"] for each in listed} == expected
+        alpha.promote(name)
+    assert not any(steps.read(alpha, "a"))
+    assert steps.read(alpha, "old") == content

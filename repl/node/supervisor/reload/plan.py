@@ -12,10 +12,8 @@ from repl.config.diff import Change, Effect
 from repl.config.settings import Config, VolumeSettings
 from repl.messages import settings
 from repl.messages.errors import ConfigInvalid, Refused
-from repl.messages.steps import Advice, Step
+from repl.messages.steps import Advice
 from repl.node.supervisor.lifecycle import is_opening
-from repl.node.supervisor.removed_volumes import was_renamed
-from repl.system.files import is_taken
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,37 +158,6 @@ def check_backings(running: Config, wanted: Config) -> None:
             "\n".join(problems),
             "correct it, then:  replctl config reload",
         )
-
-
-def check_reused_names(
-    running: Config, wanted: Config, volumes: Mapping[str, VolumeStatus]
-) -> None:
-    """Refuse a new volume under a name that the peer may still have for a renamed one. Blocks.
-
-    Its blank replica would join that volume, and two volumes would then have one id.
-    """
-    lacks = [
-        (name, peer["name"])
-        for name, status in volumes.items()
-        if status.get("volume_id") and name in wanted.volumes and not wanted.volumes[name].entry_id
-        for peer in status["peers"]
-        if (problem := peer.get("link_problem")) and problem["code"] == "LINK_UNKNOWN_VOLUME"
-    ]
-    if not lacks:
-        return
-    lacking, node = lacks[0]
-    for name in sorted(wanted.volumes.keys() - running.volumes.keys()):
-        if was_renamed(running.node.state_dir, name) and not is_taken(wanted.volumes[name].backing):
-            raise Refused(
-                f"Cannot add a new volume {name} yet.",
-                f"the earlier {name} was renamed on this node. {node} has no volume {lacking}, so "
-                f"it may still have the earlier one as {name}",
-                Advice(
-                    Step("rename it there too, then", "replctl config reload", node=node),
-                    "then repeat the command",
-                ),
-                code="VOLUME_BUSY",
-            )
 
 
 def _backing_problem(volume: VolumeSettings) -> str:

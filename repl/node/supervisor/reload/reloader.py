@@ -171,7 +171,6 @@ class Reloader:
             files, texts = await reading.read_whole(file, load, self._texts)
             wanted = self._with_catalogue(files, files.peers)
             await file_work.run(plans.check_backings, self.config, wanted)
-            await file_work.run(plans.check_reused_names, self.config, wanted, self._last_volumes())
             await file_work.run(separation.check_change, self.config, wanted, current_path)
         self.check(self.config, wanted)
         plan = plans.make_plan(self.config, wanted, self._last_volumes())
