@@ -33,6 +33,7 @@ def back_up(store, volume, volume_id, letters="a", continues=(), made_at_s=None)
     image = Image(letters)
     image.made_at_s = made_at_s or image.made_at_s
     fields = {"volume_id": volume_id, "line": volume_id, "root_line": volume_id}
+    fields["snapshot_id"] = image.describe().id
     manifest = dataclasses.replace(image.describe(), volume=volume, **fields)
     image.describe = lambda: manifest
     changes_since = image.changes_since
@@ -363,9 +364,10 @@ def test_an_undeleted_volume_is_not_sent_to_the_copy_that_has_taken_its_backups_
     assert real.id in refusal.value.next_step
 
 
-def notice(store, name, volume_id, line=None, now_s=LATER_S):
-    renames.record_found(
-        reopened(store), name, volume_id, line or volume_id, now_s, lambda _name: True
+def notice(store, name, volume_id, line=None, now_s=LATER_S, passed=()):
+    bookmarks = {each.snapshot_id for each in passed}
+    return renames.record_found(
+        reopened(store), name, volume_id, line or volume_id, now_s, lambda _name: True, bookmarks
     )
 
 
@@ -395,3 +397,19 @@ def test_a_new_fork_takes_no_backups_from_a_name_that_ran_beside_its_own(store):
     own = back_up(store, "shop", "v1").manifest.id
     notice(store, "shop", "v1", line="forked")
     assert running(store) == {"shop": [own], "db": [twins]}
+
+
+def test_a_renamed_clone_takes_no_backups_once_the_original_has_gone_on(store):
+    shared, later = (back_up(store, "db", "v1").manifest for _ in range(2))
+    assert notice(store, "test", "v1", passed=[shared]).id == later.id
+    clones = back_up(store, "test", "v1").manifest.id
+    assert running(store) == {"db": [later.id], "test": [clones]}
+
+
+def test_the_original_takes_only_its_own_backups_back_from_a_renamed_clone(store):
+    shared = back_up(store, "db", "v1").manifest
+    notice(store, "test", "v1", passed=[shared])
+    clones = back_up(store, "test", "v1").manifest
+    notice(store, "db", "v1", passed=[shared])
+    notice(store, "test", "v1", passed=[shared, clones])
+    assert running(store) == {"db": [shared.id], "test": [clones.id]}

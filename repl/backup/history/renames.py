@@ -6,7 +6,7 @@ as after a restore or an undelete. The backups of any other volume keep their na
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 
 from repl.backup.history import lines, proof
 from repl.backup.history.deletions import UNDELETIONS
@@ -34,9 +34,7 @@ def record(store: Store, fates: Sequence[Fate], volume: str = "") -> None:
         lacking = [each for each in marks if not store.note(each.key)]
         if lacking:
             _move_proof(store, fate)
-        for each in lacking:
-            store.write_note(each.key, {"volume": fate.name})
-            store.require_object(each.key)
+        _store_marks(store, lacking, fate.name)
 
 
 def record_found(
@@ -46,26 +44,59 @@ def record_found(
     line: str,
     now_s: int,
     has_left: Callable[[str], bool],
-) -> None:
+    bookmarks: Container[str],
+) -> Manifest | None:
     """Give a volume of the files the backups that it has made under other names. Raises ReplError.
 
     No catalogue tells of its rename. The sign is that it has no backup under its name.
+    If a clone may have made the newest of those, it returns that one, and only takes back the
+    backups that were stored under its own name.
     has_left: whether no volume with its id can still run under that other name. One does if a name
     was reused before the peer had followed the rename.
+    bookmarks: the ids of the snapshots whose instants this replica has passed.
     """
     if any(each.line == store.tag(line) for each in store.index(volume)):
-        return
-    heads = lines.indexed_heads(store, store.index())
-    own = [each for each in heads if each.volume_id == volume_id]
+        return None
+    entries = store.index()
+    own = [each for each in lines.indexed_heads(store, entries) if each.volume_id == volume_id]
     names = {each.volume for each in own}
-    if volume in names:
-        return
-    names = set(filter(has_left, names))
+    if volume in names or not own:
+        return None
     # The later of two marks counts, whatever the clocks say.
     earlier_s = (renamed_s for each in own for _name, renamed_s in lines.renames_of(store, each))
     until_s = max(now_s, max(earlier_s, default=0) + 1)
-    former_names = tuple(FormerName(name, until_s) for name in sorted(names))
+    tag, own_lines = store.tag(volume), {store.tag(each.line) for each in own}
+    entries = [each for each in entries if each.line in own_lines]
+    if (rival := _made_by_clone(store, tag, entries, bookmarks)) is not None:
+        taken = {each.line for each in entries if each.folder == tag}
+        _store_marks(store, [RenameMark(each, tag, tag, until_s) for each in taken], volume)
+        return rival
+    former_names = tuple(FormerName(name, until_s) for name in sorted(filter(has_left, names)))
     record(store, [Fate(volume, volume_id, former_names=former_names)])
+    return None
+
+
+def _made_by_clone(
+    store: Store, tag: str, entries: list[Entry], bookmarks: Container[str]
+) -> Manifest | None:
+    """Return the newest backup under another name, if this replica has passed only others.
+
+    A clone of both nodes has the volume's id and its line. A replica that was rebuilt has passed
+    no backup, which proves nothing.
+    """
+    others = (each.id for each in entries if each.folder != tag)
+    newest = next(store.manifests_of(others), None)
+    if newest is None or newest.snapshot_id in bookmarks:
+        return None
+    backups = store.manifests_of(each.id for each in entries)
+    return newest if any(each.snapshot_id in bookmarks for each in backups) else None
+
+
+def _store_marks(store: Store, marks: list[RenameMark], name: str) -> None:
+    store.assume_renames(marks, name)
+    for each in marks:
+        store.write_note(each.key, {"volume": name})
+        store.require_object(each.key)
 
 
 def first_name(fates: Iterable[Fate], volume: str) -> str:

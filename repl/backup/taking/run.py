@@ -40,7 +40,7 @@ from repl.backup.taking import forecast, schedule
 from repl.backup.taking.create import Created, create
 from repl.backup.taking.create_set import create_set
 from repl.backup.taking.primary_client import reader_of
-from repl.backup.taking.snapshot import SnapshotSource, line_of, snapshots_of
+from repl.backup.taking.snapshot import SnapshotSource, bookmarks_of, line_of, snapshots_of
 from repl.backup.upkeep import retention
 from repl.config.retention import Uptime, advanced, parse_history
 from repl.messages.errors import Refused, ReplError, TimedOut
@@ -78,7 +78,7 @@ def back_up(
     store = access.open(volumes[0])
     volumes = with_mounted(client, volumes)
     volume, *others = volumes
-    _mark_renames(client, store, access.fates(), volumes)
+    _mark_renames(client, store, access.fates(), volumes, observer.warn)
     found, *_ = map(client.volume_here if here else client.volume, volumes)
     maker = found.get("answered_by")
     if not here and is_follower(read_volume(found)):
@@ -136,7 +136,7 @@ def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
         raise _replaced_store(store, job.volume)
     fates = access.fates()
     others = _mounted_by(client, job.volume)
-    _mark_renames(client, store, fates, [job.volume, *others])
+    _mark_renames(client, store, fates, [job.volume, *others], observer.warn)
     with observer.running(job.volume) as progress:
         rate = job.rate_bytes_per_s or None
         run = Run(client, job.volume, store, job.full, rate, progress, observer.warn, job.run)
@@ -157,7 +157,13 @@ def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
         return run.take_turn(rules, job.now_s, uptime)
 
 
-def _mark_renames(client: Client, store: Store, fates: list[Fate], volumes: Sequence[str]) -> None:
+def _mark_renames(
+    client: Client,
+    store: Store,
+    fates: list[Fate],
+    volumes: Sequence[str],
+    warn: Callable[[str], None],
+) -> None:
     """Store the marks of the renames from or to these names, before a backup has one.
 
     A store that is too full for them takes no backup either, but its schedule must still prune.
@@ -168,12 +174,24 @@ def _mark_renames(client: Client, store: Store, fates: list[Fate], volumes: Sequ
             status = client.volume(each)
             # An older daemon does not tell the kind, and a blank replica has no id.
             if status.get("in_catalogue") is False and (volume_id := status.get("volume_id")):
-                line = line_of(client, each)["id"]
-                has_left = partial(_has_left, client, volume_id)
-                renames.record_found(store, each, volume_id, line, int(time.time()), has_left)
+                _mark_rename_in_files(client, store, each, volume_id, warn)
     except ReplError as error:
         if error.code != "STORE_FULL":
             raise
+
+
+def _mark_rename_in_files(
+    client: Client, store: Store, volume: str, volume_id: str, warn: Callable[[str], None]
+) -> None:
+    line, now_s = line_of(client, volume)["id"], int(time.time())
+    has_left = partial(_has_left, client, volume_id)
+    bookmarks = set(bookmarks_of(client, volume).values())
+    if rival := renames.record_found(store, volume, volume_id, line, now_s, has_left, bookmarks):
+        warn(
+            f"backup {rival.id} of {rival.volume} has the id of {volume}, but this replica has no "
+            f"record of it. A clone of the nodes may have made it, so {rival.volume} keeps its "
+            f"own backups, and no standby of {rival.volume} follows {volume}"
+        )
 
 
 def _has_left(client: Client, volume_id: str, name: str) -> bool:

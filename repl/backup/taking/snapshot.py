@@ -127,7 +127,7 @@ class SnapshotSource:
 
     def _changes(self, name: str, snapshot_id: str, size_bytes: int) -> Ranges:
         yield from changed_extents(self._address, self._export, size_bytes, name, self._dial)
-        if _bookmarks(self._client, self._new.volume).get(name) != snapshot_id:
+        if bookmarks_of(self._client, self._new.volume).get(name) != snapshot_id:
             yield 0, size_bytes
 
     def close(self) -> None:
@@ -135,7 +135,8 @@ class SnapshotSource:
         self._links.close()
 
 
-def _bookmarks(client: Client, volume: str) -> dict[str, str]:
+def bookmarks_of(client: Client, volume: str) -> dict[str, str]:
+    """Return the snapshot's id for the name of each of a replica's bookmarks."""
     found: dict[str, str] = client.run(SnapshotList(), volume).get("bookmarks", {})
     return found
 
