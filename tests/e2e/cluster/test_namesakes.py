@@ -209,3 +209,29 @@ def test_two_volumes_with_one_name_are_reported_and_parted_without_a_loss(tmp_pa
             wait_healthy(gamma, name)
         (first,) = (name for name, each in listed(gamma).items() if "alpha" in each["nodes"])
         assert read(nodes, first) == content
+
+
+def test_a_removed_volume_of_the_files_keeps_its_snapshots_beside_an_undeleted_namesake(tmp_path):
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha = nodes["alpha"]
+
+        def add_to_files(name):
+            words = ("--size", "4MiB", "--no-peer", "--backing", str(tmp_path / "files.img"))
+            ctl(alpha, "volume", "create", name, *words)
+            alpha.wait_open(name)
+
+        add_to_files("db")
+        alpha.promote("db")
+        of_files = steps.write(alpha, (0, MIB), volume="db")
+        ctl(alpha, "snapshot", "create", "db", "monday")
+        steps.write(alpha, (0, MIB), volume="db")
+        ctl(alpha, "volume", "remove", "db", "--confirm", "db")
+        create(nodes, "shop")
+        of_catalogue = write(nodes, "shop")
+        ctl(alpha, "snapshot", "create", "shop", "monday")
+        ctl(alpha, "delete", "shop", "--confirm", "shop")
+        ctl(alpha, "undelete", "shop", "--as", "db", "--from", "alpha")
+        ctl(alpha, "snapshot", "create", "db", "tuesday")
+        add_to_files("old")
+        assert steps.read(alpha, "old@monday") == of_files
+        assert steps.read(alpha, "db@monday") == of_catalogue
