@@ -137,8 +137,8 @@ class WorkerSettings:
     #: The addresses among the volume's services, and whether a service attaches the volume.
     service_addresses: tuple[str, ...] = ()
     has_service_device: bool = False
-    #: For a volume of the files: the names of the other volumes in them.
-    neighbours: tuple[str, ...] = ()
+    #: For a volume of the files: the backings of the other volumes in them, by name.
+    neighbours: dict[str, str] = dataclasses.field(default_factory=dict)
 
     @property
     def listen(self) -> Address | None:
@@ -192,7 +192,7 @@ class WorkerSettings:
         # A node that was removed from the cluster has no address any more.
         formers = [name for name in volume.formers if name in config.peers]
         candidates = () if volume.entry_id else config.volumes.values()
-        neighbours = [each.name for each in candidates if not each.entry_id and each != volume]
+        neighbours = (each for each in candidates if not each.entry_id and each != volume)
         return cls(
             node=config.node.name,
             volume=WorkerVolume(
@@ -233,7 +233,7 @@ class WorkerSettings:
                 each.words[0].partition("/")[0] for each in volume.start if each.kind == "ip"
             ),
             has_service_device=any(each.attaches_own_volume for each in volume.start),
-            neighbours=tuple(neighbours),
+            neighbours={each.name: each.backing for each in neighbours},
             tls=config.tls,
             listen_peer_port=None if config.node.listen is None else config.node.listen.port,
             listen_peer_host="" if config.node.listen is None else config.node.listen.host,
@@ -278,7 +278,6 @@ class WorkerSettings:
             others=tuple(map(WorkerPeer.from_json, message.get("others", ()))),
             formers=tuple(map(WorkerPeer.from_json, message.get("formers", ()))),
             service_addresses=tuple(message.get("service_addresses", ())),
-            neighbours=tuple(message.get("neighbours", ())),
             tls=None if tls is None else _build(TlsFiles, tls),
             timeouts=_build(TimeoutSettings, message.get("timeouts", {})),
             nbd_limits=_build(Limits, message.get("nbd_limits", {})),

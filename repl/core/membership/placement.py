@@ -31,7 +31,9 @@ def place(volume: VolumeState, generations: Generations, placement: Placement, p
             continue  # `Session` notices that its HELLO is stale
         is_blank = record.fresh and theirs.fresh and placement.may_create != before.may_create
         ids = (record.volume_id, theirs.volume_id)
-        if is_blank or any(placement.excludes(one) != before.excludes(one) for one in ids):
+        is_excluded = any(placement.excludes(one) != before.excludes(one) for one in ids)
+        is_taken = theirs.volume_id in set(placement.taken_ids) ^ set(before.taken_ids)
+        if is_blank or is_excluded or (record.fresh and is_taken):
             each.drop("the volume's entry has changed: the handshake begins anew")
     create_if_alone(volume, generations)
 

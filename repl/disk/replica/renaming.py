@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Container
+from collections.abc import Mapping
 from typing import Final
 
 from nbdserver.linux.shortage import lacks_resources
@@ -68,10 +68,18 @@ def is_made_for(state_dir: str, name: str, path: str) -> bool:
     return exists(path) and name in _made_for(state_dir, stamp_of(path), path)
 
 
-def volume_ids(state_dir: str, names: Container[str]) -> tuple[int, ...]:
-    """Return the ids that the metadata of these volumes has. Raises OSError."""
-    ids = {body.facts.volume_id for name, body in _bodies(state_dir).items() if name in names}
-    return tuple(sorted(ids - {0}))
+def volume_ids(state_dir: str, backings: Mapping[str, str]) -> tuple[int, ...]:
+    """Return the ids of the volumes that have these names and backings. Raises OSError.
+
+    A volume that has yet to take its metadata over counts too.
+    """
+    bodies = _bodies(state_dir)
+    found = [bodies[name] for name in backings if name in bodies]
+    for path in (path for name, path in backings.items() if name not in bodies):
+        with contextlib.suppress(OSError):  # a new volume has no backing yet
+            stamp = stamp_of(path)
+            found += [body for body in bodies.values() if _is_made_for(body, stamp, path)]
+    return tuple(sorted({body.facts.volume_id for body in found} - {0}))
 
 
 def store_name(file: metafile.DiskMetadataFile, former: str, name: str) -> None:

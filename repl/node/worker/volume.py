@@ -208,12 +208,16 @@ class ServedVolume:
             self._snapshot_dir = SnapshotDir(self.settings, files)
             try:
                 list_damage(files, self.name, int(time.time()))
-                if files.record.fresh and self.settings.neighbours:
-                    self._taken_ids = volume_ids(state_dir, self.settings.neighbours)
+                self._read_taken_ids(files.record)
             except OSError as error:
                 raise open_failure(str(error.filename or state_dir), self.name, error) from error
             undo.pop_all()
         return files
+
+    def _read_taken_ids(self, record: VolumeRecord) -> None:
+        """Raises OSError."""
+        state_dir, neighbours = self.settings.state_dir, self.settings.neighbours
+        self._taken_ids = volume_ids(state_dir, neighbours) if record.fresh and neighbours else ()
 
     def _placement(self) -> Placement:
         return replace(self.settings.placement, taken_ids=self._taken_ids)
@@ -320,6 +324,9 @@ class ServedVolume:
         read_check = ReadCheck(settings.volume.read_check)
         self._engine.run_turn(partial(core.verification.set_read_check, read_check))
         self._limit_snapshots(core)
+        if settings.neighbours != before.neighbours:
+            with contextlib.suppress(OSError):  # the former ids stay
+                self._read_taken_ids(core.record)
         self._engine.command(actions.TakePlacement(self._placement(), "".join(settings.peer_names)))
         self._links.reconfigure(settings, keep=(*core.peer_names, core.extra_name))
         self._point_forwarding()

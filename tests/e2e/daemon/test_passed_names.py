@@ -146,3 +146,15 @@ def test_a_reused_name_waits_until_the_peer_has_renamed_too(pair, change):
         alpha.promote(name)
     assert not any(steps.read(alpha, "a"))
     assert steps.read(alpha, "old") == content
+
+
+def test_a_waiting_namesake_learns_that_the_removed_volume_is_back(pair):
+    alpha, beta = pair.nodes
+    beta.stop()
+    reload(alpha, b="b")
+    reload(alpha, a="new", b="b")
+    alpha.wait_open("a")
+    reload(alpha, a="new", old="a", b="b")
+    alpha.wait_open("old")
+    beta.start()
+    alpha.wait_volume(lambda it: "in the files of beta too" in it["next"], "is refused", "a")
