@@ -152,8 +152,8 @@ def _identity(mine: Hello, theirs: Hello) -> Decision | None:
         return _refuse(reason("cloned-node", volume=mine.volume))
     for blank, holder in ((mine, theirs), (theirs, mine)):
         if holder.volume_id in blank.taken_ids:
-            names = {"volume": mine.volume, "renamer": blank.node, "node": holder.node}
-            return _refuse(reason("renamed-on-one", **names))
+            cause = reason("renamed-on-one", volume=mine.volume, blank=blank.node, node=holder.node)
+            return _refuse(cause)
     if not common_size(mine, theirs):
         sizes, advice = (mine.size_bytes, theirs.size_bytes), _size_advice(mine, theirs)
         return _refuse(reason("size", node=mine.node, peer=theirs.node, sizes=sizes, advice=advice))

@@ -69,11 +69,17 @@ TEMPLATES: dict[str, Template | str] = {
         ),
     ),
     "renamed-on-one": Template(
-        "The volume called {volume} on {node} has another name on {renamer}, where {volume} is "
-        "a new volume.",
+        "The volume called {volume} on {node} has another name on {blank}, where {volume} is a "
+        "new, blank volume.",
         Step(
-            "rename it in the files of {node} too, and reload. Then add the new {volume} there",
+            "if it is to have that other name, rename it in the files of {node} too, and reload. "
+            "Then add the new {volume} there",
             node="{node}",
+        ),
+        Step(
+            "otherwise remove the blank {volume} from the files of {blank}, and reload. "
+            "Then rename the other volume to {volume} there",
+            node="{blank}",
         ),
     ),
     "foreign-replica": Template(
