@@ -19,7 +19,7 @@ def live_volume_refusal(name: str, volume_id: str) -> Refused:
 
 
 def shared_name_refusal(name: str, nodes_by_id: Mapping[str, Sequence[str]]) -> Refused:
-    """Return the error for a deletion by a name that several live volumes have."""
+    """Return the error for an order by a name that several live volumes have."""
     places = (f"{key} on {' and '.join(nodes)}" for key, nodes in sorted(nodes_by_id.items()))
     why = f"{len(nodes_by_id)} volumes of the catalogue have the name {name}: {', '.join(places)}"
     advice = Advice(

@@ -204,6 +204,8 @@ def test_two_volumes_with_one_name_are_reported_and_parted_without_a_loss(tmp_pa
 
         wait_for(are_reported)
         assert code_of(gamma, "delete", "db", "--purge", "--confirm", "db") == "NAME_IN_BOTH"
+        assert code_of(gamma, "set", "db", "snapshot_size=0", "--confirm", "db") == "NAME_IN_BOTH"
+        assert code_of(gamma, "move", "db", "--from", "delta") == "NAME_IN_BOTH"
         wait_for(lambda: gamma.ctl("rename", "db", "shop").returncode == 0, what="one is renamed")
         for name in ("db", "shop"):
             wait_healthy(gamma, name)

@@ -87,6 +87,12 @@ def find(view: ClusterView, name: str, entry_id: int = 0) -> VolumeEntry:
     raise NoSuchThing(f"The cluster has no volume {name}.", "", "replctl list")
 
 
+def require_unshared(view: ClusterView, name: str, entry_id: int) -> None:
+    """Refuse a name that several live volumes have, unless an id tells them apart."""
+    if not entry_id and name in view.catalogue.shared_names:
+        raise shared_name_refusal(name, view.catalogue.shared_names[name])
+
+
 def _renamed(name: str, volume: VolumeEntry) -> NoSuchThing:
     why = f"it was renamed to {volume.name}"
     return NoSuchThing(f"The cluster has no volume {name}.", why, f"replctl list {volume.name}")
@@ -369,8 +375,7 @@ def to_delete(view: ClusterView, name: str, entry_id: int, *, must_be_unique: bo
     """Return the volume that `delete` means: by its id, by its name, or else the last deleted."""
     if (stray := view.catalogue.strays.get(entry_id)) is not None and stray.name == name:
         return stray
-    if not entry_id and name in view.catalogue.shared_names:
-        raise shared_name_refusal(name, view.catalogue.shared_names[name])
+    require_unshared(view, name, entry_id)
     volumes = view.catalogue.volumes.values()
     gone = [e for e in volumes if e.name == name and e.is_deleted and entry_id in (0, e.id)]
     if not gone or (not entry_id and (view.catalogue.named(name) or in_files(view, name))):

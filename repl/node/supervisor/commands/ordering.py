@@ -68,7 +68,9 @@ def id_in(command: commands.VolumeOrder) -> int:
 async def target_of(participant: Participant, command: commands.VolumeOrder) -> VolumeEntry:
     """Return the volume that an order means. From here on, the order goes by its id."""
     entry_id = id_in(command)
-    return orders.find(await participant.copy.settled(), command.name, entry_id)
+    view = await participant.copy.settled()
+    orders.require_unshared(view, command.name, entry_id)
+    return orders.find(view, command.name, entry_id)
 
 
 async def change(
