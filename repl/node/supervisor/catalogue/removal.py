@@ -30,17 +30,23 @@ async def vacated(volumes: SupervisedVolumes, name: str) -> AsyncIterator[None]:
 
     After an error, also of the block, clients are admitted and the services start again.
     """
-    if name not in volumes.workers:
-        what = f"{name} has left this node, or has another name by now."
-        raise Refused(what, "another request was faster", "replctl list", code="VOLUME_BUSY")
-    volume = volumes[name]
-    volume.worker.gate.close()
-    try:
-        async with volume.lifecycle.services.stopped_for_good():
-            yield
-    except BaseException:
-        volume.worker.gate.reopen()
-        raise
+    if (worker := volumes.workers.get(name)) is None:
+        raise _overtaken(name)
+    async with worker.gate.turn:
+        if volumes.workers.get(name) is not worker:
+            raise _overtaken(name)
+        worker.gate.close()
+        try:
+            async with volumes[name].lifecycle.services.stopped_for_good():
+                yield
+        except BaseException:
+            worker.gate.reopen()
+            raise
+
+
+def _overtaken(name: str) -> Refused:
+    what = f"{name} has left this node, or has another name by now."
+    return Refused(what, "another request was faster", "replctl list", code="VOLUME_BUSY")
 
 
 async def stop(volumes: SupervisedVolumes, name: str, by: str, *, is_retired: bool) -> None:

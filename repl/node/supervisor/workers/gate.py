@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 
 class ClientGate:
     """The catalogue's work on a volume changes it, and the listeners read it."""
@@ -9,6 +11,8 @@ class ClientGate:
     def __init__(self) -> None:
         #: The volume is being deleted. Only a local device is admitted.
         self.is_closing = False
+        #: A request holds this while it keeps clients out. Another's failure would admit them.
+        self.turn = asyncio.Lock()
         #: Release 0.3 has let a device in before the creation ended. That device may reconnect.
         self.has_earlier_device = False
 
