@@ -24,7 +24,8 @@ def rebuilt():
         wait_all_up([alpha, gamma, delta])
         for name in VOLUMES:
             wait_serving(nodes, name)
-            ctl(alpha, "set", name, "resync_rate_limit=", exit_status=6)  # beta is down
+            done = alpha.ctl("set", name, "resync_rate_limit=", deadline_s=DEADLINE_S)
+            assert done.returncode in (0, 6), done.stderr  # 6 while the entry still names beta
         for name in VOLUMES:
             wait_healthy(alpha, name, DEADLINE_S)
         yield nodes, targets

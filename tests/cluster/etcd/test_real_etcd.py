@@ -245,7 +245,7 @@ async def remedy_of(endpoint, folder, name="alpha", login=None, key="/repl/k"):
         return await client.read(key)
     except EtcdError as error:
         print(error)
-        return error.remedy
+        return str(error.remedy)
     finally:
         await client.close()
 

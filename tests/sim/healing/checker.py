@@ -600,7 +600,8 @@ class Checker:
 
     def _may_release(self, node: Node, block: int) -> bool:
         """Whether a wrong block may cease to be condemned, although no write has changed it."""
-        is_target = node.core.record.inconsistent or node.core.verification.digests.is_target
+        record = node.core.record
+        is_target = record.fresh or record.inconsistent or node.core.verification.digests.is_target
         return is_target or self.has_chosen or node.is_tampered or block in self._ambiguous
 
     def _expose_joined(self, node: Node) -> None:
