@@ -6,7 +6,7 @@ from repl.api.client import Client
 from tests.compat.stored_rebuilds import SIZE_BYTES, VOLUMES, content_of, restored, snapshot_of
 from tests.e2e.snapshots import steps
 from tests.support.daemon import wait_for
-from tests.support.listing import DEADLINE_S, ctl, kept_by, listed, wait_all_up, wait_healthy
+from tests.support.listing import DEADLINE_S, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.released import RELEASE_0_5
 from tests.support.three_replicas import backings_of, wait_serving
 
