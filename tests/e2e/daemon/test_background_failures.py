@@ -91,7 +91,7 @@ def test_supervisor_exits_naming_the_task_that_it_cannot_do_without(start_with, 
 @pytest.mark.parametrize(
     ("program", "module", "name"),
     [
-        (WORKER, "repl.link.dialer", "Dialer._connect"),
+        (WORKER, "repl.link.dialer", "Dialer._dial"),
         (WORKER, "nbdserver.disk.threads", "IoThreads._work"),
         (SUPERVISOR, "repl.node.supervisor.monitoring.event_log", "EventFile._write"),
         (SUPERVISOR, "repl.node.writeback_watch", "WritebackWatch.take"),
