@@ -117,7 +117,9 @@ class SendNotice:
 
     def apply(self, parts: Parts, number: int) -> None:
         assert len(self.text) <= NOTICE_CHARACTERS_MAX
-        to = parts.state.peers.get(self.peer)
+        to, third = parts.state.peers.get(self.peer), parts.state.third
+        if third is not None and third.name == self.peer and parts.state.is_primary:
+            to = third  # a follower takes notices, but cannot answer them
         if to is None or to.phase not in AGREED or to.their_hello is None:
             cause = parts.state.reason("not-connected", peer=self.peer)
             verdict = refused("PEER_NOT_IN_SYNC", cause)

@@ -60,7 +60,7 @@ class GroupServices(Services):
         return super().trial_outcome
 
     def tick(self) -> None:
-        self.group.names = list(other_mounts(self._replica.settings.start))
+        self.group.mounts = other_mounts(self._replica.settings.start)
         if not self._replica.is_primary:
             self.group.forget_forks()
         if not (self.are_due and self.group.names):

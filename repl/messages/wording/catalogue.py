@@ -176,7 +176,7 @@ CODES = {
     ),
     "SERVICES_KEPT": Code(
         error="A changed service has failed. The former list was not put back, because it mounts "
-        "other volumes than those on which a program has already run.",
+        "other volumes than those on which a program may have run.",
         remedy="Correct the service, or take it out of the list. Before you go back to the former "
         "volumes, give them what the program has written.",
     ),

@@ -33,6 +33,7 @@ from repl.node.supervisor.remote.follower_links import FollowerLinks
 from repl.node.supervisor.remote.peer_calls import PeerHandlers
 from repl.node.supervisor.restarts import replica
 from repl.node.supervisor.services.group import Cluster, Group
+from repl.node.supervisor.services.lineups import Lineups
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots.holder_freezes import HolderFreezes, RunOn
 from repl.node.supervisor.snapshots.snapshots import NodeSnapshots
@@ -97,6 +98,7 @@ class SupervisedVolumes:
         self.follower_links = FollowerLinks(self._node, self._with_three_replicas, run_on)
         self.usage = UsageMeter(self._node, self._state_dir, self._settings)
         self.dropouts = Dropouts(self._node, self.emit)
+        self.lineups = Lineups()
         self._backup_turns = asyncio.Semaphore(SCHEDULED_MAX)
         self.standbys = Standbys(Path(config.node.control), self.workers, self.emit)
         for name in config.volumes:
@@ -174,6 +176,7 @@ class SupervisedVolumes:
     async def stop_workers(self) -> None:
         await asyncio.gather(*(volume.lifecycle.close() for volume in self))
         await self._launcher.close()
+        await self.lineups.close()
 
     # Adding and changing.
 
@@ -269,7 +272,7 @@ class SupervisedVolumes:
             volume = self._volumes.get(worker.name)  # a command may outlast the volume's removal
             return 0 if volume is None else volume.settings.entry_id
 
-        return Group(self._node, worker, cluster, entry_id)
+        return Group(self._node, worker, cluster, entry_id, self.lineups)
 
     async def _before_start(self, name: str) -> None:
         """Give a stopped volume the settings that have waited for its start."""

@@ -218,6 +218,7 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
         ("db app", "db wal app", "ip", False),
         ("db wal app", "db new app", "ip", False),
         ("db wal app", "db app", "ip", False),
+        ("db wal spare app", "db new old app", "ip", False),
         ("db wal app", "db new", "app", True),
         ("db wal app", "db wal app", "ip", True),
         ("db app", "db app wal other", "ip", True),
@@ -227,6 +228,8 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
 def test_a_former_list_starts_no_program_on_other_volumes(former, running, failing, may_return):
     entries = {"db": "mount:/db", "app": "unit:app", "other": "unit:other", "ip": "ip:10.0.0.9/24"}
     entries |= {name: {"service": "mount:/wal", "volume": name} for name in ("wal", "new")}
+    entries["old"] = {"service": "mount:/spare", "volume": "wal"}
+    entries["spare"] = {"service": "mount:/spare", "volume": "new"}
     old, new = (
         [parse_service(entries[word]) for word in words.split()]
         for words in (former, f"{running} {failing}")

@@ -2,35 +2,73 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 
 import pytest
 
+from repl.api.replicas import are_all_in_sync
 from tests.e2e.services.test_groups import APP, DEADLINE_S, WAL, Service, blockers, mounts_on
 from tests.support.attached import refusal
 from tests.support.daemon import wait_for
-from tests.support.lab_cluster import ClusterLab
+from tests.support.lab_cluster import ClusterLab, InstalledNode
 from tests.support.lab_machine import MANAGEMENT
 from tests.support.listing import ctl
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+NEW = WAL.replace('"wal"', '"new"')
 
 
 @pytest.fixture
-def service() -> Iterator[Service]:
-    """Yield a service that mounts `wal` on alpha, and that beta knows without it."""
+def blank() -> Iterator[Service]:
+    """Yield a service that is not set up yet, on machines with two networks."""
     keys = {"commands": "/etc/repl/commands"}
     with ClusterLab.make(node_count=3, lease_s=3, cluster=keys, second_network=True) as lab:
-        service = Service(lab)
-        service.set_up()
-        service.alpha.ctl_ok("set", "data", "start=mount:/srv/db")
-        lab.cut_network(MANAGEMENT, at=service.beta)
-        wait_for(lambda: ctl(service.alpha, "set", "wal", "start="), DEADLINE_S, "etcd answers")
-        service.alpha.ctl("set", "data", f"start+={WAL}", f"start+={APP}")
-        wait_for(lambda: "/srv/wal" in mounts_on(service.alpha), DEADLINE_S, "wal is mounted")
-        service.commit_on(service.alpha)
-        wait_for(lambda: ("data", "SERVICES_DIFFER") in blockers(service.beta, "data"), DEADLINE_S)
-        yield service
+        yield Service(lab)
+
+
+@pytest.fixture
+def service(blank: Service) -> Service:
+    """Return a service that mounts `wal` on alpha, and that beta knows without it."""
+    blank.set_up()
+    blank.alpha.ctl_ok("set", "data", "start=mount:/srv/db")
+    miss_the_addition(blank, blank.beta)
+    blank.commit_on(blank.alpha)
+    wait_for(lambda: ("data", "SERVICES_DIFFER") in blockers(blank.beta, "data"), DEADLINE_S)
+    return blank
+
+
+def cut_from_etcd(service: Service, node: InstalledNode) -> None:
+    service.lab.cut_network(MANAGEMENT, at=node)
+
+    def is_recorded() -> bool:
+        reply = json.loads(service.alpha.ctl("--json", "set", "wal", "start=").stdout)
+        return "error" not in reply or reply["error"]["code"] == "NODE_LAGS"
+
+    wait_for(is_recorded, DEADLINE_S, "etcd answers")
+
+
+def miss_the_addition(service: Service, node: InstalledNode) -> None:
+    cut_from_etcd(service, node)
+    service.alpha.ctl("set", "data", f"start+={WAL}", f"start+={APP}")
+    wait_for(lambda: "/srv/wal" in mounts_on(service.alpha), DEADLINE_S, "wal is mounted")
+
+
+def replace_wal_while_stopped(service: Service) -> None:
+    service.set_up()
+    service.alpha.ctl_ok("services", "stop", "data")
+    service.alpha.ctl_ok("clone", "wal", "new")
+    service.alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {NEW}, {APP}]')
+
+
+def outcome_on(node: InstalledNode) -> str:
+    """Return whether the services of a new primary end up "running" or "waiting"."""
+
+    def settled() -> str:
+        state = node.volume("data")["services"]["state"]
+        return state if state in ("running", "waiting") else ""
+
+    return wait_for(settled, DEADLINE_S)
 
 
 def test_a_switch_waits_for_the_new_list(service):
@@ -58,3 +96,61 @@ def test_no_backup_leaves_the_new_volume_out(service):
     assert (
         "outdated `start` list" in refusal(service.beta, "backup", "create", "data", store)["why"]
     )
+
+
+def test_a_restart_without_etcd_keeps_the_outdated_list_from_starting(service):
+    alpha, beta, _gamma = service.lab.nodes
+    service.lab.power_off(alpha)
+    beta.kill()
+    beta.start()
+    wait_for(lambda: ctl(beta, "promote", "data", "--peer-dead", "alpha"), DEADLINE_S)
+    assert outcome_on(beta) == "waiting"
+    assert not mounts_on(beta)
+
+
+def test_a_first_start_without_etcd_does_not_go_back_to_the_replaced_volume(blank):
+    replace_wal_while_stopped(blank)
+    blank.lab.cut_network(MANAGEMENT, at=blank.alpha)
+    assert refusal(blank.alpha, "services", "start", "data")["code"] == "SERVICES_WAITING"
+    blank.lab.mend()
+    blank.commit_on(blank.alpha)
+
+
+def test_a_node_that_has_missed_the_end_of_a_trial_does_not_put_the_former_list_back(blank):
+    alpha, beta, _gamma = blank.lab.nodes
+    replace_wal_while_stopped(blank)
+    cut_from_etcd(blank, beta)
+    wait_for(lambda: ctl(alpha, "services", "start", "data"), DEADLINE_S)
+    blank.commit_on(alpha)
+    alpha.ctl("switch", "data")
+    assert "/srv/wal" not in mounts_on(beta)
+    blank.lab.mend()
+    wait_for(lambda: ctl(alpha, "switch", "data", "--to", "beta"), DEADLINE_S)
+    blank.commit_on(beta)
+
+
+def test_a_follower_starts_nothing_of_the_outdated_list(blank):
+    alpha, _beta, _gamma = blank.lab.nodes
+    blank.set_up()
+    alpha.ctl_ok("set", "data", "start=mount:/srv/db", "replicas=3")
+    wait_for(lambda: are_all_in_sync(alpha.volume("data")), DEADLINE_S)
+    follower = blank.lab.node(alpha.volume("data")["replicas"]["third"]["name"])
+    miss_the_addition(blank, follower)
+    blank.commit_on(alpha)
+    others = [each for each in blank.lab.nodes if each is not follower]
+    blank.lab.power_off(*others)
+    dead = ",".join(each.name for each in others)
+    wait_for(lambda: ctl(follower, "promote", "data", "--peer-dead", dead), DEADLINE_S)
+    assert outcome_on(follower) == "waiting"
+    assert not mounts_on(follower)
+
+
+def test_a_node_without_a_replica_of_the_leader_leaves_no_new_volume_out_of_a_backup(blank):
+    alpha, _beta, gamma = blank.lab.nodes
+    blank.set_up()
+    alpha.ctl_ok("create", "idx", "32MiB", "--mkfs", "ext4", "--nodes", "alpha,beta")
+    cut_from_etcd(blank, gamma)
+    alpha.ctl_ok("set", "data", 'start+={ service = "mount:/srv/idx", volume = "idx" }')
+    store = str(blank.lab.folder / "store")
+    alpha.ctl_ok("backup", "init", store, "--no-key")
+    assert "idx" in refusal(gamma, "backup", "create", "data", store)["why"]

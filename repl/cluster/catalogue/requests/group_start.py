@@ -5,7 +5,8 @@ from __future__ import annotations
 import enum
 import hashlib
 import itertools
-from collections.abc import Collection, Sequence
+import json
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from repl.cluster.catalogue.model.entries import VolumeEntry
@@ -80,7 +81,7 @@ def unrecorded_start(leader: VolumeEntry, problem: str) -> Hindrance:
 
 @dataclass(frozen=True, slots=True)
 class Lineup:
-    """What a primary of the leader tells its secondary about the group."""
+    """What a primary of the leader tells the other replicas about the group."""
 
     node: str
     #: The counter of the leader's entry there.
@@ -89,23 +90,24 @@ class Lineup:
     mounts: str
 
 
-def mounts_digest(names: Collection[str]) -> str:
-    """Return a digest of the volumes' names, which fits into a notice however many they are."""
-    return hashlib.sha256(" ".join(sorted(names)).encode()).hexdigest()
+def mounts_digest(mounts: Mapping[str, str]) -> str:
+    """Return a digest of the volumes and their mount points, which always fits into a notice."""
+    return hashlib.sha256(json.dumps(sorted(mounts.items())).encode()).hexdigest()
 
 
 def judge_lineup(
-    node: str, leader: VolumeEntry, names: Collection[str], last: Lineup
+    node: str, leader: VolumeEntry, mounts: Mapping[str, str], last: Lineup
 ) -> Hindrance | None:
-    """Return why a list that mounts `names` must not follow that of the last primary.
+    """Return why a list with these other mounts must not follow that of the last primary.
 
     A node without etcd still replicates, so it can get the data of a list that it has never seen.
     """
-    is_current = leader.counter >= last.counter and set(mounts_of(leader)) == set(names)
-    if is_current or mounts_digest(names) == last.mounts:
+    is_current = leader.counter >= last.counter and mounts_of(leader) == mounts
+    if is_current or mounts_digest(mounts) == last.mounts:
         return None
-    why = f"{node} has an outdated `start` list, which mounts other volumes than {last.node} did"
-    advice = Step(f"let {node} reach etcd, which has the new list", "replctl status", node=node)
+    why = f"{node} has an outdated `start` list, whose mounts differ from those of {last.node}"
+    words = f"let {node} reach etcd, and set the new list again if etcd has lost it"
+    advice = Step(words, "replctl status", node=node)
     return Hindrance(leader.name, Cause.FOREIGN, why, advice)
 
 
@@ -139,9 +141,10 @@ def may_return(
 ) -> bool:
     """Return whether `former` may replace a list on trial, whose first services run.
 
-    A program that has written to one set of volumes must not start again on another.
+    A program that has written to one set of volumes must not start again on another. Nor may
+    the same volumes change places.
     """
-    if set(other_mounts(former)) == set(other_mounts(new)):
+    if other_mounts(former) == other_mounts(new):
         return True
     pairs = zip(former, new, strict=False)
     same = len(list(itertools.takewhile(lambda pair: pair[0].runs_like(pair[1]), pairs)))

@@ -426,7 +426,7 @@ async def _settle(
     if current.rejection and current.rejection.code == groups.KEPT and entry.trial is not None:
         raise Refused(
             f"A new service of {entry.name} has failed. The new `start` list stays, because a "
-            "program has already run on its volumes.",
+            "program may have run on its volumes.",
             current.rejection.why,
             Advice(
                 current.rejection.advice or "correct that",

@@ -56,6 +56,7 @@ class PeerCalls:
     def __init__(self, volume: str, peer: str, send: Callable[[str], Awaitable[object]]) -> None:
         self.handlers: PeerHandlers = {}
         self.on_report: Callable[[Message], None] = lambda _report: None
+        self.on_lineup: Callable[[Message], None] = lambda _lineup: None
         self._volume = volume
         self.peer = peer
         self._send_text = send
@@ -128,6 +129,8 @@ class PeerCalls:
                 pass
             case {"report": dict(report)}:
                 self.on_report(report)
+            case {"lineup": dict(lineup)}:
+                self.on_lineup(lineup)
             case {"ping": str(name), "about": str(about)} if len(name) <= ID_CHARACTERS_MAX:
                 result = {"clock_s": volume_now_s(), "is_running": about in self._running}
                 self._post({"reply": name, "result": result})

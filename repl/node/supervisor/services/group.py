@@ -22,12 +22,17 @@ from repl.cluster.catalogue.requests import group_requests, group_start
 from repl.cluster.catalogue.requests.answers import Answer, Answers
 from repl.cluster.catalogue.requests.group_start import Cause, Hindrance, Lineup, primary_in
 from repl.messages.errors import Refused, ReplError
+from repl.node.supervisor.services.lineups import Lineups
 from repl.node.tasks import Tasks, set_within
 
 WAITING: Final = "SERVICES_WAITING"
 #: A hindrance counts after this long. A failover has ended by then, and a dead node counts as down.
 LASTING_S: Final = DOWN_AFTER_S + 2
 ASK_PAUSE_S: Final = 0.3
+
+
+class UnrecordedStart(Refused):
+    """A first start waits, because etcd cannot be written."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,12 +76,16 @@ class Group:
     """
 
     def __init__(
-        self, node: str, worker: Worker, cluster: Callable[[], Cluster], entry_id: Callable[[], int]
+        self,
+        node: str,
+        worker: Worker,
+        cluster: Callable[[], Cluster],
+        entry_id: Callable[[], int],
+        lineups: Lineups | None = None,
     ) -> None:
-        #: The volumes that the `start` list in effect mounts.
-        self.names: list[str] = []
-        #: What the last primary on another node has told, until this node has caught up with it.
-        self.last_lineup: Lineup | None = None
+        #: The `other_mounts` of the `start` list in effect.
+        self.mounts: dict[str, str] = {}
+        self._lineups = Lineups() if lineups is None else lineups
         self._node = node
         self._worker = worker
         self._cluster = cluster
@@ -86,6 +95,11 @@ class Group:
         #: The nodes that have not answered their last question.
         self._silent: set[str] = set()
         self._questions = Tasks()
+
+    @property
+    def names(self) -> list[str]:
+        """The volumes that the `start` list in effect mounts."""
+        return list(self.mounts)
 
     async def close(self) -> None:
         await self._questions.close()
@@ -118,18 +132,26 @@ class Group:
         return handovers.would_stay(self._cluster().view(), self._leader(), node)
 
     def lineup(self) -> JsonObject | None:
-        """Return what this node tells its secondary, if it is a primary of the catalogue."""
+        """Return what this node tells the other replicas, if it is a primary of the catalogue."""
         if not self._entry_id() or self._worker.last_volume()["role"] != "primary":
             return None
-        return {"counter": self._leader().counter, "mounts": group_start.mounts_digest(self.names)}
+        if self.outdated_list():
+            return None  # it starts nothing, so what they have heard before still counts
+        return {"counter": self._leader().counter, "mounts": group_start.mounts_digest(self.mounts)}
+
+    def hear(self, lineup: Lineup) -> None:
+        """Keep what the primary has told, until this node has caught up with it."""
+        if self._entry_id():
+            self._review(lineup)
 
     def outdated_list(self) -> Hindrance | None:
         """Return why this node must not start its list, even one that mounts no other volume."""
-        if self.last_lineup is None or not self._entry_id():
-            return None
-        found = group_start.judge_lineup(self._node, self._leader(), self.names, self.last_lineup)
-        if found is None:
-            self.last_lineup = None
+        last = self._lineups.get(self._entry_id()) if self._lineups else None
+        return None if last is None else self._review(last)
+
+    def _review(self, last: Lineup) -> Hindrance | None:
+        found = group_start.judge_lineup(self._node, self._leader(), self.mounts, last)
+        self._lineups.put(self._entry_id(), last if found else None)
         return found
 
     # Asking.
@@ -256,7 +278,8 @@ class Group:
             await self._cluster().change(recorded)
         except ReplError as error:
             if is_last_try:
-                raise self.refusal(group_start.unrecorded_start(known, error.why)) from None
+                found = self.refusal(group_start.unrecorded_start(known, error.why))
+                raise UnrecordedStart(found.what, found.why, found.advice, code=WAITING) from None
 
     def refusal(self, hindrance: Hindrance) -> Refused:
         """Return the error for a hindrance. Only SERVICE_UNAVAILABLE makes this node unfit."""

@@ -24,7 +24,7 @@ from repl.config.services import ServiceSettings, other_mounts
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.backoff import Backoff
-from repl.node.supervisor.services.group import WAITING, Group
+from repl.node.supervisor.services.group import WAITING, Group, UnrecordedStart
 from repl.node.supervisor.services.kinds.address import AddressService
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.command import CommandService
@@ -122,7 +122,7 @@ class Runner:
     ) -> None:
         self._site = site
         self._group = group
-        group.names = list(other_mounts(settings))
+        group.mounts = other_mounts(settings)
         self.services = [self._make(each) for each in settings]
         self.duty = Duty.WAIT
         self.holds: set[StopReason] = set()
@@ -137,6 +137,10 @@ class Runner:
         #: True once the list on trial has run for a while, or the error that has ended it.
         self.trial_outcome: ReplError | bool = False
         self._ordered = list(settings)
+        #: Whether this runner has been primary since the trial began, and so knows what has run.
+        self._has_seen_trial = False
+        #: Whether `may_return` has objected at any time during the trial.
+        self._must_keep_list = False
         self._emit = site.emit
         self._on_change = on_change
         self._was_disturbed = was_disturbed
@@ -305,6 +309,7 @@ class Runner:
             self.holds.discard(StopReason.OPERATOR)
             self._group.forget_forks()
         if duty.lets_go:
+            self._has_seen_trial = False
             self._has_given_up = self._is_repeating = False
             self._next_start.reset()
             self._restarts_s.clear()
@@ -321,9 +326,16 @@ class Runner:
         self, settings: Sequence[ServiceSettings], former: Sequence[ServiceSettings] | None
     ) -> None:
         """Take another list, which is on trial unless `former` is None."""
+        if former != self.former:
+            self._has_seen_trial, self._must_keep_list = self.duty is Duty.RUN, False
         if (list(settings), former) != (self._ordered, self.former):
             self._ordered, self.former, self.trial_outcome = list(settings), former, False
             self.change(settings)
+
+    def _note_running(self, count: int) -> None:
+        """Take note that the first `count` services of a list on trial may have run."""
+        if self.former is not None and not self.trial_outcome:
+            self._must_keep_list |= not may_return(self.former, self._ordered, count)
 
     def _reject_if_on_trial(self, service: Service, error: ReplError) -> bool:
         """Restore the former `start` list if the failure may be due to a service on trial.
@@ -335,8 +347,12 @@ class Runner:
             return False
         if error.code == "UNFORMATTED" and not former:
             return False  # no other service waits for the operator's mkfs
-        running = [each for each in self.services if self.state_of(each) is State.RUNNING]
-        if not may_return(former, self._ordered, len(running)):
+        is_replaceable = may_return(former, self._ordered, len(self._ordered))
+        if isinstance(error, UnrecordedStart) and not is_replaceable:
+            # The return could not be recorded either. A later start would then take the new
+            # volumes, which lack what the former list has written meanwhile.
+            return False
+        if self._must_keep_list:
             why = f"{error.what.rstrip('.')}: {error.why}"
             self.trial_outcome = ReplError(error.what, why, error.advice, code=KEPT)
             return False
@@ -351,7 +367,7 @@ class Runner:
         old, self._site.directory = self.services, mount_point_of(settings)
         if self.has_list(settings):
             return
-        self._group.names = list(other_mounts(settings))
+        self._group.mounts = other_mounts(settings)
         same = 0
         while same < min(len(old), len(settings)) and old[same].settings.runs_like(settings[same]):
             old[same].settings = settings[same]
@@ -490,11 +506,14 @@ class Runner:
         if is_first and await self._has_lost_device():
             self._must_restart = True
             return
+        if not self._has_seen_trial:
+            self._note_running(len(self.services))  # on another node, or before a restart
         if not await self._is_group_ready():
             return
-        for service in self.services:
+        for count, service in enumerate(self.services, 1):
             if self.state_of(service) is not State.RUNNING and not await self._start(service):
                 return
+            self._note_running(count)
         self.error, self.obstacles = None, []
         self._is_repeating = self._is_attended = False
         self._running_since_s = time.monotonic()

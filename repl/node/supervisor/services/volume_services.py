@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from functools import partial
@@ -17,7 +18,7 @@ from typing import Any, Final, TypeVar
 
 from repl.api import commands
 from repl.api.declaration import Command, PeerCommand
-from repl.api.replicas import is_outside_pair
+from repl.api.replicas import is_outside_pair, third_of
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.cluster.catalogue.requests.group_start import Lineup
 from repl.config.services import ServiceSettings
@@ -125,6 +126,7 @@ class VolumeServices:
             **self._more_handlers,
         }
         self._calls.on_report = self._on_report
+        self._calls.on_lineup = self._on_lineup
         hooks = ServiceHooks(
             on_status=self._on_status,
             on_notice=self._calls.on_notice,
@@ -414,13 +416,21 @@ class VolumeServices:
 
     def _send_report(self, *, asks: bool) -> None:
         self._sent, self._sent_s = reports.report_of(self._runner, self._site), time.monotonic()
-        self._calls.report({**self._sent, "asks": asks, "lineup": self.group.lineup()})
+        lineup = self.group.lineup()
+        self._calls.report({**self._sent, "asks": asks, "lineup": lineup})
+        if lineup and (third := third_of(self._worker.last_volume())):
+            # A follower gets no report, but it has the data and can be promoted.
+            notice = commands.Notice(peer=third["name"], text=json.dumps({"lineup": lineup}))
+            self._spawn(self._worker.run(notice))
+
+    def _on_lineup(self, fields: object) -> None:
+        match fields:
+            case {"counter": int(counter), "mounts": str(mounts)}:
+                self.group.hear(Lineup(self._peer, counter, mounts))
 
     def _on_report(self, fields: Message) -> None:
         self._theirs = reports.read_report(fields)
-        match fields.get("lineup"):
-            case {"counter": int(counter), "mounts": str(mounts)}:
-                self.group.last_lineup = Lineup(self._peer, counter, mounts)
+        self._on_lineup(fields.get("lineup"))
         if fields.get("asks") is True:
             self._send_report(asks=False)
         self._on_change()

@@ -60,7 +60,7 @@ class Scene:
         catalogue = self.catalogue
         known = group.Cluster(lambda: catalogue.view, self._ask, self._run_on, self._change)
         opened = group.Group("a", self, lambda: known, lambda: catalogue.volume.id)
-        opened.names = ["wal"]
+        opened.mounts = {"wal": "/srv/wal"}
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(opened.close)
             try:
