@@ -309,6 +309,7 @@ class Run:
                 name: carried.of_volume(reader, name) | {"every_s": every_s}
                 for name, reader in readers.items()
             }
+            self._refuse_gaps(fields)
             progress = stack.enter_context(self._telling())
             sources = stack.enter_context(snapshots_of(self.client, readers, fields, self.warn))
             # A rollback may have come just before the snapshot, so only a later look counts.
@@ -345,6 +346,18 @@ class Run:
                 missed_chunks=sum(each.missed_chunks for each in created),
             )
         return created
+
+    def _refuse_gaps(self, fields: Mapping[str, Mapping[str, Any]]) -> None:
+        """Refuse a set that lacks a volume which the settings of the replicas to read mount."""
+        for name, carries in fields.items():
+            for other in carried.mounted(carries.get("settings", {})):
+                if other not in fields:
+                    raise Refused(
+                        f"{name} is not backed up.",
+                        f"it also mounts {other}, which this node's catalogue did not show",
+                        "repeat the command on a node that reaches etcd",
+                        code="CATALOGUE_UNAVAILABLE",
+                    )
 
     def _refuse_misfits(self, readers: Mapping[str, Client]) -> None:
         for name, reader in readers.items():
