@@ -33,12 +33,9 @@ def copying(storage, disk, next_method="volume_size_info"):
     os.mkfifo(fifo)
     names = [storage.name, storage.config]
     guest = disk.split("-")[1]
-    arguments = {
-        "volume_size_info": [*names[::-1], disk],
-        "list_images": [*names, guest],
-        "activate_storage": names,
-    }.get(next_method, [*names, disk])
-    steps = [["activate_volume", *names, disk], str(fifo), [next_method, *arguments]]
+    next_names = names[::-1] if next_method == "volume_size_info" else names
+    next_step = "return" if next_method == "return" else [next_method, *next_names, disk]
+    steps = [["activate_volume", *names, disk], str(fifo), next_step]
     creation = ("alloc_image", guest, "raw", disk, len(DATA) // 1024)
     with ThreadPoolExecutor(1) as thread:
         task = thread.submit(storage.on_storage, *creation, then=steps)
@@ -70,7 +67,7 @@ def test_a_task_goes_on_only_when_its_copy_no_longer_depends_on_its_node(site, a
         ("worker", "volume_size_info"),
         ("worker", "activate_volume"),
         ("worker", "create_base"),
-        ("worker", "list_images"),
+        ("worker", "return"),
         ("cli", "deactivate_volume"),
     ],
 )
@@ -87,13 +84,51 @@ def test_a_task_ends_if_its_copy_is_lost(site, alpha, disk, process, next_method
 def test_a_task_ends_if_its_copy_is_lost_with_the_daemon():
     def task(site):
         disk = f"vm-{site.new_guest()}-disk-0"
-        with copying(site.storage("alpha"), disk, "activate_storage") as device:
+        with copying(site.storage("alpha"), disk, "return") as device:
             convert(site, device)
             site.nodes["alpha"].ctl_ok("detach", disk, "--force")
             site.nodes["alpha"].stop()
 
     with running_site(2) as own_site, pytest.raises(TaskEnded, match="WRITES_LOST"):
         task(own_site)
+
+
+def save_ram_in_vain(site, storage, lock, name, next_method):
+    """Have a task save a guest's RAM as QEMU does, without a flush, to a device that fails."""
+    guest = site.new_guest()
+    site.place(guest, "alpha", lock=lock)
+    disk = f"vm-{guest}-state-{name}"
+    with copying(storage, disk, next_method) as device, device.open("r+b", buffering=0) as state:
+        state.write(DATA)
+        end_hold(site, disk)
+        wait_for(lambda: not device.exists())
+
+
+@pytest.mark.parametrize(
+    ("lock", "name", "next_method", "advice"),
+    [
+        ("snapshot", "monday", "deactivate_volume", r"qm delsnapshot \d+ monday"),
+        ("suspending", "suspend-2027-01-04", "return", r"qm set \d+ --delete vmstate"),
+    ],
+)
+def test_a_task_ends_if_the_saved_ram_is_lost(site, alpha, lock, name, next_method, advice):
+    with pytest.raises(TaskEnded, match=f"{advice}.*WRITES_LOST"):
+        save_ram_in_vain(site, alpha, lock, name, next_method)
+
+
+def test_a_snapshots_task_does_not_end_while_its_guest_is_paused(site, alpha):
+    save_ram_in_vain(site, alpha, "snapshot", "monday", "return")
+
+
+def test_the_cleanup_after_qemus_exit_does_not_disturb_a_hibernation(site, alpha):
+    guest = site.new_guest()
+    site.place(guest, "alpha", lock="suspending")
+    disk = f"vm-{guest}-state-suspend-2027-01-04"
+    with copying(alpha, disk, "return") as device:
+        convert(site, device)
+        alpha.deactivate(disk)
+    site.place(guest, "beta", lock="suspended")
+    assert site.storage("beta").activate(disk).read_bytes() == DATA
 
 
 def test_a_live_move_is_recorded_although_its_disk_has_failed_since(site, alpha, disk):

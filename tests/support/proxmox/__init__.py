@@ -93,6 +93,7 @@ class Storage:
             the result. Another task then calls this method for the disk, without a snapshot.
         overtakes_snapshot: that task calls it for the same snapshot instead.
         then: the task's further steps. Each is a method with its arguments, or a FIFO to wait at.
+            With "return", the function of Proxmox that has made the calls returns.
         """
         request = {
             "method": method,

@@ -104,13 +104,22 @@ sub call_in_another_task ($method) {
     return;
 }
 
-# A step is a method with its arguments, or the path of a FIFO whose end the task waits for.
+# Proxmox keeps the storage's configuration until the function that has read it returns.
+my @kept_arguments;
+
+# A step is a method with its arguments, "return", or a FIFO whose end the task waits for.
 sub take_step ($step) {
+    if ($step eq 'return') {
+        @arguments = ();
+        @kept_arguments = ();
+        return;
+    }
     if (!ref $step) {
         open(my $fifo, '<', $step) or die "$!\n";
         return readline $fifo;
     }
     my ($method, @values) = $step->@*;
+    push @kept_arguments, @arguments;
     @arguments = as_arguments(@values);
     return call($method);
 }
@@ -146,3 +155,7 @@ $answer{locked} = \@locked;
 $answer{lock_wait_s} = $PVE::Storage::Plugin::LOCK_WAIT_S;
 $answer{task_warnings} = \@PVE::RESTEnvironment::WARNINGS;
 print encode_json(\%answer);
+
+# A worker ends like this, and so runs no destructor.
+STDOUT->flush();
+_exit(0);

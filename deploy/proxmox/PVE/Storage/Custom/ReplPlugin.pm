@@ -20,12 +20,14 @@ use JSON ();
 use List::Util qw(any first max min uniq);
 
 use PVE::INotify;
-use PVE::Storage::Custom::Repl::Copies qw(confirm_copies confirm_copy forget_copy watch_copy);
+use PVE::Storage::Custom::Repl::Copies qw(check_at_end_of confirm_copy forget_copy watch_copy);
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
 use PVE::Storage::Custom::Repl::Files
     qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
-use PVE::Storage::Custom::Repl::Guests
-    qw(disks_used_by has_user_on is_migrating is_snapshot_with_ram may_be_used_on why_not_taken);
+use PVE::Storage::Custom::Repl::Guests qw(
+    disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram may_be_used_on
+    why_not_taken
+);
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
 
@@ -128,11 +130,7 @@ sub activate_storage ($class, $storeid, $scfg, @) {
         my $next = "pvesm set $storeid --shared 1";
         fail('USAGE', "The storage $storeid must be shared.", $why, $next);
     }
-    my $node = eval { daemon($scfg)->get('cluster/owned')->{node} };
-    if (my $error = $@) {
-        confirm_copies();
-        die $error;
-    }
+    my $node = daemon($scfg)->get('cluster/owned')->{node};
     if ($node ne this_node()) {
         my $what = 'Proxmox calls this node ' . this_node() . ", but repld calls it $node.";
         my $next = 'join the machine to the cluster under its name in Proxmox';
@@ -225,7 +223,6 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
 }
 
 sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
-    confirm_copies();
     my $disks = disks_in(daemon($scfg)->get('cluster/owned'), $storeid);
     my @images = map {
         +{
@@ -583,7 +580,7 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
         my $name = with_snapshot(volume_of($disk), $snapname);
         pin($daemon, volume_of($disk), $name) if $options{is_pinned};
         $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
-        watch_copy($disk->{volid}, $daemon->device_path($name)) if !$snapname && is_new($disk);
+        watch_new_disk($scfg, $disk) if !$snapname && is_new($disk);
         return $daemon->device_path($name);
     };
 
@@ -593,7 +590,22 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
 
 # Return whether this process has created the disk, under a name that Proxmox gives to a copy.
 sub is_new ($disk) {
-    return $disk->{kind} =~ /\Adisk-/ && ($creator_of{ $disk->{id} } // 0) == $$;
+    return $disk->{kind} =~ /\A(?:disk|state)-/ && ($creator_of{ $disk->{id} } // 0) == $$;
+}
+
+sub watch_new_disk ($scfg, $disk) {
+    my $daemon = daemon($scfg);
+    my $volume = volume_of($disk);
+    watch_copy($disk->{volid}, $daemon->device_path($volume)) or return;
+    if ($disk->{kind} =~ /\Astate-/) {
+
+        # A snapshot's task must not end before it has resumed the guest. It then deactivates this.
+        return if !is_hibernating($disk);
+
+        # Otherwise the cleanup after QEMU's exit would fail, because this task has the device open.
+        pin($daemon, $volume, $volume);
+    }
+    return check_at_end_of($scfg, $disk->{volid});
 }
 
 # While this process runs, no other task's deactivation removes the device of VOL or VOL@SNAPSHOT.

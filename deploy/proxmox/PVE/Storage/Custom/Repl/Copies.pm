@@ -1,13 +1,15 @@
 # The check that all the data which a task has copied into its new disk has reached the volume.
 #
-# Proxmox copies into the page cache, and neither `qemu-img convert` nor `umount` reports a failed
-# write-back. So the task keeps the device open, and syncs it at its next call of the plugin.
+# Proxmox copies into the page cache, and neither `qemu-img convert`, `umount` nor QEMU's saving of
+# RAM reports a failed write-back. So the task keeps the device open, and syncs it at its next call
+# of the plugin.
 package PVE::Storage::Custom::Repl::Copies;
 
 use 5.036;
 
 use Exporter qw(import);
 use Fcntl qw(O_RDONLY S_IWUSR);
+use Hash::Util::FieldHash qw(fieldhash);
 use IO::Handle;
 use List::Util qw(any);
 use POSIX ();
@@ -15,18 +17,21 @@ use POSIX ();
 use PVE::RESTEnvironment;
 use PVE::Storage::Custom::Repl::Daemon qw(fail);
 
-our @EXPORT_OK = qw(confirm_copies confirm_copy forget_copy watch_copy);
+our @EXPORT_OK = qw(check_at_end_of confirm_copy forget_copy watch_copy);
 
 # By process and disk, because a forked task inherits this.
 my %devices;
+# By a storage's configuration. Perl deletes an entry when it frees that configuration.
+fieldhash my %final_checks;
 
-# Open a new disk's device before its data is written. A daemon would keep it open for ever.
+# Open a new disk's device before its data is written, and return whether it is watched now. A
+# daemon would keep it open for ever.
 sub watch_copy ($volid, $path) {
-    return if !is_task();
+    return 0 if !is_task();
     sysopen(my $device, $path, O_RDONLY)
         or fail('NOT_ATTACHED', "Cannot open $path.", "$!", 'repeat the task');
     $devices{$$}{$volid} = $device;
-    return;
+    return 1;
 }
 
 sub is_task () {
@@ -43,21 +48,44 @@ sub forget_copy ($volid) {
 # End the process unless the disk has all that was written to it. Proxmox ignores an error of the
 # calls that follow a copy, and would then delete the copy's source.
 sub confirm_copy ($volid) {
-    my $device = delete $devices{$$}{$volid} or return;
+    check_copy($volid);
+    return forget_copy($volid);
+}
+
+sub check_copy ($volid) {
+    my $device = $devices{$$}{$volid} or return;
 
     # After a live move, the guest already runs on this disk. Its QEMU has synced the copy.
     return if has_writer($device) || $device->sync();
     my $why = "its device has failed: $!";
-    my $next = 'keep the source, and remove this disk or its new guest. Then repeat the task';
+    my $next = advice_for($volid);
     eval { fail('WRITES_LOST', "The new disk $volid is incomplete.", $why, $next) } or warn $@;
     return POSIX::_exit(1);
 }
 
-# A restore from a backup provider calls no method for its disks after the copy. It only activates
-# the storage and lists it, and ignores an error of both.
-sub confirm_copies () {
-    confirm_copy($_) for sort keys $devices{$$}->%*;
+sub advice_for ($volid) {
+    my ($vmid, $snapname) = $volid =~ /:vm-([0-9]+)-state-(.+)/
+        or return 'keep the source, and remove this disk or its new guest. Then repeat the task';
+    my $is_hibernation = $snapname =~ /\Asuspend-[0-9]{4}-[0-9]{2}-[0-9]{2}\z/;
+    my $discard =
+        $is_hibernation ? "qm set $vmid --delete vmstate" : "qm delsnapshot $vmid $snapname";
+    return "discard the saved RAM:  qm unlock $vmid && $discard";
+}
+
+# After a hibernation or a restore from a backup provider, Proxmox need not call the plugin at all.
+# But each of its functions has its own `$scfg`, so check the disk when that is freed.
+sub check_at_end_of ($scfg, $volid) {
+    $final_checks{$scfg}{$volid} //= bless { volid => $volid }, __PACKAGE__;
     return;
+}
+
+# The disk stays watched, because the function that ends may only have prepared the copy.
+sub DESTROY ($check) {
+
+    # At its exit, Perl may have closed the device first.
+    return if ${^GLOBAL_PHASE} eq 'DESTRUCT';
+    local ($@, $!) = ('', 0);
+    return check_copy($check->{volid});
 }
 
 # The mode of a descriptor's link tells how it was opened.

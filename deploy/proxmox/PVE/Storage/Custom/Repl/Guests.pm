@@ -10,8 +10,10 @@ use List::Util qw(any);
 
 use PVE::Cluster;
 
-our @EXPORT_OK =
-    qw(disks_used_by has_user_on is_migrating is_snapshot_with_ram may_be_used_on why_not_taken);
+our @EXPORT_OK = qw(
+    disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram may_be_used_on
+    why_not_taken
+);
 
 # Return why `$node` may not take the disk from these holders, or ''.
 sub why_not_taken ($disk, $node, @holders) {
@@ -43,6 +45,10 @@ sub disks_used_by ($vmid, @disks) {
 sub is_snapshot_with_ram ($disk, $snapname) {
     my @sections = map { sections(config_of($_) // '') } guests();
     return any { /\A\[\Q$snapname\E\]/ && /^vmstate:/m && has_drive($_, $disk) } @sections;
+}
+
+sub is_hibernating ($disk) {
+    return any { lock_of($_->{vmid}) eq 'suspending' } users_of($disk);
 }
 
 sub is_migrating ($disk) {
