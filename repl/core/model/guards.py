@@ -2,11 +2,13 @@
 
 **The guard rule.** A block in a guarded range changes only when the stored `uncovered` has its bit.
 So after a crash, a guarded block that is still covered was not written, and its digest still proves
-its damage. docs/internals/verify.md gives the rules.
+its damage. **The snapshots save such a block before it is uncovered,** because only that digest
+keeps them from saving the damage as data. docs/internals/verify.md gives the rules.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from repl.core.model.bitmap import Bitmap
@@ -47,16 +49,23 @@ class Guards:
         mask = (1 << self._uncovered.block_shift) - 1
         return offset & ~mask, min((end + mask) & ~mask, self._uncovered.size_bytes)
 
+    def _guarded_parts(self, offset: int, length: int) -> Iterator[Span]:
+        start, end = self._whole_blocks(offset, offset + length)
+        for each in overlapping(self.ranges, start, end) if start < end else ():
+            first, last = self._whole_blocks(max(start, each.start), min(end, each.end))
+            yield first, last - first
+
+    def has_digest_in(self, offset: int, length: int) -> bool:
+        """Return whether a change would uncover a guarded block, and so must be saved first."""
+        parts = self._guarded_parts(offset, length)
+        return not all(self._uncovered.all_in(*part) for part in parts)
+
     def holds_back(self, offset: int, length: int) -> bool:
         """Return whether a change, whose blocks are uncovered in memory, must wait for a commit."""
-        start, end = self._whole_blocks(offset, offset + length)
-        is_held = False
-        for each in overlapping(self.ranges, start, end):
-            first, last = self._whole_blocks(max(start, each.start), min(end, each.end))
-            if not self._withdrawn.all_in(first, last - first):
-                self._waiting.append((first, last - first))
-                is_held = True
-        return is_held
+        parts = self._guarded_parts(offset, length)
+        held = [part for part in parts if not self._withdrawn.all_in(*part)]
+        self._waiting += held
+        return bool(held)
 
     @property
     def wants_maps(self) -> bool:
@@ -81,11 +90,6 @@ class Guards:
     def on_maps_replaced(self) -> None:
         """Forget what is stored, because `uncovered` has a new size or was emptied."""
         self._withdrawn, self._storing = self._blank(), []
-
-    def has_interrupted_change(self, suspect: Bitmap) -> bool:
-        """Return whether a range under these write intents has lost a digest before a crash."""
-        spans = [(start, end - start) for start, end, _ in self.ranges]
-        return any(suspect.any_in(*span) and self._uncovered.any_in(*span) for span in spans)
 
     def uncover_after_crash(self, suspect: Bitmap) -> None:
         """Uncover each block under these write intents, except in the guarded ranges."""

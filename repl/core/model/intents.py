@@ -119,13 +119,7 @@ class Intents:
         caller must request a commit and hold the data until that is durable. For a sequential
         stream, at least `ahead_extents` following extents are marked as well, if slots are free.
         """
-        if self.unlinked:
-            self.mark_for_unlinked([(offset, length)])
-        coverage, ready = self.coverage, True
-        if coverage is not None and coverage.is_on:
-            coverage.on_change(offset, length)
-            if coverage.guards.ranges:
-                ready = not coverage.guards.holds_back(offset, length)
+        ready = self.record_change(offset, length)
         first = offset >> self.shift
         last = (offset + length - 1) >> self.shift
         hot = self.hot
@@ -133,6 +127,17 @@ class Intents:
             hot[first] = number
             return ready
         return self.make_hot(offset, length, number, ahead_extents) and ready
+
+    def record_change(self, offset: int, length: int) -> bool:
+        """Do the part of `touch` that `make_hot` leaves out. Return False if a guard holds it."""
+        if self.unlinked:
+            self.mark_for_unlinked([(offset, length)])
+        coverage, ready = self.coverage, True
+        if coverage is not None and coverage.is_on:
+            coverage.on_change(offset, length)
+            if coverage.guards.ranges:
+                ready = not coverage.guards.holds_back(offset, length)
+        return ready
 
     def make_hot(
         self, offset: int, length: int, number: int, ahead_extents: int = AHEAD_EXTENTS
@@ -292,7 +297,7 @@ class Intents:
         self.connection_ended()
         self._set_doublings(0)
         for number, offset, length in sorted(in_flight):
-            self.touch(offset, length, number)
+            self.make_hot(offset, length, number)
             assert self.durable(offset, length), "a write in flight has lost its intent"
 
     def age(self) -> None:

@@ -135,7 +135,7 @@ class Receiver:
             volume.outbox.apply,
             self._log.entries,
         )
-        condemned = volume.coverage.condemned
+        condemned, guards = volume.coverage.condemned, volume.coverage.guards
         index, seq, count = first, self._last_seq, len(frames)
         while index < count:
             kind, number, offset, length, its_generation, flags, payload = frames[index]
@@ -146,6 +146,7 @@ class Receiver:
                 or not 0 < length <= PAYLOAD_BYTES_MAX
                 or offset + length > size_bytes
                 or len(payload) != length  # type: ignore[arg-type]
+                or (guards.ranges and self._must_save_first(offset, length))
             ):
                 break
             seq = number
@@ -424,6 +425,8 @@ class Receiver:
 
     def _process(self) -> None:
         while self._inbox and not self._held and self.is_alive:
+            if self._volume.coverage.guards.ranges and self._holds_for_early_save(self._inbox[0]):
+                return
             frame = self._inbox.popleft()
             self._marked_ahead = max(0, self._marked_ahead - 1)
             kind = frame[0]
@@ -431,6 +434,28 @@ class Receiver:
                 self._numbered(frame)
             else:
                 self._unnumbered(frame)
+
+    def _must_save_first(self, offset: int, length: int) -> bool:
+        """Return whether a change would uncover a guarded block that the snapshots may lack."""
+        volume = self._volume
+        return volume.gate.saves and volume.coverage.guards.has_digest_in(offset, length)
+
+    def _holds_for_early_save(self, frame: Frame) -> bool:
+        """Return whether the next frame waits for its save before it uncovers a guarded block."""
+        kind, seq, offset, length, _generation, flags, _payload = frame
+        is_change = kind in _WITH_PAYLOAD or kind in _ZEROING
+        # The frame is validated later, in `_numbered`.
+        is_inside = 0 < length <= self._volume.size_bytes - offset
+        if not (is_change and is_inside and self._must_save_first(offset, length)):
+            return False
+        if seq not in self._save_numbers:
+            self._save_numbers[seq] = self._announce(kind, offset, length, flags)
+        gate = self._volume.gate
+        if self._save_numbers[seq] <= gate.passed:
+            return False
+        self.hold()
+        gate.after(self._save_numbers[seq], self.release)
+        return True
 
     def _numbered(self, frame: Frame) -> None:
         kind, seq, offset, length, generation, flags, payload = frame
@@ -542,7 +567,8 @@ class Receiver:
             # The frame is validated later, when `_process` reaches it.
             is_zeroing = kind in _ZEROING and not self._changes_nothing(kind, flags)
             writes = kind in _WITH_PAYLOAD or is_zeroing
-            if writes and 0 < length <= volume.size_bytes - offset:
+            is_inside = 0 < length <= volume.size_bytes - offset
+            if writes and is_inside and not self._must_save_first(offset, length):
                 ready &= volume.intents.touch(offset, length, seq, self._ahead_extents(kind))
         self._marked_ahead = len(self._inbox)
         job, self._cold = self._cold, None

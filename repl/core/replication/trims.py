@@ -96,19 +96,14 @@ class Trims:
     def _schedule(self, write: Write) -> None:
         """Admit a request whole, or in pieces if snapshots must save much of what it destroys."""
         if is_small(write) or not (self._volume.gate.saves or self.peer_saves()):
-            self._admit_piece(write)
+            self._admit(write)
         else:
             self.pieces.waiting.append(write)
             self._admit_next_pieces()
 
     def _admit_next_pieces(self) -> None:
         while (piece := self.pieces.take()) is not None:
-            self._admit_piece(piece)
-
-    def _admit_piece(self, piece: Write) -> None:
-        if piece.kind is WriteKind.TRIM:
-            self._volume.coverage.on_hole_zeroed(piece.offset, piece.length)
-        self._admit(piece)
+            self._admit(piece)
 
     def on_complete(self, piece: Write, *, is_client_gone: bool) -> bool:
         """Begin the next pieces. Return whether this one has ended its request.

@@ -50,6 +50,7 @@ from repl.core.wire import FLAG_PUNCH, FLAG_RECEIPT, PAYLOAD_BYTES_MAX, PeerErro
 
 #: Aliases for use in every write: looking up an enum member is several times slower.
 _WRITE: Final = WriteKind.WRITE
+_TRIM: Final = WriteKind.TRIM
 _WRITE_FRAME: Final = Type.WRITE
 _UNSENT: Final = Stage.UNSENT
 _LAUNCHED: Final = Stage.LAUNCHED
@@ -135,6 +136,10 @@ class ClientWrites:
             write.syncs_early = True
         volume = self._volume
         length = write.intent_bytes
+        if length and volume.coverage.guards.ranges and self._saves_first(write):
+            return
+        if write.kind is _TRIM:
+            volume.coverage.on_hole_zeroed(write.offset, write.length)
         if not length or volume.intents.touch(write.intent_offset, length, write.number):
             self._launch(write)
         else:
@@ -286,6 +291,30 @@ class ClientWrites:
         """Admit writes that wait for intent slots. Call once cleared intents are durable."""
         self.slots.admit_waiting(self._admit_now)
 
+    def _saves_first(self, write: Write) -> bool:
+        """Return whether a write waits for its save before it uncovers a guarded block."""
+        volume = self._volume
+        span = (write.intent_offset, write.intent_bytes)
+        if not volume.gate.saves or not volume.coverage.guards.has_digest_in(*span):
+            return False
+        save_number = self._request_save(write)
+        if not save_number:
+            return False
+        if not volume.intents.make_hot(*span, write.number):
+            volume.commits.request()
+        epoch = self._epoch
+
+        def on_saved() -> None:
+            if epoch != self._epoch:
+                return
+            if write.kind is _TRIM:
+                volume.coverage.on_hole_zeroed(write.offset, write.length)
+            volume.intents.record_change(*span)
+            self._launch_once_marked(write)
+
+        volume.gate.after(save_number, on_saved)
+        return True
+
     def _launch_once_marked(self, write: Write) -> None:
         """Launch a write after the commit that stores its intents."""
         epoch = self._epoch
@@ -304,6 +333,12 @@ class ClientWrites:
 
     def _pass_gate(self, write: Write) -> None:
         """Keep the write from the local disk until the snapshots have the blocks' old content."""
+        save_number = self._request_save(write)
+        if save_number:
+            self._await_save(write, save_number)
+
+    def _request_save(self, write: Write) -> int:
+        """Announce a write to the gate. Return its save number, or 0 if it need not wait."""
         gate = self._volume.gate
         save_number = 0
         if write.changes is None:
@@ -311,8 +346,7 @@ class ClientWrites:
         else:
             for offset, length in write.changes:
                 save_number = max(save_number, gate.request(offset, length, True))
-        if save_number:
-            self._await_save(write, save_number)
+        return save_number
 
     def _await_save(self, write: Write, save_number: int) -> None:
         """Hold a write until the snapshots have finished this save."""

@@ -84,9 +84,6 @@ class Keeper:
         if has_crashed:
             # The change map is stored only before an intent is cleared.
             volume.intents.mark_suspects_in(volume.maps.changed)
-        if has_crashed and volume.peers:
-            # A damaged block may have lost its digest before its save, and would pass for data.
-            is_doubted |= volume.coverage.guards.has_interrupted_change(volume.intents.suspect)
         self._gate.close()
         volume.coverage.track_outgoing(True)
         self.is_loading = True

@@ -164,10 +164,12 @@ def test_a_snapshot_does_not_save_a_lost_block_without_a_digest_as_data(change: 
 
 
 @contextlib.contextmanager
-def crashed_before_a_save(prepare: Callable[[Pair], object]) -> Iterator[Pair]:
-    """Yield a pair whose primary was killed in a write at `AT`, after the snapshot `before`."""
+def crashed_before_a_save(
+    prepare: Callable[[Pair], object], victim: str = "alpha", change: str = "write"
+) -> Iterator[Pair]:
+    """Yield a pair whose `victim` was killed in a change at `AT`, after the snapshot `before`."""
     with Pair.make((WITH_DIGESTS,)) as pair, contextlib.ExitStack() as stack:
-        node = pair.alpha
+        node = getattr(pair, victim)
         disk = stack.enter_context(FailingDisk.make(node.folder / "disk"))
         stack.callback(node.clean_up)
         stack.callback(disk.release)
@@ -177,29 +179,42 @@ def crashed_before_a_save(prepare: Callable[[Pair], object]) -> Iterator[Pair]:
         steps.create(pair.alpha, "before")
         with steps.connected(pair.alpha) as handle:
             disk.hold("read")  # a save reads the old block first
-            handle.aio_pwrite(random.randbytes(BLOCK), AT)
+            if change == "trim":
+                handle.aio_trim(BLOCK, AT)
+            else:
+                handle.aio_pwrite(random.randbytes(BLOCK), AT)
             disk.wait_held("read")
             group = node.begin_kill()
             disk.release()
             wait_for(lambda: not process_group_members(group), what="the worker is dead")
-            node.start()
-            pair.wait_in_sync()
-        yield pair
+            yield pair
 
 
 def test_a_crash_before_the_save_does_not_make_a_lost_block_readable_in_a_snapshot() -> None:
     with crashed_before_a_save(leave_out_a_block) as pair:
+        pair.alpha.start()
+        pair.wait_in_sync()
         assert [block_on(node, "r0@before") for node in pair.nodes] == [None, None]
 
 
-def test_a_crash_before_the_save_does_not_leave_listed_damage_in_a_snapshot() -> None:
+@pytest.mark.parametrize("change", ["write", "trim"])
+@pytest.mark.parametrize("victim", ["alpha", "beta"])
+def test_a_crash_before_the_save_does_not_leave_listed_damage_in_a_snapshot(
+    victim: str, change: str
+) -> None:
     def list_damage(pair: Pair) -> None:
         start_covered(pair)
-        damage(pair.alpha, AT)
+        damage(getattr(pair, victim), AT)
         verify(pair.alpha, exit_status=10)
 
-    with crashed_before_a_save(list_damage) as pair:
-        wait_for(lambda: block_on(pair.alpha, "r0@before") == block_at(AT), what="it is right")
+    with crashed_before_a_save(list_damage, victim, change) as pair:
+        node, other = pair.nodes if victim == "alpha" else reversed(pair.nodes)
+        other.kill()
+        node.start()
+        assert block_on(node, "r0@before") in (None, block_at(AT))
+        other.start()
+        pair.wait_in_sync()
+        wait_for(lambda: block_on(node, "r0@before") == block_at(AT), what="it is right")
 
 
 def test_a_full_resync_does_not_save_a_lost_block_that_the_source_has_overwritten() -> None:

@@ -1559,7 +1559,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Stored digests.
     mutant(
         "keep-the-digest-of-a-changed-block",
-        "Intents.touch",
+        "Intents.record_change",
         "coverage.on_change(offset, length)",
         "pass",
         *_STALE,
@@ -1973,7 +1973,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "write-to-a-guarded-block-at-once",
         "Guards.holds_back",
-        "return is_held",
+        "return bool(held)",
         "return False",
         *_STALE,
         case="crash_after_a_write_to_listed_damage",

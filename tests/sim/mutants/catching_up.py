@@ -52,7 +52,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "no-marks-for-the-leaving-replica",
         "the_leaving_replica_returns_after_a_takeover",
-        Edit("Intents.touch", "if self.unlinked:", "if False:"),
+        Edit("Intents.record_change", "if self.unlinked:", "if False:"),
     ),
     _bug(
         "no-marks-for-the-leaving-replica-in-the-lane",
