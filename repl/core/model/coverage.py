@@ -147,6 +147,11 @@ class Coverage:
         if offset < self._narrow_end and self._narrow_start < offset + length:
             self._tell_narrow(offset, length)
 
+    def marks_damage_in(self, offset: int, length: int) -> bool:
+        """Return whether a change of a range would remove a guarded digest or a condemnation."""
+        is_guarded = self.is_on and self.guards.has_digest_in(offset, length)
+        return is_guarded or bool(self.condemned.within(offset, length))
+
     def release_condemned(self, offset: int, length: int) -> None:
         """Record that the whole blocks of a range are the data, also for the snapshots."""
         self.condemned.release(offset, length, self.uncovered.size_bytes)

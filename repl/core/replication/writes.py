@@ -277,8 +277,12 @@ class ClientWrites:
             self.heals.start(write, self._as_held(write), partial(self._on_verdict, write))
         elif verdict is Verdict.REJECT:
             self._volume.outbox.add_rejected(write.op)
-        elif self.locks.lock(write):
-            self._begin(write)
+        else:
+            if self._volume.coverage.marks_damage_in(write.offset, write.length):
+                # A power loss would bring the damage back, and nothing would mark it any more.
+                write.fua = write.syncs_early = True
+            if self.locks.lock(write):
+                self._begin(write)
 
     def on_surveyed(self, op: Op, parts: list[tuple[int, int]]) -> None:
         """Continue a trim, of whose range only these parts (offset, length) hold data."""

@@ -5,10 +5,11 @@ from dataclasses import replace
 import pytest
 
 from repl.core.model.verify_jobs import VerifyOrder
-from tests.sim.disk import BLOCK_BYTES
+from tests.sim.disk import BLOCK_BYTES, Loss
 from tests.sim.healing import seeds
+from tests.sim.healing.busy_cases import Busy
 from tests.sim.healing.cases import AT, Pair, leave_out_a_block, paired
-from tests.sim.healing.checker import work_of
+from tests.sim.healing.checker import disk_of, work_of
 from tests.sim.healing.test_left_out import leave_the_target_alone
 from tests.sim.ledger import OpKind
 from tests.sim.node import Node
@@ -134,6 +135,22 @@ def test_an_overwritten_block_is_readable_after_a_crash_at_the_reply(
         if is_target_read:
             leave_the_target_alone(pair)
         assert not pair.fetch().lost
+
+
+def list_damage(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+
+
+@pytest.mark.parametrize("kind", [OpKind.WRITE, OpKind.TRIM])
+@pytest.mark.parametrize("spoil", [list_damage, leave_out_a_block])
+def test_a_power_loss_does_not_bring_back_damage_that_was_overwritten(spoil, kind: OpKind) -> None:
+    with paired() as pair:
+        spoil(pair)
+        (op,) = seeds.ask(pair.scenario, [(kind, AT, BLOCK_BYTES)], 30.0)
+        assert op.acked
+        Busy(pair).restart(Loss.ALL)
+        assert not disk_of(pair.primary).in_range(AT, BLOCK_BYTES)
 
 
 def test_a_trim_of_a_hole_is_acknowledged_only_when_the_secondary_has_stored_its_release() -> None:
