@@ -123,6 +123,7 @@ def write_again_in_a_guarded_range_and_crash(busy: Busy) -> None:
 def lose_the_power_in_a_guarded_range(busy: Busy) -> None:
     busy.guard()
     busy.run(3.0)  # the checkpoints that would sync the next write have passed
+    busy.write(AT)  # the write that removes a guarded digest is synced
     busy.cover_again()
     busy.restart(Loss.ALL)
 
@@ -132,6 +133,7 @@ def lose_the_power_in_a_guarded_range_of_an_older_peer(busy: Busy) -> None:
     busy.guard()
     busy.make_older(busy.pair.secondary)
     busy.run(3.0)
+    busy.write(AT)  # the write that removes a guarded digest is synced
     with mock.patch.object(Receiver, "sync"):  # the power fails before its next periodic sync
         busy.write(AT)
         busy.run(3.0, busy.has_digests)
