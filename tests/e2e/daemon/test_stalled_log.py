@@ -69,7 +69,7 @@ def test_dropped_lines_are_counted_and_the_gap_is_marked(pair, log):
 def test_worker_with_a_bug_is_replaced_and_its_traceback_waits(pair, log, monkeypatch):
     node = pair.alpha
     (pair.folder / "sitecustomize.py").write_text(
-        broken(WORKER, "repl.link.dialer", "Dialer._connect")
+        broken(WORKER, "repl.link.dialer", "Dialer._dial")
     )
     monkeypatch.setenv("PYTHONPATH", f"{pair.folder}:{node.root}")
     log_to(node, log.fd)
