@@ -204,6 +204,10 @@ class ClientWriter:
     def _on_error(self, run: list[DiskJob], error: Exception) -> None:
         if not is_no_space(error):
             self._failed(f"write: {error}")
+            if self._volume.failed:
+                # The volume has abandoned these writes, so this only releases their memory.
+                for job in run:
+                    self._volume.disk_done(job.op)
         elif len(run) > 1:
             # Retry one by one: writes to allocated blocks need no free space.
             for job in run:
