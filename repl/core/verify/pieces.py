@@ -299,7 +299,8 @@ class _Check(Check):
             lost = self._beyond_doubt & (proof.damaged_here | proof.unreadable_here)
             lost &= proof.damaged_there | proof.unreadable_there
         elif not replicas.volume.peers:
-            lost = proof.damaged_here
+            # After a client's read, `read_check` decides whether the block is served.
+            lost = proof.damaged_here if aim.on_concluded is None else 0
         elif not is_pair and aim.gives_up and not aim.is_tentative and self._is_leaving_out:
             lost = proof.damaged_here & ~proof.good_there
         accepted = proof.damaged_here & ~proof.unequal if aim.source_id else 0
