@@ -580,7 +580,10 @@ class Checker:
                 self._check_uncovered(node, place)
                 self._check_partial(node, place)
         if core.state.commits.idle:
-            self._proven[node.name] = self.listed_flaws(node)
+            # A block that is only condemned has no guard, because it needs no digest.
+            flaws = self.listed_flaws(node).items()
+            listed = core.state.listed
+            self._proven[node.name] = {at: e for at, e in flaws if overlapping(listed, at, at + 1)}
         if self._is_newcomer(node):
             self._even_out_zeroes(node)
             return
