@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import signal
 
 import pytest
 
@@ -73,12 +74,23 @@ def test_replctl_status_names_the_present_holder(scene, words):
     assert [each["node"] for each in holders_of(volume)] == ["gamma"]
 
 
+def test_a_forced_detach_beside_a_disconnected_replica_ends_its_hold(scene):
+    primary, behind, _gamma = scene
+    attach(behind)
+    with disconnected(behind):
+        behind.ctl_ok("detach", "r0", "--force")
+    assert holders(primary) == []
+
+
 def test_a_forced_detach_that_cannot_reach_the_primary_warns_of_its_hold(scene):
     primary, behind, _gamma = scene
     attach(behind)
     with disconnected(behind):
-        result = json.loads(behind.ctl_ok("--json", "detach", "r0", "--force"))
-    assert holders(primary) == [behind.name]
+        primary.process.send_signal(signal.SIGSTOP)
+        try:
+            result = json.loads(behind.ctl_ok("--json", "detach", "r0", "--force"))
+        finally:
+            primary.process.send_signal(signal.SIGCONT)
     assert result["warnings"]
 
 
