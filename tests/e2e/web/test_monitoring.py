@@ -44,7 +44,8 @@ def test_requests_reach_the_histograms_the_charts_and_the_manuals_hook(pair, tmp
             found = samples_of(answer.read().decode())
         name = "repl_volume_request_duration_seconds_count"
         assert [found[name, op, "r0"] for op in ("write", "read", "flush", "other")] == [5, 3, 1, 1]
-        assert found["repl_volume_peer_duration_seconds_count", "r0"] == 5
+        # A write that Python takes over from the lane before its acknowledgement is not timed.
+        assert 0 < found["repl_volume_peer_duration_seconds_count", "r0"] <= 5
         assert 0 < found["repl_volume_request_duration_seconds_sum", "write", "r0"] < 600
         assert found["repl_volume_sync_duration_seconds_sum", "r0"] > 0
         assert found["repl_verify_completed_timestamp_seconds", "r0"] > 0
