@@ -88,10 +88,13 @@ class Backups:
 
     def _create(self, node: Node, killed_after_s: float | None) -> None:
         window = self._book.open_window()
+        whole_command = self._book.open_window()
         words = ("create", VOLUME, *self._where, "--rate", RATE)
         reply = self._run(node, words, killed_after_s, window)
+        self._book.close_window(whole_command)
         self._unconfirmed.append(window)
         if reply is None:
+            self._unconfirmed.append(whole_command)
             return  # its window stays open, because the secondary may have yet to cut the snapshot
         if error := reply.get("error"):
             if error["exit_status"] not in HINDERED and error["code"] != "SNAPSHOT_FAILED":
@@ -100,7 +103,9 @@ class Backups:
             self.counts["hindered"] += 1
         else:
             self._book.close_window(window)
-            self._expected[reply["id"]] = window
+            # If its peer fails after some progress, the node begins again with a later snapshot.
+            may_have_repeated = reply["node"] == node.name
+            self._expected[reply["id"]] = whole_command if may_have_repeated else window
             self.counts["made"] += 1
 
     def _prune(self, node: Node, killed_after_s: float | None) -> None:
