@@ -18,6 +18,7 @@ from tests.support.daemon import wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
 from tests.support.listing import ctl, error_of, follow, wait_all_up, wait_healthy
+from tests.support.patience import PATIENCE
 from tests.support.released import RELEASE_0_5, released_tree
 from tests.support.services import configure, scripted_pair, wait_services
 from tests.support.three_replicas import create_three, judge_three, running_nodes
@@ -175,12 +176,12 @@ def test_a_cluster_changes_its_lease_and_a_setting_from_a_node_without_a_replica
             ctl(node, "config", "reload")
         (note,) = ctl(gamma, "set", "r0", "export=any")["notes"]
         advised = note.partition("replctl ")[2].split()
-        assert alpha.volume()["failover"]["lease_s"] == 2.0
+        assert alpha.volume()["failover"]["lease_s"] == 2.0 * PATIENCE
         ctl(gamma, "node", "drain", "beta")
         follow(nodes, error_of(gamma, *advised)["next"])
         assert ctl(gamma, *advised)["restarted"] == ["alpha", "beta"]
         for node in (alpha, beta):
-            assert node.volume()["failover"]["lease_s"] == 3.0
+            assert node.volume()["failover"]["lease_s"] == 3.0 * PATIENCE
             assert node.volume()["forwarding"] and not node.status()["config"]["pending"]
         assert wait_healthy(gamma, "r0")["primary"] == "alpha"
 
