@@ -10,6 +10,7 @@ import contextlib
 import os
 import signal
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -333,6 +334,7 @@ def run_clone(scene: Scene, node: Node) -> Mend | None:
     other = scene.pair.other(node)
     clone.peer = (other.name, other.peer_port)  # around the proxy, so that no cut link shields it
     clone.failover = ()  # only its connections are under test here
+    _part_snapshots(clone)
     clone.write_config()
     clone.start()
 
@@ -342,6 +344,17 @@ def run_clone(scene: Scene, node: Node) -> Mend | None:
                 raise TortureFailed(f"{other.name} has shaken hands with a clone of {node.name}")
 
     return mend
+
+
+def _part_snapshots(clone: Node) -> None:
+    """Keep a copy from the real node's snapshots, which another machine could not reach."""
+    volumes = []
+    for volume in clone.volumes:
+        options = [each for each in volume.options if not each.startswith("snapshot_dir")]
+        volumes.append(replace(volume, options=tuple(options)))
+    clone.volumes = tuple(volumes)
+    for record in clone.state_dir.glob("volumes/*.snapshot-dir"):
+        record.unlink()
 
 
 def _voter_of(scene: Scene, node: Node) -> int:
