@@ -48,7 +48,10 @@ class Lineups:
         self._path = Path(state_dir, FILE_NAME)
         try:
             content = json.loads(await file_work.read_bytes(self._path))
-            self._leaders = JsonReader().read(_Stored, content, FILE_NAME).leaders
+            stored = JsonReader().read(_Stored, content, FILE_NAME)
+            if stored.format != FORMAT:
+                raise ValueError(f"it has the format {stored.format}")
+            self._leaders = stored.leaders
         except FileNotFoundError:
             pass
         except (OSError, ValueError, RecursionError) as error:
