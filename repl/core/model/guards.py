@@ -50,6 +50,7 @@ class Guards:
         return offset & ~mask, min((end + mask) & ~mask, self._uncovered.size_bytes)
 
     def _guarded_parts(self, offset: int, length: int) -> Iterator[Span]:
+        """Yield (offset, length) of the guarded blocks that a range touches."""
         start, end = self._whole_blocks(offset, offset + length)
         for each in overlapping(self.ranges, start, end) if start < end else ():
             first, last = self._whole_blocks(max(start, each.start), min(end, each.end))

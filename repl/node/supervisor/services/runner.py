@@ -6,7 +6,8 @@ knows nothing of the peer.
 
 No failure is final. A primary repeats a failed start, any node repeats a failed stop, and a
 secondary forgets its failed start so that the volume can come back. Each has its `Backoff`.
-Only a list that is on trial is given up: the former one then returns, unless `may_return` objects.
+The exception is a newly changed `start` list. If it fails, the runner goes back to the previous
+list, unless an application may already have written to other volumes than that list mounts.
 """
 
 from __future__ import annotations
