@@ -101,8 +101,12 @@ def enlarge_pool(node):
     """Also mount the filesystem again. Until then, ext4 cannot read where its writes failed."""
     pool = node.folder / "pool"
     subprocess.run(["mount", "-o", f"remount,size={4 * POOL_BYTES}", pool], check=True)
+    # Another test's mount namespace may keep the filesystem alive, with its failed pages.
+    # Mounting the same image would then give that filesystem again, so this mounts a copy.
+    subprocess.run(["mount", "-o", "remount,ro", node.disk_folder], check=True)
     subprocess.run(["umount", node.disk_folder], check=True)
-    subprocess.run(["mount", "-o", "loop", pool / "disk", node.disk_folder], check=True)
+    subprocess.run(["cp", pool / "disk", pool / "copy"], check=True)
+    subprocess.run(["mount", "-o", "loop", pool / "copy", node.disk_folder], check=True)
 
 
 @pytest.mark.skipif(
