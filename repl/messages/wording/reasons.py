@@ -132,7 +132,7 @@ _FORMATS: Final[dict[str, Callable[[Any], str]]] = {
     "rate": format_rate,
     "operator": operator,
     "advice": lambda cause: str(cause.advice),
-    "sentences": lambda parts: " ".join(filter(None, map(_sentence, parts))),
+    "sentences": lambda parts: " ".join(dict.fromkeys(filter(None, map(_sentence, parts)))),
 }
 
 

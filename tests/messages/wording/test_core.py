@@ -58,6 +58,7 @@ GRANT = said("claim-granted", engine="etcd")
             several(said("told", cause="it hangs."), said("equal")),
             "It hangs. " + TEMPLATES["equal"].why,
         ),
+        (several(said("told", cause="it hangs"), said("told", cause="it hangs.")), "It hangs."),
     ],
 )
 def test_reason_says(cause: Reason, why: str) -> None:
