@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from repl.backup.history import activations, deletions, lines
+from repl.backup.history import activations, deletions, lines, twins
 from repl.backup.history.census import take_census
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Damaged, Entry, Store
 from repl.messages.errors import NoSuchThing, Refused, UsageError
-from repl.messages.steps import Advice, Steps
+from repl.messages.steps import Advice, Step, Steps
 
 LATEST: Final = "latest"
 
@@ -194,7 +194,23 @@ def only_one(
             f"{', '.join(each.volume for each in missing)}"
         )
         raise NoLatest(what, why, found, code="SET_INCOMPLETE")
+    if twins.is_marked(store, found[0].line):
+        raise refusal_of_twins(store, found[0])
     return found[0]
+
+
+def refusal_of_twins(store: Store, newest: Manifest) -> Refused:
+    """Return the error for a fork whose newest backup may be a clone's."""
+    listing = f"replctl backup list {store.backend.words}"
+    return Refused(
+        f"The latest backup of {newest.volume} is not known.",
+        f"{twins.describe(newest.volume)}. Backup {newest.id} may be the clone's",
+        Advice(
+            Step("name a backup by its id, after a look at it with `backup mount`", listing),
+            twins.advice(store, newest.volume).after("to make `latest` work again"),
+        ),
+        code="LINES_COMPETE",
+    )
 
 
 def require_no_activation(store: Store, backup: Manifest) -> None:

@@ -11,7 +11,7 @@ from repl.api.schema import StandbyStatus
 from repl.api.snapshots import is_only_suspect
 from repl.api.standby import is_leftover, snapshot_name
 from repl.api.status import is_in_sync, read_volume
-from repl.backup.history import activations, choosing, descent, lines
+from repl.backup.history import activations, choosing, descent, lines, twins
 from repl.backup.restoring.apply import Target
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Store
@@ -96,6 +96,8 @@ def next_backup(
     held_id = standby["backup"]
     words = store.backend.words
     newest, rival = choosing.for_standby(store, source, standby["line"])
+    if newest and twins.is_marked(store, newest.line):
+        return None, choosing.refusal_of_twins(store, newest)
     if newest and not is_successor(newest, standby):
         newest = next(store.manifests_of([held_id]), None)  # a listing may have left it out
     if newest is not None and newest.members:

@@ -32,7 +32,7 @@ from repl.api.replicas import is_follower
 from repl.api.schema import BackupRunStatus, conform
 from repl.api.status import is_in_sync, read_volume
 from repl.backup.access import StoreAccess, known_fates, resolve
-from repl.backup.history import activations, carried, deletions, lines, renames
+from repl.backup.history import activations, carried, deletions, lines, renames, twins
 from repl.backup.observer import Observer
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Progress, Store
@@ -41,6 +41,7 @@ from repl.backup.taking.create import Created, create
 from repl.backup.taking.create_set import create_set
 from repl.backup.taking.primary_client import reader_of
 from repl.backup.taking.snapshot import SnapshotSource, bookmarks_of, line_of, snapshots_of
+from repl.backup.taking.twin_check import mark_twins, require_no_doubt
 from repl.backup.upkeep import retention
 from repl.config.retention import Uptime, advanced, parse_history
 from repl.messages.errors import Refused, ReplError, TimedOut
@@ -83,19 +84,40 @@ def back_up(
     maker = found.get("answered_by")
     if not here and is_follower(read_volume(found)):
         maker = found["replicas"]["members"][0]  # this node's daemon passes the request on
+    for each in volumes:
+        mark_twins(client, store, each)
     for each in volumes if overrule else ():
         activations.overrule(store, line_of(client, each)["root"])
     with observer.running(volume) as progress:
         run = Run(client, volume, store, full, rate_bytes_per_s, progress, observer.warn)
         if others:
             # A peer of 0.5 would ignore the further volumes in a request.
-            return replace(run, others=others, is_local=here).here()
-        if not here and (peer := run.better_peer()):
-            try:
-                return run.on_daemon(access, of_peer=True)
-            except ReplError as error:
-                observer.say(describe_fallback(maker or "This node", peer, error))
-        return run.on_daemon(access, of_peer=False) if maker else run.here()
+            done = replace(run, others=others, is_local=here).here()
+        else:
+            done = _back_up_single(run, access, observer, maker, here=here)
+    if overrule:
+        _overrule_twins(store, done)
+    return done
+
+
+def _back_up_single(
+    run: Run, access: StoreAccess, observer: Observer, maker: str | None, *, here: bool
+) -> dict[str, Any]:
+    if not here and (peer := run.better_peer()):
+        try:
+            return run.on_daemon(access, of_peer=True)
+        except ReplError as error:
+            observer.say(describe_fallback(maker or "This node", peer, error))
+    return run.on_daemon(access, of_peer=False) if maker else run.here()
+
+
+def _overrule_twins(store: Store, done: dict[str, Any]) -> None:
+    """Make the new backups the latest, and take the warnings of the marks out of the result."""
+    for each in (done, *done.get("others", ())):
+        twins.overrule(store, each["line"], each["id"])
+        ended = twins.describe(each["volume"])
+        for reply in (done, each):
+            reply["warnings"] = [it for it in reply["warnings"] if not it.startswith(ended)]
 
 
 def with_mounted(client: Client, volumes: Sequence[str]) -> list[str]:
@@ -137,6 +159,7 @@ def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
     fates = access.fates()
     others = _mounted_by(client, job.volume)
     _mark_renames(client, store, fates, [job.volume, *others], observer.warn)
+    require_no_doubt(client, store, job.volume)
     with observer.running(job.volume) as progress:
         rate = job.rate_bytes_per_s or None
         run = Run(client, job.volume, store, job.full, rate, progress, observer.warn, job.run)
@@ -277,6 +300,7 @@ class Run:
     def _reply(self, done: Created) -> dict[str, Any]:
         made = done.manifest
         store = self.store
+        mark_twins(self.client, store, made.volume)
         warnings = [schedule.missed(made)] if made.missed_chunks else []
         for each in list(activations.since(store, made.root_line).values())[:1]:
             warnings.append(
@@ -397,6 +421,8 @@ class Run:
                 found = line_of(run.client, run.volume)
                 # The rules are this replica's, and another volume may have got its name by now.
                 run.client.volume_here(run.volume)
+                for each in (run.volume, *run.others):
+                    mark_twins(run.client, run.store, each)
                 return found["id"], found["root"]
 
             def back_up(self, compared_percent: float, before: Callable[[], None], /) -> Manifest:

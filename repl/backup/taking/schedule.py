@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from repl.backup.history import activations, choosing, lines, proof
+from repl.backup.history import activations, choosing, lines, proof, twins
 from repl.backup.history.activations import Activation
 from repl.backup.history.proof import DAY_S, SKEW_S, SLICES, BackupProof, credible
 from repl.backup.store.manifest import Manifest
@@ -112,6 +112,8 @@ def notices_of_lines(store: Store, heads: list[Manifest], line: str) -> list[str
     if len(rivals) > 1:
         other = next(each for each in rivals if each.line != line)
         found.append(f"another fork competes for `latest`: {choosing.describe(other)}")
+    if heads and twins.is_marked(store, line):
+        found.append(twins.warning(store, heads[0].volume))
     if len(heads) > 1 and store.admits_0_3:
         found.append(warning_of_0_3(store))
     return found
@@ -271,6 +273,8 @@ class _Turn:
             return False
         if any(name not in self._newest_set for name in self._rules.mounted):
             return False
+        if twins.is_marked(self._store, self._line):  # the newest may be the other copy's
+            return False
         passed_s = self._clock() - self._began_s
         return is_of_period(newest.made_at_s, self._began_s, self._rules.every_s, passed_s)
 
@@ -392,6 +396,8 @@ class _Turn:
 
     def _apply_rules(self) -> None:
         """Delete the expired backups of the volume's own line, each with its set."""
+        if twins.is_marked(self._store, self._line):  # the other copy's would displace them
+            return
         verdict = self._judge()
         unwanted = set(verdict.expired)
         # The index may have gained a backup of 0.3 that is dated ahead of this one.

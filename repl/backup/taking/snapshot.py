@@ -19,6 +19,7 @@ from repl.attach.client.connect import Connect, NoConnection
 from repl.attach.client.export_image import ExportImage
 from repl.attach.client.extents import changed_extents, data_extents
 from repl.attach.daemon_volumes import DaemonVolumes
+from repl.backup.history.twins import SNAPSHOT_STEM
 from repl.backup.store.manifest import ID_PATTERN, Manifest, new_id
 from repl.backup.taking.create import Ranges
 from repl.backup.taking.primary_client import PrimaryClient
@@ -177,7 +178,7 @@ def snapshots_of(
     for volume, reader in readers.items():
         _prepare(reader, volume)
     for _ in range(ATTEMPTS):
-        name = f"backup-{new_id(int(time.time()))}"
+        name = SNAPSHOT_STEM + new_id(int(time.time()))
         with contextlib.ExitStack() as afterwards:
             lines = {volume: line_of(reader, volume) for volume, reader in readers.items()}
             for volume, reader in readers.items():

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import BackupDue
-from repl.backup.history import choosing, deletions, lines, proof
+from repl.backup.history import choosing, deletions, lines, proof, twins
 from repl.backup.history.census import take_census
 from repl.backup.observer import Observer
 from repl.backup.store.store import Damaged, Store
@@ -40,6 +40,8 @@ def list_backups(store: Store) -> tuple[list[dict[str, Any]], list[Damaged], lis
             warnings.append(
                 f"the forks {', '.join(each.line for each in rivals)} of {volume} compete"
             )
+        if any(twins.is_marked(store, each.line) for each in rivals):
+            warnings.append(twins.warning(store, volume))
     if store.admits_0_3 and len(heads) > len({each.volume for each in heads}):
         warnings.append(warning_of_0_3(store))
     deleted = take_census(heads, deletions.load(store)).deleted
@@ -146,7 +148,8 @@ def unwanted_backups(
             raise choosing.no_backup(store, f"the fork {line!r}")
         unwanted.update(ids)
     if keep:
-        ruled_lines = {each.line for each in backups}
+        # In a marked fork, a clone's backups would displace the original's.
+        ruled_lines = {it for it in {b.line for b in backups} if not twins.is_marked(store, it)}
         backups = retention.with_whole_sets(store, backups)
         proofs = (proof.load(store, it, int(time.time())) for it in {b.volume for b in backups})
         damaged = {backup_id for each in proofs for backup_id in each.damaged}

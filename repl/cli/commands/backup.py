@@ -140,7 +140,7 @@ def upgrade(session: Session, /, **where: Any) -> None:
     "--overrule",
     is_flag=True,
     help="Restart a schedule that has stopped because a standby was activated, as after a "
-    "rehearsal.",
+    "rehearsal. After a clone of the nodes has used the store, make this backup the latest.",
 )
 @pass_session
 def create(

@@ -108,7 +108,8 @@ CODES = {
     ),
     "LINES_COMPETE": Code(
         error="The volume's backups have forked, and each fork has data that the other lacks. "
-        "Or the store has only backups of another cluster's volume of that name.",
+        "Or the store has only backups of another cluster's volume of that name. Or a clone of "
+        "both nodes has backed up into the store.",
         remedy="Name a backup by its id. `replctl backup list STORE` shows each backup's fork as "
         "`FORK`.",
     ),
