@@ -413,3 +413,11 @@ def test_the_original_takes_only_its_own_backups_back_from_a_renamed_clone(store
     notice(store, "db", "v1", passed=[shared])
     notice(store, "test", "v1", passed=[shared, clones])
     assert running(store) == {"db": [shared.id], "test": [clones.id]}
+
+
+def test_a_standby_asks_if_its_source_was_renamed_on_a_replica_that_missed_a_backup(store):
+    passed, missed = (back_up(store, "db", "v1").manifest for _ in range(2))
+    notice(store, "shop", "v1", passed=[passed])
+    back_up(store, "shop", "v1")
+    backup, question = standby.next_backup(reopened(store), standby.holding({}, passed), "far")
+    assert (backup.id, question.code) == (missed.id, "STANDBY_OTHER_LINE")

@@ -118,7 +118,23 @@ def next_backup(
             f"back {source} up; or take the newest that the store has:  {follow}",
             code="STANDBY_AHEAD",
         )
+    if (later := _later_under_other_name(store, newest)) is not None:
+        return newest, Refused(
+            f"{volume} may not follow the newest backup of {source}.",
+            f"its fork has the later backup {later.id} under the name {later.volume}. Either "
+            f"{source} was renamed, or {later.volume} is on a clone of its nodes",
+            f"if it was renamed:  replctl backup follow {words} {later.volume} {volume}",
+            code="STANDBY_OTHER_LINE",
+        )
     return newest, None
+
+
+def _later_under_other_name(store: Store, backup: Manifest) -> Manifest | None:
+    """Return a later backup of the same fork. A rename in the files may have left no mark."""
+    line, name = store.tag(backup.line), store.tag(backup.volume)
+    others = (each for each in store.index() if each.line == line and each.volume != name)
+    ids = [each.id for each in others if backup.line and each.id > backup.id]
+    return next(store.manifests_of(ids), None)
 
 
 def mark_activation(
