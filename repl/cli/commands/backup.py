@@ -283,12 +283,14 @@ def mount(
     mount until `umount DIR`. If a prune deletes the backup meanwhile, reads fail.
     """
     from repl.backup.restoring.forked import open_in_child
+    from repl.backup.restoring.passed_names import require_right_volume
     from repl.backup.restoring.restore import BackupImage
 
     access = stores.resolve(session, location, key_file, credentials_file)
     store, manifest, warnings = open_in_child(
         access.backend(), access.key(), backup_id, access.fates()
     )
+    require_right_volume(session.client, store, backup_id, manifest)
     for each in warnings:
         Terminal(session).warn(each)
     source, backup_id = BackupImage(store, manifest), manifest.id
@@ -380,9 +382,13 @@ def prune(
     The backups of one set are kept or deleted together, by the rules for its first volume. An
     incomplete set does not count, and the newest complete one always stays.
     """
+    from repl.backup.history import choosing
+    from repl.backup.restoring.passed_names import require_right_volume
     from repl.backup.upkeep import upkeep
 
     store = stores.resolve(session, location, key_file, credentials_file).open()
+    for word in filter(choosing.is_latest, delete):
+        require_right_volume(session.client, store, word, choosing.named(store, word))
     keep = {rule.removeprefix("keep_"): count for rule, count in counts.items() if count}
     unwanted = upkeep.unwanted_backups(store, volume, keep, delete, delete_line)
     reply: dict[str, Any] = {"deleted": sorted(unwanted), "dry_run": dry_run}

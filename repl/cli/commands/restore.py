@@ -90,9 +90,9 @@ def restore(
     """
     from repl.backup.history import choosing
     from repl.backup.restoring import instants, lost_volume
+    from repl.backup.restoring.passed_names import require_right_volume
     from repl.backup.restoring.restore import Salvaging, lost_ranges
     from repl.backup.store.store import Damaged
-    from repl.backup.taking.twin_check import require_no_twins
     from repl.cli.commands.restore_all import preview_all, restore_all
 
     if is_all and (volume or confirm):
@@ -115,8 +115,7 @@ def restore(
         manifest = lost_volume.choose_in_cluster(session.client, store, words[0], str(volume))
     else:
         manifest = choosing.named(store, words[0], volume)
-    if choosing.is_latest(words[0]):
-        require_no_twins(session.client, store, manifest)
+    require_right_volume(session.client, store, words[0], manifest)
     # They come before the question, so that the operator can still decline.
     warnings = instants.warnings_for_one(store, manifest, words[0])
     for each in warnings:

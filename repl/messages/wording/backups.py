@@ -109,7 +109,8 @@ CODES = {
     "LINES_COMPETE": Code(
         error="The volume's backups have forked, and each fork has data that the other lacks. "
         "Or the store has only backups of another cluster's volume of that name. Or a clone of "
-        "both nodes has backed up into the store.",
+        "both nodes has backed up into the store. Or the backup is of a volume that was renamed "
+        "in the files.",
         remedy="Name a backup by its id. `replctl backup list STORE` shows each backup's fork as "
         "`FORK`.",
     ),
@@ -135,7 +136,7 @@ CODES = {
     ),
     "STANDBY_OTHER_LINE": Code(
         error="The newest backup of a standby's source is on another fork than the one that the "
-        "standby follows.",
+        "standby follows, or has another volume's name.",
         remedy="If that fork has the data to keep, run `replctl backup follow` with `--line`. The "
         "standby keeps its present data as a snapshot.",
     ),

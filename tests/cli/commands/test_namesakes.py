@@ -44,6 +44,7 @@ def answer(daemon, replctl, monkeypatch):
     monkeypatch.setattr("repl.cli.commands.restore._overwrite", mock.Mock())
     monkeypatch.setattr("repl.cli.stores.resolve", mock.Mock())
     monkeypatch.setattr("repl.backup.restoring.instants.warnings_for_one", lambda *_: [])
+    monkeypatch.setattr("repl.backup.restoring.passed_names.require_right_volume", mock.Mock())
     monkeypatch.setattr("repl.backup.history.choosing.named", lambda *_: mock.Mock(size_bytes=1))
     monkeypatch.setattr("repl.backup.restoring.apply.Target.of", mock.Mock(side_effect=Started))
     monkeypatch.setattr("repl.attach.operations.attach", mock.Mock(side_effect=Started))

@@ -79,6 +79,20 @@ def test_the_backups_follow_their_volume_through_a_swap(pair):
     assert {each["id"]: each["volume"] for each in listed} == expected
 
 
+def test_latest_is_not_the_backup_of_the_volume_that_had_the_name(pair):
+    alpha, store = pair.alpha, str(pair.folder / "store")
+    ctl(alpha, "backup", "init", store, "--no-key")
+    ctl(alpha, "backup", "create", "a", store)
+    for backings in ({"t": "a", "b": "b"}, {"t": "a", "a": "b"}):
+        for node in pair.nodes:
+            reload(node, **backings)
+    pair.wait_in_sync("a")
+    alpha.promote("a")
+    onto = ("--volume", "a", "--confirm", "a")
+    assert code_of(alpha, "backup", "restore", store, "a@latest", *onto) == "LINES_COMPETE"
+    assert code_of(alpha, "backup", "prune", store, "--delete", "a@latest") == "LINES_COMPETE"
+
+
 def replace_a(pair):
     """Remove `a`, and give its name to a new volume that takes a snapshot."""
     for backings in ({"b": "b"}, {"a": "new", "b": "b"}):
