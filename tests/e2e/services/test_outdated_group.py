@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -13,10 +14,15 @@ from tests.support.attached import refusal
 from tests.support.daemon import wait_for
 from tests.support.lab_cluster import ClusterLab, InstalledNode
 from tests.support.lab_machine import MANAGEMENT
-from tests.support.listing import ctl
+from tests.support.listing import ctl, listed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 NEW = WAL.replace('"wal"', '"new"')
+GATE = """#!/bin/sh
+test "$1" = start || exit 0
+while test -e /run/hold; do sleep 0.1; done
+test ! -e /run/fail
+"""
 
 
 @pytest.fixture
@@ -154,3 +160,50 @@ def test_a_node_without_a_replica_of_the_leader_leaves_no_new_volume_out_of_a_ba
     store = str(blank.lab.folder / "store")
     alpha.ctl_ok("backup", "init", store, "--no-key")
     assert "idx" in refusal(gamma, "backup", "create", "data", store)["why"]
+
+
+def install_gate(service: Service) -> str:
+    """Return a service whose start waits while /run/hold exists, and fails if /run/fail does."""
+    for node in service.lab.nodes:
+        program = node.folder / "etc/repl/commands/gate"
+        program.write_text(GATE)
+        program.chmod(0o755)
+    return '"command:/etc/repl/commands/gate"'
+
+
+def test_a_former_list_does_not_return_before_etcd_has_the_rejection(blank):
+    alpha, beta, gamma = blank.lab.nodes
+    replace_wal_while_stopped(blank)
+    alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {NEW}, {install_gate(blank)}, {APP}]')
+    alpha.machine.call("touch", "/run/hold", "/run/fail")
+    with ThreadPoolExecutor() as pool:
+        pool.submit(alpha.ctl, "services", "start", "data")
+        wait_for(lambda: "/srv/wal" in mounts_on(alpha), DEADLINE_S)
+        for node in (beta, gamma):
+            blank.lab.kill_voter(node)
+        alpha.machine.call("rm", "/run/hold")
+    if outcome_on(alpha) == "running":
+        blank.commit_on(alpha)
+    alpha.machine.call("rm", "/run/fail")
+    alpha.ctl_ok("switch", "data", "--to", "beta")
+    blank.commit_on(beta)
+    beta.ctl_ok("switch", "data", "--to", "alpha")
+    for node in (beta, gamma):
+        blank.lab.start_voter(node)
+    wait_for(lambda: len(listed(alpha, "data")["group"]["mounted"]) == 1, DEADLINE_S)
+    blank.commit_on(alpha)
+
+
+def test_a_former_list_does_not_start_on_data_that_was_accepted_for_the_new_one(blank):
+    alpha = blank.alpha
+    blank.set_up()
+    alpha.ctl_ok("snapshot", "create", "data,wal", "before")
+    blank.commit_on(alpha)
+    alpha.ctl_ok("services", "stop", "data")
+    alpha.ctl_ok("snapshot", "rollback", "data", "before", "--confirm", "data")
+    alpha.ctl_ok("clone", "wal@before", "new")
+    alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {NEW}, {install_gate(blank)}, {APP}]')
+    alpha.machine.call("touch", "/run/fail")
+    assert alpha.ctl("services", "start", "data").returncode
+    wait_for(lambda: listed(alpha, "data")["group"]["mounted"] == ["wal"], DEADLINE_S)
+    assert outcome_on(alpha) == "waiting", alpha.machine.call("wc", "/srv/db/rows", "/srv/wal/rows")

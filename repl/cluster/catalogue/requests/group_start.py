@@ -79,6 +79,13 @@ def unrecorded_start(leader: VolumeEntry, problem: str) -> Hindrance:
     return Hindrance(leader.name, Cause.FORKED, why, advice)
 
 
+def unrecorded_return(leader: str) -> Hindrance:
+    """Return why no list starts after a failed trial."""
+    why = "a new service has failed, and etcd must record that before the former volumes return"
+    advice = Step("bring etcd back, and they start by themselves", "replctl failover status")
+    return Hindrance(leader, Cause.FOREIGN, why, advice)
+
+
 @dataclass(frozen=True, slots=True)
 class Lineup:
     """What a primary of the leader tells the other replicas about the group."""

@@ -7,7 +7,8 @@ knows nothing of the peer.
 No failure is final. A primary repeats a failed start, any node repeats a failed stop, and a
 secondary forgets its failed start so that the volume can come back. Each has its `Backoff`.
 The exception is a newly changed `start` list. If it fails, the runner goes back to the previous
-list, unless an application may already have written to other volumes than that list mounts.
+list, unless an application may already have written to other volumes than that list mounts. A
+return that gives an application other volumes comes only through the catalogue.
 """
 
 from __future__ import annotations
@@ -15,17 +16,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import itertools
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from repl.cluster.catalogue.model.groups import KEPT
-from repl.cluster.catalogue.requests.group_start import Hindrance, may_return
+from repl.cluster.catalogue.requests.group_start import Hindrance, may_return, unrecorded_return
 from repl.config.services import ServiceSettings, other_mounts
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.backoff import Backoff
-from repl.node.supervisor.services.group import WAITING, Group, UnrecordedStart
+from repl.node.supervisor.services.group import LASTING_S, WAITING, Group, UnrecordedStart
 from repl.node.supervisor.services.kinds.address import AddressService
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.command import CommandService
@@ -272,6 +274,12 @@ class Runner:
         return self.error is not None and self.error.code == WAITING
 
     @property
+    def _is_return_due(self) -> bool:
+        """Whether the list is rejected, and the catalogue has yet to put the former one back."""
+        is_rejected = isinstance(self.trial_outcome, ReplError) and self.trial_outcome.code != KEPT
+        return is_rejected and self.former is not None and not self.has_list(self.former)
+
+    @property
     def stop_timeout_s(self) -> float:
         """How long it may take to stop the services that may be running."""
         return sum(each.settings.stop_timeout_s + programs.CANCEL_S for each in self._started)
@@ -311,6 +319,8 @@ class Runner:
             self._group.forget_forks()
         if duty.lets_go:
             self._has_seen_trial = False
+            if self._is_return_due:
+                self.trial_outcome = False  # the next primary may run the list
             self._has_given_up = self._is_repeating = False
             self._next_start.reset()
             self._restarts_s.clear()
@@ -341,7 +351,7 @@ class Runner:
     def _reject_if_on_trial(self, service: Service, error: ReplError) -> bool:
         """Restore the former `start` list if the failure may be due to a service on trial.
 
-        Return whether the list was restored.
+        Return whether the list is rejected.
         """
         former, earlier = self.former, self.services[: self.services.index(service) + 1]
         if former is None or self.trial_outcome or all(e.settings in former for e in earlier):
@@ -350,9 +360,7 @@ class Runner:
             return False  # no other service waits for the operator's mkfs
         is_replaceable = may_return(former, self._ordered, len(self._ordered))
         if isinstance(error, UnrecordedStart) and not is_replaceable:
-            # The return could not be recorded either. A later start would then take the new
-            # volumes, which lack what the former list has written meanwhile.
-            return False
+            return False  # the former list could not start without etcd either
         if self._must_keep_list:
             why = f"{error.what.rstrip('.')}: {error.why}"
             self.trial_outcome = ReplError(error.what, why, error.advice, code=KEPT)
@@ -360,7 +368,13 @@ class Runner:
         self.trial_outcome = error
         text = f"{service.name} is taken out again: {error.why}"
         self._emit("SERVICE_REJECTED", text, service=service.name, error=error.code)
-        self.change(former)
+        if is_replaceable:
+            self.change(former)
+            return True
+        # Until etcd has the rejection, any later start takes the new volumes. They would lack what
+        # the former list has written meanwhile.
+        self._must_restart = True
+        self._kept = list(itertools.takewhile(lambda each: each.settings in former, earlier[:-1]))
         return True
 
     def change(self, settings: Sequence[ServiceSettings]) -> None:
@@ -524,6 +538,13 @@ class Runner:
         if outdated := self.outdated_list:
             self._give_up(self.services[0], self._group.refusal(outdated))
             return False
+        if self._is_return_due:
+            await asyncio.sleep(LASTING_S)  # the former list cancels this start
+        if self._is_return_due:
+            self._give_up(
+                self.services[0], self._group.refusal(unrecorded_return(self._site.volume))
+            )
+            return False
         due = [e for e in _other_mounts(self.services) if self.state_of(e) is not State.RUNNING]
         try:
             if due:
@@ -603,7 +624,8 @@ class Runner:
             except ReplError as error:
                 self._report(service, error)
                 # What could not start often cannot stop either. That must not pin the volume here.
-                if not (has_failed and (has_given_up or service not in self.services)):
+                is_dropped = self._is_return_due or service not in self.services
+                if not (has_failed and (has_given_up or is_dropped)):
                     first_error = first_error or error
                     self._enter(service, State.UNKNOWN)
                     if self.holds == {StopReason.DEMOTION} and not self._is_cut_off:
@@ -674,7 +696,7 @@ class Runner:
 
     def _review_wait(self) -> None:
         """Start the services that wait if they may, or else keep their reason up to date."""
-        if not self._is_waiting:
+        if not self._is_waiting or self._is_return_due:
             return
         hindrance = self._group.lasting_hindrance()
         refusal = None if hindrance is None else self._group.refusal(hindrance)
