@@ -235,3 +235,13 @@ def test_a_former_list_starts_no_program_on_other_volumes(former, running, faili
         for words in (former, f"{running} {failing}")
     )
     assert group_start.may_return(old, new, len(new) - 1) is may_return
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_an_acceptance_does_not_cover_a_volume_that_it_has_left_out(cluster, is_recorded):
+    db, wal = cluster.volume, cluster.catalogue.named("wal")
+    db = groups.with_forks(db, {db.id: "1", wal.id: "2"})
+    accepted = {db.id: "1/7"}
+    if is_recorded:
+        db, accepted = groups.with_forks(db, accepted), {}
+    assert group_start.judge_fork(db, wal, "2", accepted).cause is Cause.FORKED

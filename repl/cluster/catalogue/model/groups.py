@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from repl.cluster.catalogue.model import keys
-from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
+from repl.cluster.catalogue.model.entries import Catalogue, MountedVolume, VolumeEntry
 from repl.config.services import other_mounts
 
 #: By the id of a volume's entry: a fork of its data, as `repl.api.groups.fork_of` names it.
@@ -75,11 +75,21 @@ def forks_of(leader: VolumeEntry) -> Forks:
 
 
 def with_forks(leader: VolumeEntry, forks: Forks) -> VolumeEntry:
-    """Return the entry with those of these forks that concern its group."""
+    """Return the entry with those of these forks that concern its group.
+
+    Forks are accepted together. So if the leader's changes, a volume that is left out no longer
+    passes: the operator has not checked it, because the list in effect did not mount it.
+    """
     if not leader.mounted:
         return leader
-    mounted = tuple(replace(each, fork=forks.get(each.id, each.fork)) for each in leader.mounted)
-    return replace(leader, mounted=mounted, fork=forks.get(leader.id, leader.fork))
+    own = forks.get(leader.id, leader.fork)
+
+    def fork_for(other: MountedVolume) -> str:
+        is_left_out = other.fork and leader.fork not in ("", own)
+        return forks.get(other.id, f"{other.fork}/unchecked" if is_left_out else other.fork)
+
+    mounted = tuple(replace(each, fork=fork_for(each)) for each in leader.mounted)
+    return replace(leader, mounted=mounted, fork=own)
 
 
 def accepted_fork(catalogue: Catalogue, entry_id: int) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from repl.cluster.catalogue.model.entries import VolumeEntry
-from repl.cluster.catalogue.model.groups import Forks, forks_of, mounts_of
+from repl.cluster.catalogue.model.groups import Forks, forks_of, mounts_of, with_forks
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests.answers import Answer, Answers
@@ -55,7 +55,7 @@ def judge_fork(
     accepted: the forks that this node has accepted, and that the entry does not have yet.
     """
     # The recorded fork returns if a split-brain is resolved for it, and lacks the later writes.
-    expected = accepted.get(volume.id, forks_of(leader).get(volume.id))
+    expected = accepted.get(volume.id, forks_of(with_forks(leader, accepted)).get(volume.id))
     if expected is None or expected == fork:
         return None
     event = "promoted by force, adopted or restored after a loss"

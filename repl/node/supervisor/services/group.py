@@ -344,7 +344,7 @@ class Group:
             await self._cluster().run(primary, GroupMark(), name)
         await self._look_at_all()
         await self._await_primaries()
-        self._accepted |= self._present_forks()
+        self._accepted = self._present_forks()
 
     async def _look_at_all(self) -> None:
         await self._worker.await_volume()  # the last status may have an earlier fork
@@ -384,9 +384,9 @@ class Group:
         self._accepted = {}
 
     def unrecorded_forks(self) -> groups.Forks:
-        """Return the accepted forks that the leader's entry lacks, and drop the others."""
+        """Return the accepted forks, or drop them once the leader's entry has them."""
         if self._accepted:
             leader = self._leader()
-            wanted = groups.forks_of(groups.with_forks(leader, self._accepted))
-            self._accepted = dict(wanted.items() - groups.forks_of(leader).items())
+            if groups.with_forks(leader, self._accepted) == leader:
+                self.forget_forks()
         return dict(self._accepted)
