@@ -14,6 +14,8 @@ CODES = {
         remedy="Follow `replctl failover status`, then repeat the command.",
     ),
     "CATALOGUE_DAMAGED": Code(
+        error="The daemon does not start, because it cannot read which of its `start` lists are "
+        "outdated.",
         event=("error", "A stored copy of the catalogue, or an entry, cannot be read."),
         remedy="Upgrade this node, or check its `state_dir`. etcd gives it a new copy.",
     ),

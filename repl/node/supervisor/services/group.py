@@ -146,12 +146,12 @@ class Group:
 
     def outdated_list(self) -> Hindrance | None:
         """Return why this node must not start its list, even one that mounts no other volume."""
-        last = self._lineups.get(self._entry_id()) if self._lineups else None
+        last = self._lineups.get(f"{self._entry_id():016x}") if self._lineups else None
         return None if last is None else self._review(last)
 
     def _review(self, last: Lineup) -> Hindrance | None:
         found = group_start.judge_lineup(self._node, self._leader(), self.mounts, last)
-        self._lineups.put(self._entry_id(), last if found else None)
+        self._lineups.put(f"{self._entry_id():016x}", last if found else None)
         return found
 
     # Asking.

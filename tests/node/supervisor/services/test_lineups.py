@@ -5,13 +5,29 @@ import json
 
 import pytest
 
-from repl.node.supervisor.services.lineups import FILE_NAME, FORMAT, Lineups
+from repl.cluster.catalogue.requests.group_start import Lineup
+from repl.messages.errors import ReplError
+from repl.node.supervisor.services.lineups import FILE_NAME, Lineups
+
+LEADERS = {"07": {"node": "alpha", "counter": 2, "mounts": "digest"}}
 
 
-@pytest.mark.parametrize(("stored_format", "is_read"), [(FORMAT, True), (FORMAT + 1, False)])
-def test_only_a_file_of_the_known_format_is_read(tmp_path, stored_format, is_read):
-    leaders = {f"{7:016x}": {"node": "alpha", "counter": 2, "mounts": "digest"}}
-    (tmp_path / FILE_NAME).write_text(json.dumps({"format": stored_format, "leaders": leaders}))
+def loaded(folder):
     lineups = Lineups()
-    asyncio.run(lineups.load(str(tmp_path)))
-    assert (lineups.get(7) is not None) == is_read
+    asyncio.run(lineups.load(str(folder)))
+    return lineups
+
+
+def test_a_stored_lineup_is_read(tmp_path):
+    (tmp_path / FILE_NAME).write_text(json.dumps({"format": 1, "leaders": LEADERS}))
+    assert loaded(tmp_path).get("07") == Lineup("alpha", 2, "digest")
+
+
+@pytest.mark.parametrize("content", [None, "", json.dumps({"format": 2, "leaders": LEADERS})])
+def test_a_file_that_cannot_be_used_does_not_count_as_empty(tmp_path, content):
+    if content is None:
+        (tmp_path / FILE_NAME).mkdir()
+    else:
+        (tmp_path / FILE_NAME).write_text(content)
+    with pytest.raises(ReplError, match="cannot be read"):
+        loaded(tmp_path)

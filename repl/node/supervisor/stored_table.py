@@ -1,0 +1,87 @@
+"""A small table in a JSON file, which is changed in memory and stored in the background."""
+
+from __future__ import annotations
+
+import json
+import logging
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from repl.node.supervisor import file_work
+from repl.node.tasks import Tasks
+from repl.system.files import replace_file
+from repl.system.typed_json import JsonReader
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
+FORMAT: Final = 1
+#: How long `close` waits for a hung disk.
+CLOSE_TIMEOUT_S: Final = 1.0
+
+Row = TypeVar("Row", bound="DataclassInstance")
+
+
+class StoredTable(Generic[Row]):
+    """Rows by their keys. They stay in memory until a subclass calls `_load`.
+
+    field: the name of the table in the file.
+    """
+
+    def __init__(self, field: str, row_type: type[Row], log: logging.Logger) -> None:
+        self._field = field
+        self._row_type = row_type
+        self._log = log
+        self._path: Path | None = None
+        self._rows: dict[str, Row] = {}
+        self._is_stored = True
+        self._storing = Tasks()
+
+    def __bool__(self) -> bool:
+        return bool(self._rows)
+
+    async def _load(self, path: Path) -> None:
+        """Read the file, and keep it current from now on. Raises OSError and ValueError."""
+        self._path = path
+        try:
+            content = json.loads(await file_work.read_bytes(path))
+        except FileNotFoundError:
+            return
+        except RecursionError as error:
+            raise ValueError("it is nested too deeply") from error
+        is_known = isinstance(content, dict) and content.get("format") == FORMAT
+        if not is_known or not isinstance(rows := content.get(self._field), dict):
+            raise ValueError(f"it does not have the format {FORMAT}")
+        read = JsonReader().read
+        self._rows = {key: read(self._row_type, row, path.name) for key, row in rows.items()}
+
+    async def close(self) -> None:
+        await self._storing.wait(CLOSE_TIMEOUT_S)
+        self._storing.cancel()
+
+    def get(self, key: str) -> Row | None:
+        return self._rows.get(key)
+
+    def put(self, key: str, row: Row | None) -> None:
+        """Take a row at once, or drop it for None. Each call repeats a store that has failed."""
+        if self.get(key) != row:
+            self._is_stored = False
+            if row is None:
+                del self._rows[key]
+            else:
+                self._rows[key] = row
+        if self._path and not self._is_stored and not self._storing:
+            self._storing.start(self._store(self._path), f"store {self._path.name}")
+
+    async def _store(self, path: Path) -> None:
+        while not self._is_stored:
+            self._is_stored = True
+            rows = {key: asdict(row) for key, row in self._rows.items()}
+            content = json.dumps({"format": FORMAT, self._field: rows}).encode()
+            try:
+                await file_work.run(replace_file, path, content, 0o600)
+            except OSError as error:
+                self._is_stored = False
+                self._log.warning(f"Cannot store {path}: {error.strerror}.")
+                return
