@@ -212,7 +212,7 @@ class ServicesForget(Command, verb="services-forget", route="", result="", runs_
     """Forget the failures of the services on this node, the follower."""
 
 
-class ServicesStart(Command, verb="services-start", result="volume", runs_in=SUPERVISOR):
+class ServicesStart(Command, verb="services-start", result="volume warnings", runs_in=SUPERVISOR):
     """Start the services on the primary, after a failure or a stop."""
 
 

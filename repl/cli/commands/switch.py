@@ -45,7 +45,8 @@ def services() -> None:
 def start(session: Session, volume: str) -> None:
     """Start the services of VOL on its primary, after a failure or `services stop`.
 
-    Run it on any node. It also clears the services' earlier failures on all nodes.
+    Run it on any node. It also clears the services' earlier failures on all nodes. If the
+    services mount several volumes, it accepts one that has gone back in time, and names it.
     """
     reply = act_on_services(session.client, volume, ServicesStart())
     found = read_volume(reply.get("volume")).get("services")

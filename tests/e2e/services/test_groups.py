@@ -177,7 +177,7 @@ def test_the_services_wait_for_a_primary_and_after_a_forced_promotion_for_an_ope
     beta.start()
     service.wait_state(beta, "waiting")
     assert not mounts_on(beta)
-    gamma.ctl_ok("services", "start", "data")
+    assert "Warning: wal was promoted" in gamma.ctl("services", "start", "data").stderr
     service.commit_on(beta)
 
     def is_recorded() -> bool:

@@ -325,17 +325,19 @@ class Group:
         status = self._worker.last_volume()
         return fork_of(status) if status["role"] == "primary" else ""
 
-    async def accept_present_data(self) -> None:
+    async def accept_present_data(self) -> list[str]:
         """Take an operator's word that the volumes fit together. It needs no etcd.
 
-        Raises ReplError, with nothing accepted, unless each volume has a primary.
+        Return a warning for each new fork. Raises ReplError, with nothing accepted, unless each
+        volume has a primary.
         """
         if not self.names:
-            return
+            return []
         await self._look_at_all()
         if not (self.is_forked() and self._own_fork()):
-            return
+            return []
         await self._await_primaries()
+        warnings = [f"{each.why}. It is accepted as it is now." for each in self.hindrances()]
         # A split-brain can return one volume to its former fork. The former forks of the others
         # must not pass then, even on a node that never learns of this acceptance.
         primaries = {name: self._sights[name].primary for name in self.names}
@@ -345,6 +347,7 @@ class Group:
         await self._look_at_all()
         await self._await_primaries()
         self._accepted = self._present_forks()
+        return warnings
 
     async def _look_at_all(self) -> None:
         await self._worker.await_volume()  # the last status may have an earlier fork

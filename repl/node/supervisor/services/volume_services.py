@@ -60,7 +60,7 @@ DISTURBING_WAIT_S: Final = 5.0
 T = TypeVar("T")
 
 
-class RetryServices(PeerCommand, verb="retry"):
+class RetryServices(PeerCommand, verb="retry", result="warnings"):
     """Forget the failures of the services. On the primary, also start them again."""
 
 
@@ -257,8 +257,8 @@ class VolumeServices:
 
     async def start(self) -> Message:
         self._require_services()
-        await self._run(commands.ServicesStart.verb, self._retry_on_both())
-        return await self._result()
+        reply = await self._run(commands.ServicesStart.verb, self._retry_on_both())
+        return await self._result() | {"warnings": reply["warnings"] or []}
 
     async def stop(self, *, closing: bool) -> Message:
         self._require_services()
@@ -308,7 +308,7 @@ class VolumeServices:
                 code="NO_SERVICES",
             )
 
-    async def _retry_on_both(self) -> None:
+    async def _retry_on_both(self) -> Message:
         """Have the primary try again, then forget the secondary's failure. Raises the primary's.
 
         In the other order, the primary would hand the volume over before it has tried.
@@ -319,13 +319,13 @@ class VolumeServices:
         here, there = partial(self._on_retry, retry), partial(self._calls.run, retry)
         is_peer_primary = _is_connected(status) and status["export"]["primary"] == self._peer
         if self._theirs is None and not is_peer_primary:
-            await here()
+            reply = await here()
             if self._peer and not (is_primary or _is_connected(status)):
                 raise self._primary_not_told()
-            return
+            return reply
         first, second = (here, there) if is_primary else (there, here)
         try:
-            await first()
+            return await first()
         finally:
             with contextlib.suppress(ReplError):  # the status shows it
                 await second()
@@ -346,7 +346,7 @@ class VolumeServices:
         former = self._runner.former
         is_on_trial = former is not None and not self._runner.has_list(former)
         self._next_handover.reset()
-        await self.group.accept_present_data()
+        warnings = await self.group.accept_present_data()
         self._runner.retry()
         await self._runner.look_for_losses()
         await self._runner.check()
@@ -360,7 +360,7 @@ class VolumeServices:
             )
         if self._runner.obstacles and (self._runner.is_down or self._runner.state is State.RUNNING):
             raise self._runner.obstacles[0]
-        return {}
+        return {"warnings": warnings}
 
     # The worker.
 
