@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-import logging
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
+from repl.node.logs import logger
 from repl.node.supervisor import file_work
 from repl.node.tasks import Tasks
 from repl.system.files import replace_file
@@ -27,12 +27,13 @@ class StoredTable(Generic[Row]):
     """Rows by their keys. They stay in memory until a subclass calls `_load`.
 
     field: the name of the table in the file.
+    part: the component that its warnings are logged for.
     """
 
-    def __init__(self, field: str, row_type: type[Row], log: logging.Logger) -> None:
+    def __init__(self, field: str, row_type: type[Row], part: str) -> None:
         self._field = field
         self._row_type = row_type
-        self._log = log
+        self._log = logger(part)
         self._path: Path | None = None
         self._rows: dict[str, Row] = {}
         self._is_stored = True

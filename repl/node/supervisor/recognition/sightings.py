@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Final
 
 from repl.link.recognition import Sighting
-from repl.node.logs import logger
 from repl.node.supervisor.stored_table import StoredTable
 
 FILE_NAME: Final = "peers.json"
@@ -20,7 +19,7 @@ class Sightings(StoredTable[Sighting]):
     """The sightings by the peers' names."""
 
     def __init__(self, state_dir: str) -> None:
-        super().__init__("peers", Sighting, logger("peers"))
+        super().__init__("peers", Sighting, part="peers")
         self._file = Path(state_dir, FILE_NAME)
 
     async def load(self) -> None:

@@ -12,7 +12,6 @@ from typing import Final
 from repl.cluster.catalogue.requests.group_start import Lineup
 from repl.messages.errors import ReplError
 from repl.messages.steps import Advice, Step
-from repl.node.logs import logger
 from repl.node.supervisor.stored_table import StoredTable
 
 FILE_NAME: Final = "lineups.json"
@@ -22,7 +21,7 @@ class Lineups(StoredTable[Lineup]):
     """The lineups by the ids of their leaders' entries, in hex."""
 
     def __init__(self) -> None:
-        super().__init__("leaders", Lineup, logger("services"))
+        super().__init__("leaders", Lineup, part="services")
 
     async def load(self, state_dir: str) -> None:
         """Read the file. Raises ReplError, because without it an outdated list could start."""
