@@ -213,7 +213,7 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
 
 
 @pytest.mark.parametrize(
-    ("former", "running", "failing", "may_return"),
+    ("former", "begun", "rest", "may_return"),
     [
         ("db app", "db wal app", "ip", False),
         ("db wal app", "db new app", "ip", False),
@@ -225,14 +225,14 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
         ("db", "db wal app", "ip", True),
     ],
 )
-def test_a_former_list_starts_no_program_on_other_volumes(former, running, failing, may_return):
+def test_a_former_list_starts_no_program_on_other_volumes(former, begun, rest, may_return):
     entries = {"db": "mount:/db", "app": "unit:app", "other": "unit:other", "ip": "ip:10.0.0.9/24"}
     entries |= {name: {"service": "mount:/wal", "volume": name} for name in ("wal", "new")}
     entries["old"] = {"service": "mount:/spare", "volume": "wal"}
     entries["spare"] = {"service": "mount:/spare", "volume": "new"}
     old, new = (
         [parse_service(entries[word]) for word in words.split()]
-        for words in (former, f"{running} {failing}")
+        for words in (former, f"{begun} {rest}")
     )
     assert group_start.may_return(old, new, len(new) - 1) is may_return
 

@@ -18,11 +18,8 @@ from tests.support.listing import ctl, listed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 NEW = WAL.replace('"wal"', '"new"')
-GATE = """#!/bin/sh
-test "$1" = start || exit 0
-while test -e /run/hold; do sleep 0.1; done
-test ! -e /run/fail
-"""
+GATE = '"command:/etc/repl/commands/gate"'
+ABSENT = '"command:/etc/repl/commands/absent"'
 
 
 @pytest.fixture
@@ -162,36 +159,57 @@ def test_a_node_without_a_replica_of_the_leader_leaves_no_new_volume_out_of_a_ba
     assert "idx" in refusal(gamma, "backup", "create", "data", store)["why"]
 
 
-def install_gate(service: Service) -> str:
-    """Return a service whose start waits while /run/hold exists, and fails if /run/fail does."""
-    for node in service.lab.nodes:
-        program = node.folder / "etc/repl/commands/gate"
-        program.write_text(GATE)
+def install(name: str, start: str, *nodes: InstalledNode) -> None:
+    """Give the nodes a program whose start runs that shell command."""
+    for node in nodes:
+        program = node.folder / "etc/repl/commands" / name
+        program.write_text(f'#!/bin/sh\ntest "$1" = start || exit 0\n{start}\n')
         program.chmod(0o755)
-    return '"command:/etc/repl/commands/gate"'
+
+
+def install_gate(service: Service) -> None:
+    install("gate", "while test -e /run/hold; do sleep 0.1; done", *service.lab.nodes)
+
+
+def mounted_after_the_trial(node: InstalledNode) -> str:
+    wait_for(lambda: len(listed(node, "data")["group"]["mounted"]) == 1, DEADLINE_S)
+    return listed(node, "data")["group"]["mounted"][0]
 
 
 def test_a_former_list_does_not_return_before_etcd_has_the_rejection(blank):
     alpha, beta, gamma = blank.lab.nodes
-    replace_wal_while_stopped(blank)
-    alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {NEW}, {install_gate(blank)}, {APP}]')
-    alpha.machine.call("touch", "/run/hold", "/run/fail")
+    blank.set_up()
+    install_gate(blank)
+    install("absent", "true", beta)
+    alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {GATE}, {WAL}, {APP}]')
+    alpha.ctl_ok("services", "stop", "data")
+    alpha.ctl_ok("clone", "wal", "new")
+    alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {GATE}, {NEW}, {ABSENT}, {APP}]')
+    alpha.machine.call("touch", "/run/hold")
     with ThreadPoolExecutor() as pool:
         pool.submit(alpha.ctl, "services", "start", "data")
-        wait_for(lambda: "/srv/wal" in mounts_on(alpha), DEADLINE_S)
+        wait_for(lambda: mounts_on(alpha), DEADLINE_S, "the first start is recorded")
         for node in (beta, gamma):
             blank.lab.kill_voter(node)
         alpha.machine.call("rm", "/run/hold")
-    if outcome_on(alpha) == "running":
-        blank.commit_on(alpha)
-    alpha.machine.call("rm", "/run/fail")
+    assert outcome_on(alpha) == "waiting"
+    install("absent", "true", alpha)
     alpha.ctl_ok("switch", "data", "--to", "beta")
     blank.commit_on(beta)
     beta.ctl_ok("switch", "data", "--to", "alpha")
     for node in (beta, gamma):
         blank.lab.start_voter(node)
-    wait_for(lambda: len(listed(alpha, "data")["group"]["mounted"]) == 1, DEADLINE_S)
+    assert mounted_after_the_trial(alpha) == "new"
     blank.commit_on(alpha)
+
+
+def test_a_former_list_returns_if_no_program_has_begun_on_the_new_volume(blank):
+    blank.set_up()
+    blank.alpha.ctl_ok("clone", "wal", "new")
+    start = f'start=["mount:/srv/db", {NEW}, {ABSENT}, {APP}]'
+    assert refusal(blank.alpha, "set", "data", start)["code"] == "SERVICE_REJECTED"
+    blank.commit_on(blank.alpha)
+    assert mounted_after_the_trial(blank.alpha) == "wal"
 
 
 def test_a_former_list_does_not_start_on_data_that_was_accepted_for_the_new_one(blank):
@@ -202,8 +220,39 @@ def test_a_former_list_does_not_start_on_data_that_was_accepted_for_the_new_one(
     alpha.ctl_ok("services", "stop", "data")
     alpha.ctl_ok("snapshot", "rollback", "data", "before", "--confirm", "data")
     alpha.ctl_ok("clone", "wal@before", "new")
-    alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {NEW}, {install_gate(blank)}, {APP}]')
-    alpha.machine.call("touch", "/run/fail")
+    alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {NEW}, {ABSENT}, {APP}]')
     assert alpha.ctl("services", "start", "data").returncode
-    wait_for(lambda: listed(alpha, "data")["group"]["mounted"] == ["wal"], DEADLINE_S)
-    assert outcome_on(alpha) == "waiting", alpha.machine.call("wc", "/srv/db/rows", "/srv/wal/rows")
+    assert mounted_after_the_trial(alpha) == "wal"
+    assert outcome_on(alpha) == "waiting"
+
+
+def test_a_former_list_does_not_return_after_a_start_that_has_written_and_failed(blank):
+    alpha = blank.alpha
+    blank.set_up()
+    install("slow", "echo row | tee -a /srv/db/rows /srv/wal/rows; sleep 600", *blank.lab.nodes)
+    alpha.ctl_ok("clone", "wal", "new")
+    slow = '{ service = "command:/etc/repl/commands/slow", start_timeout_s = 3 }'
+    alpha.ctl("set", "data", f'start=["mount:/srv/db", {NEW}, {slow}]')
+    assert mounted_after_the_trial(alpha) == "new"
+
+
+def test_a_primary_that_learns_of_a_trial_late_does_not_put_the_former_list_back(blank):
+    alpha, beta, gamma = blank.lab.nodes
+    blank.set_up()
+    install_gate(blank)
+    alpha.ctl_ok("clone", "wal", "new")
+    cut_from_etcd(blank, beta)
+    alpha.machine.call("touch", "/run/hold")
+    alpha.ctl("set", "data", f'start=["mount:/srv/db", {NEW}, {APP}, {GATE}]', "--background")
+
+    def is_at_gate() -> bool:
+        states = [each["state"] for each in alpha.volume("data")["services"]["entries"]]
+        return states == ["running"] * 3 + ["starting"]
+
+    wait_for(is_at_gate, DEADLINE_S)
+    wait_for(lambda: ("data", "SERVICES_DIFFER") in blockers(beta, "data"), DEADLINE_S)
+    blank.lab.power_off(alpha)
+    wait_for(lambda: ctl(beta, "promote", "data", "--peer-dead", "alpha"), DEADLINE_S)
+    blank.wait_state(beta, "waiting")
+    blank.lab.mend()
+    assert mounted_after_the_trial(gamma) == "new"

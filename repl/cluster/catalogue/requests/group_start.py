@@ -146,7 +146,7 @@ def judge_mounted(
 def may_return(
     former: Sequence[ServiceSettings], new: Sequence[ServiceSettings], running_count: int
 ) -> bool:
-    """Return whether `former` may replace a list on trial, whose first services run.
+    """Return whether `former` may replace a list on trial, whose first services may have run.
 
     A program that has written to one set of volumes must not start again on another. Nor may
     the same volumes change places.

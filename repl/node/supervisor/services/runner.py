@@ -338,7 +338,9 @@ class Runner:
     ) -> None:
         """Take another list, which is on trial unless `former` is None."""
         if former != self.former:
-            self._has_seen_trial, self._must_keep_list = self.duty is Duty.RUN, False
+            # A node whose list is outdated has learnt late of a trial that another has begun.
+            self._has_seen_trial = self.duty is Duty.RUN and not self.outdated_list
+            self._must_keep_list = False
         if (list(settings), former) != (self._ordered, self.former):
             self._ordered, self.former, self.trial_outcome = list(settings), former, False
             self.change(settings)
@@ -526,9 +528,10 @@ class Runner:
         if not await self._is_group_ready():
             return
         for count, service in enumerate(self.services, 1):
-            if self.state_of(service) is not State.RUNNING and not await self._start(service):
+            if self.state_of(service) is State.RUNNING:
+                continue
+            if not await self._start(service, count):
                 return
-            self._note_running(count)
         self.error, self.obstacles = None, []
         self._is_repeating = self._is_attended = False
         self._running_since_s = time.monotonic()
@@ -560,12 +563,13 @@ class Runner:
         left = [service for service, state in self._started.items() if state is State.UNKNOWN]
         return any([await each.why_lost() for each in left if isinstance(each, AttachedService)])
 
-    async def _start(self, service: Service) -> bool:
+    async def _start(self, service: Service, position: int) -> bool:
         began_s = time.monotonic()
         service.is_resumed, service.is_attended = service in self._started, self._is_attended
         service.must_force = False
         try:
             await _limited(service, "start", service.check(), CHECK_TIMEOUT_S)
+            self._note_running(position)  # a start that fails may have written too
             self._enter(service, State.STARTING)
             await _limited(service, "start", service.start(), service.settings.start_timeout_s)
         except ReplError as error:
