@@ -5,19 +5,21 @@ import os
 import random
 import signal
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 
 import pytest
 
 from repl.attach.registry import Folder
-from tests.e2e.proxmox.scene import end_hold, opened, running_site
+from tests.e2e.proxmox.scene import end_hold, import_disk, opened, running_site
 from tests.support.daemon import MIB, wait_for
-from tests.support.proxmox import TaskEnded
+from tests.support.proxmox import PluginError, TaskEnded
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 DATA = random.Random(0).randbytes(4 * MIB)
+#: Time for a task to reach its end, unless it waits for another.
+HEAD_START_S = 8
 
 
 @pytest.fixture
@@ -131,11 +133,88 @@ def test_the_cleanup_after_qemus_exit_does_not_disturb_a_hibernation(site, alpha
     assert site.storage("beta").activate(disk).read_bytes() == DATA
 
 
-def test_a_live_move_is_recorded_although_its_disk_has_failed_since(site, alpha, disk):
-    with contextlib.ExitStack() as guest, copying(alpha, disk) as device:
-        guest.enter_context(opened(device))
+def test_a_guest_resumes_only_when_its_ram_can_be_deleted(site, alpha):
+    guest = site.new_guest()
+    site.place(guest, "alpha", lock="suspending")
+    disk = f"vm-{guest}-state-suspend-2027-01-04"
+
+    def resume():
+        alpha.activate(disk)
+        alpha.deactivate(disk)
+        alpha.free(disk)
+
+    with ThreadPoolExecutor(1) as thread:
+        with copying(alpha, disk, "return"):
+            site.place(guest, "alpha", lock="suspended")
+            start = thread.submit(resume)
+            wait([start], timeout=HEAD_START_S)
+        start.result()
+    assert not alpha.sizes(guest)
+
+
+def move_live_in_vain(site, storage, cache):
+    """Have a task move a running guest's disk to a device that fails."""
+    guest = site.new_guest()
+    site.place(guest, "alpha", config=f"scsi0: local:vm-{guest}-disk-0,cache={cache},size=4M\n")
+    disk = f"vm-{guest}-disk-0"
+    with contextlib.ExitStack() as qemu, copying(storage, disk) as device:
+        qemu.enter_context(opened(device))
         end_hold(site, disk)
         wait_for(lambda: not device.exists())
+
+
+def test_a_live_move_is_recorded_although_its_disk_has_failed_since(site, alpha):
+    move_live_in_vain(site, alpha, "writeback")
+
+
+def test_a_live_move_ends_if_qemu_has_never_flushed_its_lost_copy(site, alpha):
+    with pytest.raises(TaskEnded, match="WRITES_LOST"):
+        move_live_in_vain(site, alpha, "unsafe")
+
+
+@pytest.mark.parametrize("cache", ["none", "unsafe"])
+def test_a_live_migration_copies_a_local_disk_only_if_qemu_flushes_it(site, alpha, cache):
+    guest = site.new_guest()
+    drive = f"scsi0: local:vm-{guest}-disk-0,cache={cache},size=4M\n"
+    site.place(guest, "beta", lock="migrate", config=drive)
+    disk = f"vm-{guest}-disk-0"
+    creation = ("alloc_image", guest, "raw", disk, 4096)
+    activation = ["activate_volume", alpha.name, alpha.config, disk]
+    refused = pytest.raises(PluginError, match="cache=unsafe")
+    with refused if cache == "unsafe" else contextlib.nullcontext():
+        alpha.on_storage(*creation, migrated_from="beta", then=[activation])
+
+
+def test_a_stopped_guests_migration_imports_a_disk_with_any_cache_mode(site, alpha, tmp_path):
+    guest = site.new_guest()
+    disk = f"vm-{guest}-disk-0"
+    site.place(guest, "beta", lock="migrate", config=f"scsi0: local:{disk},cache=unsafe\n")
+    path = tmp_path / "stream"
+    path.write_bytes(len(DATA).to_bytes(8, "little") + DATA)
+    assert import_disk(alpha, path, disk) == f"repl:{disk}"
+
+
+def test_a_live_clone_ends_if_a_disk_is_lost_while_the_next_is_copied(site, alpha):
+    guest = site.new_guest()
+    site.place(guest, "alpha", lock="clone")
+    disk = f"vm-{guest}-disk-0"
+    first_copy, next_copy = (alpha.lock_folder / f"{disk}.{each}.fifo" for each in (1, 2))
+    os.mkfifo(first_copy)
+    os.mkfifo(next_copy)
+    activation = ["activate_volume", alpha.name, alpha.config, disk]
+    size_query = ["volume_size_info", alpha.config, alpha.name, disk]
+    steps = [activation, str(first_copy), size_query, str(next_copy), "return"]
+    with ThreadPoolExecutor(1) as thread, contextlib.ExitStack() as qemu:
+        task = thread.submit(alpha.on_storage, "alloc_image", guest, "raw", disk, 4096, then=steps)
+        with first_copy.open("w"):
+            device = alpha.path(disk)
+            qemu.enter_context(opened(device))
+        with next_copy.open("w"):
+            end_hold(site, disk)
+            wait_for(lambda: not device.exists())
+            qemu.close()
+    with pytest.raises(TaskEnded, match="WRITES_LOST"):
+        task.result()
 
 
 @pytest.mark.parametrize("next_method", ["deactivate_volume", "free_image"])

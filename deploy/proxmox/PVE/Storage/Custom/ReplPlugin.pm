@@ -25,8 +25,8 @@ use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently
 use PVE::Storage::Custom::Repl::Files
     qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
 use PVE::Storage::Custom::Repl::Guests qw(
-    disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram may_be_used_on
-    why_not_taken
+    disks_used_by has_unsafe_cache has_user_on is_hibernating is_migrating is_snapshot_with_ram
+    may_be_used_on why_not_taken
 );
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
@@ -577,6 +577,11 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
             delete $copier_of{"$storeid:$volname"};
             return attach_template($daemon, volume_of($disk), $options{is_pinned});
         }
+
+        # QEMU's disks are only activated. An import maps its disk, and syncs it itself.
+        if (!$options{is_pinned}) {
+            is_new($disk) ? require_checked_copy($disk) : require_saved($daemon, $disk);
+        }
         my $name = with_snapshot(volume_of($disk), $snapname);
         pin($daemon, volume_of($disk), $name) if $options{is_pinned};
         $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
@@ -591,6 +596,27 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
 # Return whether this process has created the disk, under a name that Proxmox gives to a copy.
 sub is_new ($disk) {
     return $disk->{kind} =~ /\A(?:disk|state)-/ && ($creator_of{ $disk->{id} } // 0) == $$;
+}
+
+# After a live migration has copied a local disk, Proxmox deletes that without a call of the plugin.
+# So only a flush by QEMU can tell that the copy has failed.
+sub require_checked_copy ($disk) {
+    return if !has_unsafe_cache($disk->{vmid}) || !is_migrating($disk);
+    my $what = "A live migration cannot copy a disk of guest $disk->{vmid} to this storage.";
+    my $why = 'a drive of the guest has cache=unsafe, with which QEMU would not notice lost writes';
+    my $next = "pvesm free $disk->{volid}  Then change that mode, or stop the guest to migrate it";
+    return fail('USAGE', $what, $why, $next);
+}
+
+# Proxmox lets a guest resume while its hibernation's task still syncs the RAM. It could then not
+# delete that RAM, and would load it again at the next start, although the disks have changed.
+sub require_saved ($daemon, $disk) {
+    return if $disk->{kind} !~ /\Astate-suspend-/;
+    my $link = $daemon->link_path(volume_of($disk));
+    return if !with_lock_of($link, sub { scalar targets_of_tasks($link) });
+    my $why = "another task has it open, such as the guest's hibernation";
+    my $next = 'wait for that task to end, and repeat this one';
+    return fail('ATTACH_BUSY', "$disk->{volname} cannot be activated yet.", $why, $next);
 }
 
 sub watch_new_disk ($scfg, $disk) {

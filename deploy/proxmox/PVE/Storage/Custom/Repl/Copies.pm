@@ -16,6 +16,7 @@ use POSIX ();
 
 use PVE::RESTEnvironment;
 use PVE::Storage::Custom::Repl::Daemon qw(fail);
+use PVE::Storage::Custom::Repl::Guests qw(has_unsafe_cache lock_of);
 
 our @EXPORT_OK = qw(check_at_end_of confirm_copy forget_copy watch_copy);
 
@@ -48,6 +49,10 @@ sub forget_copy ($volid) {
 # End the process unless the disk has all that was written to it. Proxmox ignores an error of the
 # calls that follow a copy, and would then delete the copy's source.
 sub confirm_copy ($volid) {
+    my $device = $devices{$$}{$volid} or return;
+
+    # QEMU mirrors all disks of a running guest's clone until the last one is ready.
+    return if has_writer($device) && lock_of(guest_of($volid)) eq 'clone';
     check_copy($volid);
     return forget_copy($volid);
 }
@@ -55,12 +60,19 @@ sub confirm_copy ($volid) {
 sub check_copy ($volid) {
     my $device = $devices{$$}{$volid} or return;
 
-    # After a live move, the guest already runs on this disk. Its QEMU has synced the copy.
-    return if has_writer($device) || $device->sync();
+    # After a live move, the guest already runs on this disk. Its QEMU has synced the copy, unless
+    # the drive's cache mode ignores flushes.
+    return if has_writer($device) && !has_unsafe_cache(guest_of($volid));
+    return if $device->sync();
     my $why = "its device has failed: $!";
     my $next = advice_for($volid);
     eval { fail('WRITES_LOST', "The new disk $volid is incomplete.", $why, $next) } or warn $@;
     return POSIX::_exit(1);
+}
+
+sub guest_of ($volid) {
+    my ($vmid) = $volid =~ /:vm-([0-9]+)-/;
+    return $vmid;
 }
 
 sub advice_for ($volid) {
@@ -72,8 +84,9 @@ sub advice_for ($volid) {
     return "discard the saved RAM:  qm unlock $vmid && $discard";
 }
 
-# After a hibernation or a restore from a backup provider, Proxmox need not call the plugin at all.
-# But each of its functions has its own `$scfg`, so check the disk when that is freed.
+# After a hibernation, a running guest's clone or a restore from a backup provider, Proxmox need not
+# call the plugin at all. But each of its functions has its own `$scfg`, so check the disk when that
+# is freed.
 sub check_at_end_of ($scfg, $volid) {
     $final_checks{$scfg}{$volid} //= bless { volid => $volid }, __PACKAGE__;
     return;

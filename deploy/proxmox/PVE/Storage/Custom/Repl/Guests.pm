@@ -11,8 +11,8 @@ use List::Util qw(any);
 use PVE::Cluster;
 
 our @EXPORT_OK = qw(
-    disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram may_be_used_on
-    why_not_taken
+    disks_used_by has_unsafe_cache has_user_on is_hibernating is_migrating is_snapshot_with_ram
+    lock_of may_be_used_on why_not_taken
 );
 
 # Return why `$node` may not take the disk from these holders, or ''.
@@ -39,6 +39,12 @@ sub disks_used_by ($vmid, @disks) {
     my ($guest) = grep { $_->{vmid} eq $vmid } guests() or return;
     my $text = drives_text($guest);
     return grep { has_drive($text, $_) } @disks;
+}
+
+# Return whether the guest has a drive that QEMU never flushes.
+sub has_unsafe_cache ($vmid) {
+    my @guests = grep { $_->{vmid} eq $vmid } guests();
+    return any { drives_text($_) =~ /^\w+:.*[ ,]cache=unsafe\b/m } @guests;
 }
 
 # Proxmox writes a snapshot's section before it has the disks' snapshots taken.
