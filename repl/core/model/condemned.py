@@ -1,9 +1,10 @@
 """The blocks of this replica that are known not to be the data, with or without a digest.
 
 **The condemnation rule.** A block leaves this set only on positive evidence: a change of the whole
-block, content that matches its digest, or an operator's repair. **The release is stored after the
-snapshots have saved the block, and before the change begins.** So no crash lets a snapshot share a
-lost block as data, or leaves an overwritten block unreadable. docs/internals/verify.md has more.
+block, content that matches its digest, or an operator's repair. **A client's change stores its
+release when the snapshots have saved the block and the new data is durable, and is acknowledged
+only then.** So no crash lets known damage pass for data, or leaves an acknowledged write
+unreadable. docs/internals/verify.md has more.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class Condemned:
 
     def __init__(self, ranges: Differences) -> None:
         self.ranges = ranges
-        #: What the volume record and the snapshots go by: also the blocks whose change is not due.
+        #: What the volume record and the snapshots go by: also the blocks that are being changed.
         self.recorded = ranges
         #: They include those of the stored record, and of each record that may become that.
         self.maybe_stored = ranges
@@ -47,28 +48,32 @@ class Condemned:
 
     def release(self, offset: int, length: int, size_bytes: int) -> None:
         """Release the whole blocks of a range. The volume's last block may be short."""
-        blocks = _whole_blocks(offset, length, size_bytes)
+        blocks = whole_blocks(offset, length, size_bytes)
         self._set(_without(self.ranges, *blocks), _without(self.recorded, *blocks))
 
     def release_for_change(self, offset: int, length: int, size_bytes: int) -> None:
-        """Like `release`, but the blocks stay in `recorded` until the change calls `admits`."""
-        self._set(_without(self.ranges, *_whole_blocks(offset, length, size_bytes)), self.recorded)
+        """Like `release`, but the blocks stay in `recorded` until `record_release`."""
+        self._set(_without(self.ranges, *whole_blocks(offset, length, size_bytes)), self.recorded)
+
+    def add_released(self, spans: list[Span]) -> None:
+        """Put blocks into `recorded`, because a change is about to remove their digests."""
+        self._set(self.ranges, _with(self.recorded, spans))
+
+    def cancel_release(self, offset: int, length: int) -> None:
+        """Condemn again what a change has released, because it may never reach the backing."""
+        self.add(spans_within(self.recorded, offset, length))
 
     def is_releasing(self, offset: int, length: int) -> bool:
         """Return whether a range has a block that has left `ranges`, but not `recorded`."""
         return spans_within(self.recorded, offset, length) != self.within(offset, length)
 
-    def admits(self, offset: int, length: int) -> bool:
-        """Return whether a change may begin. If not, ask again after a commit.
-
-        The snapshots must have saved its blocks, because their release goes into the record now.
-        """
+    def record_release(self, offset: int, length: int) -> None:
+        """Put a change's release into the record. The snapshots must have saved its blocks."""
         if self.is_releasing(offset, length):
             start, end = offset - offset % BLOCK_BYTES, offset + length
             end += -end % BLOCK_BYTES
             left = _without(self.recorded, start, end)
             self._set(self.ranges, _with(left, self.within(start, end - start)))
-        return not self.holds_back(offset, length)
 
     def holds_back(self, offset: int, length: int) -> bool:
         """Return whether a range has a block that has left `recorded`, and may still be stored."""
@@ -114,6 +119,7 @@ def spans_within(ranges: Differences, offset: int, length: int) -> list[Span]:
     return [(start, stop - start) for start, stop in cut]
 
 
-def _whole_blocks(offset: int, length: int, size_bytes: int) -> tuple[int, int]:
+def whole_blocks(offset: int, length: int, size_bytes: int) -> tuple[int, int]:
+    """Return the start and the end of the blocks that lie wholly in a range."""
     end = offset + length
     return offset + -offset % BLOCK_BYTES, end if end >= size_bytes else end - end % BLOCK_BYTES

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.condemned import Condemned
+from repl.core.model.condemned import Condemned, spans_within, whole_blocks
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind, overlapping
 from repl.core.model.guards import Guards
 
@@ -119,6 +119,8 @@ class Coverage:
         self.uncovered = uncovered
         self.guards = Guards(uncovered, guarded)
         self.condemned = Condemned(condemned)
+        #: What the results list as damaged on this replica.
+        self.damaged: Differences = ()
         self.tabled = tabled
         self.digests_id = digests_id
         self.is_on = bool(digests_id)
@@ -159,9 +161,17 @@ class Coverage:
     def release_for_change(self, offset: int, length: int) -> None:
         """Record that the whole blocks of a range are about to become the data.
 
-        For the snapshots and after a crash, they stay condemned until `Condemned.admits`.
+        For the snapshots and after a crash, they stay condemned until `Condemned.record_release`.
         """
         self.condemned.release_for_change(offset, length, self.uncovered.size_bytes)
+
+    def uncondemned_damage(self, offset: int, length: int) -> list[Span]:
+        """Return the whole blocks of a range whose listed damage only their digests prove."""
+        start, end = whole_blocks(offset, length, self.uncovered.size_bytes)
+        listed = spans_within(self.damaged, start, max(0, end - start))
+        # A block that is still listed, but uncovered, may have been overwritten since.
+        covered = [part for span in listed for part in spans_in(self.uncovered, *span, False)]
+        return [span for span in covered if spans_within(self.condemned.recorded, *span) != [span]]
 
     def on_changes(self, spans: list[Span]) -> None:
         """Like `on_change`, for many changes that have begun."""

@@ -21,6 +21,7 @@ from collections import deque
 from itertools import islice
 from typing import Final
 
+from repl.core.model.condemned import spans_within
 from repl.core.model.intents import AHEAD_EXTENTS, RESYNC_AHEAD_EXTENTS
 from repl.core.model.lane import Conditions, FrameGrant, FrameNews
 from repl.core.model.outbox import ApplyJob
@@ -107,6 +108,10 @@ class Receiver:
         #: By frame number: the save numbers of the frames that the gate has been told of early.
         self._save_numbers: dict[int, int] = {}
         self._announced_seq = 0
+        #: The last frame for which listed damage was condemned.
+        self._condemned_seq = 0
+        #: The queued frames that overwrite a condemned block, and whose release is not stored.
+        self._unreleased = 0
         self._ended = False
 
     # Input.
@@ -146,7 +151,8 @@ class Receiver:
                 or not 0 < length <= PAYLOAD_BYTES_MAX
                 or offset + length > size_bytes
                 or len(payload) != length  # type: ignore[arg-type]
-                or (guards.ranges and self._must_save_first(offset, length))
+                or (guards.ranges and guards.has_digest_in(offset, length))
+                or (condemned.maybe_stored and spans_within(condemned.maybe_stored, offset, length))
             ):
                 break
             seq = number
@@ -160,8 +166,7 @@ class Receiver:
                 break
             if volume.gate.is_on and not self._passes_gate(job):
                 break
-            is_condemned = condemned.maybe_stored and not condemned.admits(offset, length)
-            if is_condemned or not pins.admits(offset, length, payload):
+            if not pins.admits(offset, length, payload):
                 self._hold_for_commit(job)
                 break
             pins.note(offset)
@@ -220,6 +225,11 @@ class Receiver:
     def ended(self) -> None:
         """Discard queued frames and disable pending callbacks, because the connection has ended."""
         self._ended = True
+        condemned = self._volume.coverage.condemned
+        if condemned.recorded:
+            waiting = [frame[2:4] for frame in self._inbox if _is_change(frame[0])]
+            for span in self.unapplied() + waiting:
+                condemned.cancel_release(*span)
         self._inbox.clear()
         if self._cold is not None:
             self._volume.commits.request()  # its intents are already marked
@@ -359,7 +369,7 @@ class Receiver:
         # If they are applied within the turn, one ACK then says both.
         received_seq = self._acked[2] if self._volume.outbox.apply else self._received_seq
         news = (self.applied_seq, self._durable_seq, received_seq)
-        if news != self._acked:
+        if news != self._acked and not self._unreleased:
             self._acked = news
             self._peer.send(Type.ACK, self.applied_seq, self._durable_seq, received_seq)
         if self._sync_is_due:
@@ -425,7 +435,7 @@ class Receiver:
 
     def _process(self) -> None:
         while self._inbox and not self._held and self.is_alive:
-            if self._volume.coverage.guards.ranges and self._holds_for_early_save(self._inbox[0]):
+            if self._volume.coverage.guards.ranges and self._holds_for_guard(self._inbox[0]):
                 return
             frame = self._inbox.popleft()
             self._marked_ahead = max(0, self._marked_ahead - 1)
@@ -435,26 +445,38 @@ class Receiver:
             else:
                 self._unnumbered(frame)
 
-    def _must_save_first(self, offset: int, length: int) -> bool:
-        """Return whether a change would uncover a guarded block that the snapshots may lack."""
-        volume = self._volume
-        return volume.gate.saves and volume.coverage.guards.has_digest_in(offset, length)
+    def _must_prepare(self, offset: int, length: int) -> bool:
+        """Return whether a change would uncover a guarded block that needs a save or a mark."""
+        gate, coverage = self._volume.gate, self._volume.coverage
+        if not coverage.guards.has_digest_in(offset, length):
+            return False
+        return gate.saves or bool(spans_within(coverage.damaged, offset, length))
 
-    def _holds_for_early_save(self, frame: Frame) -> bool:
-        """Return whether the next frame waits for its save before it uncovers a guarded block."""
+    def _holds_for_guard(self, frame: Frame) -> bool:
+        """Return whether the next frame must wait before it uncovers a guarded block.
+
+        The snapshots save the block first, and then its damage is condemned.
+        """
         kind, seq, offset, length, _generation, flags, _payload = frame
-        is_change = kind in _WITH_PAYLOAD or kind in _ZEROING
+        volume = self._volume
         # The frame is validated later, in `_numbered`.
-        is_inside = 0 < length <= self._volume.size_bytes - offset
-        if not (is_change and is_inside and self._must_save_first(offset, length)):
+        is_inside = 0 < length <= volume.size_bytes - offset
+        if not (_is_change(kind) and is_inside and self._must_prepare(offset, length)):
             return False
-        if seq not in self._save_numbers:
-            self._save_numbers[seq] = self._announce(kind, offset, length, flags)
-        gate = self._volume.gate
-        if self._save_numbers[seq] <= gate.passed:
+        if volume.gate.saves:
+            if seq not in self._save_numbers:
+                self._save_numbers[seq] = self._announce(kind, offset, length, flags)
+            if self._save_numbers[seq] > volume.gate.passed:
+                self.hold()
+                volume.gate.after(self._save_numbers[seq], self.release)
+                return True
+        damaged = volume.coverage.uncondemned_damage(offset, length)
+        if not damaged or kind in _RESYNC or seq == self._condemned_seq:
             return False
+        self._condemned_seq = seq
+        volume.coverage.condemned.add_released(damaged)
         self.hold()
-        gate.after(self._save_numbers[seq], self.release)
+        volume.commits.request(self.release)
         return True
 
     def _numbered(self, frame: Frame) -> None:
@@ -543,7 +565,7 @@ class Receiver:
             )
         ahead_bytes = 0
         for kind, seq, offset, length, _generation, flags, _payload in self._inbox:
-            is_change = kind in _WITH_PAYLOAD or kind in _ZEROING
+            is_change = _is_change(kind)
             if is_change:
                 is_hole = self._changes_nothing(kind, flags)
                 ahead_bytes += length // HOLE_FACTOR if is_hole else length
@@ -568,7 +590,7 @@ class Receiver:
             is_zeroing = kind in _ZEROING and not self._changes_nothing(kind, flags)
             writes = kind in _WITH_PAYLOAD or is_zeroing
             is_inside = 0 < length <= volume.size_bytes - offset
-            if writes and is_inside and not self._must_save_first(offset, length):
+            if writes and is_inside and not self._must_prepare(offset, length):
                 ready &= volume.intents.touch(offset, length, seq, self._ahead_extents(kind))
         self._marked_ahead = len(self._inbox)
         job, self._cold = self._cold, None
@@ -616,7 +638,9 @@ class Receiver:
         needs_save = kind is not Type.DIGEST or condemned.is_releasing(offset, length)
         if needs_save and self._volume.gate.is_on and not self._passes_gate(job):
             return False
-        if condemned.maybe_stored and not condemned.admits(offset, length):
+        if condemned.recorded and kind in _RESYNC:
+            condemned.record_release(offset, length)  # an interrupted resync sends the range again
+        if condemned.maybe_stored and condemned.holds_back(offset, length):
             self._hold_for_commit(job)
             return False
         if kind is not Type.DIGEST:
@@ -628,7 +652,25 @@ class Receiver:
             self._unsynced.add(offset, length)
         self.queued_seq = seq
         self._volume.outbox.apply.append(job)
+        if condemned.recorded and condemned.is_releasing(offset, length):
+            self._release_once_durable(seq, offset, length)
         return True
+
+    def _release_once_durable(self, seq: int, offset: int, length: int) -> None:
+        """Send no ACK until a queued frame is durable, and the release of its blocks is stored."""
+        volume = self._volume
+        self._unreleased += 1
+
+        def on_synced() -> None:
+            is_discarded = self._ended and seq > self.applied_seq
+            if not (is_discarded or volume.failed):
+                volume.coverage.condemned.record_release(offset, length)
+                volume.commits.request(on_stored)
+
+        def on_stored() -> None:
+            self._unreleased -= 1
+
+        volume.syncs.request(on_synced)
 
     def _proceed(self, job: ApplyJob) -> None:
         self._awaits_intents = False
@@ -680,6 +722,10 @@ class Receiver:
         self.mark_for_third(seq)
         if self._peer.phase is Phase.ESTABLISHED and self._volume.intents.clear_up_to(seq):
             self._volume.commits.request()
+
+
+def _is_change(kind: Type) -> bool:
+    return kind in _WITH_PAYLOAD or kind in _ZEROING
 
 
 def _size(payload: object) -> int:

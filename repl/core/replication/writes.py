@@ -136,7 +136,7 @@ class ClientWrites:
             write.syncs_early = True
         volume = self._volume
         length = write.intent_bytes
-        if length and volume.coverage.guards.ranges and self._saves_first(write):
+        if length and volume.coverage.guards.ranges and self._waits_for_guard(write):
             return
         if write.kind is _TRIM:
             volume.coverage.on_hole_zeroed(write.offset, write.length)
@@ -181,11 +181,11 @@ class ClientWrites:
             self._issue(write)
 
     def _issue(self, write: Write) -> None:
-        """Send a launched write to the local disk, once it touches no pin or condemned block."""
+        """Send a launched write to the local disk, once no pin or stored loss holds it back."""
         assert not write.holds, "receipt rule: a member does not know of this write"
         volume = self._volume
         condemned = volume.coverage.condemned
-        if condemned.maybe_stored and not condemned.admits(write.offset, write.length):
+        if condemned.maybe_stored and condemned.holds_back(write.offset, write.length):
             self._issue_once_unpinned(write)
         elif volume.commits.pins.admits(
             write.offset, write.length, write.op if write.kind is _WRITE else None
@@ -207,7 +207,11 @@ class ClientWrites:
         self._volume.commits.pins.note(write.intent_offset)
         if write.syncs_early:
             syncs.request_background()
-        self.one_done(write)
+        condemned = self._volume.coverage.condemned
+        if condemned.recorded and condemned.is_releasing(write.offset, write.length):
+            self._release_once_durable(write)
+        else:
+            self.one_done(write)
 
     def on_ack(self, peer: Peer, applied: int, durable: int, received: int = 0) -> None:
         """Handle a cumulative ACK with the peer's applied and durable watermarks, and its receipt.
@@ -295,20 +299,31 @@ class ClientWrites:
         """Admit writes that wait for intent slots. Call once cleared intents are durable."""
         self.slots.admit_waiting(self._admit_now)
 
-    def _saves_first(self, write: Write) -> bool:
-        """Return whether a write waits for its save before it uncovers a guarded block."""
+    def _waits_for_guard(self, write: Write) -> bool:
+        """Return whether a write must wait before it uncovers a guarded block.
+
+        The snapshots save the block first, and then its damage is condemned.
+        """
         volume = self._volume
         span = (write.intent_offset, write.intent_bytes)
-        if not volume.gate.saves or not volume.coverage.guards.has_digest_in(*span):
+        if not volume.coverage.guards.has_digest_in(*span):
             return False
-        save_number = self._request_save(write)
-        if not save_number:
+        save_number = self._request_save(write) if volume.gate.saves else 0
+        damaged = volume.coverage.uncondemned_damage(write.offset, write.length)
+        if not (save_number or damaged):
             return False
         if not volume.intents.make_hot(*span, write.number):
             volume.commits.request()
         epoch = self._epoch
 
         def on_saved() -> None:
+            if epoch == self._epoch and damaged:
+                volume.coverage.condemned.add_released(damaged)
+                volume.commits.request(uncover)
+            else:
+                uncover()
+
+        def uncover() -> None:
             if epoch != self._epoch:
                 return
             if write.kind is _TRIM:
@@ -316,8 +331,27 @@ class ClientWrites:
             volume.intents.record_change(*span)
             self._launch_once_marked(write)
 
-        volume.gate.after(save_number, on_saved)
+        if save_number:
+            volume.gate.after(save_number, on_saved)
+        else:
+            on_saved()
         return True
+
+    def _release_once_durable(self, write: Write) -> None:
+        """End a write's local part once it is durable, and the release of its blocks is stored."""
+        volume = self._volume
+        epoch = self._epoch
+
+        def on_synced() -> None:
+            if epoch == self._epoch:
+                volume.coverage.condemned.record_release(write.offset, write.length)
+                volume.commits.request(on_stored)
+
+        def on_stored() -> None:
+            if epoch == self._epoch:
+                self.one_done(write)
+
+        volume.syncs.request(on_synced)
 
     def _launch_once_marked(self, write: Write) -> None:
         """Launch a write after the commit that stores its intents."""
@@ -506,6 +540,8 @@ class ClientWrites:
             peer.awaiting.clear()
             peer.unreceived.clear()
         self.mark_unwritten()
+        for write in self.in_flight.values():
+            volume.coverage.condemned.cancel_release(write.offset, write.length)
         # Requests that the local disk is still working on are released later, in `disk_done`.
         volume.abandoned_writes.update(
             op for op, write in self._applying.items() if write.stage is Stage.ISSUED

@@ -37,18 +37,19 @@ def test_a_change_waits_until_its_release_is_stored() -> None:
     assert not condemned.holds_back(0, BLOCK_BYTES)
 
 
-def test_the_record_keeps_a_block_until_its_change_is_due() -> None:
+def test_the_record_keeps_a_block_until_its_change_is_durable() -> None:
     condemned = condemn((0, 1))
     condemned.release_for_change(0, BLOCK_BYTES, SIZE_BYTES)
     assert condemned.recorded
-    assert not condemned.admits(0, BLOCK_BYTES)
+    condemned.record_release(0, BLOCK_BYTES)
     assert not condemned.recorded
 
 
 def test_a_change_to_a_part_of_a_block_that_stays_condemned_does_not_wait() -> None:
     condemned = condemn((0, 1))
     condemned.release_for_change(512, 512, SIZE_BYTES)
-    assert condemned.admits(512, 512)
+    condemned.record_release(512, 512)
+    assert not condemned.holds_back(512, 512)
     assert blocks_in(condemned) == {0}
 
 
@@ -110,7 +111,7 @@ def test_a_block_that_a_change_releases_stays_condemned_for_its_save(change) -> 
 def test_a_later_snapshot_shares_the_block_that_has_replaced_a_condemned_one() -> None:
     coverage = under_a_snapshot()
     coverage.on_change(0, BLOCK_BYTES)
-    coverage.condemned.admits(0, BLOCK_BYTES)
+    coverage.condemned.record_release(0, BLOCK_BYTES)
     coverage.track_outgoing(True)
     assert not is_condemned_for_a_save(coverage)
 

@@ -217,6 +217,42 @@ def test_a_crash_before_the_save_does_not_leave_listed_damage_in_a_snapshot(
         wait_for(lambda: block_on(node, "r0@before") == block_at(AT), what="it is right")
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_power_loss_in_a_write_to_known_damage_does_not_turn_it_into_data(is_lost: bool) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair, contextlib.ExitStack() as stack:
+        node = pair.alpha
+        disk = stack.enter_context(FailingDisk.make(node.folder / "disk"))
+        stack.callback(node.clean_up)
+        stack.callback(disk.release)
+        node.disk_folder = disk.mount
+        node.write_config()
+        if is_lost:
+            leave_out_a_block(pair)
+        else:
+            start_covered(pair)
+            damage(node, AT)
+            verify(node, exit_status=10)
+        pair.beta.stop()
+        damaged = block_of(node, AT)
+        with steps.connected(node) as handle:
+            disk.hold("write")
+            handle.aio_pwrite(random.randbytes(BLOCK), AT)
+            disk.wait_held("write")
+            group = node.begin_kill()
+            disk.release()
+            wait_for(lambda: not process_group_members(group), what="the worker is dead")
+        wait_for(lambda: block_of(node, AT) != damaged, what="the held write has ended")
+        damage(node, AT, damaged)  # the write was not synced
+        node.start(wait=False)
+        pair.beta.start()
+        pair.wait_in_sync()
+        node.promote()
+        assert block_on(node) in (None, block_at(AT))
+        if not is_lost:
+            verify(node, "--repair", "--from", "beta", "--confirm", "r0")
+            assert block_on(node) == block_at(AT)
+
+
 def test_a_full_resync_does_not_save_a_lost_block_that_the_source_has_overwritten() -> None:
     with Pair.make((WITH_DIGESTS,)) as pair:
         leave_out_a_block(pair)

@@ -166,16 +166,11 @@ def read_a_lost_block_that_is_zeroes_on_both(pair: Pair) -> None:
 
 
 def overwrite_a_block_that_was_left_out(pair: Pair) -> None:
-    """Only the condemnation holds the write back, as if a neighbour's write had stored its bit."""
     leave_out_a_block(pair)
-    pair.scenario.run(10.0)
-    seeds.ask(pair.scenario, [(OpKind.WRITE, AT + BLOCK_BYTES, BLOCK_BYTES)], 30.0)
-    guards = pair.primary.core.coverage.guards
-    pair.primary.held.add("commits")
-    with mock.patch.object(guards, "holds_back", return_value=False):
-        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 0.5)
-    pair.primary.release()
-    pair.scenario.run(3.0)
+    (write,) = seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+    nodes = (pair.primary, pair.secondary)
+    if write.acked and any(node.core.state.commits.stored.condemned for node in nodes):
+        raise Violation(Rule.ACCUSED, f"a crash would leave the overwritten byte {AT} unreadable")
 
 
 def lose_the_digests_of_a_block_that_was_left_out(pair: Pair) -> None:
@@ -257,10 +252,11 @@ def crash_after_the_intent_is_cleared(pair: Pair) -> None:
 
 
 def crash_after_a_write_to_listed_damage(pair: Pair) -> None:
-    pair.checker.plant(pair.primary, AT, 1)
+    pair.checker.plant(pair.secondary, AT, 1)
     run_order(pair.scenario, [pair.primary], VerifyOrder())
-    for offset in (AT + BLOCK_BYTES, AT):  # the first sets the intent
-        seeds.ask(pair.scenario, [(OpKind.WRITE, offset, BLOCK_BYTES)], 30.0)
+    seeds.ask(pair.scenario, [(OpKind.WRITE, AT + BLOCK_BYTES, BLOCK_BYTES)], 30.0)  # the intent
+    pair.primary.held.add("commits")
+    seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 0.5)
     for node in (pair.primary, pair.secondary):
         node.crash()
         node.start()

@@ -53,7 +53,7 @@ class CondemnedBlocks:
                 self._reached["released"] += 1
                 if is_flawed and not (is_changed or may_release(block)):
                     raise Violation(Rule.LAUNDERED, f"{node.name} releases the lost byte {block}")
-            elif is_changed and not is_flawed:
+            elif is_changed and not is_flawed and not _is_being_written(node, block):
                 text = f"a crash of {node.name} would leave the overwritten byte {block} unreadable"
                 raise Violation(Rule.ACCUSED, text)
             elif not is_flawed:
@@ -71,6 +71,12 @@ class CondemnedBlocks:
     def _is_changed(self, node: Node, block: int) -> bool:
         end = min(block + BLOCK_BYTES, node.core.size_bytes)
         return any(at <= block and end <= at + length for at, length in self._changes[node.name])
+
+
+def _is_being_written(node: Node, block: int) -> bool:
+    """Return whether a change has released a block in memory, and so is still under way."""
+    condemned = node.core.coverage.condemned
+    return bool(condemned.is_releasing(block, 1) or condemned.holds_back(block, 1))
 
 
 def _without(span: Span, block: int) -> list[Span]:

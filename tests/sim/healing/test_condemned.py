@@ -1,17 +1,20 @@
 """A lost block stays unreadable without its digest, and until it is overwritten, but no longer."""
 
+import itertools
+import random
 from dataclasses import replace
 
 import pytest
 
 from repl.core.model.verify_jobs import VerifyOrder
+from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, Loss
 from tests.sim.healing import seeds
 from tests.sim.healing.busy_cases import Busy
 from tests.sim.healing.cases import AT, Pair, leave_out_a_block, paired
 from tests.sim.healing.checker import disk_of, work_of
 from tests.sim.healing.test_left_out import leave_the_target_alone
-from tests.sim.ledger import OpKind
+from tests.sim.ledger import Op, OpKind
 from tests.sim.node import Node
 from tests.sim.three import damage_cases
 from tests.sim.verifying.seeds import run_order
@@ -151,6 +154,59 @@ def test_a_power_loss_does_not_bring_back_damage_that_was_overwritten(spoil, kin
         assert op.acked
         Busy(pair).restart(Loss.ALL)
         assert not disk_of(pair.primary).in_range(AT, BLOCK_BYTES)
+
+
+def is_exposed(node: Node) -> bool:
+    """Return whether the block is wrong, and neither its digest nor a condemnation shows that."""
+    coverage = node.core.coverage
+    is_marked = coverage.condemned.within(AT, 1) or not coverage.uncovered.any_in(AT, 1)
+    return bool(disk_of(node).in_range(AT, BLOCK_BYTES)) and not is_marked
+
+
+def list_damage_of_the_secondary(pair: Pair) -> None:
+    pair.checker.plant(pair.secondary, AT, 1)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+
+
+def begin_a_change(pair: Pair, kind: OpKind, events: int) -> bool:
+    """Simulate so many events of a change at `AT`. Return whether it is still under way."""
+    client = Client(pair.world, pair.scenario.plan.load)
+    client.attach_to(pair.primary)
+    client.submit(op := Op(pair.world.next_version(), kind, AT, BLOCK_BYTES, False))
+    counter = itertools.count()
+    pair.until(lambda: op.acked or next(counter) >= events)
+    return not op.acked
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [OpKind.WRITE, OpKind.TRIM])
+@pytest.mark.parametrize("spoil", [list_damage, list_damage_of_the_secondary, leave_out_a_block])
+def test_no_power_loss_in_a_change_of_known_damage_exposes_it(spoil, kind: OpKind) -> None:
+    for events in itertools.count(step=2):
+        with paired() as pair:
+            spoil(pair)
+            if not begin_a_change(pair, kind, events):
+                return
+            for node in (pair.primary, pair.secondary):
+                node.lose_power(Loss.ALL, random.Random(0))
+            for node in (pair.primary, pair.secondary):
+                node.start()
+                pair.until(lambda node=node: node.running)
+                assert not is_exposed(node), events
+
+
+def test_a_secondary_keeps_a_block_condemned_if_its_primary_dies_before_the_write_lands() -> None:
+    with paired() as pair:
+        leave_out_a_block(pair)
+        condemned = pair.secondary.core.coverage.condemned
+        pair.secondary.held.add("commits")
+        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 0.5)
+        assert not condemned.ranges
+        pair.primary.crash()
+        pair.until(lambda: not pair.secondary.core.state.peers[pair.primary.name].connected)
+        pair.secondary.release()
+        pair.scenario.run(1.0)
+        assert condemned.within(AT, BLOCK_BYTES) == LOST
 
 
 def test_a_trim_of_a_hole_is_acknowledged_only_when_the_secondary_has_stored_its_release() -> None:
