@@ -135,6 +135,13 @@ def _next_steps(found: dict[str, Any]) -> Iterator[Step | str]:
         if away := left_out(run):
             when = f"with {' and '.join(away)} in sync, "
         yield f"{when}heal the damage from the good replica:  replctl verify {name} --heal"
+        if not when and run["heals"]:
+            yield Step(
+                "if the heal leaves a range, no digest proves its other copy; check that, then "
+                "take it",
+                f"replctl verify {name} --repair --from NODE",
+                loses="what the other replicas have in the listed ranges",
+            )
     elif away := left_out(run):
         yield (
             f"bring back {' and '.join(away)}, and verify again once it is in sync:  replctl "
