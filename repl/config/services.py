@@ -116,6 +116,25 @@ def other_mounts(services: Sequence[ServiceSettings]) -> dict[str, str]:
     return {each.volume: each.words[0] for each in services if each.volume}
 
 
+def have_same_volumes(one: Sequence[ServiceSettings], other: Sequence[ServiceSettings]) -> bool:
+    """Return whether two `start` lists give each program the same volumes in the same places.
+
+    Only then may one replace the other without an operator. A program that is in neither list
+    may use any mount.
+    """
+    ours, theirs = _mounts_by_program(one), _mounts_by_program(other)
+    is_same_order = all(ours[each] == theirs[each] for each in ours.keys() & theirs.keys())
+    return is_same_order and other_mounts(one) == other_mounts(other)
+
+
+def _mounts_by_program(services: Sequence[ServiceSettings]) -> dict[str, dict[str, str]]:
+    return {
+        each.name: other_mounts(services[:index])
+        for index, each in enumerate(services)
+        if each.kind in ("unit", "command")
+    }
+
+
 def _other_volume(table: Mapping[str, Any], kind: str) -> str:
     if "volume" not in table:
         return ""

@@ -18,7 +18,7 @@ from tests.orders.runtime import ORDER
 NAMES = ("a", "b")
 SIZE_BYTES = 1 << 20
 #: After these errors, the order is or may be recorded, as their texts say.
-NO_REFUSALS = {"ORDER_UNCERTAIN", "NODE_SILENT", "MOVE_FAILED", "SERVICE_REJECTED"}
+NO_REFUSALS = {"ORDER_UNCERTAIN", "NODE_SILENT", "MOVE_FAILED", "SERVICE_REJECTED", "SERVICES_KEPT"}
 _MARK = re.compile(r"replctl disk mark (\w+) (\S+)")
 _ADOPT = re.compile(r"replctl volume adopt (\w+)((?: --[\w-]+(?: \w(?=\W|$))?)*)")
 

@@ -54,13 +54,13 @@ class GroupServices(Services):
 
     @property
     def trial_outcome(self) -> ReplError | bool:
-        former = self._replica.settings.former_start
-        if former is not None and self.error and set(self.group.names) - set(other_mounts(former)):
+        if self._replica.settings.former_start is not None and self.error:
             return self.error
         return super().trial_outcome
 
     def tick(self) -> None:
-        self.group.mounts = other_mounts(self._replica.settings.start)
+        if (mounts := other_mounts(self._replica.settings.start)) != self.group.mounts:
+            self.group.mounts, self.error = mounts, None
         if not self._replica.is_primary:
             self.group.forget_forks()
         if not (self.are_due and self.group.names):
@@ -106,6 +106,7 @@ class GroupServices(Services):
     async def start(self) -> None:
         await super().start()
         await self.group.accept_present_data()
+        self._world.note(f"{self._replica} accepts its volumes")
         self._world.checks.forced.discard(self._entry_id())
 
 
@@ -216,7 +217,7 @@ class GroupOperator(RenamingOperator):
         return self._dice.choice(found)
 
     async def _take_out(self, _name: str) -> None:
-        """Take a mount out. Beside a service that fails, it returns."""
+        """Take a mount out, perhaps beside a service that fails."""
         leader = self._any_leader()
         for each in [each for each in leader.settings.start if each.volume][:1]:
             settings = f"start-={each.name}" + self._dice.choice(["", f"\nstart+={TYPO}"])
@@ -270,6 +271,10 @@ def _mounts(entry: VolumeEntry) -> set[str]:
     return {each["volume"] for each in services if isinstance(each, dict)}
 
 
+def _tables(entry: VolumeEntry) -> list[dict[str, str]]:
+    return [each for each in entry.settings.get("start", ()) if isinstance(each, dict)]
+
+
 def _contradictions(entries: list[VolumeEntry]) -> set[tuple[int, str, str]]:
     live = [each for each in entries if not each.is_deleted]
     found = set()
@@ -308,6 +313,8 @@ class GroupChecks(RenameChecks):
         old = {each.id for each in before[entry.id].mounted} if entry.id in before else set()
         new = {each.id for each in entry.mounted}
         self.ever_mounted |= new
+        if entry.id in before and entry.rejection and not before[entry.id].rejection:
+            self._check_failure(before[entry.id], entry)
         if entry.id not in before or entry.settings != before[entry.id].settings:
             self.forced.discard(entry.id)
         for volume in new - old:
@@ -315,6 +322,12 @@ class GroupChecks(RenameChecks):
             hold = self._world.holds.get(volume)
             if hold and hold.node == GUEST and hold.since_s < ORDER.get().began_s:
                 self.fail("guest", f"{entry.name} is to mount the disk of a guest")
+
+    def _check_failure(self, old: VolumeEntry, new: VolumeEntry) -> None:
+        """Check the write with which a primary has recorded that changed services have failed."""
+        is_next = new.counter == old.counter + 1
+        if is_next and _tables(old) != _tables(new):
+            self.fail("final", f"{new.name} has got other volumes without an operator")
 
     def on_forced(self, leader: GroupReplica) -> None:
         if leader.settings.former_start is None:

@@ -7,7 +7,7 @@ import contextlib
 from dataclasses import replace
 
 from repl.backup.restoring.restore_all import ClusterRestore
-from repl.cluster.catalogue.model import chronology, forgetting, keys, standbys
+from repl.cluster.catalogue.model import chronology, forgetting, groups, keys, standbys
 from repl.cluster.catalogue.model.entries import Catalogue, Trouble, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.model.wastebasket import HealthProof, Worth
@@ -376,6 +376,10 @@ def group_starts_on_any_fork(_world):
     yield group_start, "judge_fork", lambda *_arguments: None
 
 
+def group_returns_to_former_volumes(_world):
+    yield groups, "have_same_volumes", lambda *_lists: True
+
+
 def group_overlooks_a_rollback(_world):
     def line_of(status):
         return status["line"]["id"] if "line" in status else ""
@@ -426,6 +430,7 @@ OF_GROUPS = {
     group_changes_while_mounted: {"group"},
     group_takes_a_volume_in_use: {"guest"},
     group_starts_on_any_fork: {"forced"},
+    group_returns_to_former_volumes: {"final"},
     group_overlooks_a_rollback: {"forced"},
 }
 OF_FULL_DISKS = {

@@ -177,10 +177,10 @@ CODES = {
         remedy="Correct the service on both nodes, and add it again.",
     ),
     "SERVICES_KEPT": Code(
-        error="A changed service has failed. The former list was not put back, because it mounts "
-        "other volumes than those on which a program may have run.",
-        remedy="Correct the service, or take it out of the list. Before you go back to the former "
-        "volumes, give them what the program has written.",
+        error="The changed services have not started. The former list was not put back, because "
+        "the change gives them other volumes.",
+        remedy="Remove the cause, or go back with the `replctl set` command that the error names. "
+        "Before you go back, give the former volumes what a program has written to the new ones.",
     ),
     "ORDER_UNCERTAIN": Code(
         error="The answer to a change of the catalogue was lost, so the change may or may not be "

@@ -1,19 +1,20 @@
 """Which volumes a service may mount, and when it may start."""
 
 import json
+import shlex
 from dataclasses import replace
 
 import pytest
 
 from repl.cluster.catalogue.model import encoding, groups
-from repl.cluster.catalogue.model.entries import Creation, Deletion, Standby
+from repl.cluster.catalogue.model.entries import Creation, Deletion, Standby, Trouble
 from repl.cluster.catalogue.model.reports import RENAME_LEVEL, FileVolume, ReplicaReport
-from repl.cluster.catalogue.placement import placement
+from repl.cluster.catalogue.placement import placement, rebuilding
 from repl.cluster.catalogue.requests import group_requests, group_start, orders
 from repl.cluster.catalogue.requests.answers import Answer
 from repl.cluster.catalogue.requests.group_start import Cause
 from repl.config.redaction import without_secrets
-from repl.config.services import parse_service
+from repl.config.services import have_same_volumes, parse_service
 from repl.messages.errors import ReplError
 from tests.cluster.catalogue.three import GIB, Cluster
 from tests.support.replica_reports import changed_report
@@ -122,7 +123,7 @@ def test_only_an_entry_that_mounts_others_has_the_new_format(cluster):
     assert encoding.decode_entry(leader.key, encoding.encode(leader)) == leader
 
 
-def test_a_volume_stays_claimed_while_a_failed_trial_would_bring_its_mount_back(cluster):
+def test_a_volume_stays_claimed_until_the_list_without_it_has_run(cluster):
     cluster.write(planned(cluster, "db", mount("free", "/srv/wal")))
     assert code_of(planned, cluster, "spare", mount("wal")) == "VOLUME_IN_GROUP"
 
@@ -213,28 +214,77 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
 
 
 @pytest.mark.parametrize(
-    ("former", "begun", "rest", "may_return"),
+    ("former", "new", "is_same"),
     [
-        ("db app", "db wal app", "ip", False),
-        ("db wal app", "db new app", "ip", False),
-        ("db wal app", "db app", "ip", False),
-        ("db wal spare app", "db new old app", "ip", False),
-        ("db wal app", "db new", "app", True),
-        ("db wal app", "db wal app", "ip", True),
-        ("db app", "db app wal other", "ip", True),
-        ("db", "db wal app", "ip", True),
+        ("db app", "db wal app", False),
+        ("db wal app", "db new app", False),
+        ("db wal app", "db app", False),
+        ("db wal spare app", "db new old app", False),
+        ("db wal app", "db app wal", False),
+        ("db wal", "db new", False),
+        ("db wal app", "db wal app ip", True),
+        ("db wal app", "db other wal app", True),
+        ("db wal spare app", "db spare wal other", True),
+        ("db app", "other app db", True),
     ],
 )
-def test_a_former_list_starts_no_program_on_other_volumes(former, begun, rest, may_return):
+def test_which_lists_give_each_program_the_same_volumes(former, new, is_same):
     entries = {"db": "mount:/db", "app": "unit:app", "other": "unit:other", "ip": "ip:10.0.0.9/24"}
     entries |= {name: {"service": "mount:/wal", "volume": name} for name in ("wal", "new")}
     entries["old"] = {"service": "mount:/spare", "volume": "wal"}
     entries["spare"] = {"service": "mount:/spare", "volume": "new"}
-    old, new = (
-        [parse_service(entries[word]) for word in words.split()]
-        for words in (former, f"{begun} {rest}")
-    )
-    assert group_start.may_return(old, new, len(new) - 1) is may_return
+    lists = ([parse_service(entries[word]) for word in each.split()] for each in (former, new))
+    assert have_same_volumes(*lists) is is_same
+
+
+FAILURE = Trouble("SERVICE_FAILED", "it has failed")
+REPLACE = mount("free", "/srv/wal")
+
+
+def after_outcome(cluster, outcome, *changes):
+    """Make each change, and return the entry once it has the primary's word on the last."""
+    for change in changes:
+        cluster.write(planned(cluster, "db", change))
+    primary = rebuilding.Primary("a", SERVING, (), None, False, 0, trial=outcome)
+    while (entry := rebuilding.with_facts(cluster.volume, primary)) is not None:
+        cluster.write(entry)
+    return cluster.volume
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [[REPLACE], [REPLACE, "start+=unit:typo"], ["start+=unit:typo", REPLACE]],
+)
+def test_no_failure_undoes_a_change_of_volumes(cluster, changes):
+    assert groups.mounts_of(after_outcome(cluster, FAILURE, *changes)) == {"free": "/srv/wal"}
+
+
+def test_a_failure_undoes_a_change_that_keeps_the_volumes(cluster):
+    ran = cluster.volume.settings
+    assert after_outcome(cluster, FAILURE, "start+=unit:typo").settings == ran
+
+
+@pytest.mark.parametrize("change", [REPLACE, "start-=mount:/srv/wal"])
+def test_the_advice_after_a_failed_change_of_volumes_restores_the_list(cluster, change):
+    ran = after_outcome(cluster, True, "start+=unit:app")
+    step = group_requests.way_back(after_outcome(cluster, FAILURE, change))
+    back = planned(cluster, *shlex.split(step.command)[2:])
+    assert (back.settings, back.mounted, back.trial) == (ran.settings, ran.mounted, None)
+
+
+def test_a_failed_list_that_runs_later_frees_the_former_volume(cluster):
+    after_outcome(cluster, FAILURE, REPLACE)
+    entry = after_outcome(cluster, True)
+    assert ([each.name for each in entry.mounted], entry.rejection) == (["free"], None)
+
+
+def test_a_list_is_outdated_once_its_volume_has_passed_its_name_on(cluster):
+    old = cluster.volume
+    mounts = groups.mounts_of(old)
+    swapped = replace(old.mounted[0], id=cluster.catalogue.named("free").id)
+    new = replace(old, mounted=(swapped,), counter=old.counter + 2)
+    last = group_start.Lineup("a", new.counter, group_start.mounts_digest(new, mounts))
+    assert group_start.judge_lineup("b", old, mounts, last) is not None
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])

@@ -403,9 +403,10 @@ def test_no_request_takes_the_volumes_apart_unasked(service):
     typo = 'start+={ service = "mount:/srv/more", volume = "copy" }'
     assert refusal(gamma, "set", "data", typo)["code"] == "VOLUME_IN_USE"
     alpha.ctl_ok("create", "blank", "16MiB")
-    assert (
-        refusal(gamma, "set", "data", typo.replace("copy", "blank"))["code"] == "SERVICE_REJECTED"
-    )
+    assert refusal(gamma, "set", "data", typo.replace("copy", "blank"))["code"] == "SERVICES_KEPT"
+    gamma.ctl_ok("set", "data", "start-=mount:/srv/more")
+    alpha.ctl_ok("services", "start", "data")
+    wait_for(lambda: ctl(alpha, "switch", "data", "--to", "alpha"), DEADLINE_S)
     alpha.ctl_ok("delete", "blank", "--confirm", "blank")
 
     alpha.ctl_ok("snapshot", "create", "wal", "before")
@@ -488,16 +489,3 @@ def test_the_services_of_a_salvaged_leader_wait_for_an_operator(service):
     restore = ("backup", "restore", store, backup, "--volume", "data", "--if-lost", "--salvage")
     assert alpha.ctl(*restore).returncode == 10
     service.wait_state(alpha, "waiting")
-
-
-def test_a_failed_change_puts_no_volume_back_that_the_application_has_run_without(service):
-    alpha = service.alpha
-    for node in service.lab.nodes:
-        program = node.folder / "etc/repl/commands/late"
-        program.write_text('#!/bin/sh\ntest "$1" != start\n')
-        program.chmod(0o755)
-    alpha.ctl_ok("clone", "wal", "new")
-    new = WAL.replace('"wal"', '"new"')
-    start = f'start=["mount:/srv/db", {new}, {APP}, "command:/etc/repl/commands/late"]'
-    assert refusal(alpha, "set", "data", start)["code"] == "SERVICES_KEPT"
-    assert listed(alpha, "data")["group"]["mounted"] == ["new"]

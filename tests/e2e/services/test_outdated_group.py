@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -18,7 +18,6 @@ from tests.support.listing import ctl, listed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 NEW = WAL.replace('"wal"', '"new"')
-GATE = '"command:/etc/repl/commands/gate"'
 ABSENT = '"command:/etc/repl/commands/absent"'
 
 
@@ -159,61 +158,22 @@ def test_a_node_without_a_replica_of_the_leader_leaves_no_new_volume_out_of_a_ba
     assert "idx" in refusal(gamma, "backup", "create", "data", store)["why"]
 
 
-def install(name: str, start: str, *nodes: InstalledNode) -> None:
-    """Give the nodes a program whose start runs that shell command."""
-    for node in nodes:
-        program = node.folder / "etc/repl/commands" / name
-        program.write_text(f'#!/bin/sh\ntest "$1" = start || exit 0\n{start}\n')
-        program.chmod(0o755)
-
-
-def install_gate(service: Service) -> None:
-    install("gate", "while test -e /run/hold; do sleep 0.1; done", *service.lab.nodes)
-
-
-def mounted_after_the_trial(node: InstalledNode) -> str:
-    wait_for(lambda: len(listed(node, "data")["group"]["mounted"]) == 1, DEADLINE_S)
-    return listed(node, "data")["group"]["mounted"][0]
-
-
-def test_a_former_list_does_not_return_before_etcd_has_the_rejection(blank):
-    alpha, beta, gamma = blank.lab.nodes
+def test_a_failed_change_of_volumes_stays_until_the_advised_command_undoes_it(blank):
+    alpha, beta, _gamma = blank.lab.nodes
     blank.set_up()
-    install_gate(blank)
-    install("absent", "true", beta)
-    alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {GATE}, {WAL}, {APP}]')
-    alpha.ctl_ok("services", "stop", "data")
     alpha.ctl_ok("clone", "wal", "new")
-    alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {GATE}, {NEW}, {ABSENT}, {APP}]')
-    alpha.machine.call("touch", "/run/hold")
-    with ThreadPoolExecutor() as pool:
-        pool.submit(alpha.ctl, "services", "start", "data")
-        wait_for(lambda: mounts_on(alpha), DEADLINE_S, "the first start is recorded")
-        for node in (beta, gamma):
-            blank.lab.kill_voter(node)
-        alpha.machine.call("rm", "/run/hold")
-    assert outcome_on(alpha) == "waiting"
-    install("absent", "true", alpha)
-    alpha.ctl_ok("switch", "data", "--to", "beta")
-    blank.commit_on(beta)
-    beta.ctl_ok("switch", "data", "--to", "alpha")
-    for node in (beta, gamma):
-        blank.lab.start_voter(node)
-    assert mounted_after_the_trial(alpha) == "new"
-    blank.commit_on(alpha)
-
-
-def test_a_former_list_returns_if_no_program_has_begun_on_the_new_volume(blank):
-    blank.set_up()
-    blank.alpha.ctl_ok("clone", "wal", "new")
-    start = f'start=["mount:/srv/db", {NEW}, {ABSENT}, {APP}]'
-    assert refusal(blank.alpha, "set", "data", start)["code"] == "SERVICE_REJECTED"
-    blank.commit_on(blank.alpha)
-    assert mounted_after_the_trial(blank.alpha) == "wal"
+    error = refusal(alpha, "set", "data", f'start=["mount:/srv/db", {NEW}, {ABSENT}, {APP}]')
+    assert error["code"] == "SERVICES_KEPT"
+    assert "new" in listed(alpha, "data")["group"]["mounted"]
+    command = error["next_steps"][-1]["command"]
+    assert command in alpha.volume("data")["services"]["error"]["next"]
+    alpha.ctl_ok(*shlex.split(command)[1:])
+    assert listed(alpha, "data")["group"]["mounted"] == ["wal"]
+    blank.commit_on(alpha if alpha.volume("data")["serving"] else beta)
 
 
 def test_a_former_list_does_not_start_on_data_that_was_accepted_for_the_new_one(blank):
-    alpha = blank.alpha
+    alpha, beta, _gamma = blank.lab.nodes
     blank.set_up()
     alpha.ctl_ok("snapshot", "create", "data,wal", "before")
     blank.commit_on(alpha)
@@ -221,38 +181,7 @@ def test_a_former_list_does_not_start_on_data_that_was_accepted_for_the_new_one(
     alpha.ctl_ok("snapshot", "rollback", "data", "before", "--confirm", "data")
     alpha.ctl_ok("clone", "wal@before", "new")
     alpha.ctl_ok("set", "data", f'start=["mount:/srv/db", {NEW}, {ABSENT}, {APP}]')
+    beta.ctl_ok("volume", "stop", "data")  # no handover
     assert alpha.ctl("services", "start", "data").returncode
-    assert mounted_after_the_trial(alpha) == "wal"
+    alpha.ctl("set", "data", f'start=["mount:/srv/db", {WAL}, {APP}]')
     assert outcome_on(alpha) == "waiting"
-
-
-def test_a_former_list_does_not_return_after_a_start_that_has_written_and_failed(blank):
-    alpha = blank.alpha
-    blank.set_up()
-    install("slow", "echo row | tee -a /srv/db/rows /srv/wal/rows; sleep 600", *blank.lab.nodes)
-    alpha.ctl_ok("clone", "wal", "new")
-    slow = '{ service = "command:/etc/repl/commands/slow", start_timeout_s = 3 }'
-    alpha.ctl("set", "data", f'start=["mount:/srv/db", {NEW}, {slow}]')
-    assert mounted_after_the_trial(alpha) == "new"
-
-
-def test_a_primary_that_learns_of_a_trial_late_does_not_put_the_former_list_back(blank):
-    alpha, beta, gamma = blank.lab.nodes
-    blank.set_up()
-    install_gate(blank)
-    alpha.ctl_ok("clone", "wal", "new")
-    cut_from_etcd(blank, beta)
-    alpha.machine.call("touch", "/run/hold")
-    alpha.ctl("set", "data", f'start=["mount:/srv/db", {NEW}, {APP}, {GATE}]', "--background")
-
-    def is_at_gate() -> bool:
-        states = [each["state"] for each in alpha.volume("data")["services"]["entries"]]
-        return states == ["running"] * 3 + ["starting"]
-
-    wait_for(is_at_gate, DEADLINE_S)
-    wait_for(lambda: ("data", "SERVICES_DIFFER") in blockers(beta, "data"), DEADLINE_S)
-    blank.lab.power_off(alpha)
-    wait_for(lambda: ctl(beta, "promote", "data", "--peer-dead", "alpha"), DEADLINE_S)
-    blank.wait_state(beta, "waiting")
-    blank.lab.mend()
-    assert mounted_after_the_trial(gamma) == "new"

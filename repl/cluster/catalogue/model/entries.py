@@ -208,9 +208,9 @@ class Standby:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """Services were added, and have not been seen running yet."""
+    """The services have changed, and have not been seen running yet."""
 
-    #: The `start` list that returns if they fail.
+    #: The `start` list that last ran. It returns if they fail, unless `groups.is_final`.
     former: tuple[Any, ...] = ()
 
 
@@ -321,7 +321,7 @@ class VolumeEntry:
     excluded: str = ""
     #: Each name that a rename has taken from it, once. The first is the one it was made with.
     former_names: tuple[FormerName, ...] = ()
-    #: The other volumes that its `start` list mounts, or the list that returns after a `trial`.
+    #: The other volumes that its `start` list mounts, or the former list of its `trial`.
     mounted: tuple[MountedVolume, ...] = ()
     #: While it mounts others: `MountedVolume.fork` for its own data.
     fork: str = ""

@@ -7,16 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Final
 
 from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import Catalogue, MountedVolume, VolumeEntry
-from repl.config.services import other_mounts
+from repl.config.services import have_same_volumes, other_mounts
 
 #: By the id of a volume's entry: a fork of its data, as `repl.api.groups.fork_of` names it.
 Forks = Mapping[int, str]
-#: The code of a failed trial whose list stays, because a program has used its volumes.
-KEPT: Final = "SERVICES_KEPT"
 
 
 def mounts_of(volume: VolumeEntry) -> dict[str, str]:
@@ -32,7 +29,7 @@ def leader_of(catalogue: Catalogue, name: str) -> VolumeEntry | None:
 
 
 def claimants(catalogue: Catalogue, entry_id: int) -> list[VolumeEntry]:
-    """Return the leaders that mount this very volume, or would again after a failed trial.
+    """Return the leaders that mount this very volume, or did before a change that has not run yet.
 
     There are two only if etcd has lost the first one's entry for a while.
     """
@@ -57,6 +54,17 @@ def to_json(catalogue: Catalogue, volume: VolumeEntry) -> dict[str, object] | No
         return None
     mounted = [each.name for each in leader.mounted]
     return {"leader": leader.name, "leader_id": f"{leader.id:016x}", "mounted": mounted}
+
+
+def is_final(leader: VolumeEntry) -> bool:
+    """Return whether the last change of the services has not run yet, and stays even if it fails.
+
+    The former volumes may lack a program's writes, and neither a node nor a fork can tell.
+    """
+    if leader.trial is None:
+        return False
+    former = keys.with_services(leader, leader.trial.former)
+    return not have_same_volumes(keys.parsed(former).start, keys.parsed(leader).start)
 
 
 def without_unmounted(leader: VolumeEntry) -> VolumeEntry:

@@ -126,13 +126,15 @@ def with_facts(volume: VolumeEntry, primary: Primary) -> VolumeEntry | None:
     if (recorded := groups.with_forks(volume, primary.forks)) != volume:
         return recorded
     if volume.trial is not None and isinstance(primary.trial, Trouble):
-        if primary.trial.code != groups.KEPT:
-            volume = keys.with_services(volume, volume.trial.former)
         # The stored format of an entry has only the text of the advice.
         rejection = replace(primary.trial, next_steps=())
-        return groups.without_unmounted(replace(volume, trial=None, rejection=rejection))
-    if volume.trial is not None and primary.trial:
-        return groups.without_unmounted(replace(volume, trial=None))
+        if not groups.is_final(volume):
+            volume = keys.with_services(volume, volume.trial.former)
+            return replace(volume, trial=None, rejection=rejection)
+        if volume.rejection is None:
+            return replace(volume, rejection=rejection)
+    elif volume.trial is not None and primary.trial:
+        return groups.without_unmounted(replace(volume, trial=None, rejection=None))
     if primary.report.size_bytes > volume.size_bytes:
         return replace(volume, size_bytes=primary.report.size_bytes)
     return None

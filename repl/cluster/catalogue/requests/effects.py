@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from repl.cluster.catalogue.model import keys
+from repl.cluster.catalogue.model import groups, keys
 from repl.cluster.catalogue.model.entries import (
     Creation,
     Move,
@@ -100,6 +100,13 @@ def _work_on_services(report: ReplicaReport) -> str:
     return f"it {verb} {names}"
 
 
+def _awaits_outcome(volume: VolumeEntry, report: ReplicaReport) -> bool:
+    """Return whether the entry has yet to say how its changed services have fared."""
+    if report.use.services in ("failed", "waiting"):
+        return volume.rejection is None and groups.is_final(volume)
+    return report.is_serving and volume.trial is not None and report.use.services in ("running", "")
+
+
 def _work_on_trial(volume: VolumeEntry) -> str:
     assert volume.trial is not None
     added = [each for each in keys.services_of(volume) if each not in volume.trial.former]
@@ -139,7 +146,7 @@ def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterato
             yield from _of_heartbeat(view, replica.node)
         elif report.is_serving and report.use.services in ("starting", "stopping", "stopped"):
             yield Lag(replica.node, _work_on_services(report))
-        elif report.is_serving and volume.trial and report.use.services in ("running", ""):
+        elif _awaits_outcome(volume, report):
             yield Lag(replica.node, _work_on_trial(volume))
         else:
             yield from _of_heartbeat(view, replica.node)

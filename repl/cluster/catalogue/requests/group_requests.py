@@ -16,6 +16,7 @@ from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests.answers import Answers
 from repl.messages.errors import NoSuchThing, Refused
+from repl.messages.settings import inline_toml
 from repl.messages.steps import Step, Steps
 
 
@@ -78,6 +79,15 @@ def removal(leader: VolumeEntry, name: str) -> Step:
             command = shlex.join(["replctl", "set", leader.name, f"start-={service.name}"])
             return Step(f"only if the services no longer need {name}", command)
     return Step("wait until its changed services run", f"replctl list {leader.name}")
+
+
+def way_back(leader: VolumeEntry) -> Steps:
+    """Return the step that undoes a final change of the services, if there is such a change."""
+    if leader.trial is None or not groups.is_final(leader):
+        return ""
+    former = inline_toml(list(leader.trial.former))
+    words = "or go back to the former list, whose volumes may lack what was written since"
+    return Step(words, shlex.join(["replctl", "set", leader.name, f"start={former}"]))
 
 
 def _mountable(view: ClusterView, leader: VolumeEntry, name: str) -> VolumeEntry:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import enum
 import hashlib
-import itertools
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from repl.cluster.catalogue.model.entries import VolumeEntry
@@ -14,7 +13,6 @@ from repl.cluster.catalogue.model.groups import Forks, forks_of, mounts_of, with
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests.answers import Answer, Answers
-from repl.config.services import ServiceSettings, other_mounts
 from repl.messages.steps import Step, Steps
 
 
@@ -79,13 +77,6 @@ def unrecorded_start(leader: VolumeEntry, problem: str) -> Hindrance:
     return Hindrance(leader.name, Cause.FORKED, why, advice)
 
 
-def unrecorded_return(leader: str) -> Hindrance:
-    """Return why no list starts after a failed trial."""
-    why = "a new service has failed, and etcd must record that before the former volumes return"
-    advice = Step("bring etcd back, and they start by themselves", "replctl failover status")
-    return Hindrance(leader, Cause.FOREIGN, why, advice)
-
-
 @dataclass(frozen=True, slots=True)
 class Lineup:
     """What a primary of the leader tells the other replicas about the group."""
@@ -97,9 +88,12 @@ class Lineup:
     mounts: str
 
 
-def mounts_digest(mounts: Mapping[str, str]) -> str:
+def mounts_digest(leader: VolumeEntry, mounts: Mapping[str, str]) -> str:
     """Return a digest of the volumes and their mount points, which always fits into a notice."""
-    return hashlib.sha256(json.dumps(sorted(mounts.items())).encode()).hexdigest()
+    # A name can pass to another volume between two lists.
+    ids = {each.name: each.id for each in leader.mounted}
+    places = sorted((ids.get(name, 0), directory) for name, directory in mounts.items())
+    return hashlib.sha256(json.dumps(places).encode()).hexdigest()
 
 
 def judge_lineup(
@@ -110,7 +104,7 @@ def judge_lineup(
     A node without etcd still replicates, so it can get the data of a list that it has never seen.
     """
     is_current = leader.counter >= last.counter and mounts_of(leader) == mounts
-    if is_current or mounts_digest(mounts) == last.mounts:
+    if is_current or mounts_digest(leader, mounts) == last.mounts:
         return None
     why = f"{node} has an outdated `start` list, whose mounts differ from those of {last.node}"
     words = f"let {node} reach etcd, and set the new list again if etcd has lost it"
@@ -141,25 +135,6 @@ def judge_mounted(
         why = f"{name} is in use: {answer.report.use.user}"
         return Hindrance(name, Cause.FOREIGN, why, "unmount or detach it, and stop its clients")
     return judge_fork(leader, other, answer.fork, accepted)
-
-
-def may_return(
-    former: Sequence[ServiceSettings], new: Sequence[ServiceSettings], running_count: int
-) -> bool:
-    """Return whether `former` may replace a list on trial, whose first services may have run.
-
-    A program that has written to one set of volumes must not start again on another. Nor may
-    the same volumes change places.
-    """
-    if other_mounts(former) == other_mounts(new):
-        return True
-    pairs = zip(former, new, strict=False)
-    same = len(list(itertools.takewhile(lambda pair: pair[0].runs_like(pair[1]), pairs)))
-    return not (_has_program(new[same:running_count]) and _has_program(former[same:]))
-
-
-def _has_program(services: Sequence[ServiceSettings]) -> bool:
-    return any(each.kind in ("unit", "command") for each in services)
 
 
 def successors(primary: str, answer: Answer) -> set[str]:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from repl.cluster.catalogue.model import keys, owners
+from repl.cluster.catalogue.model import groups, keys, owners
 from repl.cluster.catalogue.model.entries import (
     IMAGE_SOURCE,
     Creation,
@@ -325,7 +325,7 @@ def checked(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
 
 
 def change(view: ClusterView, volume: VolumeEntry, changes: Sequence[str]) -> VolumeEntry:
-    """Edit a volume's settings. Services that it adds are on trial."""
+    """Edit a volume's settings. Services that it adds are on trial, unless `groups.is_final`."""
     name = volume.name
     changed = checked(view, replace(volume, settings=keys.edited(name, volume.settings, changes)))
     group_requests.require_no_second_user(view, volume, changed)
@@ -344,8 +344,10 @@ def change(view: ClusterView, volume: VolumeEntry, changes: Sequence[str]) -> Vo
         return changed
     # Only a whole list is safe to return to. A part of it may lack the mount of a service.
     former = old if volume.trial is None else volume.trial.former
-    is_tried = any(each not in former for each in new) and view.are_upgraded(volume.nodes)
-    changed = replace(changed, trial=Trial(tuple(former)) if is_tried else None, rejection=None)
+    changed = replace(changed, trial=Trial(tuple(former)), rejection=None)
+    may_fail = any(each not in former for each in new) or (new and groups.is_final(changed))
+    if not (may_fail and view.are_upgraded(volume.nodes)):
+        changed = replace(changed, trial=None)
     return group_requests.with_mounted(view, changed)
 
 

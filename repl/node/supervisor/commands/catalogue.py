@@ -423,15 +423,12 @@ async def _settle(
     of_services = [each for each in changes if each.startswith("start")]
     wanted = keys.edited(entry.name, current.settings, of_services).get("start")
     is_settled = all(map(ordering.is_stuck, lags))
-    if current.rejection and current.rejection.code == groups.KEPT and entry.trial is not None:
+    if current.rejection and of_services and groups.is_final(current):
         raise Refused(
-            f"A new service of {entry.name} has failed. The new `start` list stays, because a "
-            "program may have run on its volumes.",
+            f"The services of {entry.name} have not started. The new `start` list stays, because "
+            "it changes their volumes.",
             current.rejection.why,
-            Advice(
-                current.rejection.advice or "correct that",
-                Step("to see whether they run now", f"replctl status {entry.name}"),
-            ),
+            Advice(current.rejection.advice or "correct that", group_requests.way_back(current)),
             code="SERVICES_KEPT",
         )
     if current.rejection and is_settled and wanted != current.settings.get("start"):

@@ -22,6 +22,7 @@ from repl.cluster.catalogue.requests import group_requests, group_start
 from repl.cluster.catalogue.requests.answers import Answer, Answers
 from repl.cluster.catalogue.requests.group_start import Cause, Hindrance, Lineup, primary_in
 from repl.messages.errors import Refused, ReplError
+from repl.messages.steps import Steps
 from repl.node.supervisor.services.lineups import Lineups
 from repl.node.tasks import Tasks, set_within
 
@@ -29,10 +30,6 @@ WAITING: Final = "SERVICES_WAITING"
 #: A hindrance counts after this long. A failover has ended by then, and a dead node counts as down.
 LASTING_S: Final = DOWN_AFTER_S + 2
 ASK_PAUSE_S: Final = 0.3
-
-
-class UnrecordedStart(Refused):
-    """A first start waits, because etcd cannot be written."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,13 +128,18 @@ class Group:
             return True
         return handovers.would_stay(self._cluster().view(), self._leader(), node)
 
+    def way_back(self) -> Steps:
+        """Return the step that undoes a final change of the services."""
+        return group_requests.way_back(self._leader())
+
     def lineup(self) -> JsonObject | None:
         """Return what this node tells the other replicas, if it is a primary of the catalogue."""
         if not self._entry_id() or self._worker.last_volume()["role"] != "primary":
             return None
         if self.outdated_list():
             return None  # it starts nothing, so what they have heard before still counts
-        return {"counter": self._leader().counter, "mounts": group_start.mounts_digest(self.mounts)}
+        leader = self._leader()
+        return {"counter": leader.counter, "mounts": group_start.mounts_digest(leader, self.mounts)}
 
     def hear(self, lineup: Lineup) -> None:
         """Keep what the primary has told, until this node has caught up with it."""
@@ -278,8 +280,7 @@ class Group:
             await self._cluster().change(recorded)
         except ReplError as error:
             if is_last_try:
-                found = self.refusal(group_start.unrecorded_start(known, error.why))
-                raise UnrecordedStart(found.what, found.why, found.advice, code=WAITING) from None
+                raise self.refusal(group_start.unrecorded_start(known, error.why)) from None
 
     def refusal(self, hindrance: Hindrance) -> Refused:
         """Return the error for a hindrance. Only SERVICE_UNAVAILABLE makes this node unfit."""

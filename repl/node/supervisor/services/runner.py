@@ -7,8 +7,7 @@ knows nothing of the peer.
 No failure is final. A primary repeats a failed start, any node repeats a failed stop, and a
 secondary forgets its failed start so that the volume can come back. Each has its `Backoff`.
 The exception is a newly changed `start` list. If it fails, the runner goes back to the previous
-list, unless an application may already have written to other volumes than that list mounts. A
-return that gives an application other volumes comes only through the catalogue.
+list, unless that has other volumes.
 """
 
 from __future__ import annotations
@@ -16,18 +15,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
-import itertools
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from repl.cluster.catalogue.model.groups import KEPT
-from repl.cluster.catalogue.requests.group_start import Hindrance, may_return, unrecorded_return
-from repl.config.services import ServiceSettings, other_mounts
+from repl.cluster.catalogue.requests.group_start import Hindrance
+from repl.config.services import ServiceSettings, have_same_volumes, other_mounts
 from repl.messages.errors import ReplError
+from repl.messages.steps import Advice
 from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.backoff import Backoff
-from repl.node.supervisor.services.group import LASTING_S, WAITING, Group, UnrecordedStart
+from repl.node.supervisor.services.group import WAITING, Group
 from repl.node.supervisor.services.kinds.address import AddressService
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.command import CommandService
@@ -135,15 +133,11 @@ class Runner:
         self.error_time_s = 0.0
         #: Why a start would fail, or running services are of no use, as found by the last check.
         self.obstacles: list[ReplError] = []
-        #: While the list is on trial: the one that returns if an added service fails.
+        #: Until a changed list has run: the one that returns if it fails, unless `_is_final`.
         self.former: Sequence[ServiceSettings] | None = None
         #: True once the list on trial has run for a while, or the error that has ended it.
         self.trial_outcome: ReplError | bool = False
         self._ordered = list(settings)
-        #: Whether this runner has been primary since the trial began, and so knows what has run.
-        self._has_seen_trial = False
-        #: Whether `may_return` has objected at any time during the trial.
-        self._must_keep_list = False
         self._emit = site.emit
         self._on_change = on_change
         self._was_disturbed = was_disturbed
@@ -274,10 +268,9 @@ class Runner:
         return self.error is not None and self.error.code == WAITING
 
     @property
-    def _is_return_due(self) -> bool:
-        """Whether the list is rejected, and the catalogue has yet to put the former one back."""
-        is_rejected = isinstance(self.trial_outcome, ReplError) and self.trial_outcome.code != KEPT
-        return is_rejected and self.former is not None and not self.has_list(self.former)
+    def _is_final(self) -> bool:
+        """Whether the list has not run yet, and stays even if it fails. See `groups.is_final`."""
+        return self.former is not None and not have_same_volumes(self.former, self._ordered)
 
     @property
     def stop_timeout_s(self) -> float:
@@ -318,9 +311,6 @@ class Runner:
             self.holds.discard(StopReason.OPERATOR)
             self._group.forget_forks()
         if duty.lets_go:
-            self._has_seen_trial = False
-            if self._is_return_due:
-                self.trial_outcome = False  # the next primary may run the list
             self._has_given_up = self._is_repeating = False
             self._next_start.reset()
             self._restarts_s.clear()
@@ -337,47 +327,36 @@ class Runner:
         self, settings: Sequence[ServiceSettings], former: Sequence[ServiceSettings] | None
     ) -> None:
         """Take another list, which is on trial unless `former` is None."""
-        if former != self.former:
-            # A node whose list is outdated has learnt late of a trial that another has begun.
-            self._has_seen_trial = self.duty is Duty.RUN and not self.outdated_list
-            self._must_keep_list = False
         if (list(settings), former) != (self._ordered, self.former):
             self._ordered, self.former, self.trial_outcome = list(settings), former, False
             self.change(settings)
 
-    def _note_running(self, count: int) -> None:
-        """Take note that the first `count` services of a list on trial may have run."""
-        if self.former is not None and not self.trial_outcome:
-            self._must_keep_list |= not may_return(self.former, self._ordered, count)
-
     def _reject_if_on_trial(self, service: Service, error: ReplError) -> bool:
         """Restore the former `start` list if the failure may be due to a service on trial.
 
-        Return whether the list is rejected.
+        Return whether the list was restored.
         """
         former, earlier = self.former, self.services[: self.services.index(service) + 1]
         if former is None or self.trial_outcome or all(e.settings in former for e in earlier):
             return False
+        if self._is_final:
+            return False
         if error.code == "UNFORMATTED" and not former:
             return False  # no other service waits for the operator's mkfs
-        is_replaceable = may_return(former, self._ordered, len(self._ordered))
-        if isinstance(error, UnrecordedStart) and not is_replaceable:
-            return False  # the former list could not start without etcd either
-        if self._must_keep_list:
-            why = f"{error.what.rstrip('.')}: {error.why}"
-            self.trial_outcome = ReplError(error.what, why, error.advice, code=KEPT)
-            return False
         self.trial_outcome = error
         text = f"{service.name} is taken out again: {error.why}"
         self._emit("SERVICE_REJECTED", text, service=service.name, error=error.code)
-        if is_replaceable:
-            self.change(former)
-            return True
-        # Until etcd has the rejection, any later start takes the new volumes. They would lack what
-        # the former list has written meanwhile.
-        self._must_restart = True
-        self._kept = list(itertools.takewhile(lambda each: each.settings in former, earlier[:-1]))
+        self.change(former)
         return True
+
+    def _with_way_back(self, error: ReplError) -> ReplError:
+        """Return the error, with the command that undoes the change if that is final."""
+        if not self._is_final or error.code == "UNFORMATTED" or self.outdated_list:
+            return error
+        self.trial_outcome = error
+        why = f"{error.why}; the new `start` list stays, because it changes the volumes"
+        advice = Advice(error.advice or "correct that", self._group.way_back())
+        return type(error)(error.what, why, advice, code=error.code)
 
     def change(self, settings: Sequence[ServiceSettings]) -> None:
         """Take another list. The services before the first one that differs keep running."""
@@ -523,14 +502,10 @@ class Runner:
         if is_first and await self._has_lost_device():
             self._must_restart = True
             return
-        if not self._has_seen_trial:
-            self._note_running(len(self.services))  # on another node, or before a restart
         if not await self._is_group_ready():
             return
-        for count, service in enumerate(self.services, 1):
-            if self.state_of(service) is State.RUNNING:
-                continue
-            if not await self._start(service, count):
+        for service in self.services:
+            if self.state_of(service) is not State.RUNNING and not await self._start(service):
                 return
         self.error, self.obstacles = None, []
         self._is_repeating = self._is_attended = False
@@ -541,20 +516,12 @@ class Runner:
         if outdated := self.outdated_list:
             self._give_up(self.services[0], self._group.refusal(outdated))
             return False
-        if self._is_return_due:
-            await asyncio.sleep(LASTING_S)  # the former list cancels this start
-        if self._is_return_due:
-            self._give_up(
-                self.services[0], self._group.refusal(unrecorded_return(self._site.volume))
-            )
-            return False
         due = [e for e in _other_mounts(self.services) if self.state_of(e) is not State.RUNNING]
         try:
             if due:
                 await self._group.await_clearance()
         except ReplError as error:
-            if not self._reject_if_on_trial(due[-1], error):
-                self._give_up(due[-1], error)
+            self._give_up(due[-1], error)
             return False
         return True
 
@@ -563,13 +530,12 @@ class Runner:
         left = [service for service, state in self._started.items() if state is State.UNKNOWN]
         return any([await each.why_lost() for each in left if isinstance(each, AttachedService)])
 
-    async def _start(self, service: Service, position: int) -> bool:
+    async def _start(self, service: Service) -> bool:
         began_s = time.monotonic()
         service.is_resumed, service.is_attended = service in self._started, self._is_attended
         service.must_force = False
         try:
             await _limited(service, "start", service.check(), CHECK_TIMEOUT_S)
-            self._note_running(position)  # a start that fails may have written too
             self._enter(service, State.STARTING)
             await _limited(service, "start", service.start(), service.settings.start_timeout_s)
         except ReplError as error:
@@ -591,6 +557,7 @@ class Runner:
         if error.code == "SERVICE_UNAVAILABLE":  # it is remembered after the obstacle has gone
             what = service.failure("start", error.why).what
             error = type(error)(what, error.why, error.advice, code=error.code)
+        error = self._with_way_back(error)
         self.error, self.error_time_s, self._is_stop_failure = error, time.time(), False
         self._has_given_up, self._must_restart, self._kept = True, True, []
         self._is_attended = False
@@ -628,8 +595,7 @@ class Runner:
             except ReplError as error:
                 self._report(service, error)
                 # What could not start often cannot stop either. That must not pin the volume here.
-                is_dropped = self._is_return_due or service not in self.services
-                if not (has_failed and (has_given_up or is_dropped)):
+                if not (has_failed and (has_given_up or service not in self.services)):
                     first_error = first_error or error
                     self._enter(service, State.UNKNOWN)
                     if self.holds == {StopReason.DEMOTION} and not self._is_cut_off:
@@ -700,12 +666,12 @@ class Runner:
 
     def _review_wait(self) -> None:
         """Start the services that wait if they may, or else keep their reason up to date."""
-        if not self._is_waiting or self._is_return_due:
+        if not self._is_waiting:
             return
         hindrance = self._group.lasting_hindrance()
         refusal = None if hindrance is None else self._group.refusal(hindrance)
         if refusal is not None and refusal.code == WAITING:
-            self.error = refusal
+            self.error = self._with_way_back(refusal)
         elif refusal is not None or not self._group.hindrances():
             self.error = None
             self._has_given_up = False
@@ -730,7 +696,7 @@ class Runner:
             if why and not await self._was_disturbed(began_s) and is_running():
                 self._on_loss(service, why, self.services[:index])
         is_proven = is_running() and began_s - self._running_since_s >= WATCH_PAUSE_S / 2
-        if is_proven and self.former is not None and not self.trial_outcome:
+        if is_proven and self.former is not None and (self._is_final or not self.trial_outcome):
             self.trial_outcome = True
 
     def _on_loss(self, service: Service, why: str, earlier: list[Service]) -> None:
