@@ -4,7 +4,13 @@ import contextlib
 
 import pytest
 
-from tests.e2e.cluster.test_lost_disks import erase_backings, follow, lose_both
+from tests.e2e.cluster.test_lost_disks import (
+    erase_backings,
+    follow,
+    lose_both,
+    run_first_step,
+    wait_advice,
+)
 from tests.e2e.cluster.test_recovery_of_three import (
     assert_three_replicas_have,
     kill_at_once,
@@ -76,7 +82,7 @@ def test_the_follower_leaves_a_backup_to_a_member_until_its_promotion_begins_a_f
         first = ctl(follower, "backup", "create", "db", "far")
         assert first["node"] == secondary.name
         kill_at_once(primary, secondary)
-        follow(nodes, "promote db --peer-dead")
+        run_first_step(nodes, wait_advice(follower, "promote db --peer-dead"))
         second = ctl(follower, "backup", "create", "db", "far")
         assert (second["node"], second["parent_line"]) == (follower.name, first["line"])
 
