@@ -27,6 +27,7 @@ from repl.backup.restoring.onto_volume import (
     reply_of,
     require_primary,
 )
+from repl.backup.restoring.passed_names import require_right_volume
 from repl.backup.restoring.standby import (
     check_again,
     holding,
@@ -70,6 +71,8 @@ def follow(
     access = resolve(client, **where)
     store, before = access.open(), require_primary(client, volume).get("standby")
     manifest, target = choosing.latest(store, source, line), Target.of(client, volume)
+    if not line:
+        require_right_volume(client, store, choosing.LATEST, manifest)
     if manifest.members:
         raise refusal_of_set(store, manifest, volume)
     if before is not None or not is_blank(target):

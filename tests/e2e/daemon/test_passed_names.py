@@ -91,6 +91,7 @@ def test_latest_is_not_the_backup_of_the_volume_that_had_the_name(pair):
     onto = ("--volume", "a", "--confirm", "a")
     assert code_of(alpha, "backup", "restore", store, "a@latest", *onto) == "LINES_COMPETE"
     assert code_of(alpha, "backup", "prune", store, "--delete", "a@latest") == "LINES_COMPETE"
+    assert code_of(alpha, "backup", "follow", store, "a", "a", "--confirm=a") == "LINES_COMPETE"
 
 
 def replace_a(pair):
