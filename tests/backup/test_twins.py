@@ -30,6 +30,8 @@ SECONDARY = twins.Replica("alpha", "v", 7, False, True, True, bookmarks(900))
         ({"generation": 6}, True),
         ({"generation": 6, "is_in_sync": False}, False),
         ({"generation": 8, "is_primary": True}, False),
+        ({"generation": 8, "is_primary": True, "suspects": [BACKUP.id]}, True),
+        ({"is_primary": True, "suspects": [BACKUP.id], "bookmarks": bookmarks(900, 1000)}, False),
         ({"node": "beta", "line": "other"}, False),
         ({"node": "beta", "bookmarks": bookmarks(900, 1000)}, False),
         ({"node": "beta", "bookmarks": bookmarks(1100)}, False),

@@ -7,7 +7,7 @@ which copy is the real one.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -37,6 +37,8 @@ class Replica:
     has_primary_peer: bool
     #: The snapshots' ids, by their names.
     bookmarks: Mapping[str, str]
+    #: The ids of the backups that a secondary has disowned.
+    suspects: Collection[str] = ()
 
     def disowns(self, backup: Manifest) -> bool:
         """Return whether another copy of the volume has made a backup.
@@ -45,13 +47,16 @@ class Replica:
         """
         if not self._has_missed(backup):
             return False
-        if backup.node == self.node:
+        if backup.node == self.node or (self.is_primary and backup.id in self.suspects):
             return True
-        generation = backup.position[:1]
         # A primary has taken each snapshot of its generation.
-        if self.is_primary and generation == [self.generation]:
+        if self.is_primary and backup.position[:1] == [self.generation]:
             return True
-        return self.is_in_sync and generation > [self.generation]
+        return self.is_in_sync and self.predates(backup)
+
+    def predates(self, backup: Manifest) -> bool:
+        """Return whether a backup is of a later generation."""
+        return backup.position[:1] > [self.generation]
 
     def doubts(self, backup: Manifest) -> bool:
         """Return whether its primary may disown a backup. A secondary can fail to take a cut."""
@@ -89,6 +94,16 @@ def unexamined(store: Store, volume: str, line: str) -> list[Manifest]:
     ids = [each.id for each in store.index(volume) if each.line == store.tag(line)]
     later = [each for each in ids if each > str(note.get("overruled_by", ""))]
     return list(store.manifests_of(later[:EXAMINED_MAX]))
+
+
+def suspects(store: Store, line: str) -> list[str]:
+    return str(store.note(_key(store, line)).get("suspects", "")).split()
+
+
+def suspect(store: Store, backups: list[Manifest]) -> None:
+    """Leave it to the primary to disown these backups of one fork. Raises ReplError."""
+    key = _key(store, backups[0].line)
+    store.write_note(key, store.note(key) | {"suspects": " ".join(each.id for each in backups)})
 
 
 def mark(store: Store, backup: Manifest) -> None:

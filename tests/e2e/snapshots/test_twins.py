@@ -8,7 +8,7 @@ from tests.e2e.snapshots.steps import SIZE_BYTES, write
 from tests.e2e.snapshots.test_lines import KEEP_ONE, give_schedule, image_of, store_of
 from tests.e2e.snapshots.test_scheduled_backups import ids, is_done, shown
 from tests.e2e.snapshots.test_standby import Site
-from tests.support.daemon import MIB, VolumeSpec
+from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.pair import Pair
 
 pytestmark = pytest.mark.slow
@@ -50,6 +50,14 @@ def test_latest_is_refused_once_both_have_backed_up(home, clone, primary):
     assert home.code("restore", *home.store, "latest", image, node=clone.alpha) == "LINES_COMPETE"
 
 
+def test_a_clones_backup_of_an_earlier_generation_is_noticed(home, clone):
+    back_up_on(home, clone.alpha)
+    home.alpha.ctl_ok("demote", "r0")
+    home.alpha.promote()
+    home.back_up()
+    assert home.code("restore", *home.store, "latest", "absent") == "LINES_COMPETE"
+
+
 def test_the_original_does_not_restore_the_clones_first_backup(home, clone):
     back_up_on(home, clone.alpha)
     onto = ("--volume", "r0", "--confirm", "r0")
@@ -86,4 +94,24 @@ def test_a_backup_that_a_node_has_missed_is_no_clones(home):
     home.run("restore", *home.store, "latest", "--volume", "r0", "--confirm", "r0", node=beta)
     content = write(beta, (0, MIB))
     home.run("create", "r0", *home.store, "--here", node=beta)
+    assert image_of(home, "latest") == content
+
+
+def test_a_backup_that_a_reverted_secondary_has_forgotten_is_no_clones(home):
+    alpha, beta = home.pair.nodes
+    image = home.pair.folder / "machine"
+    beta.stop()
+    shutil.copytree(beta.folder, image, ignore=shutil.ignore_patterns("*.sock"))
+    beta.start()
+    home.pair.wait_in_sync()
+    assert home.back_up()["node"] == "beta"
+    beta.stop()
+    shutil.rmtree(beta.state_dir)
+    shutil.copytree(image, beta.folder, dirs_exist_ok=True)
+    beta.start()
+    wait_for(lambda: beta.link_code() == "LINK_REFUSED", what="the handshake is refused")
+    beta.ctl_ok("resync", "r0", "--full", "--from", "alpha", "--confirm", "r0")
+    home.pair.wait_in_sync()
+    content = write(alpha, (0, MIB))
+    home.back_up()
     assert image_of(home, "latest") == content
