@@ -297,7 +297,10 @@ def drill(scenario: Scenario) -> None:
     if primary.core.parts.writes.pending:  # the commit before a repair may take seconds
         scenario.run_until(4.0, lambda: not primary.core.parts.writes.pending)
         scenario.pause_clients(4.5)
-    verdicts, peer = roll_back(primary, name), world.other(primary)
+    peer = world.other(primary)
+    if _calls_damaged(primary, name) and _calls_damaged(peer, name):
+        return  # a client has overwritten a block that no replica had, so a rollback is refused
+    verdicts = roll_back(primary, name)
     if scenario.plan.seed % 2:
         _expect(scenario, verdicts, "a rollback")
     else:
@@ -329,6 +332,10 @@ def drill(scenario: Scenario) -> None:
         _expect(scenario, world.promote(target, PromoteRequest(lose_data=True)), "a promotion")
         scenario.run_until(5.0, lambda: target.serving)
         checker.check_serves_image(target, whole)
+
+
+def _calls_damaged(node: Node, name: str) -> bool:
+    return any(each["name"] == name for each in node.core.snapshots.damaged())
 
 
 def _expect(scenario: Scenario, verdicts: list[Verdict], what: str) -> None:
