@@ -152,10 +152,10 @@ def test_a_guest_resumes_only_when_its_ram_can_be_deleted(site, alpha):
     assert not alpha.sizes(guest)
 
 
-def move_live_in_vain(site, storage, cache):
+def move_live_in_vain(site, storage, drives):
     """Have a task move a running guest's disk to a device that fails."""
     guest = site.new_guest()
-    site.place(guest, "alpha", config=f"scsi0: local:vm-{guest}-disk-0,cache={cache},size=4M\n")
+    site.place(guest, "alpha", config=drives)
     disk = f"vm-{guest}-disk-0"
     with contextlib.ExitStack() as qemu, copying(storage, disk) as device:
         qemu.enter_context(opened(device))
@@ -163,26 +163,62 @@ def move_live_in_vain(site, storage, cache):
         wait_for(lambda: not device.exists())
 
 
-def test_a_live_move_is_recorded_although_its_disk_has_failed_since(site, alpha):
-    move_live_in_vain(site, alpha, "writeback")
+@pytest.mark.parametrize("other", ["", "scsi1: local:swap,cache=unsafe,size=1G\n"])
+def test_a_live_move_is_recorded_although_its_disk_has_failed_since(site, alpha, other):
+    move_live_in_vain(site, alpha, f"scsi0: local:root,cache=writeback,size=4M\n{other}")
 
 
-def test_a_live_move_ends_if_qemu_has_never_flushed_its_lost_copy(site, alpha):
+@pytest.mark.parametrize("source", ["local:root,size=4M", "nfs:root,size=4M", "local:root,size=2M"])
+def test_a_live_move_ends_if_qemu_has_never_flushed_its_lost_copy(site, alpha, source):
     with pytest.raises(TaskEnded, match="WRITES_LOST"):
-        move_live_in_vain(site, alpha, "unsafe")
+        move_live_in_vain(site, alpha, f"scsi0: {source},cache=unsafe\n")
 
 
-@pytest.mark.parametrize("cache", ["none", "unsafe"])
-def test_a_live_migration_copies_a_local_disk_only_if_qemu_flushes_it(site, alpha, cache):
+def start_as_target(site, storage, drives, size_kib=4096):
+    """Have a live migration create and activate a disk, which `drives` can name as NEW."""
     guest = site.new_guest()
-    drive = f"scsi0: local:vm-{guest}-disk-0,cache={cache},size=4M\n"
-    site.place(guest, "beta", lock="migrate", config=drive)
     disk = f"vm-{guest}-disk-0"
-    creation = ("alloc_image", guest, "raw", disk, 4096)
-    activation = ["activate_volume", alpha.name, alpha.config, disk]
-    refused = pytest.raises(PluginError, match="cache=unsafe")
-    with refused if cache == "unsafe" else contextlib.nullcontext():
-        alpha.on_storage(*creation, migrated_from="beta", then=[activation])
+    site.place(guest, "beta", lock="migrate", config=drives.replace("NEW", f"repl:{disk}"))
+    creation = ("alloc_image", guest, "raw", disk, size_kib)
+    activation = ["activate_volume", storage.name, storage.config, disk]
+    # From another cluster, the configuration has the new disk, and Proxmox names no source.
+    source = "" if "NEW" in drives else "beta"
+    storage.on_storage(*creation, migrated_from=source, then=[activation])
+
+
+@pytest.mark.parametrize(
+    "drives",
+    [
+        "scsi0: local:root,cache=unsafe,size=4M\n",
+        "scsi0: local:root,size=4M\nvirtio1: local:swap,cache=unsafe,size=4096K\n",
+        "scsi0: NEW,cache=unsafe,size=4M\n",
+    ],
+)
+def test_a_live_migration_does_not_copy_a_drive_that_qemu_never_flushes(site, alpha, drives):
+    with pytest.raises(PluginError, match="cache=unsafe"):
+        start_as_target(site, alpha, drives)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        "scsi1: local:swap,cache=unsafe,size=1G",
+        "scsi1: nfs:swap,cache=unsafe,size=4M",
+        "ide2: local:iso/tools.iso,cache=unsafe,media=cdrom,size=4M",
+        "[PENDING]\nscsi0: local:root,cache=unsafe,size=4M",
+    ],
+)
+def test_a_live_migration_copies_a_drive_whatever_mode_another_has(site, alpha, other):
+    start_as_target(site, alpha, f"scsi0: local:root,size=4M\n{other}\n")
+
+
+def test_a_live_migration_copies_an_efi_disk_whose_size_is_rounded(site, alpha):
+    drives = "efidisk0: local:efi,size=528K\nscsi0: local:swap,cache=unsafe,size=1G\n"
+    start_as_target(site, alpha, drives, size_kib=528)
+
+
+def test_a_migration_from_another_cluster_goes_by_the_disks_own_drive(site, alpha):
+    start_as_target(site, alpha, "scsi0: NEW,size=4M\nscsi1: local:swap,cache=unsafe,size=4M\n")
 
 
 def test_a_stopped_guests_migration_imports_a_disk_with_any_cache_mode(site, alpha, tmp_path):

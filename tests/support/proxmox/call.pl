@@ -12,6 +12,10 @@ use Time::HiRes qw(time);
 use PVE::RESTEnvironment;
 use PVE::Storage::Custom::ReplPlugin;
 
+sub PVE::Storage::config () {
+    return { ids => { local => {}, nfs => { shared => 1 }, repl => { shared => 1 } } };
+}
+
 sub trusted ($text) {
     my ($clean) = $text =~ /\A(.*)\z/s;
     return $clean;

@@ -25,8 +25,8 @@ use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently
 use PVE::Storage::Custom::Repl::Files
     qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
 use PVE::Storage::Custom::Repl::Guests qw(
-    disks_used_by has_unsafe_cache has_user_on is_hibernating is_migrating is_snapshot_with_ram
-    may_be_used_on why_not_taken
+    disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram may_be_used_on
+    unsafe_source_of why_not_taken
 );
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
@@ -601,9 +601,10 @@ sub is_new ($disk) {
 # After a live migration has copied a local disk, Proxmox deletes that without a call of the plugin.
 # So only a flush by QEMU can tell that the copy has failed.
 sub require_checked_copy ($disk) {
-    return if !has_unsafe_cache($disk->{vmid}) || !is_migrating($disk);
+    return if !is_migrating($disk);
+    my $drive = unsafe_source_of($disk) or return;
     my $what = "A live migration cannot copy a disk of guest $disk->{vmid} to this storage.";
-    my $why = 'a drive of the guest has cache=unsafe, with which QEMU would not notice lost writes';
+    my $why = "its drive $drive has cache=unsafe, with which QEMU would not notice lost writes";
     my $next = "pvesm free $disk->{volid}  Then change that mode, or stop the guest to migrate it";
     return fail('USAGE', $what, $why, $next);
 }
@@ -622,7 +623,7 @@ sub require_saved ($daemon, $disk) {
 sub watch_new_disk ($scfg, $disk) {
     my $daemon = daemon($scfg);
     my $volume = volume_of($disk);
-    watch_copy($disk->{volid}, $daemon->device_path($volume)) or return;
+    watch_copy($disk, $daemon->device_path($volume)) or return;
     if ($disk->{kind} =~ /\Astate-/) {
 
         # A snapshot's task must not end before it has resumed the guest. It then deactivates this.

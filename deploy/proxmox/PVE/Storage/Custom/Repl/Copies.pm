@@ -16,22 +16,22 @@ use POSIX ();
 
 use PVE::RESTEnvironment;
 use PVE::Storage::Custom::Repl::Daemon qw(fail);
-use PVE::Storage::Custom::Repl::Guests qw(has_unsafe_cache lock_of);
+use PVE::Storage::Custom::Repl::Guests qw(lock_of unsafe_source_of);
 
 our @EXPORT_OK = qw(check_at_end_of confirm_copy forget_copy watch_copy);
 
-# By process and disk, because a forked task inherits this.
-my %devices;
+# Each `disk` and its open `device`. By process and disk, because a forked task inherits this.
+my %copies;
 # By a storage's configuration. Perl deletes an entry when it frees that configuration.
 fieldhash my %final_checks;
 
 # Open a new disk's device before its data is written, and return whether it is watched now. A
 # daemon would keep it open for ever.
-sub watch_copy ($volid, $path) {
+sub watch_copy ($disk, $path) {
     return 0 if !is_task();
     sysopen(my $device, $path, O_RDONLY)
         or fail('NOT_ATTACHED', "Cannot open $path.", "$!", 'repeat the task');
-    $devices{$$}{$volid} = $device;
+    $copies{$$}{ $disk->{volid} } = { disk => $disk, device => $device };
     return 1;
 }
 
@@ -42,37 +42,32 @@ sub is_task () {
 }
 
 sub forget_copy ($volid) {
-    delete $devices{$$}{$volid};
+    delete $copies{$$}{$volid};
     return;
 }
 
 # End the process unless the disk has all that was written to it. Proxmox ignores an error of the
 # calls that follow a copy, and would then delete the copy's source.
 sub confirm_copy ($volid) {
-    my $device = $devices{$$}{$volid} or return;
+    my $copy = $copies{$$}{$volid} or return;
 
     # QEMU mirrors all disks of a running guest's clone until the last one is ready.
-    return if has_writer($device) && lock_of(guest_of($volid)) eq 'clone';
+    return if has_writer($copy->{device}) && lock_of($copy->{disk}{vmid}) eq 'clone';
     check_copy($volid);
     return forget_copy($volid);
 }
 
 sub check_copy ($volid) {
-    my $device = $devices{$$}{$volid} or return;
+    my $copy = $copies{$$}{$volid} or return;
 
     # After a live move, the guest already runs on this disk. Its QEMU has synced the copy, unless
     # the drive's cache mode ignores flushes.
-    return if has_writer($device) && !has_unsafe_cache(guest_of($volid));
-    return if $device->sync();
+    return if has_writer($copy->{device}) && !unsafe_source_of($copy->{disk});
+    return if $copy->{device}->sync();
     my $why = "its device has failed: $!";
     my $next = advice_for($volid);
     eval { fail('WRITES_LOST', "The new disk $volid is incomplete.", $why, $next) } or warn $@;
     return POSIX::_exit(1);
-}
-
-sub guest_of ($volid) {
-    my ($vmid) = $volid =~ /:vm-([0-9]+)-/;
-    return $vmid;
 }
 
 sub advice_for ($volid) {

@@ -6,14 +6,18 @@ package PVE::Storage::Custom::Repl::Guests;
 use 5.036;
 
 use Exporter qw(import);
-use List::Util qw(any);
+use List::Util qw(any first);
 
 use PVE::Cluster;
 
 our @EXPORT_OK = qw(
-    disks_used_by has_unsafe_cache has_user_on is_hibernating is_migrating is_snapshot_with_ram
-    lock_of may_be_used_on why_not_taken
+    disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram lock_of
+    may_be_used_on unsafe_source_of why_not_taken
 );
+
+my %UNIT_BYTES = ('' => 1, K => 1 << 10, M => 1 << 20, G => 1 << 30, T => 1 << 40);
+# A volume exceeds the size that Proxmox has asked for by less than this.
+my $ROUNDING_BYTES = 1 << 20;
 
 # Return why `$node` may not take the disk from these holders, or ''.
 sub why_not_taken ($disk, $node, @holders) {
@@ -41,10 +45,35 @@ sub disks_used_by ($vmid, @disks) {
     return grep { has_drive($text, $_) } @disks;
 }
 
-# Return whether the guest has a drive that QEMU never flushes.
-sub has_unsafe_cache ($vmid) {
-    my @guests = grep { $_->{vmid} eq $vmid } guests();
-    return any { drives_text($_) =~ /^\w+:.*[ ,]cache=unsafe\b/m } @guests;
+# Return the name of a drive that QEMU never flushes and may be copying to this new disk, or ''.
+sub unsafe_source_of ($disk) {
+    my $drive = first { /[ ,]cache=unsafe\b/ } possible_sources_of($disk) or return '';
+    return $drive =~ s/:.*//r;
+}
+
+# Return lines of the guest's configuration. Proxmox does not say which drive it copies, but it
+# gives the copy that drive's size. In a move, the configured size can be out of date.
+sub possible_sources_of ($disk) {
+    my ($guest) = grep { $_->{vmid} eq $disk->{vmid} } guests() or return;
+    my ($present) = sections(config_of($guest) // '');
+    my @lines = $present =~ /^((?:efidisk|ide|sata|scsi|virtio)[0-9]+:.*)/mg;
+    my @drives = grep { !/[ ,]media=cdrom\b/ } @lines;
+    my @own = grep { has_drive($_, $disk) } @drives;
+    return @own if @own;
+    @drives = grep { !is_shared($_) } @drives if is_migrating($disk);
+    my @same_size = grep { abs($disk->{size_bytes} - drive_bytes($_)) < $ROUNDING_BYTES } @drives;
+    return @same_size ? @same_size : @drives;
+}
+
+# PVE::Storage loads the plugin, and so cannot be imported here.
+sub is_shared ($drive) {
+    my ($storeid) = $drive =~ /[ =]([\w.-]+):/ or return 0;
+    return PVE::Storage::config()->{ids}{$storeid}{shared};
+}
+
+sub drive_bytes ($drive) {
+    my ($count, $unit) = $drive =~ /[ ,]size=([0-9.]+)([KMGT]?)/ or return 0;
+    return $count * $UNIT_BYTES{$unit};
 }
 
 # Proxmox writes a snapshot's section before it has the disks' snapshots taken.
