@@ -59,6 +59,31 @@ def digest_of(path):
     return hashlib.sha256(path.read_bytes()).hexdigest()
 
 
+@pytest.mark.slow
+def test_a_guest_whose_qemu_never_flushes_the_disk_cannot_migrate(site, guest, disk):
+    site.place(guest, "alpha", lock="migrate", config=f"scsi0: repl:{disk},cache=unsafe\n")
+    error = refusal(site.storage("beta").activate, disk, migrated_from="alpha")
+    assert "scsi0 has cache=unsafe" in str(error)
+    assert site.holders(disk) == ["alpha"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "cache=writeback",
+        "cache=unsafe,ro=1",
+        "size=4M\nscsi1: nfs:swap,cache=unsafe,size=4M",
+        "size=4M\n[PENDING]\nscsi0: repl:{disk},cache=unsafe",
+    ],
+)
+def test_a_guest_can_migrate_if_no_write_to_the_disk_stays_unflushed(site, guest, disk, rest):
+    config = f"scsi0: repl:{disk},{rest.format(disk=disk)}\n"
+    site.place(guest, "alpha", lock="migrate", config=config)
+    site.storage("beta").activate(disk, migrated_from="alpha")
+    assert site.holders(disk) == ["alpha", "beta"]
+
+
 def test_a_guest_whose_hold_has_ended_cannot_migrate(site, alpha, guest, disk):
     site.place(guest, "alpha", lock="migrate", config=f"scsi0: repl:{disk},size=4M\n")
     with opened(alpha.path(disk)):

@@ -26,7 +26,7 @@ use PVE::Storage::Custom::Repl::Files
     qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
 use PVE::Storage::Custom::Repl::Guests qw(
     disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram may_be_used_on
-    unsafe_source_of why_not_taken
+    unsafe_source_of unsafe_writer_of why_not_taken
 );
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
@@ -675,6 +675,7 @@ sub acquire ($daemon, $disk) {
     my $source = $ENV{PVE_MIGRATED_FROM};
     if ($source) {
         $source = checked($source, $NODE_NAME, 'node name');
+        require_flushed($disk, $source);
         my @strangers = grep { $_->{node} ne $source } @others;
         my $why = "its guest migrates from $source";
         refuse_held($disk, $why, @strangers) if @strangers;
@@ -704,6 +705,15 @@ sub acquire ($daemon, $disk) {
     }
     $daemon->post("volumes/$volume/acquire", node => this_node());
     return;
+}
+
+# The target would read old data, and the source's page cache would later overwrite newer writes.
+sub require_flushed ($disk, $source) {
+    my $drive = unsafe_writer_of($disk) or return;
+    my $what = "The guest that uses $disk->{volname} cannot migrate while it runs.";
+    my $why = "$drive has cache=unsafe, so its latest writes would stay behind on $source";
+    my $next = 'stop the guest to migrate it, or change that mode, and stop and start it';
+    return fail('USAGE', $what, $why, $next);
 }
 
 # A guest keeps its failed device. With a new hold on its node, it could migrate to a working one.

@@ -12,7 +12,7 @@ use PVE::Cluster;
 
 our @EXPORT_OK = qw(
     disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram lock_of
-    may_be_used_on unsafe_source_of why_not_taken
+    may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
 );
 
 my %UNIT_BYTES = ('' => 1, K => 1 << 10, M => 1 << 20, G => 1 << 30, T => 1 << 40);
@@ -47,17 +47,31 @@ sub disks_used_by ($vmid, @disks) {
 
 # Return the name of a drive that QEMU never flushes and may be copying to this new disk, or ''.
 sub unsafe_source_of ($disk) {
-    my $drive = first { /[ ,]cache=unsafe\b/ } possible_sources_of($disk) or return '';
+    return first_unsafe(possible_sources_of($disk));
+}
+
+# Return the name of a drive that QEMU never flushes and that writes to this disk, or ''.
+sub unsafe_writer_of ($disk) {
+    my @drives = grep { has_drive($_, $disk) } map { drives_of($_) } users_of($disk);
+    return first_unsafe(grep { !/[ ,]ro=(?:1|on|true|yes)\b/ } @drives);
+}
+
+sub first_unsafe (@drives) {
+    my $drive = first { /[ ,]cache=unsafe\b/ } @drives or return '';
     return $drive =~ s/:.*//r;
 }
 
-# Return lines of the guest's configuration. Proxmox does not say which drive it copies, but it
-# gives the copy that drive's size. In a move, the configured size can be out of date.
-sub possible_sources_of ($disk) {
-    my ($guest) = grep { $_->{vmid} eq $disk->{vmid} } guests() or return;
+# Return the lines of the present configuration that give a virtual machine a disk.
+sub drives_of ($guest) {
     my ($present) = sections(config_of($guest) // '');
     my @lines = $present =~ /^((?:efidisk|ide|sata|scsi|virtio)[0-9]+:.*)/mg;
-    my @drives = grep { !/[ ,]media=cdrom\b/ } @lines;
+    return grep { !/[ ,]media=cdrom\b/ } @lines;
+}
+
+# Proxmox does not say which drive it copies, but it gives the copy that drive's size. In a move,
+# the configured size can be out of date.
+sub possible_sources_of ($disk) {
+    my @drives = map { drives_of($_) } grep { $_->{vmid} eq $disk->{vmid} } guests();
     my @own = grep { has_drive($_, $disk) } @drives;
     return @own if @own;
     @drives = grep { !is_shared($_) } @drives if is_migrating($disk);
