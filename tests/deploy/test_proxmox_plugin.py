@@ -163,6 +163,39 @@ def test_a_clone_waits_for_a_replica_that_has_yet_to_hear_of_its_snapshot(storag
     assert storage.on_disk("clone_image", "base-100-disk-0", 101, None) == ["vm-101-disk-0"]
 
 
+@pytest.fixture
+def unsynced_daemon(tmp_path):
+    """A daemon that takes a snapshot of guest 100's disk, although its sync has not finished."""
+    disk = {"name": "a", "id": "1", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}
+    with FakeDaemon(tmp_path) as daemon:
+        daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
+        daemon.on("POST", "/v1/volumes/a/snapshot-create", (200, {"doubt": "its sync is slow"}))
+        daemon.on("POST", "/v1/volumes/a/snapshot-delete", (200, {}))
+        yield daemon
+
+
+def snapshot_with(storage, cache, is_active=True):
+    config = f"scsi0: repl:vm-100-disk-0,cache={cache}\n"
+    storage.proxmox.guests[100] = {"node": "alpha", "type": "qemu", "config": config}
+    devices = storage.control.parent / "devices"
+    devices.mkdir()
+    if is_active:
+        (devices / "a").symlink_to("/dev/null")
+    storage.on_disk("volume_snapshot", "vm-100-disk-0", "monday")
+
+
+def test_a_snapshot_is_not_kept_if_it_may_lack_what_qemu_never_flushes(storage, unsynced_daemon):
+    assert code_of(snapshot_with, storage, "unsafe") == "SNAPSHOT_FAILED"
+    deletion = ("POST", "/v1/volumes/a/snapshot-delete", {"name": "monday"})
+    assert deletion in unsynced_daemon.requests
+
+
+@pytest.mark.usefixtures("unsynced_daemon")
+@pytest.mark.parametrize(("cache", "is_active"), [("writeback", True), ("unsafe", False)])
+def test_a_snapshot_needs_no_sync_if_its_guest_flushes_or_is_stopped(storage, cache, is_active):
+    snapshot_with(storage, cache, is_active)
+
+
 def space_with(storage, **node):
     """Return the total, available and used bytes of a pair of such nodes, with a disk of 300."""
     disk = {"name": "a", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}

@@ -925,8 +925,16 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     # The RAM may be on any storage, and the disk may have been lost while that was being saved.
     require_not_lost($daemon, $disk) if is_snapshot_with_ram($disk, $snapname);
     my $volume = volume_of($disk);
-    $daemon->post("volumes/$volume/snapshot-create", name => snapshot_name($snapname));
-    return;
+    my $name = snapshot_name($snapname);
+    my $unsafe_drive = -l $daemon->device_path($volume) && unsafe_writer_of($disk);
+    my $doubt = $daemon->post("volumes/$volume/snapshot-create", name => $name)->{doubt};
+
+    # With that mode, only the daemon's sync brings the guest's flushed writes into the snapshot.
+    return if !$unsafe_drive || !$doubt;
+    eval { delete_snapshot($daemon, $volume, $name); 1 } or warn $@;
+    my $what = "The snapshot of $volname would lack writes that the guest has flushed.";
+    my $why = "$unsafe_drive has cache=unsafe, and $doubt";
+    return fail('SNAPSHOT_FAILED', $what, $why, 'repeat the task, or stop the guest first');
 }
 
 sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapname, @) {
