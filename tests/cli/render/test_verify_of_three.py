@@ -59,3 +59,7 @@ def test_a_lost_block_is_damaged_on_all_three():
 def test_a_repair_from_either_damaged_replica_gets_a_warning():
     warned = [node for node in NODES if list(repair_warnings(found(ON_BOTH_MEMBERS), node))]
     assert warned == ["alpha", "beta"]
+
+
+def test_a_repair_is_advised_for_damage_that_a_heal_has_left():
+    assert "replctl verify db --repair --from NODE" in result(found(ON_BOTH_MEMBERS, heals=True))
