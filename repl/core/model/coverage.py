@@ -173,6 +173,18 @@ class Coverage:
         covered = [part for span in listed for part in spans_in(self.uncovered, *span, False)]
         return [span for span in covered if spans_within(self.condemned.recorded, *span) != [span]]
 
+    def damage_beside(self, offset: int, length: int) -> list[Span]:
+        """Return the `uncondemned_damage` that a change would uncover without replacing it."""
+        size_bytes = self.uncovered.size_bytes
+        bit_bytes = max(BLOCK_BYTES, 1 << self.uncovered.block_shift)
+        start = offset - offset % bit_bytes
+        end = min(offset + length + -(offset + length) % bit_bytes, size_bytes)
+        first, last = whole_blocks(offset, length, size_bytes)
+        if first >= last:
+            return self.uncondemned_damage(start, end - start)
+        before = self.uncondemned_damage(start, first - start)
+        return before + self.uncondemned_damage(last, end - last)
+
     def on_changes(self, spans: list[Span]) -> None:
         """Like `on_change`, for many changes that have begun."""
         for span in spans if self.condemned.recorded else ():

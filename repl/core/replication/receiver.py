@@ -450,7 +450,22 @@ class Receiver:
         gate, coverage = self._volume.gate, self._volume.coverage
         if not coverage.guards.has_digest_in(offset, length):
             return False
-        return gate.saves or bool(spans_within(coverage.damaged, offset, length))
+        is_damaged = bool(spans_within(coverage.damaged, offset, length))
+        return gate.saves or is_damaged or bool(coverage.damage_beside(offset, length))
+
+    def _refuses_partial_write(self, offset: int, length: int) -> bool:
+        """Keep the partial-write rule on a resync's target, which its source cannot heal.
+
+        The end of the connection makes the write dirty, so the next resync copies the whole block.
+        """
+        coverage = self._volume.coverage
+        damaged = coverage.damage_beside(offset, length)
+        coverage.condemned.add(damaged)
+        if coverage.damage_beside(offset, length) == damaged:
+            return False  # there is none, or the record has no room for it
+        self.hold()
+        self._peer.drop("a write changes a part of a damaged block: the handshake begins anew")
+        return True
 
     def _holds_for_guard(self, frame: Frame) -> bool:
         """Return whether the next frame must wait before it uncovers a guarded block.
@@ -463,6 +478,9 @@ class Receiver:
         is_inside = 0 < length <= volume.size_bytes - offset
         if not (_is_change(kind) and is_inside and self._must_prepare(offset, length)):
             return False
+        is_mirrored = kind not in _RESYNC and self._peer.phase is _TARGET
+        if is_mirrored and self._refuses_partial_write(offset, length):
+            return True
         if volume.gate.saves:
             if seq not in self._save_numbers:
                 self._save_numbers[seq] = self._announce(kind, offset, length, flags)

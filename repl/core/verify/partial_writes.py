@@ -10,14 +10,19 @@ Above 1 TiB, that also holds for a write to another block with the same bit in `
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span, overlapping
+from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched
 from repl.core.model.verify_results import Results
 from repl.core.replication.heals import Verdict
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.state import VerifyState
 from repl.core.verify.urgent import Urgent
+
+#: A replica that is joining gets no further resync, so a heal waits until it has joined.
+_IN_SYNC: Final = (Phase.JOINING, Phase.ESTABLISHED)
 
 
 class PartialWrites:
@@ -78,9 +83,9 @@ class PartialWrites:
         ]
 
     def _damage_in(self, bounds: list[tuple[int, int]]) -> list[Span]:
-        """Return the damage within these bounds, here and on each replica that is in sync."""
+        """Return the damage within these bounds, here and on each replica in sync."""
         results = self._results()
-        in_sync = [peer for peer in self._volume.named() if peer.is_established]
+        in_sync = [peer for peer in self._volume.named() if peer.phase in _IN_SYNC]
         theirs = [results.damage_of(peer.node_id).ranges for peer in in_sync]
         return [part for each in (self._state.damaged, *theirs) for part in _within(each, bounds)]
 

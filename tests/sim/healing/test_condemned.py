@@ -275,3 +275,20 @@ def test_a_partial_write_is_rejected_before_the_resync_has_listed_the_loss() -> 
         assert not core.state.listed
         (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, AT + 1024, 512)], 30.0)
         assert op.ended is not None and not op.acked
+
+
+@pytest.mark.parametrize(("block_shift", "span"), [(12, (AT + 1024, 512)), (14, (AT + 4096, 4096))])
+def test_a_resync_replaces_damage_of_its_target_whose_digest_a_write_would_remove(
+    block_shift: int, span: tuple[int, int]
+) -> None:
+    with paired(block_shift=block_shift) as pair:
+        list_damage_of_the_secondary(pair)
+        pair.lose_secondary()
+        seeds.ask(pair.scenario, [(OpKind.WRITE, 0, BLOCK_BYTES)], 30.0)
+        client = Client(pair.world, pair.scenario.plan.load)
+        client.attach_to(pair.primary)
+        pair.secondary.start()
+        pair.until(lambda: pair.primary.core.state.peers[pair.secondary.name].mirroring)
+        client.submit(op := Op(pair.world.next_version(), OpKind.WRITE, *span, False))
+        pair.until(lambda: op.acked and pair.world.established())
+        assert not disk_of(pair.secondary).in_range(AT, BLOCK_BYTES)
