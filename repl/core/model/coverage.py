@@ -228,9 +228,12 @@ class Coverage:
                 first = block + 1
 
     def on_repair(self, offset: int, length: int) -> None:
-        """Record a change that no snapshot saves. The old digests then describe nothing."""
-        self.release_condemned(offset, length)
+        """Record a change that no snapshot saves. The old digests then describe nothing.
+
+        Its condemned blocks stay so, until the caller has made the change durable.
+        """
         self.on_change(offset, length)
+        self.condemned.cancel_release(offset, length)
         if self._outgoing is not None:
             shift = self._outgoing.block_shift
             self._outgoing.clear_blocks(offset >> shift, ((offset + length - 1) >> shift) + 1)

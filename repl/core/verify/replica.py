@@ -75,7 +75,10 @@ class LocalReplica:
             volume.outbox.add_verify_job(jobs.ReadBlocks(self._number(then), request.spans))
         elif step is VerifyStep.SYNC:
             volume.syncs.request(lambda: then(VerifyResult()))
-        elif step in (VerifyStep.REPAIR, VerifyStep.MEND, VerifyStep.HEAL):
+        elif step is VerifyStep.REPAIR:
+            assert source is not None
+            self._prepare_repair(request, is_valid, then, source)
+        elif step in (VerifyStep.MEND, VerifyStep.HEAL):
             assert source is not None
             self._prepare_write(request, is_valid, then, source)
         elif step is VerifyStep.SAVE:
@@ -230,6 +233,25 @@ class LocalReplica:
         number = self._volume.next_chunk()
         self._jobs[number] = then
         return number
+
+    def _prepare_repair(
+        self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then, source: Peer
+    ) -> None:
+        """Condemn the listed damage first, because a repair removes its digest before it writes."""
+        coverage = self._volume.coverage
+        damaged = [part for span in request.spans for part in coverage.uncondemned_damage(*span)]
+
+        def on_stored() -> None:
+            if is_valid():
+                self._prepare_write(request, is_valid, then, source)
+            else:
+                then(DECLINED)
+
+        if damaged and coverage.is_on:
+            coverage.condemned.add(damaged)
+            self._volume.commits.request(on_stored)
+        else:
+            self._prepare_write(request, is_valid, then, source)
 
     def _prepare_write(
         self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then, source: Peer

@@ -126,4 +126,11 @@ def test_a_block_whose_change_still_waits_stays_condemned_for_a_later_snapshot()
 def test_a_snapshot_shares_a_condemned_block_that_was_repaired() -> None:
     coverage = under_a_snapshot()
     coverage.on_repair(0, BLOCK_BYTES)
+    coverage.release_condemned(0, BLOCK_BYTES)
     assert not is_condemned_for_a_save(coverage)
+
+
+def test_a_block_stays_condemned_while_its_repair_is_not_durable() -> None:
+    coverage = under_a_snapshot()
+    coverage.on_repair(0, BLOCK_BYTES)
+    assert blocks_in(coverage.condemned) == {0}
