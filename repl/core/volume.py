@@ -536,6 +536,7 @@ class Volume:
         """Report a compared DIGEST frame. Bit n of `different` is set if its block n differs."""
         session = self._sessions[peer]
         session.receiver.applied(seq)
+        different = self.state.coverage.with_condemned(offset, length, different)
         session.peer.send(Type.DIFFERENT, seq, offset, length, 0, different)
         shift = self.state.maps.remaining.block_shift
         blocks = (length + (1 << shift) - 1) >> shift

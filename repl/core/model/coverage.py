@@ -185,6 +185,16 @@ class Coverage:
         before = self.uncondemned_damage(start, first - start)
         return before + self.uncondemned_damage(last, end - last)
 
+    def with_condemned(self, offset: int, length: int, different: bytes) -> bytes:
+        """Add the condemned blocks to the bits of a resync's comparison. A copy releases them."""
+        shift = self.uncovered.block_shift
+        bits = int.from_bytes(different, "little")
+        for start, size in self.condemned.within(offset, length):
+            first = (start - offset) >> shift
+            last = (start + size - 1 - offset) >> shift
+            bits |= (2 << last) - (1 << first)
+        return bits.to_bytes(len(different), "little")
+
     def on_changes(self, spans: list[Span]) -> None:
         """Like `on_change`, for many changes that have begun."""
         for span in spans if self.condemned.recorded else ():

@@ -228,7 +228,8 @@ class Receiver:
         condemned = self._volume.coverage.condemned
         if condemned.recorded:
             waiting = [frame[2:4] for frame in self._inbox if _is_change(frame[0])]
-            for span in self.unapplied() + waiting:
+            copied = [each[1:] for each in self._resynced if each[0] > self.applied_seq]
+            for span in self.unapplied() + waiting + copied:
                 condemned.cancel_release(*span)
         self._inbox.clear()
         if self._cold is not None:
@@ -489,13 +490,20 @@ class Receiver:
                 volume.gate.after(self._save_numbers[seq], self.release)
                 return True
         damaged = volume.coverage.uncondemned_damage(offset, length)
-        if not damaged or kind in _RESYNC or seq == self._condemned_seq:
+        if not damaged or self._releases_early(kind) or seq == self._condemned_seq:
             return False
         self._condemned_seq = seq
         volume.coverage.condemned.add_released(damaged)
         self.hold()
         volume.commits.request(self.release)
         return True
+
+    def _releases_early(self, kind: Type) -> bool:
+        """Return whether a frame may release its blocks before their new data is durable.
+
+        An inconsistent replica is not served until a resync has sent them again.
+        """
+        return kind in _RESYNC and self._volume.record.inconsistent
 
     def _numbered(self, frame: Frame) -> None:
         kind, seq, offset, length, generation, flags, payload = frame
@@ -520,7 +528,7 @@ class Receiver:
             coverage = self._volume.coverage
             if kind is Type.ZERO:
                 coverage.on_hole_zeroed(offset, length)
-            else:
+            elif self._releases_early(kind):
                 # The source has the data. If this replica has the same, no write follows.
                 coverage.release_for_change(offset, length)
             self._queue(job)
@@ -656,8 +664,8 @@ class Receiver:
         needs_save = kind is not Type.DIGEST or condemned.is_releasing(offset, length)
         if needs_save and self._volume.gate.is_on and not self._passes_gate(job):
             return False
-        if condemned.recorded and kind in _RESYNC:
-            condemned.record_release(offset, length)  # an interrupted resync sends the range again
+        if condemned.recorded and self._releases_early(kind):
+            condemned.record_release(offset, length)
         if condemned.maybe_stored and condemned.holds_back(offset, length):
             self._hold_for_commit(job)
             return False
@@ -670,7 +678,8 @@ class Receiver:
             self._unsynced.add(offset, length)
         self.queued_seq = seq
         self._volume.outbox.apply.append(job)
-        if condemned.recorded and condemned.is_releasing(offset, length):
+        is_releasing = condemned.recorded and condemned.is_releasing(offset, length)
+        if is_releasing and kind is not Type.DIGEST:
             self._release_once_durable(seq, offset, length)
         return True
 

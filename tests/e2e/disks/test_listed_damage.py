@@ -1,0 +1,95 @@
+"""Listed damage never passes for data, whatever interrupts the change that replaces it."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from tests.e2e.disks.test_lost_blocks import AT, BLOCK, WITH_DIGESTS, block_on
+from tests.e2e.snapshots import steps
+from tests.e2e.verify.test_damage import block_at, block_of, start_covered, switch
+from tests.e2e.verify.test_verify import damage, verify
+from tests.support.daemon import MIB, Node, process_group_members, wait_for
+from tests.support.failing_disk import FailingDisk
+from tests.support.pair import Pair
+
+pytestmark = pytest.mark.slow
+
+NEW = random.Random(1).randbytes(BLOCK)
+
+
+@contextlib.contextmanager
+def damaged_on_alpha() -> Iterator[tuple[Pair, FailingDisk]]:
+    """Yield a pair that lists the primary's block at `AT` as damaged, and that node's disk."""
+    with Pair.make((WITH_DIGESTS,)) as pair, contextlib.ExitStack() as stack:
+        disk = stack.enter_context(FailingDisk.make(pair.alpha.folder / "disk"))
+        stack.callback(pair.alpha.clean_up)
+        stack.callback(disk.release)
+        pair.alpha.disk_folder = disk.mount
+        pair.alpha.write_config()
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        yield pair, disk
+
+
+def kill_before_the_write(node: Node, disk: FailingDisk, damaged: bytes) -> None:
+    """Kill a node whose disk holds a write at `AT`, and take that write back."""
+    disk.wait_held("write")
+    group = node.begin_kill()
+    disk.release()
+    wait_for(lambda: not process_group_members(group), what="the worker is dead")
+    wait_for(lambda: block_of(node, AT) != damaged, what="the held write has ended")
+    damage(node, AT, damaged)
+
+
+def block_on_alpha_alone(pair: Pair) -> bytes | None:
+    pair.beta.kill()
+    pair.alpha.start()
+    pair.alpha.wait_open()
+    pair.alpha.promote("r0", "--peer-dead", "beta")
+    return block_on(pair.alpha)
+
+
+def test_a_crash_in_the_recovery_of_a_damaged_block_does_not_turn_it_into_data() -> None:
+    with damaged_on_alpha() as (pair, disk):
+        damaged = block_of(pair.alpha, AT)
+        with steps.connected(pair.alpha) as handle:
+            disk.hold("write")
+            handle.aio_pwrite(NEW, AT)
+            wait_for(lambda: block_of(pair.beta, AT) == NEW, what="beta has the write")
+            kill_before_the_write(pair.alpha, disk, damaged)
+        disk.hold("write")
+        pair.alpha.start(wait=False)
+        kill_before_the_write(pair.alpha, disk, damaged)
+        assert block_on_alpha_alone(pair) in (None, NEW)
+
+
+def test_a_crash_in_the_repair_of_a_damaged_block_does_not_turn_it_into_data() -> None:
+    with damaged_on_alpha() as (pair, disk):
+        damaged = block_of(pair.alpha, AT)
+        disk.hold("write")
+        verify(pair.alpha, "--repair", "--from", "beta", "--confirm", "r0", "--background")
+        kill_before_the_write(pair.alpha, disk, damaged)
+        assert block_on_alpha_alone(pair) in (None, block_at(AT))
+
+
+def test_a_partial_write_during_a_resync_does_not_hide_the_damage_of_the_target() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.beta, AT)
+        verify(pair.alpha, exit_status=10)
+        pair.beta.stop()
+        steps.write(pair.alpha, (4 * MIB, MIB))
+        pair.alpha.ctl_ok("resync", "r0", "pause")
+        pair.beta.start()
+        pair.beta.wait_volume(lambda v: v["peers"][0]["resync"], "is a target")
+        written = steps.write(pair.alpha, (AT + 1024, 512))[AT : AT + BLOCK]
+        pair.alpha.ctl_ok("resync", "r0", "resume")
+        pair.wait_in_sync()
+        switch(pair, pair.beta)
+        pair.alpha.stop()
+        assert block_on(pair.beta) == written
