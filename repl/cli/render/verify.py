@@ -185,6 +185,12 @@ def repair_warnings(found: dict[str, Any], source: str) -> Iterator[str]:
             f"WARNING: {format_size(found['lost_bytes'])} is damaged on every replica. This repair "
             f"brings nothing back: it accepts the present content on {source} as right."
         )
+    if found["lost_bytes"] and len(found["damage"]) > 1:
+        yield (
+            "WARNING: if a crash has interrupted a write to damaged data, another replica may "
+            "still have a good copy that no digest proves. This repair overwrites it, so look at "
+            "the listed ranges on each node first."
+        )
 
 
 def _describe_run(run: VerifyRunStatus | None) -> str:

@@ -63,3 +63,8 @@ def test_a_repair_from_either_damaged_replica_gets_a_warning():
 
 def test_a_repair_is_advised_for_damage_that_a_heal_has_left():
     assert "replctl verify db --repair --from NODE" in result(found(ON_BOTH_MEMBERS, heals=True))
+
+
+def test_a_repair_of_lost_data_warns_that_another_copy_may_be_good():
+    warnings = repair_warnings(found(BLOCK | {"lost": True}), "alpha")
+    assert any("may still have a good copy" in each for each in warnings)
