@@ -72,6 +72,8 @@ def _missing(peer: Peer) -> Reason:
         return peer.reason("awaits-rejoin")
     if volume.is_changing_generation and volume.generation_change is not None:
         return reason("awaits-change", change=volume.generation_change.value)
+    if source.is_complete and peer.is_extra and peer is not volume.third:
+        return volume.reason("awaits-swap")
     limit = volume.throttle.limit(peer.status.throttle)
     if limit:
         return reason("rate-limited", limit=limit)

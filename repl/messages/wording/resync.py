@@ -45,6 +45,7 @@ TEMPLATES: dict[str, Template | str] = {
     "awaits-room": "waiting for free space on this node's disk: a write has not ended",
     "awaits-rejoin": "{peer} was lost right after it joined, and waits before it joins again",
     "awaits-change": "waiting for another change to end: {change}",
+    "awaits-swap": "the copy is complete, and the move of {volume} has waited for its next step",
     "rate-limited": "held back by the rate limit of {limit:rate}; nothing moved",
     "stall-unknown": "nothing moved, and this node does not know why,",
     # An operator's pause and limit.
