@@ -1,13 +1,18 @@
-"""Refuse a `latest` that this node knows to be another volume's backup, although no store does."""
+"""Refuse a backup that this node knows to be another volume's, although no store does.
+
+A store learns of a rename in the files only with the volume's next backup.
+"""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 
 from repl.api.client import Client
-from repl.backup.history import choosing
+from repl.backup.history import choosing, lines
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Store
+from repl.backup.taking.snapshot import bookmarks_of
 from repl.backup.taking.twin_check import require_no_twins
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step
@@ -16,33 +21,68 @@ from repl.messages.steps import Advice, Step
 def require_right_volume(client: Client, store: Store, word: str, backup: Manifest) -> None:
     """Raise Refused if `word` is a `latest` that has led to a namesake's or a clone's backup."""
     if choosing.is_latest(word):
-        _require_present_name(client, store, backup)
+        what = f"The latest backup of {backup.volume} is not known."
+        require_present_names(client, store, [backup], what)
+        _require_none_under_former_name(client, store, backup, what)
         require_no_twins(client, store, backup)
 
 
-def _require_present_name(client: Client, store: Store, latest: Manifest) -> None:
-    """Raise Refused if the backup's volume was renamed in the files, and another has its name.
+def require_right_volumes(client: Client, store: Store, words: Iterable[str]) -> None:
+    """Look up each `latest` among these words, and check it like `require_right_volume`."""
+    for word in filter(choosing.is_latest, words):
+        require_right_volume(client, store, word, choosing.named(store, word))
 
-    The store learns of such a rename only with the volume's next backup.
-    """
-    ids: dict[str, str] = {}
-    with contextlib.suppress(ReplError):  # a restore needs no daemon
-        volumes = (each for each in client.status()["volumes"] if not each.get("in_catalogue"))
-        ids = {each["name"]: each.get("volume_id") or "" for each in volumes}
+
+def require_present_names(
+    client: Client, store: Store, backups: Iterable[Manifest], what: str
+) -> None:
+    """Raise Refused if a backup's volume has another name now, and another volume has that one."""
+    ids = _volume_ids(client)
+    names = {volume_id: name for name, volume_id in ids.items() if volume_id}
+    for backup in backups:
+        has_passed = ids.get(backup.volume, backup.volume_id) != backup.volume_id
+        if has_passed and (present_name := names.get(backup.volume_id)):
+            why = f"backup {backup.id} is of the volume that is now called {present_name}"
+            raise _refusal(client, store, what, why, present_name)
+
+
+def _require_none_under_former_name(
+    client: Client, store: Store, latest: Manifest, what: str
+) -> None:
+    """Raise Refused if the volume that has a backup's name made its own last one under another."""
     name = latest.volume
-    if not latest.volume_id or ids.get(name, latest.volume_id) == latest.volume_id:
+    if not (volume_id := _volume_ids(client).get(name)):
         return
-    for present_name in (each for each in ids if ids[each] == latest.volume_id):
-        words = store.backend.words
-        raise Refused(
-            f"The latest backup of {name} is not known.",
-            f"backup {latest.id} is of the volume that is now called {present_name}",
-            Advice(
-                Step("name a backup by its id", f"replctl backup list {words}"),
-                Step(
-                    "or give that volume's backups its new name",
-                    f"replctl backup create {present_name} {words}",
-                ),
-            ),
-            code="LINES_COMPETE",
+    heads = lines.indexed_heads(store, store.index())
+    own = next((each for each in heads if each.volume_id == volume_id), None)
+    if own is None or own.volume == name:
+        return
+    if latest.volume_id == volume_id and not _has_passed(client, name, own):
+        return  # a clone of the nodes has the same id, and may have been renamed
+    why = f"the last backup of this node's {name} is {own.id}, listed under {own.volume}"
+    raise _refusal(client, store, what, why, name)
+
+
+def _volume_ids(client: Client) -> dict[str, str]:
+    """Return the id of each of this node's volumes by its name. A blank one has ""."""
+    with contextlib.suppress(ReplError):  # a restore needs no daemon
+        return {each["name"]: each.get("volume_id") or "" for each in client.status()["volumes"]}
+    return {}
+
+
+def _has_passed(client: Client, volume: str, backup: Manifest) -> bool:
+    with contextlib.suppress(ReplError):
+        return backup.snapshot_id in bookmarks_of(client, volume).values()
+    return False
+
+
+def _refusal(client: Client, store: Store, what: str, why: str, renamed: str) -> Refused:
+    words = store.backend.words
+    advice = Advice(Step("name a backup by its id", f"replctl backup list {words}"))
+    # Once it is imported, a volume no longer looks for its backups under other names.
+    if not client.volume(renamed).get("in_catalogue"):
+        advice += Step(
+            f"or, if {renamed} has good data, give its backups its new name",
+            f"replctl backup create {renamed} {words}",
         )
+    return Refused(what, why, advice, code="LINES_COMPETE")

@@ -30,6 +30,7 @@ from repl.backup.history.inventory import Inventory
 from repl.backup.observer import Observer
 from repl.backup.restoring import instants, lost_volume, onto_volume
 from repl.backup.restoring.apply import Target, has_data
+from repl.backup.restoring.passed_names import require_right_volume
 from repl.backup.restoring.restore import lost_ranges
 from repl.backup.restoring.restore_settings import SettingsRestore, leave_alone
 from repl.backup.restoring.standby import make_room
@@ -180,8 +181,11 @@ class ClusterRestore:
         """Return the backup that a volume is to get. Raises ReplError."""
         if volume.backup is not None:
             return volume.backup
-        found = instants.implied_backup(self._store, volume, volumes)
-        return found or self.inventory.latest(volume.name, without_line)
+        if implied := instants.implied_backup(self._store, volume, volumes):
+            return implied
+        latest = self.inventory.latest(volume.name, without_line)
+        require_right_volume(self._client, self._store, choosing.LATEST, latest)
+        return latest
 
     def _bring_back(self, volume: VolumeRestore, volumes: list[VolumeRestore]) -> None:
         name = volume.name

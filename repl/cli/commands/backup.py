@@ -382,15 +382,16 @@ def prune(
     The backups of one set are kept or deleted together, by the rules for its first volume. An
     incomplete set does not count, and the newest complete one always stays.
     """
-    from repl.backup.history import choosing
-    from repl.backup.restoring.passed_names import require_right_volume
+    from repl.backup.restoring.passed_names import require_present_names, require_right_volumes
     from repl.backup.upkeep import upkeep
 
     store = stores.resolve(session, location, key_file, credentials_file).open()
-    for word in filter(choosing.is_latest, delete):
-        require_right_volume(session.client, store, word, choosing.named(store, word))
+    require_right_volumes(session.client, store, delete)
     keep = {rule.removeprefix("keep_"): count for rule, count in counts.items() if count}
     unwanted = upkeep.unwanted_backups(store, volume, keep, delete, delete_line)
+    if volume and keep:
+        expired = (each for each in store.manifests_of(sorted(unwanted)) if each.id not in delete)
+        require_present_names(session.client, store, expired, "No backup is deleted.")
     reply: dict[str, Any] = {"deleted": sorted(unwanted), "dry_run": dry_run}
     warnings = upkeep.broken_sets(store, unwanted) if delete or delete_line else []
     if dry_run and keep:

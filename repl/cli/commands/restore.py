@@ -90,7 +90,7 @@ def restore(
     """
     from repl.backup.history import choosing
     from repl.backup.restoring import instants, lost_volume
-    from repl.backup.restoring.passed_names import require_right_volume
+    from repl.backup.restoring.passed_names import require_right_volume, require_right_volumes
     from repl.backup.restoring.restore import Salvaging, lost_ranges
     from repl.backup.store.store import Damaged
     from repl.cli.commands.restore_all import preview_all, restore_all
@@ -107,9 +107,10 @@ def restore(
     file = None if is_all or volume else parameters.PATH.convert(words[1], None, context)
     store = stores.resolve(session, **where).open()
     store = Salvaging(store) if salvage else store
-    if is_all and dry_run:
-        return preview_all(session, store, words)
     if is_all:
+        require_right_volumes(session.client, store, words)
+        if dry_run:
+            return preview_all(session, store, words)
         return restore_all(session, store, words, enable)
     if if_lost:
         manifest = lost_volume.choose_in_cluster(session.client, store, words[0], str(volume))

@@ -237,3 +237,23 @@ def test_a_removed_volume_of_the_files_keeps_its_snapshots_beside_an_undeleted_n
         add_to_files("old")
         assert steps.read(alpha, "old@monday") == of_files
         assert steps.read(alpha, "db@monday") == of_catalogue
+
+
+def test_a_new_volume_gets_no_backup_of_the_volume_of_the_files_that_had_its_name(tmp_path):
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha = nodes["alpha"]
+        words = ("--size", "4MiB", "--no-peer", "--backing", str(tmp_path / "files.img"))
+        ctl(alpha, "volume", "create", "db", *words)
+        alpha.wait_open("db")
+        alpha.promote("db")
+        steps.write(alpha, (0, MIB), volume="db")
+        ctl(alpha, "backup", "create", "db", "far")
+        ctl(alpha, "volume", "remove", "db", "--confirm", "db")
+        ctl(alpha, "volume", "create", "old", *words)
+        alpha.wait_open("old")
+        create(nodes, "db")
+        assert primary_of(nodes, "db") is alpha
+        for more in (["--all"], ["--all", "db@latest"], ["latest", "--volume=db", "--confirm=db"]):
+            done = alpha.ctl("backup", "restore", "far", *more)
+            assert done.returncode and "now called old" in done.stderr, done.stderr
+        assert not any(read(nodes, "db"))

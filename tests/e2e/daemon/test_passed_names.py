@@ -94,6 +94,59 @@ def test_latest_is_not_the_backup_of_the_volume_that_had_the_name(pair):
     assert code_of(alpha, "backup", "follow", store, "a", "a", "--confirm=a") == "LINES_COMPETE"
 
 
+def test_the_rules_for_a_name_delete_no_backup_of_the_volume_that_had_it(pair):
+    alpha, store = pair.alpha, str(pair.folder / "store")
+    ctl(alpha, "backup", "init", store, "--no-key")
+    for _ in range(2):
+        ctl(alpha, "backup", "create", "a", store)
+    for backings in ({"t": "a", "b": "b"}, {"t": "a", "a": "b"}):
+        for node in pair.nodes:
+            reload(node, **backings)
+    for name in "at":
+        pair.wait_in_sync(name)
+    prune = ("backup", "prune", store, "--volume", "a", "--keep-last", "1")
+    assert code_of(alpha, *prune) == "LINES_COMPETE"
+    ctl(alpha, "backup", "create", "t", store)
+    ctl(alpha, "backup", "create", "a", store)
+    assert ctl(alpha, *prune)["deleted"] == []
+
+
+def test_latest_is_not_the_backup_of_a_removed_volume_whose_name_was_taken(pair):
+    alpha, store = pair.alpha, str(pair.folder / "store")
+    ctl(alpha, "backup", "init", store, "--no-key")
+    for name in "ab":
+        ctl(alpha, "backup", "create", name, store)
+    for backings in ({"b": "b"}, {"a": "b"}):
+        for node in pair.nodes:
+            reload(node, **backings)
+    pair.wait_in_sync("a")
+    alpha.promote("a")
+    onto = ("--volume", "a", "--confirm", "a")
+    assert code_of(alpha, "backup", "restore", store, "a@latest", *onto) == "LINES_COMPETE"
+
+
+def test_latest_is_not_the_backup_from_before_a_rename_that_was_taken_back(pair):
+    alpha, beta = pair.nodes
+    store = str(pair.folder / "store")
+    ctl(alpha, "backup", "init", store, "--no-key")
+    ctl(alpha, "backup", "create", "a", store, "--here")
+    beta.promote("a")
+    alpha.stop()  # so it cannot tell the next backup from a clone's, and marks no rename
+    ctl(beta, "backup", "create", "a", store, "--here")
+    alpha.start()
+    pair.wait_in_sync("a")
+    ctl(beta, "demote", "a")
+    for node in pair.nodes:
+        reload(node, t="a", b="b")
+    pair.wait_in_sync("t")
+    ctl(alpha, "backup", "create", "t", store, "--here")
+    for node in pair.nodes:
+        reload(node, a="a", b="b")
+    pair.wait_in_sync("a")
+    image = str(pair.folder / "image")
+    assert code_of(alpha, "backup", "restore", store, "a@latest", image) == "LINES_COMPETE"
+
+
 def replace_a(pair):
     """Remove `a`, and give its name to a new volume that takes a snapshot."""
     for backings in ({"b": "b"}, {"a": "new", "b": "b"}):
