@@ -86,8 +86,9 @@ def way_back(leader: VolumeEntry) -> Steps:
     if leader.trial is None or not groups.is_final(leader):
         return ""
     former = inline_toml(list(leader.trial.former))
-    words = "or go back to the former list, whose volumes may lack what was written since"
-    return Step(words, shlex.join(["replctl", "set", leader.name, f"start={former}"]))
+    command = shlex.join(["replctl", "set", leader.name, f"start={former}"])
+    loses = "any write that only the new volumes have"
+    return Step("or go back to the former list", command, loses=loses)
 
 
 def _mountable(view: ClusterView, leader: VolumeEntry, name: str) -> VolumeEntry:
