@@ -86,6 +86,8 @@ class Lineup:
     counter: int
     #: The `mounts_digest` of the other volumes that its `start` list mounts.
     mounts: str
+    #: The digest of a list that is known to be older, whatever the counter of its entry; or "".
+    outdated: str = ""
 
 
 def mounts_digest(leader: VolumeEntry, mounts: Mapping[str, str]) -> str:
@@ -103,8 +105,10 @@ def judge_lineup(
 
     A node without etcd still replicates, so it can get the data of a list that it has never seen.
     """
-    is_current = leader.counter >= last.counter and mounts_of(leader) == mounts
-    if is_current or mounts_digest(leader, mounts) == last.mounts:
+    own = mounts_digest(leader, mounts)
+    # If etcd has lost the change, any later write raises the counter of the outdated list.
+    is_later = leader.counter >= last.counter and own != last.outdated
+    if own == last.mounts or (is_later and mounts_of(leader) == mounts):
         return None
     why = f"{node} has an outdated `start` list, whose mounts differ from those of {last.node}"
     words = f"let {node} reach etcd, and set the new list again if etcd has lost it"

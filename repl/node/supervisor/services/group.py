@@ -136,8 +136,9 @@ class Group:
         """Return what this node tells the other replicas, if it is a primary of the catalogue."""
         if not self._entry_id() or self._worker.last_volume()["role"] != "primary":
             return None
-        if self.outdated_list():
-            return None  # it starts nothing, so what they have heard before still counts
+        if self.outdated_list() and (last := self._lineups.get(self._key)):
+            # It starts nothing, and neither may a new replica that has got the same list.
+            return {"counter": last.counter, "mounts": last.mounts, "outdated": last.outdated}
         leader = self._leader()
         return {"counter": leader.counter, "mounts": group_start.mounts_digest(leader, self.mounts)}
 
@@ -148,13 +149,19 @@ class Group:
 
     def outdated_list(self) -> Hindrance | None:
         """Return why this node must not start its list, even one that mounts no other volume."""
-        last = self._lineups.get(f"{self._entry_id():016x}") if self._lineups else None
+        last = self._lineups.get(self._key) if self._lineups else None
         return None if last is None else self._review(last)
 
     def _review(self, last: Lineup) -> Hindrance | None:
-        found = group_start.judge_lineup(self._node, self._leader(), self.mounts, last)
-        self._lineups.put(f"{self._entry_id():016x}", last if found else None)
+        leader = self._leader()
+        found = group_start.judge_lineup(self._node, leader, self.mounts, last)
+        own = group_start.mounts_digest(leader, self.mounts)
+        self._lineups.put(self._key, replace(last, outdated=own) if found else None)
         return found
+
+    @property
+    def _key(self) -> str:
+        return f"{self._entry_id():016x}"
 
     # Asking.
 

@@ -425,6 +425,8 @@ class VolumeServices:
 
     def _on_lineup(self, fields: object) -> None:
         match fields:
+            case {"counter": int(counter), "mounts": str(mounts), "outdated": str(outdated)}:
+                self.group.hear(Lineup(self._peer, counter, mounts, outdated))
             case {"counter": int(counter), "mounts": str(mounts)}:
                 self.group.hear(Lineup(self._peer, counter, mounts))
 

@@ -8,6 +8,7 @@ import pytest
 from repl.cluster.catalogue.model import groups
 from repl.cluster.catalogue.model.reports import ReplicaReport
 from repl.cluster.catalogue.requests.answers import Answer
+from repl.cluster.catalogue.requests.group_start import Lineup
 from repl.messages.errors import Refused
 from repl.node.supervisor.services import group
 from tests.cluster.catalogue import test_groups
@@ -55,12 +56,17 @@ class Scene:
         forks = {leader.id: "1", self.catalogue.catalogue.named("wal").id: fork}
         self.catalogue.write(groups.with_forks(leader, forks))
 
-    async def start(self, *, by_operator=False):
-        """Return "" if a daemon that has just started may start the services, or else why not."""
+    def open(self):
+        """Return the group of a daemon that has just started."""
         catalogue = self.catalogue
         known = group.Cluster(lambda: catalogue.view, self._ask, self._run_on, self._change)
         opened = group.Group("a", self, lambda: known, lambda: catalogue.volume.id)
         opened.mounts = {"wal": "/srv/wal"}
+        return opened
+
+    async def start(self, *, by_operator=False):
+        """Return "" if a daemon that has just started may start the services, or else why not."""
+        opened = self.open()
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(opened.close)
             try:
@@ -129,3 +135,29 @@ async def test_no_fork_is_accepted_while_a_volume_cannot_be_marked(scene):
     scene.status["line"] = {"id": "2"}
     scene.wal = Answer()
     assert await scene.start(by_operator=True) == "no node serves wal"
+
+
+@pytest.fixture
+def outdated(scene):
+    """Return a group that has missed a change, which etcd has then lost and overtaken."""
+    opened = scene.open()
+    opened.hear(Lineup("b", scene.catalogue.volume.counter + 1, "the digest of other mounts"))
+    scene.catalogue.write(replace(scene.catalogue.volume, size_bytes=2 * test_groups.GIB))
+    return opened
+
+
+def test_an_unrelated_change_does_not_make_an_outdated_list_current(outdated):
+    assert outdated.outdated_list() is not None
+
+
+def test_a_new_replica_learns_that_the_list_of_its_primary_is_outdated(scene, outdated):
+    newcomer = scene.open()
+    newcomer.hear(Lineup("a", **outdated.lineup()))
+    assert newcomer.outdated_list() is not None
+
+
+def test_a_later_change_of_the_mounts_ends_the_wait(scene, outdated):
+    catalogue = scene.catalogue
+    catalogue.write(test_groups.planned(catalogue, "db", test_groups.mount("free")))
+    outdated.mounts = groups.mounts_of(catalogue.volume)
+    assert outdated.outdated_list() is None
