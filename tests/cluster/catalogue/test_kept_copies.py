@@ -28,7 +28,7 @@ from repl.cluster.catalogue.recovery.kept_copies import (
     KeptFacts,
     nodes_with_other_copies,
 )
-from repl.cluster.catalogue.requests import undeleting
+from repl.cluster.catalogue.requests import orders, undeleting
 from repl.cluster.catalogue.requests.undeleting import Undelete
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord
@@ -308,3 +308,17 @@ def test_a_schedule_stays_off_while_the_mounts_of_other_volumes_do(mounts):
     choice = undeleting.choose(view, PLAIN, inventories)
     volume, _notes = undeleting.revive(view, PLAIN, choice, facts.kept, itertools.count(9).__next__)
     assert ("backup" in volume.settings) != mounts
+
+
+def test_nothing_of_a_list_is_enabled_that_has_missed_the_addition_of_a_volume():
+    node, facts = copy("a", "ab", worth=Worth.CURRENT)
+    outdated = {"start": ["unit:app"], "backup": {"store": "nas", "every": "1h"}}
+    start = [{"service": "mount:/srv/wal", "volume": "wal"}, "unit:app"]
+    leader = replace(TOMBSTONE, is_deleted=False, settings={"start": start})
+    view, inventories = cluster([(node, facts)], entries=[orders.tombstone(leader, Deletion())])
+    reports = {name: replace(each, stores=("nas",)) for name, each in view.reports.items()}
+    view = replace(view, reports=reports)
+    choice = undeleting.choose(view, PLAIN, inventories)
+    kept = replace(facts.kept, settings=outdated)
+    volume, _notes = undeleting.revive(view, PLAIN, choice, kept, itertools.count(9).__next__)
+    assert volume.settings == {}

@@ -174,6 +174,8 @@ class Deletion:
     is_undo: bool = False
     #: The volume still waited for its data: see `VolumeEntry.is_unfilled`.
     was_unfilled: bool = False
+    #: The other volumes that its services mounted. A kept replica may have an older `start` list.
+    mounted: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -503,6 +505,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         bool(entry.creation and entry.creation.is_local),
         bool(entry.deletion and entry.deletion.was_unfilled),
         bool(entry.settings_from),
+        bool(entry.deletion and entry.deletion.mounted),
     ]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
     return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count

@@ -445,10 +445,11 @@ def tombstone(volume: VolumeEntry, deletion: Deletion) -> VolumeEntry:
     if volume.is_deleted:
         purged = replace(volume.deletion or deletion, is_purged=True)
         return replace(volume, deletion=purged) if deletion.is_purged else volume
+    mounted = tuple(groups.mounts_of(volume))
     return replace(
         volume,
         is_deleted=True,
-        deletion=replace(deletion, was_unfilled=volume.is_unfilled),
+        deletion=replace(deletion, was_unfilled=volume.is_unfilled, mounted=mounted),
         settings={},
         mounted=(),
         fork="",

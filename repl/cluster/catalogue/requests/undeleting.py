@@ -529,6 +529,11 @@ def _usable_settings(
         cause = f"{twins[0].name} is another copy of the same volume"
         notes.append(f"Its services and backups stay off, because {cause}.")
         services = []
+    elif missed := _missed_mounts(old, services):
+        settings.pop("backup", None)
+        cause = f"the `start` list of this copy is outdated: it lacks {' and '.join(missed)}"
+        notes.append(f"Its services and backups stay off, because {cause}. Set them again.")
+        services = []
     for node in volume.nodes:
         for key, why in keys.refused_by(view.reports[node], volume.name, settings).items():
             del settings[key]
@@ -541,7 +546,7 @@ def _usable_settings(
             notes.append(f"These services stay off: {off}. {keys.name_of(service)}: {why}.")
             break
         settings = tried
-    mounts = [each["volume"] for each in services if isinstance(each, dict) and "volume" in each]
+    mounts = _mounted_by(services)
     if mounts and (schedule := settings.pop("backup", None)):
         # A backup without those volumes would take the place of the last whole set as `latest`.
         cause = f"its backups would lack {' and '.join(mounts)}"
@@ -550,6 +555,19 @@ def _usable_settings(
     if "backup" in settings and old is not None and old.name == volume.name:
         notes.append("Its further backups begin a new fork. The old ones stay.")
     return settings, notes
+
+
+def _mounted_by(services: Sequence[Any]) -> list[str]:
+    return [each["volume"] for each in services if isinstance(each, dict) and "volume" in each]
+
+
+def _missed_mounts(old: VolumeEntry | None, services: Sequence[Any]) -> list[str]:
+    """Return the volumes that were mounted until the deletion, and that a kept list lacks.
+
+    A node without etcd still replicates, so its copy can have newer data than settings.
+    """
+    mounted = old.deletion.mounted if old and old.deletion else ()
+    return [name for name in mounted if name not in _mounted_by(services)]
 
 
 def _why_off(view: ClusterView, volume: VolumeEntry) -> str:
