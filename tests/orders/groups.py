@@ -54,7 +54,11 @@ class GroupServices(Services):
 
     @property
     def trial_outcome(self) -> ReplError | bool:
-        if self._replica.settings.former_start is not None and self.error:
+        settings = self._replica.settings
+        # Until the next tick, the error is that of the previous list.
+        if self.group.mounts != other_mounts(settings.start):
+            return False
+        if settings.former_start is not None and self.error:
             return self.error
         return super().trial_outcome
 
