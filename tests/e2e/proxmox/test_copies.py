@@ -163,9 +163,21 @@ def move_live_in_vain(site, storage, drives):
         wait_for(lambda: not device.exists())
 
 
+@pytest.mark.parametrize("size", ["4M", "2M"])
 @pytest.mark.parametrize("other", ["", "scsi1: local:swap,cache=unsafe,size=1G\n"])
-def test_a_live_move_is_recorded_although_its_disk_has_failed_since(site, alpha, other):
-    move_live_in_vain(site, alpha, f"scsi0: local:root,cache=writeback,size=4M\n{other}")
+def test_a_live_move_is_recorded_although_its_disk_has_failed_since(site, alpha, size, other):
+    site.proxmox.volume_bytes = {"local:root": len(DATA), "local:swap": 1024 * MIB}
+    move_live_in_vain(site, alpha, f"scsi0: local:root,cache=writeback,size={size}\n{other}")
+
+
+@pytest.mark.parametrize("known", [{"local:data": len(DATA)}, {}])
+def test_a_live_move_ends_if_another_drive_has_the_size_that_its_source_has_grown_to(
+    site, alpha, known
+):
+    site.proxmox.volume_bytes = {"local:root": len(DATA), **known}
+    drives = "scsi0: local:root,size=4M\nscsi1: local:data,cache=unsafe,size=2M\n"
+    with pytest.raises(TaskEnded, match="WRITES_LOST"):
+        move_live_in_vain(site, alpha, drives)
 
 
 @pytest.mark.parametrize("source", ["local:root,size=4M", "nfs:root,size=4M", "local:root,size=2M"])

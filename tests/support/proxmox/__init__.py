@@ -42,6 +42,8 @@ class ProxmoxCluster:
     #: By guest id: the `node` that has its configuration, its `type`, `lock` and `config`.
     guests: dict[int, dict[str, str | None]] = field(default_factory=dict)
     has_quorum: bool = True
+    #: By volume id: the size that its storage reports. For other volumes, the query fails.
+    volume_bytes: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass
@@ -111,6 +113,7 @@ class Storage:
             "overtakes_snapshot": int(overtakes_snapshot),
             "host_pid": self.host_pid,
             "guests": self.proxmox.guests,
+            "volume_bytes": self.proxmox.volume_bytes,
             "has_quorum": int(self.proxmox.has_quorum),
             "path": f"{self.programs}:/usr/sbin:/usr/bin:/sbin:/bin",
             "api_version": self.api_version,

@@ -57,6 +57,10 @@ if (my $version = $request->{api_version}) {
     *PVE::Storage::APIVER = sub () { $version };
 }
 
+sub PVE::Storage::volume_size_info ($, $volid, $) {
+    return $request->{volume_bytes}{$volid} // die "cannot query $volid\n";
+}
+
 # Proxmox has checked the storage's name, and so it is not tainted.
 sub as_arguments (@values) {
     return map { ($_ // '') eq $request->{storage} ? $_ : as_argument($_) } @values;

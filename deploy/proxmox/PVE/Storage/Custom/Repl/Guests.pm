@@ -18,6 +18,7 @@ our @EXPORT_OK = qw(
 my %UNIT_BYTES = ('' => 1, K => 1 << 10, M => 1 << 20, G => 1 << 30, T => 1 << 40);
 # A volume exceeds the size that Proxmox has asked for by less than this.
 my $ROUNDING_BYTES = 1 << 20;
+my $SIZE_TIMEOUT_S = 10;
 
 # Return why `$node` may not take the disk from these holders, or ''.
 sub why_not_taken ($disk, $node, @holders) {
@@ -68,21 +69,43 @@ sub drives_of ($guest) {
     return grep { !/[ ,]media=cdrom\b/ } @lines;
 }
 
-# Proxmox does not say which drive it copies, but it gives the copy that drive's size. In a move,
-# the configured size can be out of date.
+# Proxmox does not say which drive it copies, but it gives the copy that drive's size.
 sub possible_sources_of ($disk) {
     my @drives = map { drives_of($_) } grep { $_->{vmid} eq $disk->{vmid} } guests();
     my @own = grep { has_drive($_, $disk) } @drives;
     return @own if @own;
-    @drives = grep { !is_shared($_) } @drives if is_migrating($disk);
-    my @same_size = grep { abs($disk->{size_bytes} - drive_bytes($_)) < $ROUNDING_BYTES } @drives;
+    my $is_migrating = is_migrating($disk);
+    @drives = grep { !is_shared($_) } @drives if $is_migrating;
+    my @same_size = grep { has_size($disk, drive_bytes($_)) } @drives;
+
+    # A migration first corrects the configured sizes. In a move, they can be out of date.
+    push @same_size, grep { may_have_size_of($disk, $_) } @drives
+        if !$is_migrating && first_unsafe(@drives);
     return @same_size ? @same_size : @drives;
+}
+
+sub has_size ($disk, $size_bytes) {
+    return abs($disk->{size_bytes} - $size_bytes) < $ROUNDING_BYTES;
+}
+
+# Return false only if Proxmox cannot move the drive, or its storage reports another size.
+sub may_have_size_of ($disk, $drive) {
+    my $volid = volid_of($drive) or return 0;
+    my $config = PVE::Storage::config();
+    my $size_bytes = eval { PVE::Storage::volume_size_info($config, $volid, $SIZE_TIMEOUT_S) };
+    return !$size_bytes || has_size($disk, $size_bytes);
 }
 
 # PVE::Storage loads the plugin, and so cannot be imported here.
 sub is_shared ($drive) {
-    my ($storeid) = $drive =~ /[ =]([\w.-]+):/ or return 0;
+    my ($storeid) = split /:/, volid_of($drive) or return 0;
     return PVE::Storage::config()->{ids}{$storeid}{shared};
+}
+
+# Return '' for a drive that is on no storage, such as a device of the host.
+sub volid_of ($drive) {
+    my ($volid) = $drive =~ /(?:[ ,](?:file|volume)=|[ ,])([\w.-]+:[^,]+)/;
+    return $volid // '';
 }
 
 sub drive_bytes ($drive) {
