@@ -29,15 +29,19 @@ def disk(site):
 
 
 @contextlib.contextmanager
-def copying(storage, disk, next_method="volume_size_info"):
-    """Have a task create and activate the disk, and call `next_method` after the block."""
+def copying(storage, disk, next_method="volume_size_info", *, has_returned=False):
+    """Have a task create and activate the disk, and call `next_method` after the block.
+
+    has_returned: the function of Proxmox that has made the first two calls ends before the block.
+    """
     fifo = storage.lock_folder / f"{disk}.fifo"
     os.mkfifo(fifo)
     names = [storage.name, storage.config]
     guest = disk.split("-")[1]
     next_names = names[::-1] if next_method == "volume_size_info" else names
     next_step = "return" if next_method == "return" else [next_method, *next_names, disk]
-    steps = [["activate_volume", *names, disk], str(fifo), next_step]
+    ending = ["return"] if has_returned else []
+    steps = [["activate_volume", *names, disk], *ending, str(fifo), next_step]
     creation = ("alloc_image", guest, "raw", disk, len(DATA) // 1024)
     with ThreadPoolExecutor(1) as thread:
         task = thread.submit(storage.on_storage, *creation, then=steps)
@@ -53,9 +57,12 @@ def convert(site, device):
     subprocess.run(["qemu-img", "convert", "-n", "-f", "raw", image, device], check=True)
 
 
-def test_a_task_goes_on_only_when_its_copy_no_longer_depends_on_its_node(site, alpha, disk):
+@pytest.mark.parametrize("process", ["worker", "priv"])
+def test_a_task_goes_on_only_when_its_copy_no_longer_depends_on_its_node(
+    site, alpha, disk, process
+):
     with contextlib.ExitStack() as stack:
-        with copying(alpha, disk) as device:
+        with copying(replace(alpha, process=process), disk) as device:
             # A reader, such as udev, prevents the write-back at the last close.
             stack.enter_context(device.open("rb"))
             convert(site, device)
@@ -81,6 +88,17 @@ def test_a_task_ends_if_its_copy_is_lost(site, alpha, disk, process, next_method
 
     with pytest.raises(TaskEnded, match="WRITES_LOST"):
         task()
+
+
+@pytest.mark.parametrize("next_method", ["volume_size_info", "deactivate_volume"])
+def test_a_synchronous_request_ends_if_its_copy_is_lost(site, alpha, disk, next_method):
+    def request():
+        with copying(replace(alpha, process="priv"), disk, next_method) as device, device.open():
+            convert(site, device)
+            site.nodes["alpha"].ctl_ok("detach", disk, "--force")
+
+    with pytest.raises(TaskEnded, match="WRITES_LOST"):
+        request()
 
 
 def test_a_task_ends_if_its_copy_is_lost_with_the_daemon():
@@ -273,6 +291,11 @@ def test_the_task_itself_does_not_keep_its_disk_in_use(site, alpha, disk, next_m
 
 
 def test_pvedaemon_does_not_keep_a_disk_open_that_it_has_created(alpha, disk):
-    with copying(replace(alpha, process="priv"), disk) as device:
+    with copying(replace(alpha, process="priv"), disk, "return") as device:
         alpha.deactivate(disk)
         assert not device.exists()
+
+
+def test_pvedaemon_leaves_a_disk_alone_that_an_earlier_request_has_created(alpha, disk):
+    with copying(replace(alpha, process="priv"), disk, has_returned=True):
+        alpha.deactivate(disk)

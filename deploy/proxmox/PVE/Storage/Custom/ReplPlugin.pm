@@ -623,7 +623,7 @@ sub require_saved ($daemon, $disk) {
 sub watch_new_disk ($scfg, $disk) {
     my $daemon = daemon($scfg);
     my $volume = volume_of($disk);
-    watch_copy($disk, $daemon->device_path($volume)) or return;
+    watch_copy($scfg, $disk, $daemon->device_path($volume)) or return;
     if ($disk->{kind} =~ /\Astate-/) {
 
         # A snapshot's task must not end before it has resumed the guest. It then deactivates this.

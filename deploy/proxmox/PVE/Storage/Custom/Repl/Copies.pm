@@ -2,7 +2,7 @@
 #
 # Proxmox copies into the page cache, and neither `qemu-img convert`, `umount` nor QEMU's saving of
 # RAM reports a failed write-back. So the task keeps the device open, and syncs it at its next call
-# of the plugin.
+# of the plugin. A synchronous request, which runs in pvedaemon itself, opens it only for that sync.
 package PVE::Storage::Custom::Repl::Copies;
 
 use 5.036;
@@ -13,6 +13,7 @@ use Hash::Util::FieldHash qw(fieldhash);
 use IO::Handle;
 use List::Util qw(any);
 use POSIX ();
+use Scalar::Util qw(weaken);
 
 use PVE::RESTEnvironment;
 use PVE::Storage::Custom::Repl::Daemon qw(fail);
@@ -20,19 +21,26 @@ use PVE::Storage::Custom::Repl::Guests qw(lock_of unsafe_source_of);
 
 our @EXPORT_OK = qw(check_at_end_of confirm_copy forget_copy watch_copy);
 
-# Each `disk` and its open `device`. By process and disk, because a forked task inherits this.
+# By process and disk, because a forked task inherits this. Each has its `disk` and its `path`, and
+# a task's open `device` or a request's `scfg`, which is undefined once that request has ended.
 my %copies;
 # By a storage's configuration. Perl deletes an entry when it frees that configuration.
 fieldhash my %final_checks;
 
-# Open a new disk's device before its data is written, and return whether it is watched now. A
-# daemon would keep it open for ever.
-sub watch_copy ($disk, $path) {
-    return 0 if !is_task();
-    sysopen(my $device, $path, O_RDONLY)
-        or fail('NOT_ATTACHED', "Cannot open $path.", "$!", 'repeat the task');
-    $copies{$$}{ $disk->{volid} } = { disk => $disk, device => $device };
-    return 1;
+# Watch a new disk before its data is written, and return whether its device is open now. A daemon
+# would keep it open for ever.
+sub watch_copy ($scfg, $disk, $path) {
+    my %copy = (disk => $disk, path => $path);
+    if (is_task()) {
+        sysopen($copy{device}, $path, O_RDONLY)
+            or fail('NOT_ATTACHED', "Cannot open $path.", "$!", 'repeat the task');
+    }
+    else {
+        $copy{scfg} = $scfg;
+        weaken $copy{scfg};
+    }
+    $copies{$$}{ $disk->{volid} } = \%copy;
+    return defined $copy{device};
 }
 
 sub is_task () {
@@ -50,21 +58,33 @@ sub forget_copy ($volid) {
 # calls that follow a copy, and would then delete the copy's source.
 sub confirm_copy ($volid) {
     my $copy = $copies{$$}{$volid} or return;
+    return confirm_copy_of_request($volid) if !$copy->{device};
 
     # QEMU mirrors all disks of a running guest's clone until the last one is ready.
     return if has_writer($copy->{device}) && lock_of($copy->{disk}{vmid}) eq 'clone';
-    check_copy($volid);
+    check_copy($copy);
     return forget_copy($volid);
 }
 
-sub check_copy ($volid) {
-    my $copy = $copies{$$}{$volid} or return;
+# Between two requests, a device can go for good reasons. pvedaemon replaces a process that ends.
+sub confirm_copy_of_request ($volid) {
+    my $copy = delete $copies{$$}{$volid};
+    return if !$copy->{scfg};
+    sysopen($copy->{device}, $copy->{path}, O_RDONLY) or end_as_incomplete($volid, "$!");
+    return check_copy($copy);
+}
+
+sub check_copy ($copy) {
 
     # After a live move, the guest already runs on this disk. Its QEMU has synced the copy, unless
     # the drive's cache mode ignores flushes.
     return if has_writer($copy->{device}) && !unsafe_source_of($copy->{disk});
     return if $copy->{device}->sync();
-    my $why = "its device has failed: $!";
+    return end_as_incomplete($copy->{disk}{volid}, "$!");
+}
+
+sub end_as_incomplete ($volid, $error) {
+    my $why = "its device has failed: $error";
     my $next = advice_for($volid);
     eval { fail('WRITES_LOST', "The new disk $volid is incomplete.", $why, $next) } or warn $@;
     return POSIX::_exit(1);
@@ -93,7 +113,8 @@ sub DESTROY ($check) {
     # At its exit, Perl may have closed the device first.
     return if ${^GLOBAL_PHASE} eq 'DESTRUCT';
     local ($@, $!) = ('', 0);
-    return check_copy($check->{volid});
+    my $copy = $copies{$$}{ $check->{volid} } or return;
+    return check_copy($copy);
 }
 
 # The mode of a descriptor's link tells how it was opened.
