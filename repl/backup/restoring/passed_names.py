@@ -12,7 +12,7 @@ from repl.api.client import Client
 from repl.backup.history import choosing, lines
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Store
-from repl.backup.taking.snapshot import bookmarks_of
+from repl.backup.taking.snapshot import bookmarks_of, volume_ids
 from repl.backup.taking.twin_check import require_no_twins
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step
@@ -64,9 +64,8 @@ def _require_none_under_former_name(
 
 
 def _volume_ids(client: Client) -> dict[str, str]:
-    """Return the id of each of this node's volumes by its name. A blank one has ""."""
     with contextlib.suppress(ReplError):  # a restore needs no daemon
-        return {each["name"]: each.get("volume_id") or "" for each in client.status()["volumes"]}
+        return volume_ids(client)
     return {}
 
 

@@ -40,7 +40,13 @@ from repl.backup.taking import forecast, schedule
 from repl.backup.taking.create import Created, create
 from repl.backup.taking.create_set import create_set
 from repl.backup.taking.primary_client import reader_of
-from repl.backup.taking.snapshot import SnapshotSource, bookmarks_of, line_of, snapshots_of
+from repl.backup.taking.snapshot import (
+    SnapshotSource,
+    bookmarks_of,
+    line_of,
+    snapshots_of,
+    volume_ids,
+)
 from repl.backup.taking.twin_check import mark_twins, require_no_doubt
 from repl.backup.upkeep import retention
 from repl.config.retention import Uptime, advanced, parse_history
@@ -218,9 +224,11 @@ def _mark_rename_in_files(
 
 
 def _has_left(client: Client, volume_id: str, name: str) -> bool:
-    """Return whether this node has no volume of this name, or one that shows another id."""
-    named = (each for each in client.status()["volumes"] if each["name"] == name)
-    return all(each.get("volume_id", "") not in ("", volume_id) for each in named)
+    """Return whether this node has no volume with both this name and this id.
+
+    A blank one of that name will get another id, because no replica takes a neighbour's.
+    """
+    return volume_ids(client).get(name) != volume_id
 
 
 def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:

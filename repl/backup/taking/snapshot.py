@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from repl.api.client import Client
-from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, VerifyShow
+from repl.api.commands import MetadataDump, SnapshotCreate, SnapshotDelete, SnapshotList, VerifyShow
 from repl.api.replicas import is_follower
 from repl.api.schema import DifferenceStatus, LineStatus, VerifyStatus, conform
 from repl.api.snapshots import SnapshotTicket, doubt_of, export_description
@@ -152,6 +152,25 @@ def line_of(client: Client, volume: str) -> LineStatus:
     # A daemon of 0.3 knows only the first line.
     first = status.get("volume_id", "") or client.run(SnapshotList(), volume)["volume_id"]
     return conform(LineStatus, status.get("line") or {"id": first, "root": first})
+
+
+def volume_ids(client: Client) -> dict[str, str]:
+    """Return the id of each of this node's volumes by its name. Raises ReplError.
+
+    A blank one has "", and so has one whose metadata cannot be read.
+    """
+    return {
+        each["name"]: each["volume_id"] if "volume_id" in each else _stored_id(client, each["name"])
+        for each in client.status()["volumes"]
+    }
+
+
+def _stored_id(client: Client, volume: str) -> str:
+    """Return the id of a volume that is not open, whose status therefore has none."""
+    with contextlib.suppress(ReplError):
+        if volume_id := client.run(MetadataDump(), volume)["metadata"]["facts"]["volume_id"]:
+            return f"{volume_id:016x}"
+    return ""
 
 
 def is_foreign(client: Client, volume: str, backup: Manifest) -> bool:

@@ -147,6 +147,61 @@ def test_latest_is_not_the_backup_from_before_a_rename_that_was_taken_back(pair)
     assert code_of(alpha, "backup", "restore", store, "a@latest", image) == "LINES_COMPETE"
 
 
+def back_up_and_rename_a(pair):
+    """Back `a` up, call it `t`, and return the store."""
+    store = str(pair.folder / "store")
+    ctl(pair.alpha, "backup", "init", store, "--no-key")
+    ctl(pair.alpha, "backup", "create", "a", store)
+    for node in pair.nodes:
+        reload(node, t="a", b="b")
+    pair.wait_in_sync("t")
+    return store
+
+
+def stop(node, name):
+    ctl(node, "volume", "stop", name)
+
+
+def lose_backing(node, name):
+    stop(node, name)
+    node.backing(name).unlink()
+    code_of(node, "volume", "start", name)
+    node.wait_closed(name)
+
+
+@pytest.mark.parametrize("close", [stop, lose_backing])
+def test_a_renamed_volume_that_is_not_open_still_claims_its_backups(pair, close):
+    alpha, store = pair.alpha, back_up_and_rename_a(pair)
+    for node in pair.nodes:
+        reload(node, t="a", a="b")
+    pair.wait_in_sync("a")
+    alpha.promote("a")
+    close(alpha, "t")
+    onto = ("--volume", "a", "--confirm", "a")
+    assert code_of(alpha, "backup", "restore", store, "a@latest", *onto) == "LINES_COMPETE"
+
+
+def add_blank_a(pair):
+    reload(pair.alpha, t="a", b="b", a="new")
+    pair.alpha.wait_open("a")
+
+
+def add_stopped_a(pair):
+    for node in pair.nodes:
+        reload(node, t="a", a="b")
+    pair.wait_in_sync("a")
+    stop(pair.alpha, "a")
+
+
+@pytest.mark.parametrize("pass_name_on", [add_blank_a, add_stopped_a])
+def test_the_backups_follow_a_rename_although_the_namesake_shows_no_id(pair, pass_name_on):
+    alpha, store = pair.alpha, back_up_and_rename_a(pair)
+    pass_name_on(pair)
+    ctl(alpha, "backup", "create", "t", store, "--here")
+    listed = ctl(alpha, "backup", "list", store)["backups"]
+    assert [each["volume"] for each in listed] == ["t", "t"]
+
+
 def replace_a(pair):
     """Remove `a`, and give its name to a new volume that takes a snapshot."""
     for backings in ({"b": "b"}, {"a": "new", "b": "b"}):
@@ -156,6 +211,17 @@ def replace_a(pair):
     pair.alpha.promote("a")
     ctl(pair.alpha, "snapshot", "create", "a", "of-new")
     ctl(pair.alpha, "demote", "a")
+
+
+def test_a_volume_that_is_made_anew_gets_the_latest_backup_of_its_name(pair):
+    alpha, store = pair.alpha, str(pair.folder / "store")
+    ctl(alpha, "backup", "init", store, "--no-key")
+    made = {name: ctl(alpha, "backup", "create", name, store)["id"] for name in "ab"}
+    replace_a(pair)
+    stop(alpha, "b")
+    alpha.promote("a")
+    onto = ("--volume", "a", "--confirm", "a")
+    assert ctl(alpha, "backup", "restore", store, "a@latest", *onto)["id"] == made["a"]
 
 
 def test_a_removed_volume_keeps_its_snapshots_while_another_has_its_name(pair):

@@ -33,7 +33,7 @@ async def dump_metadata(call: Call, _command: MetadataDump) -> JsonObject:
     # Imported here, so that a worker does not pay for it at its start.
     from repl.disk.replica.metadata.dump import dump_json, dump_text
 
-    state_dir, name = call.served.settings.state_dir, call.volume.name  # raises unless it is open
+    state_dir, name = call.served.settings.state_dir, call.served.name
     return {"text": dump_text(state_dir, name), "metadata": dump_json(state_dir, name)}
 
 
