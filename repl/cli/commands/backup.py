@@ -382,10 +382,13 @@ def prune(
     The backups of one set are kept or deleted together, by the rules for its first volume. An
     incomplete set does not count, and the newest complete one always stays.
     """
+    from repl.backup.history.choosing import LATEST
     from repl.backup.restoring.passed_names import require_present_names, require_right_volumes
     from repl.backup.upkeep import upkeep
 
     store = stores.resolve(session, location, key_file, credentials_file).open()
+    if volume:  # a plain `latest` would mean the store's only volume, whichever that is
+        delete = tuple(f"{volume}@{LATEST}" if each == LATEST else each for each in delete)
     require_right_volumes(session.client, store, delete)
     keep = {rule.removeprefix("keep_"): count for rule, count in counts.items() if count}
     unwanted = upkeep.unwanted_backups(store, volume, keep, delete, delete_line)

@@ -158,6 +158,14 @@ def back_up_and_rename_a(pair):
     return store
 
 
+def test_a_prune_for_one_volume_does_not_delete_the_latest_backup_of_another(pair):
+    alpha, store = pair.alpha, back_up_and_rename_a(pair)
+    ctl(alpha, "backup", "create", "t", store)
+    add_blank_a(pair)
+    prune = ("backup", "prune", store, "--volume", "a", "--delete", "latest")
+    assert code_of(alpha, *prune) == "NO_SUCH_BACKUP"
+
+
 def stop(node, name):
     ctl(node, "volume", "stop", name)
 
