@@ -8,7 +8,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable
 
+from repl.api import orders
 from repl.api.client import Client
+from repl.api.cluster_commands import ClusterList
 from repl.backup.history import choosing, lines
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Store
@@ -59,13 +61,22 @@ def _require_none_under_former_name(
         return
     if latest.volume_id == volume_id and not _has_passed(client, name, own):
         return  # a clone of the nodes has the same id, and may have been renamed
-    why = f"the last backup of this node's {name} is {own.id}, listed under {own.volume}"
+    why = f"the last backup of the present {name} is {own.id}, listed under {own.volume}"
     raise _refusal(client, store, what, why, name)
 
 
 def _volume_ids(client: Client) -> dict[str, str]:
+    """Return the id of each volume by its name, also of those that only other nodes have."""
     with contextlib.suppress(ReplError):  # a restore needs no daemon
-        return volume_ids(client)
+        return _ids_in_catalogue(client) | volume_ids(client)
+    return {}
+
+
+def _ids_in_catalogue(client: Client) -> dict[str, str]:
+    with contextlib.suppress(ReplError):  # the node may have no catalogue
+        listed = orders.request(client, ClusterList())["volumes"]
+        # A daemon of release 0.5 tells no ids.
+        return {each["name"]: (each.get("volume_ids") or [""])[-1] for each in listed}
     return {}
 
 

@@ -30,7 +30,7 @@ from repl.backup.history.inventory import Inventory
 from repl.backup.observer import Observer
 from repl.backup.restoring import instants, lost_volume, onto_volume
 from repl.backup.restoring.apply import Target, has_data
-from repl.backup.restoring.passed_names import require_right_volume
+from repl.backup.restoring.passed_names import require_present_names, require_right_volume
 from repl.backup.restoring.restore import lost_ranges
 from repl.backup.restoring.restore_settings import SettingsRestore, leave_alone
 from repl.backup.restoring.standby import make_room
@@ -182,6 +182,8 @@ class ClusterRestore:
         if volume.backup is not None:
             return volume.backup
         if implied := instants.implied_backup(self._store, volume, volumes):
+            what = f"The backup of {volume.name} in that set is not known."
+            require_present_names(self._client, self._store, [implied], what)
             return implied
         latest = self.inventory.latest(volume.name, without_line)
         require_right_volume(self._client, self._store, choosing.LATEST, latest)

@@ -162,6 +162,7 @@ def volume_ids(client: Client) -> dict[str, str]:
     return {
         each["name"]: each["volume_id"] if "volume_id" in each else _stored_id(client, each["name"])
         for each in client.status()["volumes"]
+        if not each.get("is_former")  # its name is another volume's by now
     }
 
 

@@ -257,3 +257,44 @@ def test_a_new_volume_gets_no_backup_of_the_volume_of_the_files_that_had_its_nam
             done = alpha.ctl("backup", "restore", "far", *more)
             assert done.returncode and "now called old" in done.stderr, done.stderr
         assert not any(read(nodes, "db"))
+
+
+def add_to_files(node, name, backing):
+    ctl(node, "volume", "create", name, "--size", "4MiB", "--no-peer", "--backing", str(backing))
+    node.wait_open(name)
+
+
+def rename_in_files(node, name, new_name, backing):
+    ctl(node, "volume", "remove", name, "--confirm", name)
+    add_to_files(node, new_name, backing)
+
+
+def test_a_name_has_passed_on_although_only_other_nodes_have_its_new_volume(tmp_path):
+    with cluster(tmp_path / "store") as nodes:
+        gamma = nodes["gamma"]
+        add_to_files(gamma, "db", tmp_path / "files.img")
+        gamma.promote("db")
+        for _ in range(2):
+            ctl(gamma, "backup", "create", "db", "far")
+        rename_in_files(gamma, "db", "old", tmp_path / "files.img")
+        ctl(gamma, "create", "db", "4MiB", "--nodes", "alpha,beta")
+        wait_ok(gamma, "db")
+        for more in (["--volume=db", "--keep-last=1"], ["--delete=db@latest"]):
+            assert code_of(gamma, "backup", "prune", "far", *more) == "LINES_COMPETE"
+
+
+def test_a_set_fills_no_new_volume_with_the_backup_of_the_one_that_had_its_name(tmp_path):
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha = nodes["alpha"]
+        for name in ("db", "log"):
+            add_to_files(alpha, name, tmp_path / f"{name}.img")
+            alpha.promote(name)
+            steps.write(alpha, (0, MIB), volume=name)
+        made = ctl(alpha, "backup", "create", "log,db", "far")
+        ctl(alpha, "volume", "remove", "log", "--confirm", "log")
+        rename_in_files(alpha, "db", "old", tmp_path / "db.img")
+        create(nodes, "db")
+        assert primary_of(nodes, "db") is alpha
+        done = alpha.ctl("backup", "restore", "--all", "far", made["id"])
+        assert not any(read(nodes, "db"))
+        assert "now called old" in done.stderr
