@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import click
 
 from repl.api import config_edits
@@ -15,10 +17,14 @@ from repl.cli.targets import same_volume
 from repl.config.file_edits import without_volume
 from repl.messages.sanitize import one_line
 
+_DATA: Final = "its backing file, snapshots and undo versions"
+
 
 @click.command()
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
-@click.option("--delete-data", is_flag=True, help="Also delete its backing file and its metadata.")
+@click.option(
+    "--delete-data", is_flag=True, help="Also delete its backing file, metadata and snapshots."
+)
 @click.option("--confirm", metavar="VOL", help="The volume's name, to confirm without a prompt.")
 @pass_session
 def remove(session: Session, name: str, delete_data: bool, confirm: str | None) -> None:
@@ -31,7 +37,7 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
     if (refusal := local_use(volume)) is not None:
         raise refusal
     command = f"replctl volume remove {name}" + (" --delete-data" if delete_data else "")
-    loss = "its backing file is deleted" if delete_data else "this node stops replicating it"
+    loss = f"{_DATA} are deleted" if delete_data else "this node stops replicating it"
     with same_volume(client, name, confirm):
         confirm_by_name(
             name, confirm, f"{command} --confirm {name}", lambda: _stake(volume, delete_data), loss
@@ -52,7 +58,7 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
 
 
 def _stake(volume: VolumeStatus, delete_data: bool) -> str:
-    data = "Its backing file is DELETED." if delete_data else "Its data stays in its backing."
+    data = f"{_DATA.capitalize()} are DELETED." if delete_data else "Its data stays in its backing."
     lines = [f"{volume['name']} will be stopped and removed from this node. {data}"]
     for peer in volume["peers"]:
         if peer["role"] == "primary":

@@ -336,3 +336,10 @@ def test_a_daemon_of_the_last_release_is_named_as_too_old(small_pair):
     assert ctl(alpha, "config", "reload") == "DAEMON_TOO_OLD"
     assert ctl(alpha, "volume", "create", "r1", "--size", "1M") == "DAEMON_TOO_OLD"
     assert not (alpha.folder / "conf.d").exists()
+
+
+@slow
+def test_a_removal_with_its_data_warns_of_the_snapshots(small_pair):
+    small_pair.start_in_sync(small_pair.alpha, ("r0",))
+    refused = small_pair.beta.ctl("volume", "remove", "r0", "--delete-data")
+    assert "snapshots" in refused.stderr
