@@ -204,6 +204,24 @@ def test_a_live_move_ends_if_qemu_has_never_flushed_its_lost_copy(site, alpha, s
         move_live_in_vain(site, alpha, f"scsi0: {source},cache=unsafe\n")
 
 
+def restore_live_in_vain(site, storage, lock):
+    """Have QEMU fill a running guest's disk without a flush, on a device that has failed."""
+    guest = site.new_guest()
+    disk = f"vm-{guest}-disk-0"
+    site.place(guest, "alpha", lock=lock, config=f"scsi0: repl:{disk},cache=writeback,size=4M\n")
+    with contextlib.ExitStack() as qemu, copying(storage, disk, "return") as device:
+        drive = qemu.enter_context(device.open("r+b", buffering=0))
+        end_hold(site, disk)
+        wait_for(lambda: not device.exists())
+        assert drive.write(DATA) == len(DATA)
+
+
+@pytest.mark.parametrize("lock", ["create", "import"])
+def test_a_live_restore_or_import_ends_if_its_copy_is_lost(site, alpha, lock):
+    with pytest.raises(TaskEnded, match="WRITES_LOST"):
+        restore_live_in_vain(site, alpha, lock)
+
+
 def start_as_target(site, storage, drives, size_kib=4096):
     """Have a live migration create and activate a disk, which `drives` can name as NEW."""
     guest = site.new_guest()

@@ -32,6 +32,9 @@ fieldhash my %final_checks;
 sub watch_copy ($scfg, $disk, $path) {
     my %copy = (disk => $disk, path => $path);
     if (is_task()) {
+
+        # Proxmox removes the lock of a live restore or import before the check.
+        $copy{is_streamed} = any { lock_of($disk->{vmid}) eq $_ } qw(create import);
         sysopen($copy{device}, $path, O_RDONLY)
             or fail('NOT_ATTACHED', "Cannot open $path.", "$!", 'repeat the task');
     }
@@ -77,8 +80,9 @@ sub confirm_copy_of_request ($volid) {
 sub check_copy ($copy) {
 
     # After a live move, the guest already runs on this disk. Its QEMU has synced the copy, unless
-    # the drive's cache mode ignores flushes.
-    return if has_writer($copy->{device}) && !unsafe_source_of($copy->{disk});
+    # the drive's cache mode ignores flushes. QEMU never syncs what it streams from a backup.
+    my $is_mirrored = !$copy->{is_streamed} && has_writer($copy->{device});
+    return if $is_mirrored && !unsafe_source_of($copy->{disk});
     return if $copy->{device}->sync();
     return end_as_incomplete($copy->{disk}{volid}, "$!");
 }
@@ -99,9 +103,9 @@ sub advice_for ($volid) {
     return "discard the saved RAM:  qm unlock $vmid && $discard";
 }
 
-# After a hibernation, a running guest's clone or a restore from a backup provider, Proxmox need not
-# call the plugin at all. But each of its functions has its own `$scfg`, so check the disk when that
-# is freed.
+# After a hibernation, a running guest's clone, a live restore or a restore from a backup provider,
+# Proxmox need not call the plugin at all. But each of its functions has its own `$scfg`, so check
+# the disk when that is freed.
 sub check_at_end_of ($scfg, $volid) {
     $final_checks{$scfg}{$volid} //= bless { volid => $volid }, __PACKAGE__;
     return;
