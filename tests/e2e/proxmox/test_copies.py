@@ -1,4 +1,4 @@
-"""A task that copies data into its new disk, as a full clone, a move or an import does."""
+"""A task that copies data into a disk, as a full clone, a move or an import does."""
 
 import contextlib
 import os
@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from repl.attach.registry import Folder
-from tests.e2e.proxmox.scene import end_hold, import_disk, opened, running_site
+from tests.e2e.proxmox.scene import end_hold, import_disk, opened, running_site, write
 from tests.support.daemon import MIB, wait_for
 from tests.support.proxmox import PluginError, TaskEnded
 
@@ -317,3 +317,72 @@ def test_pvedaemon_does_not_keep_a_disk_open_that_it_has_created(alpha, disk):
 def test_pvedaemon_leaves_a_disk_alone_that_an_earlier_request_has_created(alpha, disk):
     with copying(replace(alpha, process="priv"), disk, has_returned=True):
         alpha.deactivate(disk)
+
+
+@contextlib.contextmanager
+def rewriting(storage, disk, first_method, *next_methods):
+    """Have a task call `first_method` for an existing disk, and the others after the block."""
+    fifo = storage.lock_folder / f"{disk}.fifo"
+    os.mkfifo(fifo)
+    steps = [[each, storage.name, storage.config, disk] for each in next_methods]
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(storage.on_storage, first_method, disk, then=[str(fifo), *steps])
+        with fifo.open("w"):
+            yield storage.path(disk)
+        task.result()
+
+
+@pytest.fixture
+def cloud_init(site, alpha):
+    guest = site.new_guest()
+    return alpha.alloc(guest, name=f"vm-{guest}-cloudinit")
+
+
+def test_a_guest_does_not_start_if_its_new_cloud_init_image_is_lost(site, alpha, cloud_init):
+    def start():
+        with (
+            rewriting(alpha, cloud_init, "activate_volume", "activate_volume") as device,
+            device.open("r+b", buffering=0) as image,
+        ):
+            end_hold(site, cloud_init)
+            wait_for(lambda: not device.exists())
+            image.write(DATA)
+
+    with pytest.raises(PluginError, match="WRITES_LOST"):
+        start()
+
+
+def test_a_guest_starts_with_its_new_cloud_init_image(site, alpha, cloud_init):
+    with rewriting(alpha, cloud_init, "activate_volume", "activate_volume") as device:
+        convert(site, device)
+    assert device.read_bytes() == DATA
+
+
+def test_another_task_may_deactivate_a_cloud_init_disk_first(alpha, cloud_init):
+    with rewriting(alpha, cloud_init, "activate_volume", "deactivate_volume", "activate_volume"):
+        alpha.deactivate(cloud_init)
+
+
+def test_a_containers_restore_into_an_existing_disk_fails_if_its_files_are_lost(
+    site, alpha, tmp_path
+):
+    disk = alpha.alloc(site.new_guest(), 32 << 10)
+    subprocess.run(["mkfs.ext4", "-q", alpha.activate(disk)], check=True)
+
+    def restore():
+        with rewriting(alpha, disk, "map_volume", "deactivate_volume") as device:
+            subprocess.run(["mount", device, tmp_path], check=True)
+            (tmp_path / "file").write_bytes(DATA)
+            site.nodes["alpha"].ctl_ok("detach", disk, "--force")
+
+    with pytest.raises(PluginError, match="WRITES_LOST"):
+        restore()
+    assert site.holders(disk) == []
+
+
+def test_such_a_restore_succeeds_although_another_task_has_deactivated_the_disk(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    with rewriting(alpha, disk, "map_volume", "deactivate_volume") as device:
+        write(device, b"restored")
+        alpha.deactivate(disk)
+    assert site.holders(disk) == []

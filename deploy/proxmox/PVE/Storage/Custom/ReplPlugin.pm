@@ -20,7 +20,10 @@ use JSON ();
 use List::Util qw(any first max min uniq);
 
 use PVE::INotify;
-use PVE::Storage::Custom::Repl::Copies qw(check_at_end_of confirm_copy forget_copy watch_copy);
+use PVE::Storage::Custom::Repl::Copies qw(
+    check_at_end_of confirm_copy expect_rewrite forget_copy refuse_lost_rewrite sync_rewrite
+    watch_copy
+);
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
 use PVE::Storage::Custom::Repl::Files
     qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
@@ -198,6 +201,10 @@ sub parse_volname ($class, $volname, @) {
 
 sub is_base ($volname) {
     return $volname =~ /\Abase-/ ? 1 : undef;
+}
+
+sub is_cloud_init ($volname) {
+    return $volname =~ /\Avm-$VMID-cloudinit\z/ ? 1 : 0;
 }
 
 # Return whether Proxmox means the present data of a template's disk.
@@ -570,6 +577,7 @@ sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 
 sub attach ($storeid, $scfg, $volname, $snapname, %options) {
     confirm_copy("$storeid:$volname");
+    require_cloud_init_written("$storeid:$volname") if is_cloud_init($volname);
     my $daemon = daemon($scfg);
     my $attach = sub {
         my $disk = current_or_open_disk($daemon, $storeid, $volname);
@@ -585,12 +593,26 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
         my $name = with_snapshot(volume_of($disk), $snapname);
         pin($daemon, volume_of($disk), $name) if $options{is_pinned};
         $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
-        watch_new_disk($scfg, $disk) if !$snapname && is_new($disk);
+        watch_writes($scfg, $disk, $options{is_pinned}) if !$snapname;
         return $daemon->device_path($name);
     };
 
     # The daemon may complete a pending release after `acquire` has found that hold.
     return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $attach);
+}
+
+# A start writes the image between two activations. The second would replace a failed device, and
+# the guest would boot with the former image.
+sub require_cloud_init_written ($volid) {
+    my $error = sync_rewrite($volid) or return;
+    return refuse_lost_rewrite($volid, $error);
+}
+
+# Of the existing disks, a task itself writes only to a cloud-init disk, and to one that it maps.
+sub watch_writes ($scfg, $disk, $is_mapped) {
+    return watch_new_disk($scfg, $disk) if is_new($disk);
+    return if !$is_mapped && !is_cloud_init($disk->{volname});
+    return expect_rewrite($disk->{volid}, daemon($scfg)->device_path(volume_of($disk)));
 }
 
 # Return whether this process has created the disk, under a name that Proxmox gives to a copy.
@@ -773,6 +795,12 @@ sub deactivate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) 
 
     # A parallel clone may be about to open the device, which keeps no other node out.
     return 1 if is_base($volname);
+
+    # The next start writes that image again, and another task may have removed its device.
+    forget_copy("$storeid:$volname") if is_cloud_init($volname);
+
+    # A container's restore has only unmounted the disk, which reports no error.
+    my $error = !$snapname && sync_rewrite("$storeid:$volname");
     my $daemon = daemon($scfg);
     my $deactivate = sub {
         my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$volname} or return;
@@ -781,6 +809,7 @@ sub deactivate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) 
         return with_lock_of($daemon->link_path(volume_of($disk)), $step);
     };
     patiently($SETTLE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY'], $deactivate);
+    refuse_lost_rewrite("$storeid:$volname", $error) if $error;
     return 1;
 }
 
@@ -1042,6 +1071,7 @@ sub volume_export ($class, $scfg, $storeid, $stream, $volname, $format, $snapsho
     my $path = $class->map_volume($storeid, $scfg, $volname, $snapshot);
     my $is_sent = eval { send_device($path, $stream); 1 };
     my $error = $@;
+    forget_copy("$storeid:$volname");
     $class->deactivate_volume($storeid, $scfg, $volname, $snapshot) if !$was_active;
     die $error if !$is_sent;
     return;

@@ -1,4 +1,4 @@
-# The check that all the data which a task has copied into its new disk has reached the volume.
+# The check that all the data which a task has copied into a disk has reached the volume.
 #
 # Proxmox copies into the page cache, and neither `qemu-img convert`, `umount` nor QEMU's saving of
 # RAM reports a failed write-back. So the task keeps the device open, and syncs it at its next call
@@ -19,13 +19,19 @@ use PVE::RESTEnvironment;
 use PVE::Storage::Custom::Repl::Daemon qw(fail);
 use PVE::Storage::Custom::Repl::Guests qw(lock_of unsafe_source_of);
 
-our @EXPORT_OK = qw(check_at_end_of confirm_copy forget_copy watch_copy);
+our @EXPORT_OK = qw(
+    check_at_end_of confirm_copy expect_rewrite forget_copy refuse_lost_rewrite sync_rewrite
+    watch_copy
+);
 
 # By process and disk, because a forked task inherits this. Each has its `disk` and its `path`, and
 # a task's open `device` or a request's `scfg`, which is undefined once that request has ended.
 my %copies;
 # By a storage's configuration. Perl deletes an entry when it frees that configuration.
 fieldhash my %final_checks;
+# By process and disk: the path of an existing disk to which a task may write. The task does not
+# keep it open, because it may run for hours after the disk's guest has stopped.
+my %rewrites;
 
 # Watch a new disk before its data is written, and return whether its device is open now. A daemon
 # would keep it open for ever.
@@ -54,7 +60,25 @@ sub is_task () {
 
 sub forget_copy ($volid) {
     delete $copies{$$}{$volid};
+    delete $rewrites{$$}{$volid};
     return;
+}
+
+sub expect_rewrite ($volid, $path) {
+    $rewrites{$$}{$volid} = $path if is_task();
+    return;
+}
+
+# Sync what this task may have written to an existing disk. Return the error, or ''.
+sub sync_rewrite ($volid) {
+    my $path = delete $rewrites{$$}{$volid} or return '';
+    sysopen(my $device, $path, O_RDONLY) or return "$!";
+    return $device->sync() ? '' : "$!";
+}
+
+sub refuse_lost_rewrite ($volid, $error) {
+    my $what = "$volid may lack what this task has written.";
+    return fail('WRITES_LOST', $what, "its device has failed: $error", 'repeat the task');
 }
 
 # End the process unless the disk has all that was written to it. Proxmox ignores an error of the
