@@ -1,6 +1,7 @@
 """The plugin while a node or etcd is away, and beside a daemon of an older release."""
 
 import contextlib
+import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
@@ -75,6 +76,47 @@ def test_without_etcd_a_device_that_no_guest_has_open_is_no_evidence_of_its_labe
     alpha.activate(disk)
     lose_etcd(site)
     assert refusal(alpha.on_disk, "volume_snapshot", disk, "x").code == "CATALOGUE_UNAVAILABLE"
+
+
+@contextlib.contextmanager
+def starting_in_version_8(storage, disk):
+    """Have a start ask for the disk's path before the block, and activate the disk after it."""
+    fifo = storage.lock_folder / f"{disk}.fifo"
+    os.mkfifo(fifo)
+    steps = [str(fifo), ["activate_volume", storage.name, storage.config, disk]]
+    with ThreadPoolExecutor(1) as thread:
+        start = thread.submit(storage.call, "path", storage.config, disk, storage.name, then=steps)
+        with fifo.open("w"):
+            yield
+        start.result()
+
+
+def test_a_start_that_has_begun_without_etcd_goes_on_when_that_is_back(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    lose_etcd(site)
+    with starting_in_version_8(alpha, disk):
+        site.nodes.voters.start()
+    assert site.holders(disk) == ["alpha"]
+
+
+def test_such_a_start_fails_if_its_path_leads_to_a_disk_that_was_reassigned(site, alpha):
+    beta = site.storage("beta")
+    guest = site.new_guest()
+    heir = site.new_guest()
+    disk = beta.alloc(guest)
+    wait_healthy(site.nodes["alpha"], disk)
+    site.nodes["alpha"].kill()
+    beta.on_disk("rename_volume", disk, heir, None)
+    beta.alloc(guest)
+    site.nodes.voters.kill()
+    site.nodes.start(site.nodes["alpha"])
+
+    def start():
+        with starting_in_version_8(alpha, disk):
+            site.nodes.voters.start()
+            alpha.activate(f"vm-{heir}-disk-0")
+
+    assert refusal(start).code == "CATALOGUE_UNAVAILABLE"
 
 
 def test_the_status_tells_that_etcd_is_away(site, alpha):

@@ -212,16 +212,21 @@ sub is_template ($volname, $snapname) {
     return is_base($volname) && !$snapname;
 }
 
+# By process and disk: the volume whose path Proxmox has got while the labels could not be read.
+my %assumed_volume;
+
 # Proxmox also asks for the path of a cloud-init disk that it is about to create, and version 8 asks
 # before it activates a guest's disks. A template's path exists only once this process has activated
 # the disk, because an earlier activation may have the data from before a restore.
 sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     my ($vtype, $name, $vmid) = $class->parse_volname($volname);
     my $daemon = daemon($scfg);
-    my $disk = disks_in($daemon->get('cluster/owned'), $storeid)->{$name};
+    my $listing = $daemon->get('cluster/owned');
+    my $disk = disks_in($listing, $storeid)->{$name};
     my $is_for_copy = $disk && !$snapname && ($copier_of{ $disk->{volid} } // 0) == $$;
     attach($storeid, $scfg, $name, undef) if $is_for_copy;
     my $volume = $disk ? volume_of($disk) : free_volume_name($daemon->get('cluster'), $name);
+    $assumed_volume{$$}{"$storeid:$name"} //= $volume if $listing->{stale};
     my $path =
           is_template($name, $snapname)
         ? task_link($daemon->link_path($volume))
@@ -579,6 +584,7 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
     confirm_copy("$storeid:$volname");
     require_cloud_init_written("$storeid:$volname") if is_cloud_init($volname);
     my $daemon = daemon($scfg);
+    require_assumed_volume($daemon, $storeid, $volname);
     my $attach = sub {
         my $disk = current_or_open_disk($daemon, $storeid, $volname);
         if (is_template($volname, $snapname)) {
@@ -599,6 +605,18 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
 
     # The daemon may complete a pending release after `acquire` has found that hold.
     return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $attach);
+}
+
+# The activation outwaits etcd, but Proxmox keeps its earlier path, which may be another disk's now.
+sub require_assumed_volume ($daemon, $storeid, $volname) {
+    my $assumed = $assumed_volume{$$}{"$storeid:$volname"} or return;
+    my $find = sub { current_or_open_disk($daemon, $storeid, $volname) };
+    my $volume = volume_of(patiently($ACTIVATE_WAIT_S, \@UNSETTLED, $find));
+    delete $assumed_volume{$$}{"$storeid:$volname"};
+    return if $volume eq $assumed;
+    my $what = "This task has the path of the volume $assumed, but $volname is $volume now.";
+    my $why = "the cluster's catalogue could not be read when the task began";
+    return fail('CATALOGUE_UNAVAILABLE', $what, $why, 'repeat the task');
 }
 
 # A start writes the image between two activations. The second would replace a failed device, and
