@@ -8,7 +8,7 @@ import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import permutations
+from itertools import permutations, takewhile
 from pathlib import PurePosixPath
 from typing import Any, Final
 
@@ -116,15 +116,36 @@ def other_mounts(services: Sequence[ServiceSettings]) -> dict[str, str]:
     return {each.volume: each.words[0] for each in services if each.volume}
 
 
-def have_same_volumes(one: Sequence[ServiceSettings], other: Sequence[ServiceSettings]) -> bool:
-    """Return whether two `start` lists give each program the same volumes in the same places.
+def may_return(former: Sequence[ServiceSettings], new: Sequence[ServiceSettings]) -> bool:
+    """Return whether a `start` list may replace the next one without an operator.
 
-    Only then may one replace the other without an operator. A program that is in neither list
-    may use any mount.
+    It may not if its programs could then miss what they have written to a volume.
     """
+    return _have_same_other_mounts(former, new) and not _gives_own_volume(former, new)
+
+
+def _have_same_other_mounts(
+    one: Sequence[ServiceSettings], other: Sequence[ServiceSettings]
+) -> bool:
     ours, theirs = _mounts_by_program(one), _mounts_by_program(other)
     is_same_order = all(ours[each] == theirs[each] for each in ours.keys() & theirs.keys())
+    # A program that is in neither list may use any mount.
     return is_same_order and other_mounts(one) == other_mounts(other)
+
+
+def _gives_own_volume(former: Sequence[ServiceSettings], new: Sequence[ServiceSettings]) -> bool:
+    """Return whether a program that ran without the list's own volume may now run with it."""
+    without_before, with_before = _split_at_own_volume(former)
+    without_now, with_now = _split_at_own_volume(new)
+    # The same change may give the program another name.
+    return bool(without_before - without_now) and bool(with_now - with_before)
+
+
+def _split_at_own_volume(services: Sequence[ServiceSettings]) -> tuple[set[str], set[str]]:
+    """Return the programs that start before the list's own mount or device, and the others."""
+    earlier = list(takewhile(lambda each: not each.attaches_own_volume, services))
+    without = set(_mounts_by_program(earlier))
+    return without, set(_mounts_by_program(services)) - without
 
 
 def _mounts_by_program(services: Sequence[ServiceSettings]) -> dict[str, dict[str, str]]:

@@ -377,7 +377,7 @@ def group_starts_on_any_fork(_world):
 
 
 def group_returns_to_former_volumes(_world):
-    yield groups, "have_same_volumes", lambda *_lists: True
+    yield groups, "may_return", lambda *_lists: True
 
 
 def group_overlooks_a_rollback(_world):

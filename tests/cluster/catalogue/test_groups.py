@@ -14,7 +14,7 @@ from repl.cluster.catalogue.requests import group_requests, group_start, orders
 from repl.cluster.catalogue.requests.answers import Answer
 from repl.cluster.catalogue.requests.group_start import Cause
 from repl.config.redaction import without_secrets
-from repl.config.services import have_same_volumes, parse_service
+from repl.config.services import may_return, parse_service
 from repl.messages.errors import ReplError
 from tests.cluster.catalogue.three import GIB, Cluster
 from tests.support.replica_reports import changed_report
@@ -214,7 +214,7 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
 
 
 @pytest.mark.parametrize(
-    ("former", "new", "is_same"),
+    ("former", "new", "returns"),
     [
         ("db app", "db wal app", False),
         ("db wal app", "db new app", False),
@@ -222,19 +222,26 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
         ("db wal spare app", "db new old app", False),
         ("db wal app", "db app wal", False),
         ("db wal", "db new", False),
+        ("app", "db app", False),
+        ("app db", "db app", False),
+        ("wal app db", "wal db app", False),
+        ("app", "db other", False),
+        ("app", "app db other", True),
+        ("other db", "other db app", True),
+        ("ip", "db app ip", True),
         ("db wal app", "db wal app ip", True),
         ("db wal app", "db other wal app", True),
         ("db wal spare app", "db spare wal other", True),
         ("db app", "other app db", True),
     ],
 )
-def test_which_lists_give_each_program_the_same_volumes(former, new, is_same):
+def test_a_list_returns_only_if_no_program_would_miss_its_writes(former, new, returns):
     entries = {"db": "mount:/db", "app": "unit:app", "other": "unit:other", "ip": "ip:10.0.0.9/24"}
     entries |= {name: {"service": "mount:/wal", "volume": name} for name in ("wal", "new")}
     entries["old"] = {"service": "mount:/spare", "volume": "wal"}
     entries["spare"] = {"service": "mount:/spare", "volume": "new"}
     lists = ([parse_service(entries[word]) for word in each.split()] for each in (former, new))
-    assert have_same_volumes(*lists) is is_same
+    assert may_return(*lists) is returns
 
 
 FAILURE = Trouble("SERVICE_FAILED", "it has failed")

@@ -19,6 +19,10 @@ from tests.support.listing import ctl, listed
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 NEW = WAL.replace('"wal"', '"new"')
 ABSENT = '"command:/etc/repl/commands/absent"'
+COUNTER = """#!/bin/sh
+test "$1" = start || exit 0
+if mountpoint -q /srv/db; then echo volume; else echo bare; fi | tee -a /srv/db/rows >> /run/starts
+"""
 
 
 @pytest.fixture
@@ -185,3 +189,18 @@ def test_a_former_list_does_not_start_on_data_that_was_accepted_for_the_new_one(
     assert alpha.ctl("services", "start", "data").returncode
     alpha.ctl("set", "data", f'start=["mount:/srv/db", {WAL}, {APP}]')
     assert outcome_on(alpha) == "waiting"
+
+
+def test_a_program_that_has_written_to_its_volume_does_not_return_to_the_bare_directory(blank):
+    alpha, beta, _gamma = blank.lab.nodes
+    for node in (alpha, beta):
+        node.machine.call("mkdir", "-p", "/etc/repl/commands", "/srv/db")
+        node.machine.write_file("/etc/repl/commands/count", COUNTER)
+        node.machine.call("chmod", "755", "/etc/repl/commands/count")
+    count = '"command:/etc/repl/commands/count"'
+    alpha.ctl_ok("create", "--mkfs", "ext4", "data", "32MiB", "--nodes", "alpha,beta")
+    alpha.ctl_ok("switch", "data", "--to", "alpha")
+    alpha.ctl_ok("set", "data", f"start=[{count}]")
+    error = refusal(alpha, "set", "data", f'start=["mount:/srv/db", {count}, {ABSENT}]')
+    starts = alpha.machine.call("cat", "/run/starts").stdout.split()
+    assert (error["code"], starts[-1]) == ("SERVICES_KEPT", "volume")

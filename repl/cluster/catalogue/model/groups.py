@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import Catalogue, MountedVolume, VolumeEntry
-from repl.config.services import have_same_volumes, other_mounts
+from repl.config.services import may_return, other_mounts
 
 #: By the id of a volume's entry: a fork of its data, as `repl.api.groups.fork_of` names it.
 Forks = Mapping[int, str]
@@ -64,7 +64,7 @@ def is_final(leader: VolumeEntry) -> bool:
     if leader.trial is None:
         return False
     former = keys.with_services(leader, leader.trial.former)
-    return not have_same_volumes(keys.parsed(former).start, keys.parsed(leader).start)
+    return not may_return(keys.parsed(former).start, keys.parsed(leader).start)
 
 
 def without_unmounted(leader: VolumeEntry) -> VolumeEntry:

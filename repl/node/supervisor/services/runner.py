@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from typing import Any, Final
 
 from repl.cluster.catalogue.requests.group_start import Hindrance
-from repl.config.services import ServiceSettings, have_same_volumes, other_mounts
+from repl.config.services import ServiceSettings, may_return, other_mounts
 from repl.messages.errors import ReplError
 from repl.messages.steps import Advice
 from repl.node.supervisor.services import local_device, programs
@@ -270,7 +270,7 @@ class Runner:
     @property
     def _is_final(self) -> bool:
         """Whether the list has not run yet, and stays even if it fails. See `groups.is_final`."""
-        return self.former is not None and not have_same_volumes(self.former, self._ordered)
+        return self.former is not None and not may_return(self.former, self._ordered)
 
     @property
     def stop_timeout_s(self) -> float:
