@@ -121,7 +121,17 @@ def may_return(former: Sequence[ServiceSettings], new: Sequence[ServiceSettings]
 
     It may not if its programs could then miss what they have written to a volume.
     """
-    return _have_same_other_mounts(former, new) and not _gives_own_volume(former, new)
+    places = {own_place(former), own_place(new)} - {""}
+    is_own_same = len(places) < 2 and not _gives_own_volume(former, new)
+    return is_own_same and _have_same_other_mounts(former, new)
+
+
+def own_place(services: Sequence[ServiceSettings]) -> str:
+    """Return where programs find the list's own volume: a directory, "device", or "" if none do."""
+    if not split_at_own_volume(services)[1]:
+        return ""
+    own = next(each for each in services if each.attaches_own_volume)
+    return own.words[0] if own.words else own.kind
 
 
 def _have_same_other_mounts(
@@ -135,13 +145,13 @@ def _have_same_other_mounts(
 
 def _gives_own_volume(former: Sequence[ServiceSettings], new: Sequence[ServiceSettings]) -> bool:
     """Return whether a program that ran without the list's own volume may now run with it."""
-    without_before, with_before = _split_at_own_volume(former)
-    without_now, with_now = _split_at_own_volume(new)
+    without_before, with_before = split_at_own_volume(former)
+    without_now, with_now = split_at_own_volume(new)
     # The same change may give the program another name.
     return bool(without_before - without_now) and bool(with_now - with_before)
 
 
-def _split_at_own_volume(services: Sequence[ServiceSettings]) -> tuple[set[str], set[str]]:
+def split_at_own_volume(services: Sequence[ServiceSettings]) -> tuple[set[str], set[str]]:
     """Return the programs that start before the list's own mount or device, and the others."""
     earlier = list(takewhile(lambda each: not each.attaches_own_volume, services))
     without = set(_mounts_by_program(earlier))

@@ -226,6 +226,8 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
         ("app db", "db app", False),
         ("wal app db", "wal db app", False),
         ("app", "db other", False),
+        ("db app", "moved app", False),
+        ("db ip", "moved ip", True),
         ("app", "app db other", True),
         ("other db", "other db app", True),
         ("ip", "db app ip", True),
@@ -238,6 +240,7 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
 def test_a_list_returns_only_if_no_program_would_miss_its_writes(former, new, returns):
     entries = {"db": "mount:/db", "app": "unit:app", "other": "unit:other", "ip": "ip:10.0.0.9/24"}
     entries |= {name: {"service": "mount:/wal", "volume": name} for name in ("wal", "new")}
+    entries["moved"] = "mount:/moved"
     entries["old"] = {"service": "mount:/spare", "volume": "wal"}
     entries["spare"] = {"service": "mount:/spare", "volume": "new"}
     lists = ([parse_service(entries[word]) for word in each.split()] for each in (former, new))
@@ -291,7 +294,7 @@ def test_a_list_is_outdated_once_its_volume_has_passed_its_name_on(cluster):
     swapped = replace(old.mounted[0], id=cluster.catalogue.named("free").id)
     new = replace(old, mounted=(swapped,), counter=old.counter + 2)
     last = group_start.Lineup("a", new.counter, group_start.mounts_digest(new, mounts))
-    assert group_start.judge_lineup("b", old, mounts, last) is not None
+    assert group_start.judge_lineup("b", old, mounts, (), last) is not None
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])

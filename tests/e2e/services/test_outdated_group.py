@@ -19,6 +19,7 @@ from tests.support.listing import ctl, listed
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 NEW = WAL.replace('"wal"', '"new"')
 ABSENT = '"command:/etc/repl/commands/absent"'
+COUNT = '"command:/etc/repl/commands/count"'
 COUNTER = """#!/bin/sh
 test "$1" = start || exit 0
 if mountpoint -q /srv/db; then echo volume; else echo bare; fi | tee -a /srv/db/rows >> /run/starts
@@ -191,16 +192,37 @@ def test_a_former_list_does_not_start_on_data_that_was_accepted_for_the_new_one(
     assert outcome_on(alpha) == "waiting"
 
 
-def test_a_program_that_has_written_to_its_volume_does_not_return_to_the_bare_directory(blank):
-    alpha, beta, _gamma = blank.lab.nodes
-    for node in (alpha, beta):
-        node.machine.call("mkdir", "-p", "/etc/repl/commands", "/srv/db")
+@pytest.fixture(params=[COUNT, f'"mount:/srv/old", {COUNT}'], ids=["unmounted", "elsewhere"])
+def bare(blank: Service, request: pytest.FixtureRequest) -> Service:
+    """Return a service without a group, whose program does not find its volume at /srv/db."""
+    for node in (blank.alpha, blank.beta):
+        node.machine.call("mkdir", "-p", "/etc/repl/commands", "/srv/db", "/srv/old")
         node.machine.write_file("/etc/repl/commands/count", COUNTER)
         node.machine.call("chmod", "755", "/etc/repl/commands/count")
-    count = '"command:/etc/repl/commands/count"'
-    alpha.ctl_ok("create", "--mkfs", "ext4", "data", "32MiB", "--nodes", "alpha,beta")
-    alpha.ctl_ok("switch", "data", "--to", "alpha")
-    alpha.ctl_ok("set", "data", f"start=[{count}]")
-    error = refusal(alpha, "set", "data", f'start=["mount:/srv/db", {count}, {ABSENT}]')
-    starts = alpha.machine.call("cat", "/run/starts").stdout.split()
-    assert (error["code"], starts[-1]) == ("SERVICES_KEPT", "volume")
+    blank.alpha.ctl_ok("create", "wal", "32MiB", "--nodes", "alpha,gamma")
+    blank.alpha.ctl_ok("create", "--mkfs", "ext4", "data", "32MiB", "--nodes", "alpha,beta")
+    blank.alpha.ctl_ok("switch", "data", "--to", "alpha")
+    blank.alpha.ctl_ok("set", "data", f"start=[{request.param}]")
+    return blank
+
+
+def starts_on(node: InstalledNode) -> list[str]:
+    """Return what the program has found at each of its starts."""
+    return node.machine.call("sh", "-c", "touch /run/starts; cat /run/starts").stdout.split()
+
+
+def test_a_failed_change_does_not_return_a_program_to_the_bare_directory(bare):
+    bare.alpha.ctl("set", "data", f'start=["mount:/srv/db", {COUNT}, {ABSENT}]')
+    assert starts_on(bare.alpha)[-1] == "volume"
+
+
+def test_a_switch_does_not_return_a_program_to_the_bare_directory(bare):
+    cut_from_etcd(bare, bare.beta)
+    bare.alpha.ctl("set", "data", f'start=["mount:/srv/db", {COUNT}]')
+    wait_for(lambda: starts_on(bare.alpha)[-1] == "volume", DEADLINE_S)
+    bare.wait_state(bare.alpha, "running")
+    bare.alpha.ctl("switch", "data")
+    assert not starts_on(bare.beta)
+    bare.lab.mend()
+    wait_for(lambda: ctl(bare.alpha, "switch", "data", "--to", "beta"), DEADLINE_S)
+    assert starts_on(bare.beta) == ["volume"]

@@ -5,14 +5,16 @@ from __future__ import annotations
 import enum
 import hashlib
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
+from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.cluster.catalogue.model.groups import Forks, forks_of, mounts_of, with_forks
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests.answers import Answer, Answers
+from repl.config.services import ServiceSettings, own_place, split_at_own_volume
 from repl.messages.steps import Step, Steps
 
 
@@ -88,6 +90,8 @@ class Lineup:
     mounts: str
     #: The digest of a list that is known to be older, whatever the counter of its entry; or "".
     outdated: str = ""
+    #: The `own_digest` of its `start` list.
+    own: str = ""
 
 
 def mounts_digest(leader: VolumeEntry, mounts: Mapping[str, str]) -> str:
@@ -98,22 +102,47 @@ def mounts_digest(leader: VolumeEntry, mounts: Mapping[str, str]) -> str:
     return hashlib.sha256(json.dumps(places).encode()).hexdigest()
 
 
+def own_digest(start: Sequence[ServiceSettings]) -> str:
+    """Return a digest of how a list gives programs its own volume, or "" if it gives it to none."""
+    if not (place := own_place(start)):
+        return ""
+    without, _others = split_at_own_volume(start)
+    return hashlib.sha256(json.dumps([place, sorted(without)]).encode()).hexdigest()
+
+
 def judge_lineup(
-    node: str, leader: VolumeEntry, mounts: Mapping[str, str], last: Lineup
+    node: str,
+    leader: VolumeEntry,
+    mounts: Mapping[str, str],
+    start: Sequence[ServiceSettings],
+    last: Lineup,
 ) -> Hindrance | None:
-    """Return why a list with these other mounts must not follow that of the last primary.
+    """Return why the list `start`, with these other mounts, must not follow the last primary's.
 
     A node without etcd still replicates, so it can get the data of a list that it has never seen.
     """
-    own = mounts_digest(leader, mounts)
-    # If etcd has lost the change, any later write raises the counter of the outdated list.
-    is_later = leader.counter >= last.counter and own != last.outdated
-    if own == last.mounts or (is_later and mounts_of(leader) == mounts):
+    if _has_other_mounts(leader, mounts, last) and _has_own_mount(leader, start, last):
         return None
     why = f"{node} has an outdated `start` list, whose mounts differ from those of {last.node}"
     words = f"let {node} reach etcd, and set the new list again if etcd has lost it"
     advice = Step(words, "replctl status", node=node)
     return Hindrance(leader.name, Cause.FOREIGN, why, advice)
+
+
+def _has_other_mounts(leader: VolumeEntry, mounts: Mapping[str, str], last: Lineup) -> bool:
+    digest = mounts_digest(leader, mounts)
+    # If etcd has lost the change, any later write raises the counter of the outdated list.
+    is_later = leader.counter >= last.counter and digest != last.outdated
+    return digest == last.mounts or (is_later and mounts_of(leader) == mounts)
+
+
+def _has_own_mount(leader: VolumeEntry, start: Sequence[ServiceSettings], last: Lineup) -> bool:
+    """Return whether no program of this list could miss what was written to the leader itself."""
+    digest = own_digest(start)
+    has_programs = any(split_at_own_volume(start))
+    if not has_programs or last.own in ("", digest):
+        return True
+    return leader.counter >= last.counter and own_digest(keys.parsed(leader).start) == digest
 
 
 def judge_mounted(

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import asdict, dataclass, replace
 from typing import Final, Protocol
 
 from repl.api.commands import GroupMark, JsonObject, Mark, Release
@@ -21,6 +21,7 @@ from repl.cluster.catalogue.placement import handovers
 from repl.cluster.catalogue.requests import group_requests, group_start
 from repl.cluster.catalogue.requests.answers import Answer, Answers
 from repl.cluster.catalogue.requests.group_start import Cause, Hindrance, Lineup, primary_in
+from repl.config.services import ServiceSettings
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Steps
 from repl.node.supervisor.services.lineups import Lineups
@@ -66,6 +67,11 @@ class _Sight:
     since_s: float
 
 
+def _told(lineup: Lineup) -> JsonObject:
+    """Return a lineup as it is sent. The receiver knows the node."""
+    return {key: value for key, value in asdict(lineup).items() if key != "node"}
+
+
 class Group:
     """The other volumes of one leader. Without any, it asks no node and hinders nothing.
 
@@ -80,7 +86,8 @@ class Group:
         entry_id: Callable[[], int],
         lineups: Lineups | None = None,
     ) -> None:
-        #: The `other_mounts` of the `start` list in effect.
+        #: The `start` list in effect, and its `other_mounts`.
+        self.start: Sequence[ServiceSettings] = ()
         self.mounts: dict[str, str] = {}
         self._lineups = Lineups() if lineups is None else lineups
         self._node = node
@@ -138,9 +145,11 @@ class Group:
             return None
         if self.outdated_list() and (last := self._lineups.get(self._key)):
             # It starts nothing, and neither may a new replica that has got the same list.
-            return {"counter": last.counter, "mounts": last.mounts, "outdated": last.outdated}
+            return _told(last)
         leader = self._leader()
-        return {"counter": leader.counter, "mounts": group_start.mounts_digest(leader, self.mounts)}
+        mounts = group_start.mounts_digest(leader, self.mounts)
+        own = group_start.own_digest(self.start)
+        return _told(Lineup(self._node, leader.counter, mounts, own=own))
 
     def hear(self, lineup: Lineup) -> None:
         """Keep what the primary has told, until this node has caught up with it."""
@@ -154,7 +163,7 @@ class Group:
 
     def _review(self, last: Lineup) -> Hindrance | None:
         leader = self._leader()
-        found = group_start.judge_lineup(self._node, leader, self.mounts, last)
+        found = group_start.judge_lineup(self._node, leader, self.mounts, self.start, last)
         own = group_start.mounts_digest(leader, self.mounts)
         self._lineups.put(self._key, replace(last, outdated=own) if found else None)
         return found

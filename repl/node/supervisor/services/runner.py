@@ -123,7 +123,7 @@ class Runner:
     ) -> None:
         self._site = site
         self._group = group
-        group.mounts = other_mounts(settings)
+        group.start, group.mounts = settings, other_mounts(settings)
         self.services = [self._make(each) for each in settings]
         self.duty = Duty.WAIT
         self.holds: set[StopReason] = set()
@@ -363,7 +363,7 @@ class Runner:
         old, self._site.directory = self.services, mount_point_of(settings)
         if self.has_list(settings):
             return
-        self._group.mounts = other_mounts(settings)
+        self._group.start, self._group.mounts = settings, other_mounts(settings)
         same = 0
         while same < min(len(old), len(settings)) and old[same].settings.runs_like(settings[same]):
             old[same].settings = settings[same]

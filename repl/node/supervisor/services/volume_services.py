@@ -425,10 +425,13 @@ class VolumeServices:
 
     def _on_lineup(self, fields: object) -> None:
         match fields:
-            case {"counter": int(counter), "mounts": str(mounts), "outdated": str(outdated)}:
-                self.group.hear(Lineup(self._peer, counter, mounts, outdated))
-            case {"counter": int(counter), "mounts": str(mounts)}:
-                self.group.hear(Lineup(self._peer, counter, mounts))
+            case {
+                "counter": int(counter),
+                "mounts": str(mounts),
+                "outdated": str(outdated),
+                "own": str(own),
+            }:
+                self.group.hear(Lineup(self._peer, counter, mounts, outdated, own))
 
     def _on_report(self, fields: Message) -> None:
         self._theirs = reports.read_report(fields)
