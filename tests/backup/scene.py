@@ -184,13 +184,13 @@ def back_up_namesake(store, letters):
     return create(store, image).manifest
 
 
-def back_up_together(store, *, mounts=(), **letters):
-    """Back up the volumes that the keywords name. The first one has mounted `mounts`."""
+def back_up_together(store, *, mounts=(), settings=None, **letters):
+    """Back up the volumes that the keywords name. The first has `settings`, or mounts `mounts`."""
     start = [{"service": f"mount:/srv/{name}", "volume": name} for name in mounts]
     images = []
     for name, its_letters in letters.items():
         image = Image(its_letters)
-        image.settings = {} if images else {"start": start}
+        image.settings = {} if images else settings or {"start": start}
         identity = dict.fromkeys(("volume", "volume_id", "line", "root_line"), name)
         image.redescribe(replace(image.describe(), **identity))
         images.append(image)

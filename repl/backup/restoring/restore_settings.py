@@ -45,6 +45,10 @@ class _Offer:
         services = [_start_word(self.present, self.lacking)] if self.lacking else []
         return services + [word for group in self.groups for word in group]
 
+    @property
+    def schedule(self) -> list[str]:
+        return next((each for each in self.groups if each[0].startswith("backup=")), [])
+
 
 def _start_word(present: list[Any], added: list[Any]) -> str:
     return carried.word("start", added, "+=" if present else "=")
@@ -148,11 +152,17 @@ class SettingsRestore:
         for each in self._offers:
             is_wanted = is_agreed and not each.volume.is_salvaged
             if each.lacking and (why := instants.why_apart(each.volume, volumes)):
-                _leave_apart(each, why, instants.steps_to_fit(self._store, each.volume, volumes))
+                restores = instants.steps_to_fit(self._store, each.volume, volumes)
+                _leave_apart(each.volume, each.words, why, restores)
                 continue
-            self._offer_services(each, claims, running, is_wanted)
+            held_back = self._offer_services(each, claims, running, is_wanted)
             for group in each.groups:
-                self._offer_group(each.volume, group, is_wanted)
+                if group != held_back:
+                    self._offer_group(each.volume, group, is_wanted)
+        for volume in (each for each in volumes if each.was_in_service and each.declined):
+            if why := instants.why_apart(volume, volumes):
+                words, volume.off, volume.declined = volume.declined, [], []
+                _leave_apart(volume, words, why, [])
 
     def add_third_replicas(self) -> None:
         """Give a third replica to each volume whose backup had one, or say why that is refused."""
@@ -196,23 +206,28 @@ class SettingsRestore:
         claims: dict[str, list[Any]],
         running: dict[str, list[Any]],
         is_wanted: bool,
-    ) -> None:
+    ) -> list[str]:
+        """Enable the services, or name them. Return the schedule if it must wait for them."""
         volume = offer.volume
         usable, obstacle = enabling.usable(volume.name, offer.lacking, claims)
         added, error = self._start(volume, usable if is_wanted else [])
         rest = offer.lacking[len(added) :]
         if not rest:
-            return
+            return []
         present = offer.present + added
-        word = _start_word(present, rest)
-        volume.off.append(word)
+        unusable = rest if is_wanted else offer.lacking[len(usable) :]
+        # A backup without the mounted volumes would replace the last whole set as the latest.
+        schedule = offer.schedule if carried.mounted({"start": unusable}) else []
+        words = [_start_word(present, rest), *schedule]
+        volume.off += words
         volume.is_incomplete |= is_wanted
         if usable and not is_wanted:
             volume.declined.append(_start_word(present, usable))
         if error is not None:
-            volume.problems.append(_refused(volume, enabling.name_of(rest[0]), [word], error))
+            volume.problems.append(_refused(volume, enabling.name_of(rest[0]), words, error))
         elif obstacle is not None:
-            volume.problems.append(_obstructed(volume, word, obstacle, running))
+            volume.problems.append(_obstructed(volume, words, obstacle, running))
+        return schedule
 
     def _start(
         self, volume: VolumeRestore, services: list[Any]
@@ -252,15 +267,14 @@ def leave_alone(volume: VolumeRestore, entry: Entry) -> None:
     volume.declined += words
 
 
-def _leave_apart(offer: _Offer, why: str, restores: list[Step]) -> None:
+def _leave_apart(volume: VolumeRestore, words: list[str], why: str, restores: list[Step]) -> None:
     """Enable nothing of a volume whose mounted volumes may not fit it.
 
     Its schedule stays off too, because its backups would replace the last set as the latest.
     """
-    volume = offer.volume
     when = "only then" if restores else "only if you know that their data fits together,"
-    advice = Advice(*restores, f"{when} {_to_run(volume, offer.words)}")
-    _fail(volume, offer.words, _lack(volume, "its services", why, advice))
+    advice = Advice(*restores, f"{when} {_to_run(volume, words)}")
+    _fail(volume, words, _lack(volume, "its services", why, advice))
 
 
 def _fail(volume: VolumeRestore, words: list[str], problem: ReplError) -> None:
@@ -323,12 +337,12 @@ def _refused(volume: VolumeRestore, subject: str, words: list[str], error: ReplE
 
 
 def _obstructed(
-    volume: VolumeRestore, word: str, obstacle: Obstacle, running: dict[str, list[Any]]
+    volume: VolumeRestore, words: list[str], obstacle: Obstacle, running: dict[str, list[Any]]
 ) -> Refused:
     name = enabling.name_of(obstacle.service)
     subject = f"{name}, and any service after it"
     if not obstacle.rival:
-        return _lack(volume, subject, _NO_SECRET, _to_run(volume, [word]))
+        return _lack(volume, subject, _NO_SECRET, _to_run(volume, words))
     rival = obstacle.rival
     why = f"{rival} claims it too, and the store does not tell which of them had it last"
     release = ""
@@ -338,5 +352,5 @@ def _obstructed(
             why = f"{rival} has it"
             removal = carried.word("start", list(map(enabling.name_of, held[position:])), "-=")
             release = shlex.join(["replctl", "set", rival, removal])
-    step = f"only if {volume.name} is to have it, {_to_run(volume, [word], release)}"
+    step = f"only if {volume.name} is to have it, {_to_run(volume, words, release)}"
     return _lack(volume, subject, why, step)
