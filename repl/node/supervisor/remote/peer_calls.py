@@ -72,6 +72,10 @@ class PeerCalls:
         """Send a report, which gets no reply and may be lost."""
         self._post({"report": fields})
 
+    def tell_lineup(self, fields: Message) -> None:
+        """Send a lineup, which may be lost too. A long report leaves no space for it."""
+        self._post({"lineup": fields})
+
     async def run(self, command: Command) -> Message:
         """Run a command on the peer. Return its result's declared fields, None for a missing one.
 

@@ -416,8 +416,9 @@ class VolumeServices:
 
     def _send_report(self, *, asks: bool) -> None:
         self._sent, self._sent_s = reports.report_of(self._runner, self._site), time.monotonic()
-        lineup = self.group.lineup()
-        self._calls.report({**self._sent, "asks": asks, "lineup": lineup})
+        if lineup := self.group.lineup():
+            self._calls.tell_lineup(lineup)
+        self._calls.report({**self._sent, "asks": asks})
         if lineup and (third := third_of(self._worker.last_volume())):
             # A follower gets no report, but it has the data and can be promoted.
             notice = commands.Notice(peer=third["name"], text=json.dumps({"lineup": lineup}))
@@ -435,7 +436,6 @@ class VolumeServices:
 
     def _on_report(self, fields: Message) -> None:
         self._theirs = reports.read_report(fields)
-        self._on_lineup(fields.get("lineup"))
         if fields.get("asks") is True:
             self._send_report(asks=False)
         self._on_change()
