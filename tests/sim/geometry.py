@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from types import ModuleType
 
 from repl.core import timers, wire
+from repl.core.growth import resizing
 from repl.core.membership import connect
 from repl.core.model import intents, record, write_log
 from repl.core.replication import checkpoint, eager, pinning, receiver, writes
@@ -110,7 +111,7 @@ def applied(geometry: Geometry) -> Iterator[None]:
     values: list[tuple[ModuleType, str, object]] = [
         (record, "BLOCK_SHIFT_MIN", geometry.block_shift),
         *((module, "extent_shift_for", extent_shift) for module in _SIZING),
-        *((module, "block_shift_for", block_shift) for module in (*_SIZING, connect)),
+        *((module, "block_shift_for", block_shift) for module in (*_SIZING, connect, resizing)),
         (record, "DIRTY_PAGE_BYTES", geometry.page_bytes),
         (metadata_format, "DIRTY_PAGE_BYTES", geometry.page_bytes),
         (source, "CHUNK_BYTES", geometry.chunk_bytes),

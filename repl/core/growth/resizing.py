@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 
 from repl.core.model.growth import GrowStep, GrowthJob
+from repl.core.model.record import block_shift_for
 from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -190,5 +191,9 @@ class Resizing:
             volume.emit("REPLICA_RESIZED", size_bytes=size_bytes, before_bytes=before_bytes)
             then(granted())
 
+        coverage = volume.coverage
+        if coverage.is_on and block_shift_for(size_bytes) > coverage.uncovered.block_shift:
+            # A listed block may come to share its bit with a block that has no digest.
+            coverage.condemn_listed([(0, coverage.uncovered.size_bytes)])
         volume.change_record(volume.record.resize(size_bytes))
         volume.commits.request(stored)

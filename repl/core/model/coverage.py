@@ -17,7 +17,15 @@ from typing import Final
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.condemned import Condemned, spans_within, whole_blocks
-from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind, overlapping
+from repl.core.model.differences import (
+    BLOCK_BYTES,
+    Differences,
+    Span,
+    first_behind,
+    is_exact,
+    overlapping,
+    revise,
+)
 from repl.core.model.guards import Guards
 
 EXTENT_SHIFT: Final = 20
@@ -121,6 +129,8 @@ class Coverage:
         self.condemned = Condemned(condemned)
         #: What the results list as damaged on this replica.
         self.damaged: Differences = ()
+        #: What they list as damaged on every replica.
+        self.lost: Differences = ()
         self.tabled = tabled
         self.digests_id = digests_id
         self.is_on = bool(digests_id)
@@ -184,6 +194,30 @@ class Coverage:
             return self.uncondemned_damage(start, end - start)
         before = self.uncondemned_damage(start, first - start)
         return before + self.uncondemned_damage(last, end - last)
+
+    def condemn_listed(self, spans: list[Span]) -> bool:
+        """Condemn the `uncondemned_damage` of ranges that lose their digests. True if there is any.
+
+        A joined range has good blocks too. A lost block is condemned already, unless all replicas
+        agree on it.
+        """
+        before = self.condemned.ranges
+        damaged = [part for span in spans for part in self.uncondemned_damage(*span)]
+        self.condemned.add([part for span in damaged for part in self._beyond_doubt(*span)])
+        return self.condemned.ranges != before
+
+    def _beyond_doubt(self, offset: int, length: int) -> list[Span]:
+        """Return the parts of listed damage that are neither in a joined range nor lost."""
+        end = offset + length
+        exact = tuple(filter(is_exact, overlapping(self.damaged, offset, end)))
+        for lost in overlapping(self.lost, offset, end):
+            exact = revise(exact, lost.start, lost.end, [], 0)
+        return spans_within(exact, offset, length)
+
+    def on_replaced(self, offset: int, length: int) -> None:
+        """Record a durable heal or repair. The results tell of it only later."""
+        self.release_condemned(offset, length)
+        self.damaged = revise(self.damaged, offset, offset + length, [], 0)
 
     def with_condemned(self, offset: int, length: int, different: bytes) -> bytes:
         """Add the condemned blocks to the bits of a resync's comparison. A copy releases them."""

@@ -455,13 +455,16 @@ class Receiver:
         return gate.saves or is_damaged or bool(coverage.damage_beside(offset, length))
 
     def _refuses_partial_write(self, offset: int, length: int) -> bool:
-        """Keep the partial-write rule on a resync's target, which its source cannot heal.
+        """Keep the partial-write rule where the primary has not healed this replica.
 
         The end of the connection makes the write dirty, so the next resync copies the whole block.
         """
         coverage = self._volume.coverage
         damaged = coverage.damage_beside(offset, length)
-        coverage.condemned.add(damaged)
+        if self._peer.phase is _TARGET:
+            coverage.condemned.add(damaged)
+        else:
+            coverage.condemn_listed(damaged)
         if coverage.damage_beside(offset, length) == damaged:
             return False  # there is none, or the record has no room for it
         self.hold()
@@ -479,8 +482,7 @@ class Receiver:
         is_inside = 0 < length <= volume.size_bytes - offset
         if not (_is_change(kind) and is_inside and self._must_prepare(offset, length)):
             return False
-        is_mirrored = kind not in _RESYNC and self._peer.phase is _TARGET
-        if is_mirrored and self._refuses_partial_write(offset, length):
+        if kind not in _RESYNC and self._refuses_partial_write(offset, length):
             return True
         if volume.gate.saves:
             if seq not in self._save_numbers:

@@ -177,6 +177,7 @@ class Digests:
     def on_file_lost(self) -> None:
         """Begin again, because the digest file is missing, damaged, or older than the record."""
         self._volume.emit("DIGESTS_DROPPED")
+        self._coverage.condemn_listed([(0, self._coverage.uncovered.size_bytes)])
         self.restart()
 
     def _restart(self, digests_id: int) -> None:
@@ -299,8 +300,14 @@ class Digests:
         condemned &= ~released
         untouched = (untouched | condemned) & ~released
         missing = spans_of(offset, length, cover.covered & ~found.valid & untouched)
+        has_lost_proof = bool(missing) and self._coverage.condemn_listed(missing)
         for span in missing:
             self._coverage.uncover(*span)
+        if has_lost_proof and is_valid():
+            # This read has taken the listed damage for data.
+            self._coverage.release(watch)
+            self._scan(request, is_valid, then)
+            return
         if request.step is VerifyStep.EXAMINE:
             self._coverage.release(watch)
             stored = requests.pack_stored(found.digests, found.valid & untouched, condemned)

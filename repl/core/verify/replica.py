@@ -283,7 +283,7 @@ class LocalReplica:
             for offset, length in spans if is_mend and not result.error else ():
                 self.state.sectors.on_repaired(offset, length, source.name)
             for span in () if result.error else spans:
-                volume.coverage.release_condemned(*span)
+                volume.coverage.on_replaced(*span)
             end(result)
 
         def end(result: VerifyResult) -> None:

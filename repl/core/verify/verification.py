@@ -628,6 +628,7 @@ class Verification(Feature):
         """No merge of the results takes a condemned block off this replica's damage."""
         listed = self.results.damage_of(self._volume.record.node_id).ranges
         self._volume.coverage.damaged = listed
+        self._volume.coverage.lost = self.results.lost
         self.state.damaged = union(listed, self._volume.coverage.condemned.ranges)
 
     def _on_new_run(self) -> None:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.e2e.disks.test_lost_blocks import AT, BLOCK, WITH_DIGESTS, block_on
+from tests.e2e.disks.test_lost_blocks import AT, BLOCK, WITH_DIGESTS, WITHOUT_DIGESTS, block_on
 from tests.e2e.snapshots import steps
 from tests.e2e.verify.test_damage import block_at, block_of, start_covered, switch
 from tests.e2e.verify.test_verify import damage, verify
-from tests.support.daemon import MIB, Node, process_group_members, wait_for
+from tests.support.daemon import MIB, Node, VolumeSpec, process_group_members, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
 
@@ -93,3 +93,64 @@ def test_a_partial_write_during_a_resync_does_not_hide_the_damage_of_the_target(
         switch(pair, pair.beta)
         pair.alpha.stop()
         assert block_on(pair.beta) == written
+
+
+def restart_in_sync(pair: Pair) -> None:
+    pair.beta.stop()
+    pair.alpha.stop()
+    pair.start_in_sync(primary=pair.alpha)
+
+
+def test_a_primary_without_digests_does_not_hide_the_damage_of_its_peer() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.beta, AT)
+        verify(pair.alpha, exit_status=10)
+        for node in pair.nodes:
+            node.volumes = (WITHOUT_DIGESTS,)
+            node.write_config()
+        restart_in_sync(pair)
+        written = steps.write(pair.alpha, (AT + 1024, 512))[AT : AT + BLOCK]
+        pair.wait_in_sync()
+        switch(pair, pair.beta)
+        pair.alpha.stop()
+        assert block_on(pair.beta) == written
+
+
+def remove_digest_file(node: Node) -> None:
+    (node.state_dir / "digests/r0").unlink()
+
+
+def overwrite_digest_table(node: Node) -> None:
+    with (node.state_dir / "digests/r0").open("r+b") as file:
+        file.seek(BLOCK)
+        file.write(NEW[:512])
+
+
+@pytest.mark.parametrize("spoil", [remove_digest_file, overwrite_digest_table])
+def test_listed_damage_outlives_its_stored_digest(spoil: Callable[[Node], None]) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        pair.beta.stop()
+        pair.alpha.stop()
+        spoil(pair.alpha)
+        pair.alpha.start()
+        pair.alpha.promote()
+        assert block_on(pair.alpha) is None
+        pair.beta.start()
+        pair.wait_in_sync()
+        assert block_on(pair.alpha) == block_at(AT)
+
+
+def test_listed_damage_outlives_a_grow_that_joins_its_bit_with_that_of_a_new_block() -> None:
+    with Pair.make((VolumeSpec("r0", 1 << 40),)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        with steps.connected(pair.alpha) as handle:
+            handle.pwrite(NEW, AT + BLOCK)
+        pair.alpha.ctl_ok("resize", "r0", "2T")
+        pair.beta.stop()
+        assert block_on(pair.alpha) is None

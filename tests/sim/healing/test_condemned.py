@@ -3,10 +3,13 @@
 import itertools
 import random
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
+from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.verify.requests import DECLINED
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, Loss
 from tests.sim.healing import seeds
@@ -292,3 +295,64 @@ def test_a_resync_replaces_damage_of_its_target_whose_digest_a_write_would_remov
         client.submit(op := Op(pair.world.next_version(), OpKind.WRITE, *span, False))
         pair.until(lambda: op.acked and pair.world.established())
         assert not disk_of(pair.secondary).in_range(AT, BLOCK_BYTES)
+
+
+PART = (OpKind.WRITE, AT + 1024, 512)
+
+
+def test_a_partial_write_does_not_hide_damage_that_the_primary_has_failed_to_heal() -> None:
+    with paired() as pair:
+        list_damage_of_the_secondary(pair)
+        replica = pair.secondary.core.verification.replica
+        with mock.patch.object(replica, "carry_out", lambda _r, _v, then, _s: then(DECLINED)):
+            (op,) = seeds.ask(pair.scenario, [PART], 30.0)
+        pair.until(lambda: op.acked and pair.world.established())
+        assert not disk_of(pair.secondary).in_range(AT, BLOCK_BYTES)
+
+
+def test_a_partial_write_waits_for_the_heal_of_a_replica_that_is_joining() -> None:
+    with paired() as pair:
+        list_damage_of_the_secondary(pair)
+        pair.lose_secondary()
+        seeds.ask(pair.scenario, [(OpKind.WRITE, 0, BLOCK_BYTES)], 30.0)
+        client = Client(pair.world, pair.scenario.plan.load)
+        client.attach_to(pair.primary)
+        pair.secondary.start()
+        peer = pair.primary.core.state.peers[pair.secondary.name]
+        pair.until(lambda: peer.phase is Phase.JOINING)
+        connection_number = peer.connection_number
+        client.submit(op := Op(pair.world.next_version(), *PART, False))
+        pair.until(lambda: op.acked and pair.world.established())
+        assert not disk_of(pair.secondary).in_range(AT, BLOCK_BYTES)
+        assert peer.connection_number == connection_number
+
+
+def test_a_partial_write_to_a_healed_block_needs_no_resync_while_it_is_still_listed() -> None:
+    with paired() as pair:
+        list_damage_of_the_secondary(pair)
+        peer = pair.primary.core.state.peers[pair.secondary.name]
+        connection_number = peer.connection_number
+        with mock.patch.object(pair.primary.core.verification, "_send"):
+            (op,) = seeds.ask(pair.scenario, [PART], 30.0)
+        assert op.acked
+        assert peer.connection_number == connection_number
+
+
+def test_a_partial_write_to_the_same_damage_on_both_condemns_nothing() -> None:
+    with paired() as pair:
+        for node in (pair.primary, pair.secondary):
+            pair.checker.plant(node, AT, 1)
+        run_order(pair.scenario, [pair.primary], VerifyOrder())
+        (op,) = seeds.ask(pair.scenario, [PART], 30.0)
+        assert op.acked
+        assert not pair.secondary.core.coverage.condemned.recorded
+
+
+def test_listed_damage_is_healed_after_its_node_has_lost_its_digest_file() -> None:
+    with paired() as pair:
+        list_damage_of_the_secondary(pair)
+        lose_the_digest_file(pair, pair.secondary)
+        assert not is_exposed(pair.secondary)
+        run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
+        assert not disk_of(pair.secondary).in_range(AT, BLOCK_BYTES)
+        assert not pair.secondary.core.damaged
