@@ -19,12 +19,14 @@ from repl.core.model.bitmap import Bitmap
 from repl.core.model.condemned import Condemned, spans_within, whole_blocks
 from repl.core.model.differences import (
     BLOCK_BYTES,
+    Difference,
     Differences,
     Span,
     first_behind,
     is_exact,
     overlapping,
     revise,
+    union,
 )
 from repl.core.model.guards import Guards
 
@@ -316,6 +318,7 @@ class Coverage:
             if self._outgoing is not None:
                 covered |= set_blocks(self._outgoing, offset, size)
             condemned = overlapping(self.condemned.recorded, offset, offset + size)
+            condemned = self._with_listed(condemned, offset, size)
             if covered or condemned:
                 extent = offset >> EXTENT_SHIFT
                 tabled = (extent,) if self.tabled.is_set(extent) else ()
@@ -324,6 +327,19 @@ class Coverage:
                 )
             offset += size
         return covers
+
+    def cover_to_send(self, offset: int, length: int) -> Cover:
+        """Like `cover`, for the source of a resync."""
+        cover = self.cover(offset, length)
+        return replace(cover, condemned=self._with_listed(cover.condemned, offset, length))
+
+    def _with_listed(self, condemned: Differences, offset: int, length: int) -> Differences:
+        """Add the listed damage of a range. Its table may be damaged, which no scan has noticed."""
+        if not self.damaged:
+            return condemned
+        damaged = self.uncondemned_damage(offset, length)
+        spans = [part for span in damaged for part in self._beyond_doubt(*span)]
+        return union(condemned, tuple([Difference(at, at + size, size) for at, size in spans]))
 
     def cover_to_keep(self, extent: int) -> Cover:
         """Describe the digests that an extent's table must keep when it is written again.

@@ -127,17 +127,21 @@ def overwrite_digest_table(node: Node) -> None:
         file.write(NEW[:512])
 
 
+def restart_alpha_alone_after(pair: Pair, spoil: Callable[[Node], None]) -> None:
+    pair.beta.stop()
+    pair.alpha.stop()
+    spoil(pair.alpha)
+    pair.alpha.start()
+    pair.alpha.promote()
+
+
 @pytest.mark.parametrize("spoil", [remove_digest_file, overwrite_digest_table])
 def test_listed_damage_outlives_its_stored_digest(spoil: Callable[[Node], None]) -> None:
     with Pair.make((WITH_DIGESTS,)) as pair:
         start_covered(pair)
         damage(pair.alpha, AT)
         verify(pair.alpha, exit_status=10)
-        pair.beta.stop()
-        pair.alpha.stop()
-        spoil(pair.alpha)
-        pair.alpha.start()
-        pair.alpha.promote()
+        restart_alpha_alone_after(pair, spoil)
         assert block_on(pair.alpha) is None
         pair.beta.start()
         pair.wait_in_sync()
@@ -154,3 +158,28 @@ def test_listed_damage_outlives_a_grow_that_joins_its_bit_with_that_of_a_new_blo
         pair.alpha.ctl_ok("resize", "r0", "2T")
         pair.beta.stop()
         assert block_on(pair.alpha) is None
+
+
+def test_a_snapshot_does_not_serve_listed_damage_whose_table_is_damaged() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        steps.create(pair.alpha, "before")
+        damage(pair.alpha, AT)
+        verify(pair.alpha, "--alone", exit_status=10)
+        restart_alpha_alone_after(pair, overwrite_digest_table)
+        assert block_on(pair.alpha, "r0@before") is None
+
+
+def test_a_resync_does_not_copy_listed_damage_whose_table_is_damaged() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, "--alone", exit_status=10)
+        pair.beta.stop()
+        pair.beta.backing().unlink()
+        (pair.beta.state_dir / "volumes/r0.meta").unlink()
+        overwrite_digest_table(pair.alpha)
+        pair.beta.start()
+        pair.wait_in_sync()
+        switch(pair, pair.beta)
+        assert block_on(pair.beta) is None

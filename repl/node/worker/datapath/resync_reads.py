@@ -97,7 +97,7 @@ class ResyncReader:
         for number, offset, length, digest, peer in jobs:
             start, end = self._data
             coverage = self._volume.coverage
-            cover = coverage.cover(offset, length) if coverage.is_on else None
+            cover = coverage.cover_to_send(offset, length) if coverage.is_on else None
             is_plain = not digest and start <= offset < end and not (cover and cover.covered)
             is_listed = self._volume.has_damage(offset, length)
             if is_listed or not is_plain or (owner := self._pool.take(length)) is None:
