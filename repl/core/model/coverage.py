@@ -208,6 +208,13 @@ class Coverage:
         self.condemned.add([part for span in damaged for part in self._beyond_doubt(*span)])
         return self.condemned.ranges != before
 
+    def condemn_voided(self, intact: Bitmap) -> None:
+        """Condemn the listed damage that only a damaged page of the metadata has uncovered."""
+        listed = self._beyond_doubt(0, intact.size_bytes)
+        were_covered = [part for span in listed for part in spans_in(intact, *span, False)]
+        voided = [part for span in were_covered for part in spans_in(self.uncovered, *span, True)]
+        self.condemned.add(voided)
+
     def _beyond_doubt(self, offset: int, length: int) -> list[Span]:
         """Return the parts of listed damage that are neither in a joined range nor lost."""
         end = offset + length

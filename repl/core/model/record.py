@@ -553,6 +553,8 @@ class Bitmaps:
     tabled: Bitmap
     #: The dirty bitmaps, by peer name: blocks that the peer may lack.
     dirty: dict[str, Bitmap] = field(default_factory=dict)
+    #: The bits of `uncovered` that were read from intact pages. None unless damage has set others.
+    intact_uncovered: Bitmap | None = None
 
     @classmethod
     def empty(cls, size_bytes: int, peers: tuple[str, ...]) -> Bitmaps:

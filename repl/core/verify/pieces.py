@@ -160,12 +160,20 @@ class Check:
         return spans_of(self._offset, self._length, mask)
 
     def _sentence(
-        self, answer: VerifyResult, *, damaged: int, unreadable: int, lost: int, accepted: int
+        self, answer: VerifyResult, *, damaged: int, unreadable: int, wrong: int, accepted: int
     ) -> VerifyRequest | None:
         """Return the request that makes a replica's condemned blocks fit a diagnosis, if any."""
         before = condemned_in(answer)
-        after = (before & (damaged | unreadable) | lost & damaged) & ~accepted
+        after = (before & (damaged | unreadable) | wrong & damaged) & ~accepted
         return None if after == before else self._request(VerifyStep.CONDEMN, after)
+
+    def _unprotected(self, answer: VerifyResult, good_elsewhere: int, *, was_healed: bool) -> int:
+        """Return the blocks whose damage this check leaves on a replica that keeps no digests.
+
+        Without its peers, that replica could not tell them from data.
+        """
+        will_be_written = self._aim.source_id or (self._aim.heals and not was_healed)
+        return 0 if answer.stored or will_be_written else good_elsewhere
 
     def _may_copy(self, step: VerifyStep) -> bool:
         return step is VerifyStep.HEAL or self._aim.on_concluded is None
@@ -308,8 +316,11 @@ class _Check(Check):
         if is_pair:
             sides.append((there, proof.damaged_there, proof.unreadable_there, True))
         for answer, damaged, unreadable, is_remote in sides:
+            good = proof.good_here | proof.good_there if is_pair else 0
+            was_healed = (VerifyStep.HEAL, is_remote) in self._tried
+            wrong = lost | self._unprotected(answer, good, was_healed=was_healed)
             request = self._sentence(
-                answer, damaged=damaged, unreadable=unreadable, lost=lost, accepted=accepted
+                answer, damaged=damaged, unreadable=unreadable, wrong=wrong, accepted=accepted
             )
             if request is not None and not self.is_over:
                 replicas.ask(request, lambda _result: None, is_remote=is_remote)

@@ -85,11 +85,12 @@ class TrioCheck(Check):
             lost &= proof.unusable(place)
         accepted = 0 if self._kept is None else proof.damaged[HERE] & ~proof.unequal
         for place, answer in enumerate(proof.answers):
+            was_healed = bool(self._tried[VerifyStep.HEAL, place])
             request = self._sentence(
                 answer,
                 damaged=proof.damaged[place],
                 unreadable=proof.unreadable[place],
-                lost=lost,
+                wrong=lost | self._unprotected(answer, proof.good_anywhere, was_healed=was_healed),
                 accepted=accepted,
             )
             if request is not None and not self.is_over:

@@ -138,6 +138,10 @@ class Verification(Feature):
         self.results = self._kept = self._told = results
         self._list(results)
         self._on_new_run()
+        maps = self._volume.maps
+        if maps.intact_uncovered is not None and self._volume.coverage.is_on:
+            self._volume.coverage.condemn_voided(maps.intact_uncovered)
+        maps.intact_uncovered = None
         # The results are stored later than the record, and their file may be gone.
         listed = results.damage_of(self._volume.record.node_id).ranges
         for start, end, _ in self._volume.coverage.condemned.ranges:

@@ -5,12 +5,21 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import pytest
 
+from repl.disk.replica.metadata.format import TABLED_ID, UNCOVERED_ID, Layout
 from tests.e2e.disks.test_lost_blocks import AT, BLOCK, WITH_DIGESTS, WITHOUT_DIGESTS, block_on
 from tests.e2e.snapshots import steps
-from tests.e2e.verify.test_damage import block_at, block_of, start_covered, switch
+from tests.e2e.verify.test_damage import (
+    block_at,
+    block_of,
+    named,
+    start_covered,
+    switch,
+    wait_covered,
+)
 from tests.e2e.verify.test_verify import damage, verify
 from tests.support.daemon import MIB, Node, VolumeSpec, process_group_members, wait_for
 from tests.support.failing_disk import FailingDisk
@@ -140,7 +149,7 @@ def test_listed_damage_outlives_its_stored_digest(spoil: Callable[[Node], None])
     with Pair.make((WITH_DIGESTS,)) as pair:
         start_covered(pair)
         damage(pair.alpha, AT)
-        verify(pair.alpha, exit_status=10)
+        verify(pair.alpha, "--alone", exit_status=10)
         restart_alpha_alone_after(pair, spoil)
         assert block_on(pair.alpha) is None
         pair.beta.start()
@@ -152,7 +161,7 @@ def test_listed_damage_outlives_a_grow_that_joins_its_bit_with_that_of_a_new_blo
     with Pair.make((VolumeSpec("r0", 1 << 40),)) as pair:
         start_covered(pair)
         damage(pair.alpha, AT)
-        verify(pair.alpha, exit_status=10)
+        verify(pair.alpha, "--alone", exit_status=10)
         with steps.connected(pair.alpha) as handle:
             handle.pwrite(NEW, AT + BLOCK)
         pair.alpha.ctl_ok("resize", "r0", "2T")
@@ -183,3 +192,66 @@ def test_a_resync_does_not_copy_listed_damage_whose_table_is_damaged() -> None:
         pair.wait_in_sync()
         switch(pair, pair.beta)
         assert block_on(pair.beta) is None
+
+
+def tear_the_first_page(map_id: int, node: Node) -> None:
+    """Leave a bitmap's page as a power loss may, while it is being written."""
+    region = Layout.for_volume(WITH_DIGESTS.size_bytes).region(map_id)
+    with (node.state_dir / "volumes/r0.meta").open("r+b") as file:
+        file.seek(region.offset + 512)
+        file.write(NEW[:512])
+
+
+@pytest.mark.parametrize("map_id", [UNCOVERED_ID, TABLED_ID], ids=["uncovered", "tabled"])
+def test_listed_damage_outlives_a_torn_page_of_the_metadata(map_id: int) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        restart_alpha_alone_after(pair, partial(tear_the_first_page, map_id))
+        assert block_on(pair.alpha) is None
+
+
+def test_a_torn_page_of_another_bitmap_does_not_condemn_overwritten_damage() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        pair.beta.stop()
+        with steps.connected(pair.alpha) as handle:
+            handle.pwrite(NEW, AT)
+        pair.alpha.stop()
+        tear_the_first_page(TABLED_ID, pair.alpha)
+        pair.alpha.start()
+        pair.alpha.promote()
+        assert block_on(pair.alpha) == NEW
+
+
+def list_damage_on_a_primary_without_digests(pair: Pair) -> bytes:
+    """Have alpha's digest prove beta's damage, and promote beta. Return the right block."""
+    pair.beta.volumes = (WITHOUT_DIGESTS,)
+    pair.beta.write_config()
+    pair.start_in_sync(primary=pair.alpha)
+    written = steps.write(pair.alpha, (0, MIB))[AT : AT + BLOCK]
+    verify(pair.alpha)
+    wait_covered(pair.alpha)
+    damage(pair.beta, AT)
+    assert named(pair.alpha) == {AT: "beta"}
+    switch(pair, pair.beta)
+    return written
+
+
+def test_a_node_without_digests_does_not_serve_its_listed_damage() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        list_damage_on_a_primary_without_digests(pair)
+        pair.alpha.stop()
+        assert block_on(pair.beta) is None
+
+
+def test_a_node_without_digests_heals_its_listed_damage_before_a_partial_write() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        written = list_damage_on_a_primary_without_digests(pair)
+        with steps.connected(pair.beta) as handle:
+            handle.pwrite(NEW[:512], AT + BLOCK - 512)
+        pair.alpha.stop()
+        assert block_on(pair.beta) == written[:-512] + NEW[:512]

@@ -17,6 +17,7 @@ from tests.sim.healing.busy_cases import Busy
 from tests.sim.healing.cases import AT, Pair, leave_out_a_block, paired
 from tests.sim.healing.checker import disk_of, work_of
 from tests.sim.healing.test_left_out import leave_the_target_alone
+from tests.sim.healing.work import OFF
 from tests.sim.ledger import Op, OpKind
 from tests.sim.node import Node
 from tests.sim.three import damage_cases
@@ -356,3 +357,24 @@ def test_listed_damage_is_healed_after_its_node_has_lost_its_digest_file() -> No
         run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
         assert not disk_of(pair.secondary).in_range(AT, BLOCK_BYTES)
         assert not pair.secondary.core.damaged
+
+
+def test_a_secondary_without_digests_keeps_the_damage_that_its_peer_has_proven() -> None:
+    with paired() as pair:
+        work_of(pair.secondary).mode = OFF
+        pair.lose_secondary()
+        pair.secondary.start()
+        pair.until(pair.world.established)
+        list_damage_of_the_secondary(pair)
+        leave_the_target_alone(pair)
+        assert pair.fetch().lost == LOST
+
+
+def test_a_follower_without_digests_keeps_the_damage_that_the_others_have_proven() -> None:
+    with damage_cases.with_digests() as three:
+        work_of(three.c).mode = OFF
+        three.lose_follower()
+        three.start_follower()
+        three.rot(three.c)
+        three.verify()
+        assert three.c.core.coverage.condemned.within(damage_cases.AT, 1)

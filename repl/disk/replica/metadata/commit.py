@@ -184,6 +184,8 @@ class Metadata:
             if bitmap is not None:
                 reports += _page_reports(_map_title(body.slot_names, map_id), scan)
                 bitmap.take_changed()
+            if map_id in (UNCOVERED_ID, TABLED_ID) and scan.damaged:
+                _keep_intact_uncovered(maps, scan.damaged if map_id == UNCOVERED_ID else set())
             if map_id == TABLED_ID and scan.damaged:
                 # A table that was never in force may be stale. The repair makes this durable.
                 maps.uncovered.mark_all()
@@ -520,6 +522,13 @@ def _bitmap(maps: Bitmaps, slot_names: tuple[str, ...], map_id: int) -> Bitmap |
 
 def _map_title(slot_names: tuple[str, ...], map_id: int) -> str:
     return dict(_MAPS.values()).get(map_id) or f"dirty map of {slot_names[map_id - DIRTY_ID]}"
+
+
+def _keep_intact_uncovered(maps: Bitmaps, damaged_pages: set[int]) -> None:
+    if maps.intact_uncovered is None:
+        maps.intact_uncovered = maps.uncovered.copy()
+    for page_no in damaged_pages:
+        maps.intact_uncovered.replace_page(page_no, bytes(maps.uncovered.page_bytes))
 
 
 def _page_reports(title: str, scan: PageScan) -> list[str]:
