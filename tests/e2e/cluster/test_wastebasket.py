@@ -146,6 +146,23 @@ def test_a_replica_that_has_moved_away_expires_beside_a_healthy_volume():
 
 
 @pytest.mark.slow
+def test_an_undo_version_outlasts_the_move_of_its_replica(tmp_path):
+    with Nodes.make(3, cluster=("keep_deleted = 0",), lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        backing = create(alpha)["backings"]["beta"]
+        transfer(alpha, "db", DATA)
+        with open(backing, "r+b") as file:
+            file.write(LATE)
+        ctl(beta, "resync", "db", "--full", "--from=alpha", "--confirm=db")
+        wait_for(lambda: beta.events("FULL_RESYNC_COMPARED"), what="it is overwritten")
+        ctl(alpha, "move", "db", "--from=beta", "--to=gamma")
+        (copy,) = wait_for(lambda: [each for each in kept_by(gamma) if "undo" in each["why"]])
+        ctl(gamma, "undelete", "db", f"--id={copy['copy_id']}", "--as=old", "--lose-data")
+        ctl(beta, "undo", "image", "old", str(tmp_path / "image"))
+        assert (tmp_path / "image").read_bytes().startswith(LATE + DATA[len(LATE) :])
+
+
+@pytest.mark.slow
 def test_a_former_replica_expires_although_the_primary_never_held_its_deleted_snapshot():
     with Nodes.make(4, lease_s=2) as nodes:
         alpha, beta, gamma, delta = start(nodes)

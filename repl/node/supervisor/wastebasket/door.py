@@ -56,8 +56,11 @@ def _unproven(item: Item, proof: HealthProof) -> str:
         return "it may hold acknowledged writes that the volume lacks"
     if item.snapshots is None:
         return "its snapshots cannot be read"
-    lacking = [each.name for each in item.snapshots if each.id not in proof.snapshots]
-    return f"it has the snapshot {lacking[0]}, which the volume lacks" if lacking else ""
+    if lacking := [each.name for each in item.snapshots if each.id not in proof.snapshots]:
+        return f"it has the snapshot {lacking[0]}, which the volume lacks"
+    if item.undo_versions:
+        return f"it has the undo version {item.undo_versions[-1]}, which the volume lacks"
+    return ""
 
 
 def erase(state_dir: str, kept: Kept, warrant: Warrant) -> None:

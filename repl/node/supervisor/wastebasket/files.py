@@ -45,6 +45,7 @@ from repl.disk.replica.renaming import ASIDE
 from repl.disk.replica.snapshots import directories
 from repl.disk.replica.snapshots.records import read_index
 from repl.disk.undo.file import folder_of as undo_folder_of
+from repl.disk.undo.file import versions_in
 from repl.messages.errors import ReplError
 from repl.system.boot import boot_id
 from repl.system.files import exists, is_taken, replace_file
@@ -74,6 +75,8 @@ class Item:
     is_partly_read: bool = False
     #: `sharing.device_of` its backing file. `used_bytes` includes the blocks that it shares.
     sharing_device: int = 0
+    #: The numbers of its undo versions, which no other replica has.
+    undo_versions: tuple[int, ...] = ()
 
 
 def root_of(state_dir: str) -> str:
@@ -287,7 +290,8 @@ def read_item(state_dir: str, kept: Kept) -> Item:
         kept = replace(kept, worth=Worth.MISSING)
     ancestry = _read_ancestry(state_dir, kept)
     item = Item(kept, record, snapshots if area_id else (), used_bytes, ancestry, is_partly_read)
-    return _with_sharing(item)
+    undo_versions = tuple(versions_in(undo_folder_of(state_dir, alias_of(kept))))
+    return _with_sharing(replace(item, undo_versions=undo_versions))
 
 
 def _with_sharing(item: Item) -> Item:

@@ -198,11 +198,23 @@ def test_an_entry_that_has_missed_the_end_of_a_copy_devalues_no_replica(tmp_path
     ],
 )
 def test_only_a_warrant_for_this_replica_erases_it(tmp_path, warrant, changes, is_erased):
-    (site := Site(tmp_path, **changes)).put_away(is_retired=True)
+    site = Site(tmp_path, **changes)
+    (tmp_path / "state/undo/db/1.whole").unlink()
+    site.put_away(is_retired=True)
     before = site.files()
     with contextlib.nullcontext() if is_erased else pytest.raises(Refused):
         site.erase(warrant)
     assert site.files() == ([] if is_erased else before)
+
+
+@pytest.mark.parametrize("name", ["1.whole", "1.superseded"])
+def test_the_health_of_a_volume_erases_no_undo_version(tmp_path, name):
+    site = Site(tmp_path)
+    (tmp_path / "state/undo/db/1.whole").rename(tmp_path / "state/undo/db" / name)
+    site.put_away(is_retired=True)
+    with pytest.raises(Refused) as refusal:
+        site.erase(HealthProof(VOLUME_ID, (GENERATION_ID,), frozenset()))
+    assert "undo version 1" in refusal.value.why
 
 
 def test_another_file_at_the_same_path_is_not_erased(tmp_path):
