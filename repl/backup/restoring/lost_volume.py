@@ -89,6 +89,9 @@ def choose(
     if own := [each for each in forks.heads if inventory.is_of(each, volume_ids or ())]:
         # A copy that was restored from it, as in a rehearsal, was backed up and then deleted.
         raise _foreign(name, lines.contenders(forks.heads)[0], own)
+    heads = lines.indexed_heads(store, store.index())
+    if own := [each for each in heads if each.volume_id in (volume_ids or ())]:
+        raise _under_former_name(name, own)
     raise _no_copy(store, name, lines.contenders(forks.heads))
 
 
@@ -114,6 +117,13 @@ def _foreign(name: str, latest: Manifest, own: list[Manifest]) -> ReplError:
     why += [f"{choosing.describe(each)}. That is of this volume" for each in own]
     what = f"The latest backup under the name {name} is not known to be of this volume."
     return choosing.NoLatest(what, "\n".join(why), [latest, *own], code="LINES_COMPETE")
+
+
+def _under_former_name(name: str, own: list[Manifest]) -> ReplError:
+    """Return the error for a volume that has had no backup since a rename in the files."""
+    why = [f"{choosing.describe(each)}. That is listed under {each.volume}" for each in own]
+    what = f"The store has backups of {name} only under another name."
+    return choosing.NoLatest(what, "\n".join(why), own, code="LINES_COMPETE")
 
 
 def _no_copy(store: Store, name: str, namesakes: list[Manifest]) -> ReplError:

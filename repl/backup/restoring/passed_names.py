@@ -24,8 +24,9 @@ def require_right_volume(client: Client, store: Store, word: str, backup: Manife
     """Raise Refused if `word` is a `latest` that has led to a namesake's or a clone's backup."""
     if choosing.is_latest(word):
         what = f"The latest backup of {backup.volume} is not known."
-        require_present_names(client, store, [backup], what)
-        _require_none_under_former_name(client, store, backup, what)
+        ids = _volume_ids(client)  # it is slow while etcd hangs
+        _require_present_names(client, store, ids, [backup], what)
+        _require_none_under_former_name(client, store, ids.get(backup.volume, ""), backup, what)
         require_no_twins(client, store, backup)
 
 
@@ -39,7 +40,12 @@ def require_present_names(
     client: Client, store: Store, backups: Iterable[Manifest], what: str
 ) -> None:
     """Raise Refused if a backup's volume has another name now, and another volume has that one."""
-    ids = _volume_ids(client)
+    _require_present_names(client, store, _volume_ids(client), backups, what)
+
+
+def _require_present_names(
+    client: Client, store: Store, ids: dict[str, str], backups: Iterable[Manifest], what: str
+) -> None:
     names = {volume_id: name for name, volume_id in ids.items() if volume_id}
     for backup in backups:
         has_passed = ids.get(backup.volume, backup.volume_id) != backup.volume_id
@@ -49,11 +55,11 @@ def require_present_names(
 
 
 def _require_none_under_former_name(
-    client: Client, store: Store, latest: Manifest, what: str
+    client: Client, store: Store, volume_id: str, latest: Manifest, what: str
 ) -> None:
     """Raise Refused if the volume that has a backup's name made its own last one under another."""
     name = latest.volume
-    if not (volume_id := _volume_ids(client).get(name)):
+    if not volume_id:
         return
     heads = lines.indexed_heads(store, store.index())
     own = next((each for each in heads if each.volume_id == volume_id), None)
@@ -68,7 +74,10 @@ def _require_none_under_former_name(
 def _volume_ids(client: Client) -> dict[str, str]:
     """Return the id of each volume by its name, also of those that only other nodes have."""
     with contextlib.suppress(ReplError):  # a restore needs no daemon
-        return _ids_in_catalogue(client) | volume_ids(client)
+        own = volume_ids(client)
+        known = {name: volume_id for name, volume_id in own.items() if volume_id}
+        # The catalogue still has the id of a volume whose replicas are blank.
+        return own | _ids_in_catalogue(client) | known
     return {}
 
 

@@ -13,7 +13,15 @@ from tests.e2e.cluster.test_lost_disks import (
 )
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB, wait_for
-from tests.support.listing import cluster_of, code_of, ctl, listed, wait_healthy
+from tests.support.listing import (
+    cluster_of,
+    code_of,
+    ctl,
+    error_of,
+    listed,
+    wait_healthy,
+    wait_listed,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -298,3 +306,50 @@ def test_a_set_fills_no_new_volume_with_the_backup_of_the_one_that_had_its_name(
         done = alpha.ctl("backup", "restore", "--all", "far", made["id"])
         assert not any(read(nodes, "db"))
         assert "now called old" in done.stderr
+
+
+@pytest.fixture
+def renamed_and_lost(tmp_path):
+    """A cluster in which `db` became `old`, was imported without a new backup, and was lost."""
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha, beta = nodes
+        for node in nodes:
+            node.stop()
+        nodes.introduce()
+        nodes.start()
+
+        def add_to_both(name):
+            for node, peer in ((alpha, beta), (beta, alpha)):
+                words = (f"--peer={peer.name}", f"--backing={node.folder / 'files.img'}")
+                ctl(node, "volume", "create", name, "--size=4MiB", *words)
+            wait_healthy(alpha, name)
+
+        add_to_both("db")
+        back_up(nodes, "db")
+        for node in nodes:
+            ctl(node, "volume", "remove", "db", "--confirm", "db")
+        add_to_both("old")
+        ctl(alpha, "import", "old")
+        for node in nodes:
+            node.stop()
+            (node.folder / "files.img").unlink()
+            (node.state_dir / "volumes/old.meta").unlink()
+        nodes.start()
+        wait_listed(alpha, "old", lambda volume: "--if-lost" in volume["next"])
+        yield nodes
+
+
+def test_a_new_volume_gets_no_backup_of_the_lost_volume_that_had_its_name(renamed_and_lost):
+    create(renamed_and_lost, "db")
+    done = primary_of(renamed_and_lost, "db").ctl("backup", "restore", "--all", "far")
+    assert not any(read(renamed_and_lost, "db"))
+    assert "now called old" in done.stderr
+
+
+def test_a_lost_volume_is_shown_its_backup_under_its_former_name(renamed_and_lost):
+    alpha = renamed_and_lost["alpha"]
+    (backup_id,) = backup_ids(alpha)
+    if_lost = ("backup", "restore", "far", "--volume=old", "--if-lost")
+    assert backup_id in error_of(alpha, *if_lost, "old@latest")["next"]
+    ctl(alpha, *if_lost, backup_id)
+    assert any(read(renamed_and_lost, "old"))
