@@ -375,6 +375,11 @@ def _uncovered(nodes: list[Node]) -> str:
     """Name a block of the bitmaps that has no flaw on either node, and no digest."""
     flawed = [place for node in nodes for place in disk_of(node).flaws]
     for node in nodes:
+        if work_of(node).has_gateway:
+            # Here no partial write is rejected. One can replace the flaw, but releases no block.
+            for start, end, _ in node.core.coverage.condemned.ranges:
+                flawed += range(start, end, BLOCK_BYTES)
+    for node in nodes:
         uncovered = node.core.coverage.uncovered
         excused = {place >> uncovered.block_shift for place in flawed}
         for first, end in uncovered.runs():
