@@ -386,3 +386,29 @@ def test_such_a_restore_succeeds_although_another_task_has_deactivated_the_disk(
         write(device, b"restored")
         alpha.deactivate(disk)
     assert site.holders(disk) == []
+
+
+def copy_succeeds(site, path):
+    """Copy as Proxmox's restore of a tar archive does, or a script. That creates a missing file."""
+    image = site.nodes.folder / "source.raw"
+    image.write_bytes(DATA)
+    return subprocess.run(["cp", image, path], capture_output=True, check=False).returncode == 0
+
+
+def test_a_copy_to_the_path_of_a_disk_that_was_never_activated_fails(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    alpha.activate(alpha.alloc(site.new_guest()))
+    assert not copy_succeeds(site, alpha.path(disk))
+
+
+def test_a_copy_to_a_disks_path_fails_after_its_guest_has_stopped(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    path = alpha.activate(disk)
+    alpha.deactivate(disk)
+    assert not copy_succeeds(site, path)
+
+
+def test_a_copy_to_a_templates_path_fails(site, alpha):
+    template = alpha.make_base(alpha.alloc(site.new_guest()))
+    alpha.activate(template)
+    assert not copy_succeeds(site, alpha.path(template))

@@ -25,8 +25,10 @@ use PVE::Storage::Custom::Repl::Copies qw(
     watch_copy
 );
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
-use PVE::Storage::Custom::Repl::Files
-    qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
+use PVE::Storage::Custom::Repl::Files qw(
+    guarded_task_link random_hex record_undos recorded_undos replace_link targets_of_tasks task_link
+    with_lock_of
+);
 use PVE::Storage::Custom::Repl::Guests qw(
     disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram may_be_used_on
     unsafe_source_of unsafe_writer_of why_not_taken
@@ -229,8 +231,8 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     $assumed_volume{$$}{"$storeid:$name"} //= $volume if $listing->{stale};
     my $path =
           is_template($name, $snapname)
-        ? task_link($daemon->link_path($volume))
-        : $daemon->device_path(with_snapshot($volume, $snapname));
+        ? guarded_task_link($daemon->link_path($volume))
+        : $daemon->guarded_path(with_snapshot($volume, $snapname));
     return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 

@@ -95,6 +95,12 @@ sub device_path ($self, $name) {
     return dirname($self->{socket_path}) . "/devices/$name";
 }
 
+# Return a path of that device which leads through the attachment's folder. Without a device, `cp`
+# or `dd` would create a file at `device_path`, and the next attachment would delete that.
+sub guarded_path ($self, $name) {
+    return dirname($self->{socket_path}) . "/attached/$name/../../devices/$name";
+}
+
 # Return the plugin's own place for VOL or VOL@SNAPSHOT, beside which the tasks have their links.
 # For a template, it is a link to the device of the latest activation.
 sub link_path ($self, $name) {

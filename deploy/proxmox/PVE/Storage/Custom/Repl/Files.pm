@@ -7,10 +7,12 @@ use Exporter qw(import);
 use Fcntl qw(LOCK_EX);
 use File::Basename qw(basename dirname);
 
-use PVE::Storage::Custom::Repl::Daemon qw(checked fail);
+use PVE::Storage::Custom::Repl::Daemon qw(checked fail number);
 
-our @EXPORT_OK =
-    qw(random_hex record_undos recorded_undos replace_link targets_of_tasks task_link with_lock_of);
+our @EXPORT_OK = qw(
+    guarded_task_link random_hex record_undos recorded_undos replace_link targets_of_tasks task_link
+    with_lock_of
+);
 
 # It is in Proxmox's cluster filesystem, because the next rollback may run on another node.
 our $RECORDS_FOLDER = '/etc/pve/priv/repl';
@@ -41,6 +43,12 @@ sub replace_link ($link, $target) {
 # Return the place beside a link where this process has its own.
 sub task_link ($link) {
     return "$link\@" . (task_id($$) or unusable("/proc/$$/stat"));
+}
+
+# Like `task_link`, but if that link is missing, no file can take its place after this process ends.
+sub guarded_task_link ($link) {
+    my $own = task_link($link);
+    return -l $own ? $own : '/proc/' . number($$) . "/root$own";
 }
 
 # Return the targets of the running processes' own links, and remove those of the ended ones.
