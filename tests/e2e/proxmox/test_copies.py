@@ -388,6 +388,43 @@ def test_such_a_restore_succeeds_although_another_task_has_deactivated_the_disk(
     assert site.holders(disk) == []
 
 
+@contextlib.contextmanager
+def cloning_container(site, storage, directory):
+    """Have a container's linked clone mount its new disk. Proxmox calls the plugin no more."""
+    template = storage.alloc(site.new_guest(), 32 << 10)
+    subprocess.run(["mkfs.ext4", "-q", storage.activate(template)], check=True)
+    guest = site.new_guest()
+    disk = f"vm-{guest}-disk-0"
+    site.place(guest, "alpha", lock="create", config=f"rootfs: repl:{disk},size=32M\n", kind="lxc")
+    fifo = storage.lock_folder / f"{disk}.fifo"
+    os.mkfifo(fifo)
+    names = [storage.name, storage.config]
+    steps = [["activate_volume", *names, disk], ["map_volume", *names, disk], str(fifo)]
+    clone = ("clone_image", *names[::-1], storage.make_base(template), guest)
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(storage.call, *clone, then=steps)
+        with fifo.open("w"):
+            subprocess.run(["mount", storage.path(disk), directory], check=True)
+            yield disk
+        task.result()
+
+
+def test_a_containers_clone_ends_if_the_reset_of_its_machine_id_is_lost(site, alpha, tmp_path):
+    def clone():
+        with cloning_container(site, alpha, tmp_path) as disk:
+            (tmp_path / "machine-id").write_text("\n")
+            site.nodes["alpha"].ctl_ok("detach", disk, "--force")
+
+    with pytest.raises(TaskEnded, match="WRITES_LOST"):
+        clone()
+
+
+def test_such_a_clone_succeeds_on_a_device_that_works(site, alpha, tmp_path):
+    with cloning_container(site, alpha, tmp_path):
+        (tmp_path / "machine-id").write_text("\n")
+        subprocess.run(["umount", tmp_path], check=True)
+
+
 def copy_succeeds(site, path):
     """Copy as Proxmox's restore of a tar archive does, or a script. That creates a missing file."""
     image = site.nodes.folder / "source.raw"

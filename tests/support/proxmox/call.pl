@@ -141,7 +141,11 @@ my $has_succeeded = eval {
         @results = call($method);
         push @seconds, time - $began_s;
     }
-    take_step($_) for $request->{then}->@*;
+    {
+        # Proxmox copies in a block that has its own handler.
+        local $SIG{INT} = sub { die "interrupted by signal\n" };
+        take_step($_) for $request->{then}->@*;
+    }
     if ($request->{frees_result}) {
         splice @arguments, 2, @arguments - 2, $results[0];
         call('free_image');

@@ -21,8 +21,8 @@ use List::Util qw(any first max min uniq);
 
 use PVE::INotify;
 use PVE::Storage::Custom::Repl::Copies qw(
-    check_at_end_of confirm_copy expect_rewrite forget_copy refuse_lost_rewrite sync_rewrite
-    watch_copy
+    check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy
+    refuse_lost_rewrite sync_rewrite watch_copy
 );
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
 use PVE::Storage::Custom::Repl::Files qw(
@@ -630,7 +630,7 @@ sub require_cloud_init_written ($volid) {
 
 # Of the existing disks, a task itself writes only to a cloud-init disk, and to one that it maps.
 sub watch_writes ($scfg, $disk, $is_mapped) {
-    return watch_new_disk($scfg, $disk) if is_new($disk);
+    return watch_new_disk($scfg, $disk, $is_mapped) if is_new($disk);
     return if !$is_mapped && !is_cloud_init($disk->{volname});
     return expect_rewrite($disk->{volid}, daemon($scfg)->device_path(volume_of($disk)));
 }
@@ -662,7 +662,7 @@ sub require_saved ($daemon, $disk) {
     return fail('ATTACH_BUSY', "$disk->{volname} cannot be activated yet.", $why, $next);
 }
 
-sub watch_new_disk ($scfg, $disk) {
+sub watch_new_disk ($scfg, $disk, $is_mapped) {
     my $daemon = daemon($scfg);
     my $volume = volume_of($disk);
     watch_copy($scfg, $disk, $daemon->device_path($volume)) or return;
@@ -674,6 +674,9 @@ sub watch_new_disk ($scfg, $disk) {
         # Otherwise the cleanup after QEMU's exit would fail, because this task has the device open.
         pin($daemon, $volume, $volume);
     }
+
+    # Until the configuration has the disk, a failed copy must reach Proxmox's own cleanup.
+    check_at_end_of_block($disk->{volid}) if $is_mapped && disks_used_by($disk->{vmid}, $disk);
     return check_at_end_of($scfg, $disk->{volid});
 }
 

@@ -20,14 +20,14 @@ use PVE::Storage::Custom::Repl::Daemon qw(fail);
 use PVE::Storage::Custom::Repl::Guests qw(lock_of unsafe_source_of);
 
 our @EXPORT_OK = qw(
-    check_at_end_of confirm_copy expect_rewrite forget_copy refuse_lost_rewrite sync_rewrite
-    watch_copy
+    check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy
+    refuse_lost_rewrite sync_rewrite watch_copy
 );
 
 # By process and disk, because a forked task inherits this. Each has its `disk` and its `path`, and
 # a task's open `device` or a request's `scfg`, which is undefined once that request has ended.
 my %copies;
-# By a storage's configuration. Perl deletes an entry when it frees that configuration.
+# By a storage's configuration or a signal's handler. Perl deletes an entry when it frees that.
 fieldhash my %final_checks;
 # By process and disk: the path of an existing disk to which a task may write. The task does not
 # keep it open, because it may run for hours after the disk's guest has stopped.
@@ -130,9 +130,21 @@ sub advice_for ($volid) {
 # After a hibernation, a running guest's clone, a live restore or a restore from a backup provider,
 # Proxmox need not call the plugin at all. But each of its functions has its own `$scfg`, so check
 # the disk when that is freed.
-sub check_at_end_of ($scfg, $volid) {
-    $final_checks{$scfg}{$volid} //= bless { volid => $volid }, __PACKAGE__;
+sub check_at_end_of ($reference, $volid) {
+    $final_checks{$reference}{$volid} //= bless { volid => $volid }, __PACKAGE__;
     return;
+}
+
+# A container's clone ends by writing to its mounted disks, and its `$scfg` outlives the task. But
+# the block around that has a `local` handler of SIGINT, so check the disk when that is freed.
+sub check_at_end_of_block ($volid) {
+    my $handler = $SIG{INT};
+    return if ref $handler ne 'CODE';
+
+    # Perl frees only a closure. With `local`, this one would not last for the caller's block.
+    my $closure = sub (@arguments) { $handler->(@arguments) };
+    $SIG{INT} = $closure;    ## no critic (RequireLocalizedPunctuationVars)
+    return check_at_end_of($closure, $volid);
 }
 
 # The disk stays watched, because the function that ends may only have prepared the copy.
