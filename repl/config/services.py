@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
+import json
 import os
 import re
 import shlex
@@ -128,10 +130,20 @@ def may_return(former: Sequence[ServiceSettings], new: Sequence[ServiceSettings]
 
 def own_place(services: Sequence[ServiceSettings]) -> str:
     """Return where programs find the list's own volume: a directory, "device", or "" if none do."""
-    if not split_at_own_volume(services)[1]:
+    return _place(services) if split_at_own_volume(services)[1] else ""
+
+
+def layout_digest(services: Sequence[ServiceSettings]) -> str:
+    """Return a digest of where a list puts its own volume and after which programs; or ""."""
+    if not (place := _place(services)):
         return ""
-    own = next(each for each in services if each.attaches_own_volume)
-    return own.words[0] if own.words else own.kind
+    without, _others = split_at_own_volume(services)
+    return hashlib.sha256(json.dumps([place, sorted(without)]).encode()).hexdigest()
+
+
+def _place(services: Sequence[ServiceSettings]) -> str:
+    own = (each for each in services if each.attaches_own_volume)
+    return next((each.words[0] if each.words else each.kind for each in own), "")
 
 
 def _have_same_other_mounts(

@@ -1,12 +1,17 @@
-"""A service on several volumes beside a node of release 0.5, which would leave a mount out."""
+"""Services beside a node of release 0.5, which knows no group and no lineup."""
 
 import pytest
 
 from tests.compat.test_rolling_upgrade import install
+from tests.e2e.services import test_outdated_mount
 from tests.support.attached import refusal
+from tests.support.daemon import wait_for
 from tests.support.listing import ctl, listed, wait_all_up
 from tests.support.nodes import Nodes
 from tests.support.released import RELEASE_0_5, released_tree
+from tests.support.services import wait_services
+
+blank = test_outdated_mount.blank
 
 
 @pytest.mark.slow
@@ -23,3 +28,28 @@ def test_neither_release_adds_a_volume_while_one_node_is_not_upgraded():
         assert refusal(alpha, "set", "data", entry)["code"] == "PEER_TOO_OLD"
         assert gamma.ctl("set", "data", entry).returncode == 2
         assert listed(alpha, "data")["settings"] == {}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_service_on_one_volume_moves_between_the_releases_after_each_change(blank):
+    new, old = blank.alpha, blank.beta
+    install(old, released_tree(RELEASE_0_5))
+    blank.create(blank.app)
+    first = f'{blank.app[:-1]} first"'
+    primary, secondary = new, old
+    for asked, entries in [
+        (new, [blank.mount, blank.app]),
+        (old, [first, blank.mount, blank.app]),
+        (old, [blank.mount, first, blank.app]),
+        (new, [blank.mount, blank.app]),
+    ]:
+        ctl(asked, "set", "r0", f"start=[{', '.join(entries)}]")
+        ctl(asked, "switch", "r0")
+        primary, secondary = secondary, primary
+        wait_services(primary, "running")
+    for leaving, other in [(new, old), (old, new)]:
+        wait_for(lambda other=other: ctl(other, "failover", "status", "r0"), 90)
+        leaving.stop()
+        wait_services(other, "running")
+        blank.nodes.start()

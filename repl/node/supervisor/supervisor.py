@@ -181,6 +181,7 @@ class Supervisor:
         inquiry = Inquiry(self._config.node.name, self, self.remote_nodes)
         participant = Participant(self.reloader, self._volumes, inquiry, host)
         copy = participant.copy
+        copy.before_change = partial(self._volumes.lineups.keep_lost, self._config.node.name)
         self.locate = participant.locate
         self._volumes.cluster = Cluster(copy.view, inquiry.answers, inquiry.run, copy.change)
         self._volumes.covering_store = CoveredVolumes(copy).store_of

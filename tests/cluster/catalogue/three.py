@@ -5,13 +5,14 @@ from __future__ import annotations
 import itertools
 from dataclasses import replace
 
-from repl.cluster.catalogue.model.entries import Catalogue, Creation, NodeEntry
+from repl.cluster.catalogue.model.entries import Catalogue, Creation, NodeEntry, VolumeEntry
 from repl.cluster.catalogue.model.reports import (
     FEATURE_LEVEL,
     ClusterView,
     NodeReport,
 )
 from repl.cluster.catalogue.requests import orders
+from repl.cluster.catalogue.requests.group_start import with_mounts_counter
 from tests.support.replica_reports import changed_report, report_with
 
 GIB = 1 << 30
@@ -45,7 +46,10 @@ class Cluster:
         return self.catalogue.named("db")
 
     def write(self, entry):
-        self.catalogue = self.catalogue.merged([replace(entry, counter=entry.counter + 1)])
+        new = replace(entry, counter=entry.counter + 1)
+        if isinstance(new, VolumeEntry):
+            new = with_mounts_counter(self.catalogue.volumes.get(new.id), new)
+        self.catalogue = self.catalogue.merged([new])
 
     def change_report(self, node, **fields):
         self.reports[node] = replace(self.reports[node], **fields)

@@ -176,6 +176,8 @@ class Deletion:
     was_unfilled: bool = False
     #: The other volumes that its services mounted. A kept replica may have an older `start` list.
     mounted: tuple[str, ...] = ()
+    #: The `layout_digest` of its services, for the same reason.
+    layout: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,6 +316,8 @@ class VolumeEntry:
     standby: Standby | None = None
     #: The entry's counter at the last change of `standby`.
     standby_counter: int = 0
+    #: The entry's counter since which its services have had their mounts, or 0 if that is unknown.
+    mounts_counter: int = 0
     #: Its last replica was added to a pair, and has not been in sync yet. Only for display.
     is_growing: bool = False
     #: One of its three replicas is to go. The primary chooses which.
@@ -506,6 +510,8 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         bool(entry.deletion and entry.deletion.was_unfilled),
         bool(entry.settings_from),
         bool(entry.deletion and entry.deletion.mounted),
+        bool(entry.deletion and entry.deletion.layout),
+        bool(entry.mounts_counter),
     ]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
     return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count

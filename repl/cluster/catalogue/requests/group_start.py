@@ -6,7 +6,7 @@ import enum
 import hashlib
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import VolumeEntry
@@ -14,7 +14,7 @@ from repl.cluster.catalogue.model.groups import Forks, forks_of, mounts_of, with
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests.answers import Answer, Answers
-from repl.config.services import ServiceSettings, own_place, split_at_own_volume
+from repl.config.services import ServiceSettings, layout_digest, own_place, split_at_own_volume
 from repl.messages.steps import Step, Steps
 
 
@@ -88,10 +88,35 @@ class Lineup:
     counter: int
     #: The `mounts_digest` of the other volumes that its `start` list mounts.
     mounts: str
-    #: The digest of a list that is known to be older, whatever the counter of its entry; or "".
-    outdated: str = ""
     #: The `own_digest` of its `start` list.
     own: str = ""
+    #: The `mounts_counter` of the leader's entry there.
+    mounts_counter: int = 0
+    #: A digest of the names of its programs.
+    programs: str = ""
+
+
+def lineup_of(
+    node: str, leader: VolumeEntry, mounts: Mapping[str, str], start: Sequence[ServiceSettings]
+) -> Lineup:
+    """Return the lineup of a node that has this entry, and the list `start` in effect."""
+    names = sorted(set().union(*split_at_own_volume(start)))
+    programs = _digest(names) if names else ""
+    digests = mounts_digest(leader, mounts), own_digest(start)
+    return Lineup(node, leader.counter, *digests, leader.mounts_counter, programs)
+
+
+def _listed(leader: VolumeEntry) -> Lineup:
+    """Return the lineup of the entry's own list."""
+    return lineup_of("", leader, mounts_of(leader), keys.parsed(leader).start)
+
+
+def _has_same_mounts(one: Lineup, other: Lineup) -> bool:
+    return (one.mounts, one.own) == (other.mounts, other.own)
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()
 
 
 def mounts_digest(leader: VolumeEntry, mounts: Mapping[str, str]) -> str:
@@ -99,15 +124,39 @@ def mounts_digest(leader: VolumeEntry, mounts: Mapping[str, str]) -> str:
     # A name can pass to another volume between two lists.
     ids = {each.name: each.id for each in leader.mounted}
     places = sorted((ids.get(name, 0), directory) for name, directory in mounts.items())
-    return hashlib.sha256(json.dumps(places).encode()).hexdigest()
+    return _digest(places)
 
 
 def own_digest(start: Sequence[ServiceSettings]) -> str:
     """Return a digest of how a list gives programs its own volume, or "" if it gives it to none."""
-    if not (place := own_place(start)):
-        return ""
-    without, _others = split_at_own_volume(start)
-    return hashlib.sha256(json.dumps([place, sorted(without)]).encode()).hexdigest()
+    return layout_digest(start) if own_place(start) else ""
+
+
+def with_mounts_counter(known: VolumeEntry | None, new: VolumeEntry) -> VolumeEntry:
+    """Return the entry that is to follow `known`, with the right `mounts_counter`."""
+    if known is None or not (keys.services_of(known) or known.mounts_counter):
+        return replace(new, mounts_counter=new.counter if keys.services_of(new) else 0)
+    is_same = (keys.services_of(known), known.mounted) == (keys.services_of(new), new.mounted)
+    if is_same or _has_same_mounts(_listed(known), _listed(new)):
+        # An older release drops the field.
+        return replace(new, mounts_counter=known.mounts_counter or known.counter)
+    return replace(new, mounts_counter=new.counter)
+
+
+def lost_lineup(old: VolumeEntry, new: VolumeEntry) -> Lineup | None:
+    """Return the lineup of an entry, if the one that outranks it has never had its mounts.
+
+    That happens if etcd has lost a change, and the outdated entry was then written often enough.
+    """
+    if new.is_deleted or not 0 < new.mounts_counter < old.mounts_counter:
+        return None
+    last = _listed(old)
+    return None if is_entry_current(new, last) else last
+
+
+def is_entry_current(leader: VolumeEntry, last: Lineup) -> bool:
+    """Return whether the entry's own list may follow the last primary's."""
+    return _may_follow(leader, _listed(leader), last)
 
 
 def judge_lineup(
@@ -121,28 +170,31 @@ def judge_lineup(
 
     A node without etcd still replicates, so it can get the data of a list that it has never seen.
     """
-    if _has_other_mounts(leader, mounts, last) and _has_own_mount(leader, start, last):
+    if _may_follow(leader, lineup_of(node, leader, mounts, start), last):
         return None
-    why = f"{node} has an outdated `start` list, whose mounts differ from those of {last.node}"
+    whose = f"of {last.node}" if last.node else "of a change that etcd has lost"
+    why = f"{node} has an outdated `start` list, whose mounts differ from those {whose}"
     words = f"let {node} reach etcd, and set the new list again if etcd has lost it"
     advice = Step(words, "replctl status", node=node)
     return Hindrance(leader.name, Cause.FOREIGN, why, advice)
 
 
-def _has_other_mounts(leader: VolumeEntry, mounts: Mapping[str, str], last: Lineup) -> bool:
-    digest = mounts_digest(leader, mounts)
-    # If etcd has lost the change, any later write raises the counter of the outdated list.
-    is_later = leader.counter >= last.counter and digest != last.outdated
-    return digest == last.mounts or (is_later and mounts_of(leader) == mounts)
-
-
-def _has_own_mount(leader: VolumeEntry, start: Sequence[ServiceSettings], last: Lineup) -> bool:
-    """Return whether no program of this list could miss what was written to the leader itself."""
-    digest = own_digest(start)
-    has_programs = any(split_at_own_volume(start))
-    if not has_programs or last.own in ("", digest):
+def _may_follow(leader: VolumeEntry, ours: Lineup, last: Lineup) -> bool:
+    """Return whether no program of our list could miss what it has written to a volume."""
+    is_later = leader.counter >= last.counter
+    if last.mounts_counter:
+        # If etcd has lost the change, any later write raises the counter of the outdated entry.
+        is_later = (leader.mounts_counter or leader.counter) >= last.mounts_counter
+    if is_later and _has_same_mounts(ours, _listed(leader)):
         return True
-    return leader.counter >= last.counter and own_digest(keys.parsed(leader).start) == digest
+    if ours.mounts != last.mounts:
+        return False
+    if not ours.programs:
+        return True
+    # A program may have run with other mounts in between, and have been taken out with them.
+    has_missed_mounts = bool(last.mounts_counter) and not is_later
+    is_program_doubtful = has_missed_mounts and ours.programs != last.programs
+    return last.own in ("", ours.own) and not is_program_doubtful
 
 
 def judge_mounted(

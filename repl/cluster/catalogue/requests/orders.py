@@ -29,6 +29,7 @@ from repl.cluster.catalogue.model.wastebasket import order_for
 from repl.cluster.catalogue.placement import clones, degraded, placement, rebuilding, replica_count
 from repl.cluster.catalogue.placement.placement import RandomId
 from repl.cluster.catalogue.requests import group_requests, leftovers
+from repl.config.services import layout_digest
 from repl.messages import pvc, units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.fences import advice_for_fence, describe_hold
@@ -446,10 +447,11 @@ def tombstone(volume: VolumeEntry, deletion: Deletion) -> VolumeEntry:
         purged = replace(volume.deletion or deletion, is_purged=True)
         return replace(volume, deletion=purged) if deletion.is_purged else volume
     mounted = tuple(groups.mounts_of(volume))
+    layout = layout_digest(keys.parsed(volume).start)
     return replace(
         volume,
         is_deleted=True,
-        deletion=replace(deletion, was_unfilled=volume.is_unfilled, mounted=mounted),
+        deletion=replace(deletion, was_unfilled=volume.is_unfilled, mounted=mounted, layout=layout),
         settings={},
         mounted=(),
         fork="",

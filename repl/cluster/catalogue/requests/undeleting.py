@@ -30,6 +30,7 @@ from repl.cluster.catalogue.placement.placement import RandomId
 from repl.cluster.catalogue.recovery import kept_copies
 from repl.cluster.catalogue.recovery.kept_copies import Inventories, KeptCopy, Obstacle
 from repl.cluster.catalogue.requests import orders
+from repl.config.services import layout_digest, split_at_own_volume
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.settings import inline_toml
@@ -562,12 +563,18 @@ def _mounted_by(services: Sequence[Any]) -> list[str]:
 
 
 def _missed_mounts(old: VolumeEntry | None, services: Sequence[Any]) -> list[str]:
-    """Return the volumes that were mounted until the deletion, and that a kept list lacks.
+    """Return which of the mounts from before the deletion a kept list lacks.
 
     A node without etcd still replicates, so its copy can have newer data than settings.
     """
-    mounted = old.deletion.mounted if old and old.deletion else ()
-    return [name for name in mounted if name not in _mounted_by(services)]
+    if old is None or old.deletion is None:
+        return []
+    missed = [name for name in old.deletion.mounted if name not in _mounted_by(services)]
+    start = keys.parsed(keys.with_services(old, services)).start
+    has_programs = any(split_at_own_volume(start))
+    if has_programs and old.deletion.layout not in ("", layout_digest(start)):
+        missed.append("the last change of the volume's own mount")
+    return missed
 
 
 def _why_off(view: ClusterView, volume: VolumeEntry) -> str:

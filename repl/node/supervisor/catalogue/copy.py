@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 from repl.cluster.catalogue.model import encoding, forgetting
 from repl.cluster.catalogue.model.entries import Catalogue, Horizon, NodeEntry, VolumeEntry, newer
 from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView, NodeReport
+from repl.cluster.catalogue.requests.group_start import with_mounts_counter
 from repl.cluster.etcd.catalogue import WRITES_MAX, EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
@@ -50,6 +51,8 @@ class Copy:
         self._node = node
         self.catalogue = catalogue
         self._on_change = on_change
+        #: Is given the catalogue and its successor, before anything can act on that.
+        self.before_change: Callable[[Catalogue, Catalogue], None] = lambda _old, _new: None
         self._etcd: EtcdCatalogue | None = None
         self._turn = asyncio.Lock()
         self.own_report = NodeReport()
@@ -143,6 +146,7 @@ class Copy:
 
     def _take(self, catalogue: Catalogue) -> None:
         if catalogue is not self.catalogue:
+            self.before_change(self.catalogue, catalogue)
             self.catalogue, self._compared = catalogue, None
             self._on_change()
 
@@ -167,6 +171,11 @@ class Copy:
             return entry
         return forgetting.admitted(self.catalogue, entry, int(time.time()))
 
+    def _stamped(self, entry: _Entry) -> _Entry:
+        if type(entry) is not VolumeEntry:
+            return entry
+        return with_mounts_counter(self.catalogue.volumes.get(entry.id), entry)
+
     async def _write(self, entry: _Entry) -> _Entry | None:
         known = self.etcd.entries.get(entry.key)
         if known == entry:
@@ -174,7 +183,7 @@ class Copy:
         if why := self.etcd.unreadable.get(entry.key):
             raise EtcdError(f"this node cannot read the entry of {entry.name}: {why}")
         counter = max(entry.counter, known.counter if known else 0) + 1
-        new = replace(entry, counter=counter, nonce=random_id())
+        new = self._stamped(replace(entry, counter=counter, nonce=random_id()))
         assert not isinstance(known, type(new)) or newer(known, new) is new, "an entry goes back"
         if not isinstance(new, Horizon):
             require_fitting(new)

@@ -143,13 +143,11 @@ class Group:
         """Return what this node tells the other replicas, if it is a primary of the catalogue."""
         if not self._entry_id() or self._worker.last_volume()["role"] != "primary":
             return None
-        if self.outdated_list() and (last := self._lineups.get(self._key)):
+        self.outdated_list()  # drops a lineup that this node has caught up with
+        if last := self._lineups.get(self._key):
             # It starts nothing, and neither may a new replica that has got the same list.
             return _told(last)
-        leader = self._leader()
-        mounts = group_start.mounts_digest(leader, self.mounts)
-        own = group_start.own_digest(self.start)
-        return _told(Lineup(self._node, leader.counter, mounts, own=own))
+        return _told(group_start.lineup_of(self._node, self._leader(), self.mounts, self.start))
 
     def hear(self, lineup: Lineup) -> None:
         """Keep what the primary has told, until this node has caught up with it."""
@@ -164,8 +162,9 @@ class Group:
     def _review(self, last: Lineup) -> Hindrance | None:
         leader = self._leader()
         found = group_start.judge_lineup(self._node, leader, self.mounts, self.start, last)
-        own = group_start.mounts_digest(leader, self.mounts)
-        self._lineups.put(self._key, replace(last, outdated=own) if found else None)
+        # An outdated entry can arrive while the list of the lost one is still in effect.
+        has_caught_up = not found and group_start.is_entry_current(leader, last)
+        self._lineups.put(self._key, None if has_caught_up else last)
         return found
 
     @property

@@ -1,6 +1,7 @@
 """The lineups that this node's lists lag behind, kept in `STATE_DIR/lineups.json`.
 
-An entry exists only from a primary's report until this node has caught up with it.
+An entry exists only from a primary's report, or from the loss of a change, until
+this node has caught up with it.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ import shlex
 from pathlib import Path
 from typing import Final
 
-from repl.cluster.catalogue.requests.group_start import Lineup
+from repl.cluster.catalogue.model.entries import Catalogue
+from repl.cluster.catalogue.requests.group_start import Lineup, lost_lineup
 from repl.messages.errors import ReplError
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.stored_table import StoredTable
@@ -22,6 +24,13 @@ class Lineups(StoredTable[Lineup]):
 
     def __init__(self) -> None:
         super().__init__("leaders", Lineup, part="services")
+
+    def keep_lost(self, node: str, before: Catalogue, after: Catalogue) -> None:
+        """Keep the lineup of each of the node's volumes that an outdated entry has replaced."""
+        for entry_id, old in before.volumes.items():
+            new = after.volumes.get(entry_id, old)
+            if new is not old and node in new.nodes and (last := lost_lineup(old, new)):
+                self.put(f"{entry_id:016x}", last)
 
     async def load(self, state_dir: str) -> None:
         """Read the file. Raises ReplError, because without it an outdated list could start."""

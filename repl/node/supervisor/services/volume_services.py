@@ -429,10 +429,11 @@ class VolumeServices:
             case {
                 "counter": int(counter),
                 "mounts": str(mounts),
-                "outdated": str(outdated),
                 "own": str(own),
+                "mounts_counter": int(since),
+                "programs": str(programs),
             }:
-                self.group.hear(Lineup(self._peer, counter, mounts, outdated, own))
+                self.group.hear(Lineup(self._peer, counter, mounts, own, since, programs))
 
     def _on_report(self, fields: Message) -> None:
         self._theirs = reports.read_report(fields)

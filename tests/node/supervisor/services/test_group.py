@@ -141,7 +141,8 @@ async def test_no_fork_is_accepted_while_a_volume_cannot_be_marked(scene):
 def outdated(scene):
     """Return a group that has missed a change, which etcd has then lost and overtaken."""
     opened = scene.open()
-    opened.hear(Lineup("b", scene.catalogue.volume.counter + 1, "the digest of other mounts"))
+    counter = scene.catalogue.volume.counter + 1
+    opened.hear(Lineup("b", counter, "the digest of other mounts", mounts_counter=counter))
     scene.catalogue.write(replace(scene.catalogue.volume, size_bytes=2 * test_groups.GIB))
     return opened
 

@@ -1,0 +1,168 @@
+"""A service on one volume, whose secondary misses that the program has got the volume's mount."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.daemon import PORTS, wait_for
+from tests.support.immutable import make_removable
+from tests.support.listing import code_of, ctl, error_of, kept_by, listed, wait_all_up, wait_healthy
+from tests.support.nodes import ClusterNode, Nodes
+from tests.support.pair import is_in_sync
+from tests.support.services import wait_services
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+DEADLINE_S = 90
+PROGRAM = """#!/bin/sh
+test "$1" = start || exit 0
+if mountpoint -q {folder}/db; then echo volume; else echo bare; fi >> {folder}/starts
+"""
+
+
+class Scene:
+    """Two nodes with `r0`. Each daemon has its own mounts."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self.nodes = nodes
+        self.alpha, self.beta = nodes.all[:2]
+        self.mount = f'"mount:{nodes.folder}/db"'
+        self.app = f'"command:{nodes.folder}/commands/app"'
+        program = nodes.folder / "commands/app"
+        program.parent.mkdir()
+        program.write_text(PROGRAM.format(folder=nodes.folder))
+        program.chmod(0o755)
+        (nodes.folder / "db").mkdir()
+        for node in nodes:
+            node.cluster, node.hides_mounts = (f'commands = "{program.parent}"',), True
+            node.write_config()
+
+    def create(self, *entries: str) -> None:
+        self.nodes.start()
+        wait_all_up(self.nodes.all)
+        ctl(self.alpha, "create", "r0", "32MiB", "--mkfs", "ext4", "--nodes", "alpha,beta")
+        ctl(self.alpha, "switch", "r0", "--to", "alpha")
+        ctl(self.alpha, "set", "r0", f"start=[{', '.join(entries)}]")
+        wait_healthy(self.alpha, "r0")
+
+    def change(self, *entries: str) -> None:
+        """Have alpha run another list, whether or not beta learns of it."""
+        self.alpha.ctl("set", "r0", f"start=[{', '.join(entries)}]")
+
+        def runs() -> bool:
+            names = [f'"{e["service"]}"' for e in self.alpha.volume()["services"]["entries"]]
+            return names == list(entries)
+
+        wait_for(runs, DEADLINE_S)
+        wait_services(self.alpha, "running")
+
+    def restart(self, node: ClusterNode, *, has_etcd: bool) -> None:
+        if node.process is not None:
+            node.stop()
+        engine, endpoints, lease = self.nodes.voters.options(1)
+        closed = "endpoints = " + str([f"http://127.0.0.1:{PORTS.take()}" for _ in range(3)])
+        node.failover = (engine, endpoints if has_etcd else closed, lease)
+        node.write_config()
+        self.nodes.start(node)
+
+    def take_starts(self) -> list[str]:
+        """Return what the program has found at each start since the last call."""
+        (file := self.nodes.folder / "starts").touch()
+        found = file.read_text().split()
+        file.write_text("")
+        return found
+
+
+@pytest.fixture
+def blank() -> Iterator[Scene]:
+    if os.geteuid():
+        pytest.skip("mounting needs root")
+    with Nodes.make(2, lease_s=1) as nodes:
+        try:
+            yield Scene(nodes)
+        finally:
+            for node in nodes:
+                if node.process is not None:
+                    node.stop()
+            make_removable(nodes.folder / "db")
+
+
+@pytest.fixture
+def missed(blank: Scene) -> Scene:
+    blank.create(blank.app)
+    blank.restart(blank.beta, has_etcd=False)
+    blank.change(blank.mount, blank.app)
+    wait_for((blank.beta.state_dir / "lineups.json").exists, DEADLINE_S)
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+    assert blank.take_starts()[-1] == "volume"
+    return blank
+
+
+def outcome_on(node: ClusterNode) -> str:
+    """Return whether the services of a new primary end up "running" or "waiting"."""
+
+    def settled() -> str:
+        state = node.volume()["services"]["state"]
+        return state if state in ("running", "waiting") else ""
+
+    return wait_for(settled, DEADLINE_S)
+
+
+def lose_and_overtake(scene: Scene) -> None:
+    """Let etcd lose the change while alpha is down, and write the entry several times."""
+    scene.alpha.stop()
+    scene.nodes.voters.wipe()
+    scene.restart(scene.beta, has_etcd=True)
+    wait_for(lambda: listed(scene.beta, "r0"), DEADLINE_S)
+    for limit in range(1000, 1004):
+        assert code_of(scene.beta, "set", "r0", f"iops_limit={limit}") == "NODE_LAGS"
+
+
+def follow_the_advice(scene: Scene, primary: ClusterNode) -> None:
+    primary.ctl("set", "r0", f"start=[{scene.mount}, {scene.app}]")
+    wait_services(primary, "running")
+    assert scene.take_starts() == ["volume"]
+
+
+def test_a_rebuilt_etcd_does_not_make_the_outdated_list_current(missed):
+    lose_and_overtake(missed)
+    wait_for(lambda: ctl(missed.beta, "promote", "r0", "--peer-dead", "alpha"), DEADLINE_S)
+    assert outcome_on(missed.beta) == "waiting"
+    follow_the_advice(missed, missed.beta)
+
+
+def test_the_former_primary_does_not_go_back_to_the_outdated_list(missed):
+    lose_and_overtake(missed)
+    missed.nodes.start()
+    wait_for(lambda: len(missed.alpha.volume()["services"]["entries"]) == 1, DEADLINE_S)
+    primary = wait_for(lambda: [e for e in missed.nodes if e.volume()["serving"]], DEADLINE_S)[0]
+    assert outcome_on(primary) == "waiting"
+    assert "bare" not in missed.take_starts()
+    follow_the_advice(missed, primary)
+
+
+def test_a_list_without_the_program_does_not_end_the_wait(missed):
+    missed.change(missed.mount)
+    assert "outdated `start` list" in error_of(missed.alpha, "switch", "r0")["why"]
+
+
+def test_an_undelete_does_not_enable_the_outdated_list(missed):
+    missed.alpha.ctl("delete", "r0", "--confirm", "r0")
+    missed.alpha.wipe()
+    missed.restart(missed.beta, has_etcd=True)
+    missed.nodes.start()
+    wait_for(lambda: any(each["node"] == "beta" for each in kept_by(missed.beta)), DEADLINE_S)
+    wait_all_up(missed.nodes.all)
+    ctl(missed.beta, "undelete", "r0")
+    assert "start" not in listed(missed.beta, "r0")["settings"]
+
+
+def test_a_switch_without_etcd_is_not_refused_for_a_missed_program(blank):
+    blank.create(blank.mount, blank.app)
+    blank.restart(blank.beta, has_etcd=False)
+    blank.change(blank.mount, blank.app, f'{blank.app[:-1]} second"')
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+    ctl(blank.alpha, "switch", "r0")
+    assert outcome_on(blank.beta) == "running"
