@@ -25,6 +25,8 @@ MOUNT_TIMEOUT_S: Final = 600.0
 STOP_TIMEOUT_S: Final = 60.0
 MONITOR_TIMEOUT_S: Final = 10.0
 FORMS: Final = '"mount:DIR", "device", "unit:NAME", "ip:ADDRESS/PREFIX" or "command:PROGRAM"'
+#: Stands for the `layout_digest` of a list that was emptied. No other list has it.
+EMPTIED_LAYOUT: Final = "emptied"
 
 _TABLE_KEYS: Final = ("service", "start_timeout_s", "stop_timeout_s", "options")
 _MONITOR_KEYS: Final = ("monitor", "monitor_timeout_s")

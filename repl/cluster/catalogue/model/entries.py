@@ -176,7 +176,7 @@ class Deletion:
     was_unfilled: bool = False
     #: The other volumes that its services mounted. A kept replica may have an older `start` list.
     mounted: tuple[str, ...] = ()
-    #: The `layout_digest` of its services, for the same reason.
+    #: The `layout_digest` of its services or `EMPTIED_LAYOUT`, for the same reason.
     layout: str = ""
 
 
