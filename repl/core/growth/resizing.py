@@ -191,9 +191,6 @@ class Resizing:
             volume.emit("REPLICA_RESIZED", size_bytes=size_bytes, before_bytes=before_bytes)
             then(granted())
 
-        coverage = volume.coverage
-        if coverage.is_on and block_shift_for(size_bytes) > coverage.uncovered.block_shift:
-            # A listed block may come to share its bit with a block that has no digest.
-            coverage.condemn_listed([(0, coverage.uncovered.size_bytes)])
+        volume.coverage.condemn_before_resize(block_shift_for(size_bytes))
         volume.change_record(volume.record.resize(size_bytes))
         volume.commits.request(stored)

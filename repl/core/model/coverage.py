@@ -130,6 +130,8 @@ class Coverage:
         self.guards = Guards(uncovered, guarded)
         self.condemned = Condemned(condemned)
         #: What the results list as damaged on this replica.
+        self.listed: Differences = ()
+        #: The same, without the blocks that have been replaced since.
         self.damaged: Differences = ()
         #: What they list as damaged on every replica.
         self.lost: Differences = ()
@@ -208,6 +210,15 @@ class Coverage:
         self.condemned.add([part for span in damaged for part in self._beyond_doubt(*span)])
         return self.condemned.ranges != before
 
+    def condemn_before_resize(self, block_shift: int) -> None:
+        """Condemn the listed damage that may come to share its bit with an uncovered block."""
+        if not self.is_on:
+            return
+        end = self.uncovered.size_bytes
+        # Bits that keep their size join only the last blocks with the new space.
+        start = 0 if block_shift > self.uncovered.block_shift else end - end % (1 << block_shift)
+        self.condemn_listed([(start, end - start)])
+
     def condemn_voided(self, intact: Bitmap) -> None:
         """Condemn the listed damage that only a damaged page of the metadata has uncovered."""
         listed = self._beyond_doubt(0, intact.size_bytes)
@@ -227,6 +238,13 @@ class Coverage:
         """Record a durable heal or repair. The results tell of it only later."""
         self.release_condemned(offset, length)
         self.damaged = revise(self.damaged, offset, offset + length, [], 0)
+
+    def on_contradicted(self, offset: int, length: int) -> None:
+        """Record that a range differs from its digests. A disk may have dropped its heal."""
+        spans = spans_within(self.listed, offset, length)
+        lacking = [span for span in spans if spans_within(self.damaged, *span) != [span]]
+        if lacking:
+            self.damaged = union(self.damaged, _as_ranges(lacking))
 
     def with_condemned(self, offset: int, length: int, different: bytes) -> bytes:
         """Add the condemned blocks to the bits of a resync's comparison. A copy releases them."""
@@ -346,7 +364,7 @@ class Coverage:
             return condemned
         damaged = self.uncondemned_damage(offset, length)
         spans = [part for span in damaged for part in self._beyond_doubt(*span)]
-        return union(condemned, tuple([Difference(at, at + size, size) for at, size in spans]))
+        return union(condemned, _as_ranges(spans))
 
     def cover_to_keep(self, extent: int) -> Cover:
         """Describe the digests that an extent's table must keep when it is written again.
@@ -549,6 +567,10 @@ class Coverage:
 def extents_of(offset: int, length: int) -> range:
     """Return the numbers of the extents that a range touches."""
     return range(offset >> EXTENT_SHIFT, (offset + length - 1 >> EXTENT_SHIFT) + 1)
+
+
+def _as_ranges(spans: list[Span]) -> Differences:
+    return tuple([Difference(at, at + size, size) for at, size in spans])
 
 
 def _all_blocks(length: int) -> int:

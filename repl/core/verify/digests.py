@@ -35,6 +35,7 @@ from repl.core.model.verify_jobs import DigestEntry, DigestOffer, VerifyResult
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import requests
 from repl.core.verify.hot_extents import HotExtents
+from repl.core.verify.proof import matching
 from repl.core.verify.requests import Then, VerifyRequest, VerifyStep
 from repl.core.wire import DIGEST_BYTES
 
@@ -310,6 +311,10 @@ class Digests:
             return
         if request.step is VerifyStep.EXAMINE:
             self._coverage.release(watch)
+            if self._coverage.listed:
+                contradicted = found.valid & untouched & ~matching(result, found.digests)
+                for span in spans_of(offset, length, contradicted):
+                    self._coverage.on_contradicted(*span)
             stored = requests.pack_stored(found.digests, found.valid & untouched, condemned)
             then(VerifyResult(result.data, result.hole_end, stored))
             return

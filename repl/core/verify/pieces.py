@@ -29,6 +29,7 @@ from repl.core.verify.requests import (
     VerifyStep,
     can_condemn,
     condemned_in,
+    digested_in,
     span_bytes,
 )
 
@@ -167,13 +168,23 @@ class Check:
         after = (before & (damaged | unreadable) | wrong & damaged) & ~accepted
         return None if after == before else self._request(VerifyStep.CONDEMN, after)
 
-    def _unprotected(self, answer: VerifyResult, good_elsewhere: int, *, was_healed: bool) -> int:
-        """Return the blocks whose damage this check leaves on a replica that keeps no digests.
+    def _unprotected(
+        self, answer: VerifyResult, *, good: int, undoubted: int, was_healed: bool
+    ) -> int:
+        """Return the blocks whose damage this check leaves on a replica that lacks their digests.
 
-        Without its peers, that replica could not tell them from data.
+        Without its peers, that replica could not tell them from data. It may never store a digest.
+
+        good: the blocks that another replica can supply.
+        undoubted: `beyond_doubt` of the comparison.
         """
-        will_be_written = self._aim.source_id or (self._aim.heals and not was_healed)
-        return 0 if answer.stored or will_be_written else good_elsewhere
+        aim = self._aim
+        if aim.source_id:
+            return 0
+        # A read's mismatch proves no damage while the good copy may be away.
+        proven = undoubted if aim.on_concluded is None else good
+        will_be_healed = good if aim.heals and not was_healed else 0
+        return proven & ~will_be_healed & ~digested_in(answer)
 
     def _may_copy(self, step: VerifyStep) -> bool:
         return step is VerifyStep.HEAL or self._aim.on_concluded is None
@@ -316,9 +327,12 @@ class _Check(Check):
         if is_pair:
             sides.append((there, proof.damaged_there, proof.unreadable_there, True))
         for answer, damaged, unreadable, is_remote in sides:
-            good = proof.good_here | proof.good_there if is_pair else 0
-            was_healed = (VerifyStep.HEAL, is_remote) in self._tried
-            wrong = lost | self._unprotected(answer, good, was_healed=was_healed)
+            wrong = lost | self._unprotected(
+                answer,
+                good=proof.good_here | proof.good_there,
+                undoubted=self._beyond_doubt,
+                was_healed=(VerifyStep.HEAL, is_remote) in self._tried,
+            )
             request = self._sentence(
                 answer, damaged=damaged, unreadable=unreadable, wrong=wrong, accepted=accepted
             )

@@ -155,6 +155,12 @@ def stored_of(result: VerifyResult, block: int) -> bytes:
     return packed[1:] if packed and packed[0] & _HAS_DIGEST else b""
 
 
+def digested_in(result: VerifyResult) -> int:
+    """Return the blocks that have a stored digest in the answer to `VerifyStep.EXAMINE`."""
+    flags = result.stored[:: 1 + STORED_BYTES]
+    return sum(1 << block for block, each in enumerate(flags) if each & _HAS_DIGEST)
+
+
 def condemned_in(result: VerifyResult) -> int:
     """Return the condemned blocks in the answer to `VerifyStep.EXAMINE`."""
     flags = result.stored[:: 1 + STORED_BYTES]

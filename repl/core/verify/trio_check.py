@@ -80,17 +80,23 @@ class TrioCheck(Check):
 
     def _condemn(self, proof: TrioProof) -> None:
         """Keep the condemnation rule."""
-        lost = beyond_doubt(proof.answers, proof.unequal)
+        undoubted = beyond_doubt(proof.answers, proof.unequal)
+        lost = undoubted
         for place in PLACES:
             lost &= proof.unusable(place)
         accepted = 0 if self._kept is None else proof.damaged[HERE] & ~proof.unequal
         for place, answer in enumerate(proof.answers):
-            was_healed = bool(self._tried[VerifyStep.HEAL, place])
+            unprotected = self._unprotected(
+                answer,
+                good=proof.good_anywhere,
+                undoubted=undoubted,
+                was_healed=bool(self._tried[VerifyStep.HEAL, place]),
+            )
             request = self._sentence(
                 answer,
                 damaged=proof.damaged[place],
                 unreadable=proof.unreadable[place],
-                wrong=lost | self._unprotected(answer, proof.good_anywhere, was_healed=was_healed),
+                wrong=lost | unprotected,
                 accepted=accepted,
             )
             if request is not None and not self.is_over:

@@ -342,6 +342,8 @@ class Verification(Feature):
                 keep_listed(self._volume)
             volume, is_source = self._volume, decision.action is Action.FULL_SOURCE
             if not is_source:
+                # The list and the digests go, and the snapshots must not save damage as data.
+                volume.coverage.condemn_listed([(0, volume.size_bytes)])
                 # The source names what it leaves out. The snapshots have yet to save the blocks.
                 volume.coverage.release_for_change(0, volume.size_bytes)
             if not is_source and not volume.record.has_known_content:
@@ -631,6 +633,7 @@ class Verification(Feature):
     def _note_own_damage(self) -> None:
         """No merge of the results takes a condemned block off this replica's damage."""
         listed = self.results.damage_of(self._volume.record.node_id).ranges
+        self._volume.coverage.listed = listed
         self._volume.coverage.damaged = listed
         self._volume.coverage.lost = self.results.lost
         self.state.damaged = union(listed, self._volume.coverage.condemned.ranges)

@@ -79,6 +79,11 @@ def test_a_replica_keeps_its_condemned_blocks_as_a_new_volume() -> None:
     assert retirement.as_new_volume(record, 2, 3, 0).condemned == record.condemned
 
 
+def test_a_replica_keeps_its_guarded_ranges_as_a_new_volume() -> None:
+    record = replace(VolumeRecord(1, SIZE_BYTES), guarded=(0, BLOCK_BYTES))
+    assert retirement.as_new_volume(record, 2, 3, 0).guarded == record.guarded
+
+
 def under_a_snapshot() -> Coverage:
     """Return the coverage of a replica that has no digest, and whose first block is condemned."""
     maps = Bitmaps.empty(SIZE_BYTES, ())

@@ -13,12 +13,14 @@ from repl.disk.replica.metadata.format import TABLED_ID, UNCOVERED_ID, Layout
 from tests.e2e.disks.test_lost_blocks import AT, BLOCK, WITH_DIGESTS, WITHOUT_DIGESTS, block_on
 from tests.e2e.snapshots import steps
 from tests.e2e.verify.test_damage import (
+    assert_unreadable,
     block_at,
     block_of,
     named,
     start_covered,
     switch,
     wait_covered,
+    write,
 )
 from tests.e2e.verify.test_verify import damage, verify
 from tests.support.daemon import MIB, Node, VolumeSpec, process_group_members, wait_for
@@ -227,10 +229,8 @@ def test_a_torn_page_of_another_bitmap_does_not_condemn_overwritten_damage() -> 
         assert block_on(pair.alpha) == NEW
 
 
-def list_damage_on_a_primary_without_digests(pair: Pair) -> bytes:
+def list_damage_by_the_digest_of_alpha(pair: Pair) -> bytes:
     """Have alpha's digest prove beta's damage, and promote beta. Return the right block."""
-    pair.beta.volumes = (WITHOUT_DIGESTS,)
-    pair.beta.write_config()
     pair.start_in_sync(primary=pair.alpha)
     written = steps.write(pair.alpha, (0, MIB))[AT : AT + BLOCK]
     verify(pair.alpha)
@@ -239,6 +239,12 @@ def list_damage_on_a_primary_without_digests(pair: Pair) -> bytes:
     assert named(pair.alpha) == {AT: "beta"}
     switch(pair, pair.beta)
     return written
+
+
+def list_damage_on_a_primary_without_digests(pair: Pair) -> bytes:
+    pair.beta.volumes = (WITHOUT_DIGESTS,)
+    pair.beta.write_config()
+    return list_damage_by_the_digest_of_alpha(pair)
 
 
 def test_a_node_without_digests_does_not_serve_its_listed_damage() -> None:
@@ -255,3 +261,54 @@ def test_a_node_without_digests_heals_its_listed_damage_before_a_partial_write()
             handle.pwrite(NEW[:512], AT + BLOCK - 512)
         pair.alpha.stop()
         assert block_on(pair.beta) == written[:-512] + NEW[:512]
+
+
+def keep_from_storing_digests(node: Node) -> None:
+    """Put a directory in the place of the digest file. A full `state_dir` has the same effect."""
+    (node.state_dir / "digests/r0").mkdir(parents=True)
+
+
+def list_damage_on_a_primary_that_cannot_store_digests(pair: Pair) -> bytes:
+    keep_from_storing_digests(pair.beta)
+    return list_damage_by_the_digest_of_alpha(pair)
+
+
+def test_a_node_that_cannot_store_digests_does_not_serve_its_listed_damage() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        list_damage_on_a_primary_that_cannot_store_digests(pair)
+        pair.alpha.stop()
+        assert block_on(pair.beta) is None
+
+
+def test_a_node_that_cannot_store_digests_does_not_save_its_listed_damage_as_data() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        written = list_damage_on_a_primary_that_cannot_store_digests(pair)
+        steps.create(pair.beta, "before")
+        write(pair.beta, AT, NEW)
+        assert block_on(pair.beta, "r0@before") in (None, written)
+
+
+def test_listed_damage_outlives_a_grow_that_joins_its_bit_with_the_new_space() -> None:
+    last = 1 << 40
+    with Pair.make((VolumeSpec("r0", last + BLOCK),)) as pair:
+        pair.start_in_sync(primary=pair.alpha)
+        write(pair.alpha, last, NEW)
+        verify(pair.alpha)
+        wait_covered(*pair.nodes)
+        damage(pair.alpha, last)
+        verify(pair.alpha, "--alone", exit_status=10)
+        pair.alpha.ctl_ok("resize", "r0", "2T")
+        pair.beta.stop()
+        assert_unreadable(pair.alpha, last)
+
+
+def test_a_full_resync_does_not_save_the_listed_damage_of_its_target_as_data() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        steps.create(pair.alpha, "before")
+        damage(pair.beta, AT)
+        verify(pair.alpha, exit_status=10)
+        pair.beta.ctl_ok("resync", "r0", "--full", "--from", "alpha", "--confirm", "r0")
+        wait_for(lambda: pair.beta.events("FULL_RESYNC_COMPARED"), what="the resync ends")
+        pair.alpha.kill()
+        assert block_on(pair.beta, "r0@before") in (None, block_at(AT))

@@ -1,5 +1,6 @@
 """A lost block stays unreadable without its digest, and until it is overwritten, but no longer."""
 
+import contextlib
 import itertools
 import random
 from dataclasses import replace
@@ -378,3 +379,47 @@ def test_a_follower_without_digests_keeps_the_damage_that_the_others_have_proven
         three.rot(three.c)
         three.verify()
         assert three.c.core.coverage.condemned.within(damage_cases.AT, 1)
+
+
+def dropping_heals(node: Node) -> contextlib.AbstractContextManager[object]:
+    """Have a node's disk report the success of each heal, and write nothing."""
+    return mock.patch.object(work_of(node).jobs, "_write")
+
+
+def test_a_partial_write_does_not_hide_damage_whose_heal_the_disk_has_dropped() -> None:
+    with paired() as pair:
+        list_damage_of_the_secondary(pair)
+        with dropping_heals(pair.secondary):
+            (op,) = seeds.ask(pair.scenario, [PART], 30.0)
+        pair.until(lambda: op.acked and pair.world.established())
+        assert not disk_of(pair.secondary).in_range(AT, BLOCK_BYTES)
+
+
+def test_a_block_without_a_digest_stays_unreadable_if_the_disk_drops_its_heal() -> None:
+    with paired() as pair:
+        verification = pair.primary.core.verification
+        list_damage(pair)
+        work_of(pair.primary).has_room = False
+        pair.checker.on_file_fault(pair.primary)
+        pair.primary.turn(verification.on_digest_file_lost)
+        # The block is released until it has been compared again.
+        released = mock.patch.object(pair.checker, "_may_release", return_value=True)
+        with dropping_heals(pair.primary), released:
+            pair.primary.turn(lambda: verification.urgent.heal(LOST, lambda _lost: None))
+            pair.scenario.run(1.0)
+        pair.lose_secondary()
+        assert pair.fetch().lost == LOST
+
+
+def test_a_replica_without_digests_keeps_damage_that_only_an_absent_one_can_heal() -> None:
+    with damage_cases.with_digests() as three:
+        work_of(three.b).mode = OFF
+        three.b.stop()
+        three.until(lambda: not three.b.running)
+        three.b.start()
+        three.until(lambda: three.world.trio.is_in_sync, 60.0)
+        three.lose_follower()
+        three.checker.plant(three.a, damage_cases.AT, 1)
+        three.checker.plant(three.b, damage_cases.AT, 2)
+        three.verify()
+        assert three.b.core.coverage.condemned.within(damage_cases.AT, 1)
