@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -144,13 +144,25 @@ def image(session: Session, volume: str, file: str, number: int | None, partial:
     with _explained(volume, f"Cannot write {file}."), interruptible():
         write_image(version, Path(file), show)
         ranges = list(version.readable_ranges())
-    listed = [{"offset": start, "length": end - start} for start, end in ranges]
-    session.object({"file": file, "version": chosen, "ranges": listed})
+    damaged = _listed(version.damaged)
+    session.object({"file": file, "version": chosen, "ranges": _listed(ranges), "damaged": damaged})
     if version.is_whole:
         session.say(f"{file} is the whole undo version {chosen['number']} of {volume}.")
     else:
         session.say(f"Only these ranges of {file} (offset, length) are from the discarded version:")
         session.data("\n".join(f"{start} {end - start}" for start, end in ranges))
+    _warn_of_damage(session, version)
+
+
+def _listed(ranges: Iterable[tuple[int, int]]) -> list[dict[str, int]]:
+    return [{"offset": start, "length": end - start} for start, end in ranges]
+
+
+def _warn_of_damage(session: Session, version: Version) -> None:
+    if version.damaged:
+        session.say("Warning: these ranges (offset, length) have DAMAGED blocks in this version:")
+    for start, end in version.damaged:
+        session.say(f"{start} {end - start}")
 
 
 @undo.command()
@@ -173,8 +185,9 @@ def export(session: Session, volume: str, path: str, number: int | None, partial
     uri = f"nbd+unix:///{volume}?socket={quote(os.path.abspath(path))}"
 
     def announce() -> None:
-        session.object({"uri": uri, "version": chosen})
+        session.object({"uri": uri, "version": chosen, "damaged": _listed(version.damaged)})
         session.data(uri)
+        _warn_of_damage(session, version)
         session.say(f"Serving undo version {chosen['number']} of {volume}. Ctrl-C ends it.")
 
     with _explained(volume, f"Cannot serve the discarded version of {volume}."):

@@ -18,6 +18,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from repl.core.model.differences import Differences
 from repl.core.model.failover import FailoverMessage
 from repl.core.model.fitness import Probe
 from repl.core.model.growth import GrowthJob
@@ -162,6 +163,7 @@ class Outbox:
         "forget",
         "growth",
         "keep",
+        "kept_damage",
         "messages",
         "notes",
         "probe",
@@ -187,6 +189,8 @@ class Outbox:
         self.snapshots: list[SnapshotJob] | None = None
         #: Keep the replica's content as an undo version, before this and any later commit.
         self.keep: UndoCause | None = None
+        #: The known damage of that content.
+        self.kept_damage: Differences = ()
         self.commit: Commit | None = None
         self.send: dict[str, list[SendJob]] = {}
         #: Replies go out before any disk work, which could block or fail.

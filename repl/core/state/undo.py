@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from repl.core.model.differences import union
 from repl.core.model.undo import Room, UndoCause
 from repl.core.state.volume_state import VolumeState
 
@@ -15,7 +16,7 @@ def keep_version(volume: VolumeState, cause: UndoCause) -> None:
     that the interrupted resync began with.
     """
     if not volume.record.inconsistent:
-        volume.outbox.keep = cause
+        _keep(volume, cause)
 
 
 def keep_listed(volume: VolumeState) -> None:
@@ -25,7 +26,12 @@ def keep_listed(volume: VolumeState) -> None:
     and a new one would make it partial.
     """
     if not (volume.undo_room is not None and volume.undo_room.has_whole):
-        volume.outbox.keep = UndoCause.RESYNC
+        _keep(volume, UndoCause.RESYNC)
+
+
+def _keep(volume: VolumeState, cause: UndoCause) -> None:
+    volume.outbox.keep = cause
+    volume.outbox.kept_damage = union(volume.coverage.damaged, volume.coverage.condemned.ranges)
 
 
 def set_room(volume: VolumeState, room: Room) -> None:

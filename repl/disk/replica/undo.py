@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from nbdserver.linux.shortage import is_shortage, retrying
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
+from repl.core.model.differences import Differences, bounded
 from repl.disk.delta import chain
 from repl.disk.delta.delta import Delta, Piece, bytes_for
 from repl.disk.delta.files import DiskFile, File
@@ -35,6 +36,7 @@ from repl.disk.replica.snapshots.patience import PatientFile
 from repl.disk.replica.space import LOW_PART, space_of
 from repl.disk.undo.file import (
     CHECKPOINT_BYTES,
+    DAMAGED_RANGES_MAX,
     HEADER_BYTES,
     WHY_PARTIAL,
     Header,
@@ -175,13 +177,13 @@ class UndoArea:
 
     # Commands.
 
-    def begin(self, cause: str) -> None:
+    def begin(self, cause: str, damaged: Differences = ()) -> None:
         """Keep the backing's present content as a new version, or emit why that is impossible."""
         if not self.bytes_max:
             return
         try:
             with self._naming:
-                number = retrying(self._create, cause)
+                number = retrying(self._create, cause, damaged)
             # The blocks that are not saved must survive a power loss as they are now.
             self._backing.sync()
         except OSError as error:
@@ -191,7 +193,7 @@ class UndoArea:
             text = f"the version that is discarded is kept as undo version {number}"
             self.notes.append(event("UNDO_KEPT", text, {"number": number, "cause": cause}))
 
-    def _create(self, cause: str) -> int:
+    def _create(self, cause: str, damaged: Differences) -> int:
         number = max(self._states, default=0) + 1
         if (earlier := self._whole) is not None:
             if earlier.has_saved:
@@ -201,7 +203,9 @@ class UndoArea:
                 self.delete(earlier.number)
         if not self.room_bytes(BLOCK_BYTES):
             raise OSError(errno.ENOSPC, "the undo area is full")
+        joined = bounded(list(damaged), -1, DAMAGED_RANGES_MAX)
         header = Header(cause, int(time.time()), self._backing.size_bytes, self._node_id)
+        header = replace(header, damaged=tuple([(each.start, each.end) for each in joined]))
         path = path_of(self._folder, number, State.WHOLE)
         try:
             version = _WholeVersion(self, number, _create_file(path, header), self._backing)

@@ -22,6 +22,10 @@ from repl.disk.delta.files import File, Tail
 from repl.disk.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, Damaged
 
 FORMAT_VERSION: Final = 2
+#: The format of a version with known damage. Release 0.5 would take that for data.
+FORMAT_WITH_DAMAGE: Final = 3
+#: So many damaged ranges fit into the header.
+DAMAGED_RANGES_MAX: Final = 100
 HEADER_BYTES: Final = 4096
 MARK_BYTES: Final = 4096
 #: The worker stores the delta's index after about this much of its log. That bounds the work of
@@ -67,11 +71,17 @@ class Header:
     #: Where the mark lies, which the delta follows. 0 in format 1, which has neither.
     mark_offset: int = 0
     salt: int = 0
+    #: The ranges (start, end) with blocks that were known to be damaged. Only in format 3.
+    damaged: tuple[tuple[int, int], ...] = ()
 
     def encode(self) -> bytes:
         """Return the start of the file."""
-        body = json.dumps(asdict(self)).encode("ascii")
-        checked = _VERSION_AND_LENGTH.pack(FORMAT_VERSION, len(body)) + body
+        fields = asdict(self)
+        if not self.damaged:
+            del fields["damaged"]
+        body = json.dumps(fields).encode("ascii")
+        version = FORMAT_WITH_DAMAGE if self.damaged else FORMAT_VERSION
+        checked = _VERSION_AND_LENGTH.pack(version, len(body)) + body
         return _PREFIX.pack(_MAGIC, crc32c(checked)) + checked
 
     @classmethod
@@ -83,9 +93,11 @@ class Header:
         checked = raw[_PREFIX.size :][: _VERSION_AND_LENGTH.size + length]
         if magic != _MAGIC or crc32c(checked) != checksum:
             raise Damaged("its header is damaged")
-        if version not in (1, FORMAT_VERSION):
+        if version not in (1, FORMAT_VERSION, FORMAT_WITH_DAMAGE):
             raise Damaged(f"it has the unknown format version {version}")
-        return cls(**json.loads(checked[_VERSION_AND_LENGTH.size :]))
+        fields = json.loads(checked[_VERSION_AND_LENGTH.size :])
+        damaged = tuple([(start, end) for start, end in fields.pop("damaged", ())])
+        return cls(**fields, damaged=damaged)
 
     def delta_part(self, file: File) -> File:
         """Return the part of the file that holds the delta."""

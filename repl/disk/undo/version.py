@@ -47,6 +47,8 @@ class Version(Image):
         self._file = DiskFile(path, os.O_RDONLY)
         self._header = Header.read(self._file)
         self.size_bytes = self._header.size_bytes
+        #: The ranges (start, end) with known damage. They are read like any others.
+        self.damaged = self._header.damaged
         self._old = OldBlocks.of(self._file, self._header)
         self._following = threading.Lock()
         self._delta: Delta | None = None

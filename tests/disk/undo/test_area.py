@@ -255,7 +255,7 @@ def test_unreadable_file_is_listed_and_never_whole(
         elif damage == "cut":
             file.truncate(BLOCK)
         else:
-            monkeypatch.setattr(undo_file, "FORMAT_VERSION", 3)
+            monkeypatch.setattr(undo_file, "FORMAT_VERSION", 4)
     replica.open()
     assert replica.states == {1: State.DISK_ERROR}
     assert [each["whole"] for each in replica.area.describe()] == [False]

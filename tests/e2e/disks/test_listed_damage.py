@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import random
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -312,3 +314,15 @@ def test_a_full_resync_does_not_save_the_listed_damage_of_its_target_as_data() -
         wait_for(lambda: pair.beta.events("FULL_RESYNC_COMPARED"), what="the resync ends")
         pair.alpha.kill()
         assert block_on(pair.beta, "r0@before") in (None, block_at(AT))
+
+
+def test_an_undo_image_names_the_listed_damage_that_it_has(tmp_path: Path) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.beta, AT)
+        verify(pair.alpha, exit_status=10)
+        pair.beta.ctl_ok("resync", "r0", "--full", "--from", "alpha", "--confirm", "r0")
+        wait_for(lambda: pair.beta.events("FULL_RESYNC_COMPARED"), what="the resync ends")
+        written = json.loads(pair.beta.ctl_ok("--json", "undo", "image", "r0", f"{tmp_path}/a"))
+        assert written["damaged"] == [{"offset": AT, "length": BLOCK}]
+        assert "DAMAGED" in pair.beta.ctl("undo", "image", "r0", f"{tmp_path}/b").stderr

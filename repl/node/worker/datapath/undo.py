@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.threads import IoThreads
+from repl.core.model.differences import Differences
 from repl.core.model.undo import UndoCause
 from repl.disk.replica.open import ReplicaFiles
 
@@ -21,10 +22,10 @@ class UndoVersions:
         #: The number of versions that the thread has yet to begin.
         self._beginning = 0
 
-    def begin(self, cause: UndoCause) -> None:
+    def begin(self, cause: UndoCause, damaged: Differences) -> None:
         """Begin a version. The single commit thread puts this before every later commit."""
         self._beginning += 1
-        self._commit_thread.run(self._files.undo.begin, cause.value, done=self._on_begun)
+        self._commit_thread.run(self._files.undo.begin, cause.value, damaged, done=self._on_begun)
 
     def is_active(self) -> bool:
         """Return whether a version is kept or is being begun. It must see each write first."""
