@@ -4,6 +4,7 @@
     RUN/attached/VOL/guardian.pid   the monitor's pid, for a service manager
     RUN/attached/VOL/umount.json    the unmount in progress (`Unmount`)
     RUN/attached/VOL/grow.sock      where the monitor takes requests to grow the device
+    RUN/attached/VOL/linked/        empty, and exists only while the link below leads to the device
     RUN/attached/VOL/...            the driver's sockets and mount points
     RUN/attached/.locks/VOL         held by a command that changes the attachment
     RUN/attached/.locks/.daemon-VOL shared by such commands, and held alone by the daemon's job
@@ -43,6 +44,7 @@ from pathlib import Path
 from typing import Any
 
 from repl.api.usage import forcing
+from repl.attach.drivers.loop_cleaner import GUARD_NAME
 from repl.attach.host.processes import ProcessId
 from repl.config.constants import UNIX_PATH_BYTES_MAX
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError
@@ -167,6 +169,8 @@ class Folder:
         self.tunnel_socket = self.path / "hold.sock"
         #: The stable name of the device, whose number depends on what else is attached.
         self.link = run / LINKS_NAME / volume
+        #: The Proxmox plugin's paths lead through this, so that no file is created at `link`.
+        self.guard = self.path / GUARD_NAME
 
     def make(self) -> None:
         """Create the directories. Raises ReplError, or Refused if the socket path is too long."""
@@ -257,7 +261,7 @@ class Folder:
             if record.phase is Phase.ATTACHED:
                 self._link_to(record.device)
             else:
-                self.link.unlink(missing_ok=True)
+                self._unlink()
             new.write_text(json.dumps(record.to_json(), indent=1) + "\n")
             new.rename(self.path / "record.json")
             if not (self.path / "guardian.pid").exists():
@@ -272,8 +276,14 @@ class Folder:
         for other in self.link.parent.iterdir():
             # A monitor that was killed has left its link, and its device's number is ours now.
             if other == self.link or _target_of(other) == device:
-                other.unlink(missing_ok=True)
+                Folder(self.run, other.name)._unlink()
         self.link.symlink_to(device)
+        self.guard.mkdir(exist_ok=True)
+
+    def _unlink(self) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            self.guard.rmdir()
+        self.link.unlink(missing_ok=True)
 
     def is_linked(self) -> bool:
         """Return whether `link` leads to the volume's device, and that has a live monitor."""
@@ -317,7 +327,7 @@ class Folder:
             renamed, which also works on a full filesystem.
         """
         assert not os.path.ismount(self.path / "fuse"), self.path
-        self.link.unlink(missing_ok=True)
+        self._unlink()
         record = self.path / "record.json"
         for entry in self.path.iterdir() if self.path.exists() else ():
             if entry == record:

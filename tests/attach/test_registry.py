@@ -48,6 +48,17 @@ def test_link_never_leads_to_a_device_that_the_volume_no_longer_has(tmp_path: Pa
     assert not folder.link.is_symlink()
 
 
+def test_guard_exists_only_with_the_link(tmp_path: Path) -> None:
+    crashed, folder = Folder(tmp_path, "r1"), Folder(tmp_path, "r0")
+    attached = replace(record(), phase=Phase.ATTACHED, device="/dev/loop9")
+    for each in (crashed, folder):
+        each.make()
+        each.save(attached)
+    assert (crashed.guard.exists(), folder.guard.exists()) == (False, True)
+    folder.save(replace(attached, phase=Phase.ENDING))
+    assert not folder.guard.exists()
+
+
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"volume": "r0"}', "null"])
 def test_damaged_record_counts_as_none(tmp_path: Path, text: str) -> None:
     folder = Folder(tmp_path, "r0")

@@ -28,7 +28,7 @@ from repl.attach.drivers.fuse_mount import (
     remove_mount_point,
     why_no_fuse,
 )
-from repl.attach.drivers.loop_cleaner import LoopCleaner
+from repl.attach.drivers.loop_cleaner import GUARD_NAME, LoopCleaner
 from repl.attach.drivers.loop_device import (
     binding_of,
     clear,
@@ -66,6 +66,7 @@ class FuseDriver(Driver):
         self._process: subprocess.Popen[bytes] | None = None
         self._cleaner: LoopCleaner | None = None
         self._mount_point = folder / "fuse"
+        self._guard = folder / GUARD_NAME
 
     def why_unavailable(self) -> str:
         return why_no_fuse()
@@ -75,7 +76,7 @@ class FuseDriver(Driver):
             loop, device = self._open_loop(export)
             try:
                 self.mark = binding_of(device)
-                self._cleaner = LoopCleaner(device)
+                self._cleaner = LoopCleaner(device, self._guard)
                 set_autoclear(loop, False)
             finally:
                 os.close(loop)

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import pytest
 
+from repl.attach.drivers.loop_device import binding_of
 from repl.attach.registry import Folder
 from tests.e2e.proxmox.scene import end_hold, import_disk, opened, running_site, write
 from tests.support.daemon import MIB, wait_for
@@ -443,6 +444,28 @@ def test_a_copy_to_a_disks_path_fails_after_its_guest_has_stopped(site, alpha):
     path = alpha.activate(disk)
     alpha.deactivate(disk)
     assert not copy_succeeds(site, path)
+
+
+def attachment_of(site, disk):
+    return Folder(site.nodes["alpha"].folder, disk)
+
+
+def test_a_disks_path_does_not_lead_to_the_freed_device_of_a_killed_monitor(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    alpha.activate(disk)
+    record = attachment_of(site, disk).load()
+    if record.way != "fuse":
+        pytest.skip("only a loop device is freed when its monitor dies")
+    record.guardian.signal(signal.SIGKILL)
+    wait_for(lambda: binding_of(record.device) != record.mark)
+    assert not alpha.path(disk).parent.exists()
+
+
+def test_a_disks_path_leads_to_a_device_that_was_attached_before_the_upgrade(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    device = alpha.activate(disk).resolve()
+    attachment_of(site, disk).guard.rmdir()
+    assert alpha.path(disk).samefile(device)
 
 
 def test_a_copy_to_a_templates_path_fails(site, alpha):

@@ -95,10 +95,22 @@ sub device_path ($self, $name) {
     return dirname($self->{socket_path}) . "/devices/$name";
 }
 
-# Return a path of that device which leads through the attachment's folder. Without a device, `cp`
-# or `dd` would create a file at `device_path`, and the next attachment would delete that.
+# Return a path of that device which leads through a folder that exists only with it. Without a
+# device, `cp` or `dd` would create a file at `device_path`, which the next attachment deletes.
 sub guarded_path ($self, $name) {
-    return dirname($self->{socket_path}) . "/attached/$name/../../devices/$name";
+    my $folder = dirname($self->{socket_path}) . "/attached/$name";
+    my $guard = "$folder/linked";
+
+    # A monitor of release 0.5 outlives the upgrade, and has no such folder.
+    my $is_old = !-d $guard && -l $self->device_path($name) && has_monitor($folder);
+    return $is_old ? "$folder/../../devices/$name" : "$guard/../../../devices/$name";
+}
+
+sub has_monitor ($folder) {
+    open(my $file, '<', "$folder/guardian.pid") or return 0;
+    my ($pid) = (readline($file) // '') =~ /\A([0-9]+)/;
+    close $file;
+    return $pid && -e "/proc/$pid/exe";
 }
 
 # Return the plugin's own place for VOL or VOL@SNAPSHOT, beside which the tasks have their links.
