@@ -117,6 +117,16 @@ class Results:
         """Return the damage of a node's replica."""
         return next((each for each in self.damage if each.node_id == node_id), Damage(node_id))
 
+    def casts_doubt_on(self, node_id: int) -> bool:
+        """Return whether a replica is listed as damaged, or differs where no other one is."""
+        if self.damage_of(node_id).ranges:
+            return True
+        elsewhere = union(*(each.ranges for each in self.damage))
+        return not all(
+            any(it.start <= each.start and each.end <= it.end for it in elsewhere)
+            for each in self.differences
+        )
+
     def record(
         self, seen: Seen, repaired_bytes: int, now_s: int, replica_count: int = PAIR
     ) -> Results:

@@ -188,6 +188,66 @@ def test_a_twin_with_a_snapshot_of_its_own_is_spared():
     assert undeleted(copies, PLAIN)[1].provenance.spared == (IDS["b"],)
 
 
+def with_history(of, **changes):
+    node, facts = of
+    return node, replace(facts, history=replace(facts.history, **changes))
+
+
+def with_undo(of):
+    node, facts = of
+    return node, replace(facts, has_undo_versions=True)
+
+
+def spared(copies, order=PLAIN, **state):
+    ids = undeleted(copies, order, **state)[1].provenance.spared
+    return "".join(node for node in IDS if IDS[node] in ids)
+
+
+A = with_history(copy("a", "ac", "ab", worth=Worth.CURRENT, snapshots=(1,)), deleted_snapshots=(2,))
+B = copy("b", "ac", "ab", worth=Worth.CURRENT, snapshots=(1,))
+
+
+@pytest.mark.parametrize(
+    "copies",
+    [
+        pytest.param([with_history(A, has_damage=True), B], id="damage"),
+        pytest.param([with_history(A, doubted_snapshots=(1,)), B], id="unverified snapshot"),
+        pytest.param([A, with_undo(B)], id="undo version"),
+    ],
+)
+class TestATwinThatHasMore:
+    def test_is_preferred(self, copies):
+        assert outcome(copies) == "b"
+
+    def test_is_spared(self, copies):
+        assert spared(copies, replace(PLAIN, node="a")) == "b"
+
+
+@pytest.mark.parametrize(
+    ("retired", "is_spared"),
+    [
+        pytest.param(copy("c", "ac"), False, id="nothing more"),
+        pytest.param(copy("c", "ac", snapshots=(1, 2)), False, id="deleted snapshot"),
+        pytest.param(copy("c", "ac", snapshots=(3,)), True, id="only copy of a snapshot"),
+        pytest.param(copy("c", "ac", "c"), True, id="writes of its own"),
+        pytest.param(with_undo(copy("c", "ac")), True, id="undo version"),
+    ],
+)
+def test_an_undelete_spares_a_retired_copy_that_has_more(retired, is_spared):
+    assert spared([A, B, retired]) == "c" * is_spared
+
+
+def test_of_the_copies_that_cannot_be_asked_only_the_retired_one_is_spared():
+    assert spared([A, B, copy("c", "ac")], down="bc") == "c"
+
+
+def test_a_twin_that_is_down_is_spared_for_the_undo_version_in_its_last_report():
+    view, inventories = cluster([A, B], down="b")
+    report = replace(view.reports["b"], wastebasket=(KeptReport(B[1].kept, undo_versions=1),))
+    view = replace(view, reports={**view.reports, "b": report})
+    assert [each.node for each in undeleting.choose(view, PLAIN, inventories).spared] == ["b"]
+
+
 def test_the_device_of_a_spared_copy_is_not_overwritten():
     copies = [
         (node, replace(each, kept=replace(each.kept, is_device=True, backing="/dev/db")))

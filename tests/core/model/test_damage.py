@@ -77,6 +77,16 @@ def test_one_replica_alone_leaves_the_differences_and_the_other_node_listed():
     assert after.damage_of(ALPHA) == LISTED.damage_of(ALPHA)
 
 
+def test_damage_casts_doubt_only_on_its_own_replica():
+    results = Results().record(seen([0, 1]), 0, NOW_S)
+    assert [results.casts_doubt_on(each) for each in (ALPHA, BETA)] == [True, False]
+
+
+def test_a_difference_beside_known_damage_casts_doubt_on_both_replicas():
+    found = Seen(0, 8 * BLOCK, (ALPHA, BETA), [(0, 2 * BLOCK)], {ALPHA: [(0, BLOCK)]})
+    assert Results().record(found, 0, NOW_S).casts_doubt_on(BETA)
+
+
 def test_a_full_resync_keeps_only_the_damage_of_its_source():
     voided = merge(*ALONE.values()).void(NOW_S, ALPHA)
     assert [(blocks(each), each.found_bytes) for each in voided.damage] == [

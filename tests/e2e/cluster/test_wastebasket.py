@@ -145,21 +145,116 @@ def test_a_replica_that_has_moved_away_expires_beside_a_healthy_volume():
         wait_for(lambda: not all_files([beta]), what="it has expired")
 
 
+def overwrite(nodes, name):
+    """Give a node's replica of `db` an undo version that begins with `LATE`."""
+    node = nodes[name]
+    source = "beta" if name == "alpha" else "alpha"
+    ctl(node, "switch", "db", f"--to={source}")
+    with open(wait_healthy(node, "db")["backings"][name], "r+b") as file:
+        file.write(LATE)
+    ctl(node, "resync", "db", "--full", f"--from={source}", "--confirm=db")
+    wait_for(lambda: node.events("FULL_RESYNC_COMPARED"), what="it is overwritten")
+    wait_healthy(node, "db")
+
+
+def undo_image(node, name, folder):
+    ctl(node, "undo", "image", name, str(folder / "image"))
+    return (folder / "image").read_bytes()[: len(DATA)]
+
+
+def only_copy_left(node):
+    """Wait until all copies that can expire have done so, and return the one that stays."""
+    wait_for(lambda: all(each["why"] for each in kept_by(node)), what="the others have expired")
+    (copy,) = kept_by(node)
+    return copy
+
+
+def look_at(node, copy):
+    """Follow the advice for a copy that stays, and call the new volume `old`."""
+    command = copy["next_steps"][0]["command"].partition(";")[0]
+    ctl(node, *command.replace("NAME", "old").split()[1:])
+
+
 @pytest.mark.slow
 def test_an_undo_version_outlasts_the_move_of_its_replica(tmp_path):
     with Nodes.make(3, cluster=("keep_deleted = 0",), lease_s=2) as nodes:
         alpha, beta, gamma = start(nodes)
-        backing = create(alpha)["backings"]["beta"]
+        create(alpha)
         transfer(alpha, "db", DATA)
-        with open(backing, "r+b") as file:
-            file.write(LATE)
-        ctl(beta, "resync", "db", "--full", "--from=alpha", "--confirm=db")
-        wait_for(lambda: beta.events("FULL_RESYNC_COMPARED"), what="it is overwritten")
+        overwrite(nodes, "beta")
         ctl(alpha, "move", "db", "--from=beta", "--to=gamma")
         (copy,) = wait_for(lambda: [each for each in kept_by(gamma) if "undo" in each["why"]])
-        ctl(gamma, "undelete", "db", f"--id={copy['copy_id']}", "--as=old", "--lose-data")
-        ctl(beta, "undo", "image", "old", str(tmp_path / "image"))
-        assert (tmp_path / "image").read_bytes().startswith(LATE + DATA[len(LATE) :])
+        ctl(alpha, "move", "db", "--from=gamma", "--to=beta")
+        look_at(gamma, copy)
+        assert undo_image(beta, "old", tmp_path) == LATE + DATA[len(LATE) :]
+
+
+@pytest.mark.slow
+def test_the_undo_versions_of_both_replicas_outlast_an_undelete(tmp_path):
+    with Nodes.make(3, cluster=("keep_deleted = 15",), lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        overwrite(nodes, "beta")
+        overwrite(nodes, "alpha")
+        delete(gamma)
+        ctl(gamma, "undelete", "db", "--from=alpha")
+        look_at(gamma, only_copy_left(gamma))
+        assert undo_image(beta, "old", tmp_path) == LATE + DATA[len(LATE) :]
+
+
+@pytest.mark.slow
+def test_the_previews_of_a_deletion_and_of_a_purge_count_the_undo_versions():
+    def counts(*words):
+        replicas = delete(gamma, "db", "--dry-run", *words)["preview"]["replicas"]
+        return {each["node"]: each["undo_versions"] for each in replicas}
+
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, _beta, gamma = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        overwrite(nodes, "beta")
+        assert counts() == {"alpha": 0, "beta": 1}
+        delete(gamma)
+        assert counts("--purge") == {"alpha": 0, "beta": 1}
+
+
+@pytest.mark.slow
+def test_the_writes_of_a_retired_replica_outlast_an_undelete():
+    with Nodes.make(3, cluster=("keep_deleted = 15",), lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        beta.kill()
+        transfer(alpha, "db", LATE)
+        alpha.kill()
+        beta.start()
+        wait_down(gamma, "alpha")
+        ctl(beta, "promote", "db", "--lose-data=db")
+        ctl(beta, "move", "db", "--from=alpha", "--to=gamma", "--background")
+        wait_listed(beta, "db", lambda v: v["in_sync"] and "alpha" not in v["nodes"], 120)
+        alpha.start()
+        wait_for(lambda: [each for each in kept_by(gamma) if "writes" in each["why"]])
+        delete(gamma)
+        ctl(gamma, "undelete", "db")
+        look_at(gamma, only_copy_left(gamma))
+        assert transfer(alpha, "old") == LATE
+
+
+@pytest.mark.slow
+def test_an_undelete_keeps_the_good_copy_of_a_damaged_block():
+    with Nodes.make(3, cluster=("keep_deleted = 15",), lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        backing = create(alpha)["backings"]["alpha"]
+        transfer(alpha, "db", DATA)
+        ctl(alpha, "verify", "db")
+        with open(backing, "r+b") as file:
+            file.write(LATE)
+        assert alpha.ctl("verify", "db").returncode
+        delete(gamma)
+        ctl(gamma, "undelete", "db", "--from=alpha")
+        look_at(gamma, only_copy_left(gamma))
+        assert transfer(beta, "old") == DATA
 
 
 @pytest.mark.slow

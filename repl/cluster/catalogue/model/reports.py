@@ -288,6 +288,8 @@ class KeptReport:
     snapshots: int = 0
     #: Why it neither expires nor yields its room. None if it does.
     trouble: Trouble | None = None
+    #: 0 up to release 0.5.
+    undo_versions: int = 0
 
 
 @dataclass(frozen=True, slots=True)

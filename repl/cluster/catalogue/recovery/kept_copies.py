@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from repl.cluster.catalogue.model.entries import NodeState, PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
@@ -34,6 +34,12 @@ class History:
     snapshots: tuple[int, ...] = ()
     #: The restore of a lost volume changes it, and begins an unrelated lineage.
     volume_id: int = 0
+    #: Those of its snapshots that are not verified yet.
+    doubted_snapshots: tuple[int, ...] = ()
+    #: The snapshots that were deleted on purpose. Release 0.5 does not tell them.
+    deleted_snapshots: tuple[int, ...] | None = None
+    #: It has blocks that are listed as damaged, or as different for an unknown reason.
+    has_damage: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +51,7 @@ class KeptFacts:
     history: History | None = None
     #: Its file is missing, although its directory has the mark of a disk.
     is_erased: bool = False
+    has_undo_versions: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +88,7 @@ class KeptCopy:
     obstacle: Obstacle | None = None
     #: Its file is gone from a disk that is mounted.
     is_lost: bool = False
+    has_undo_versions: bool = False
 
     @property
     def is_ready(self) -> bool:
@@ -90,6 +98,14 @@ class KeptCopy:
     @property
     def snapshots(self) -> frozenset[int]:
         return frozenset(self.history.snapshots if self.history else ())
+
+    @property
+    def verified_snapshots(self) -> frozenset[int]:
+        return self.snapshots.difference(self.history.doubted_snapshots if self.history else ())
+
+    @property
+    def has_damage(self) -> bool:
+        return self.history is not None and self.history.has_damage
 
 
 def with_name(view: ClusterView, inventories: Inventories, name: str) -> list[KeptCopy]:
@@ -101,19 +117,21 @@ def with_name(view: ClusterView, inventories: Inventories, name: str) -> list[Ke
             found += [_answered(view, node, each) for each in inventory.kept]
             continue
         obstacle = _why_silent(view, inventories, node)
-        for kept in view.kept_on(node):
+        for kept, report in zip(view.kept_on(node), view.reports[node].wastebasket, strict=True):
             unmounted = Obstacle.UNMOUNTED if kept.worth is Worth.MISSING else None
-            found.append(KeptCopy(node, kept, obstacle=obstacle or unmounted))
+            copy = KeptCopy(node, kept, obstacle=obstacle or unmounted)
+            found.append(replace(copy, has_undo_versions=bool(report.undo_versions)))
     return [each for each in found if each.kept.name == name]
 
 
 def _answered(view: ClusterView, node: str, facts: KeptFacts) -> KeptCopy:
     kept = facts.kept
+    copy = KeptCopy(node, kept, facts.history, has_undo_versions=facts.has_undo_versions)
     if kept.worth is not Worth.MISSING:
-        return KeptCopy(node, kept, facts.history)
+        return copy
     # The answer shows that a mark is there now, and the report that it is the disk's own.
     is_lost = facts.is_erased and survivors.is_kept_gone(view, node, kept)
-    return KeptCopy(node, kept, facts.history, Obstacle.UNMOUNTED, is_lost)
+    return replace(copy, obstacle=Obstacle.UNMOUNTED, is_lost=is_lost)
 
 
 def outstanding(
@@ -139,7 +157,10 @@ def outstanding(
                 replica.backing,
                 volume.size_bytes,
             )
-            found.append(KeptCopy(replica.node, kept, obstacle=obstacle))
+            report = view.last_report_of(volume.name, replica)
+            usage = report.space.usage if report else None
+            copy = KeptCopy(replica.node, kept, obstacle=obstacle)
+            found.append(replace(copy, has_undo_versions=bool(usage and usage.undo_bytes)))
     return found
 
 
@@ -174,17 +195,24 @@ def covers(one: KeptCopy, other: KeptCopy) -> bool:
     theirs = other.history
     if mine is None or theirs is None:
         return one.kept.worth is Worth.CURRENT or _has_succeeded(one.kept, other.kept)
+    if _includes(mine, theirs):
+        return True
     if mine.volume_id != theirs.volume_id:
         return False
-    if not set(theirs.sufficient).isdisjoint(mine.whole):
-        return True
-    if mine.generations[0] == theirs.generations[0]:
-        return len(mine.whole) >= len(theirs.whole)
     if theirs.generations[0] in mine.generations or mine.generations[0] in theirs.generations:
         return False
     # They have diverged, or the generation that they share has been pruned.
     is_given_up = other.kept.cause is DiscardCause.RETIRED and one.kept.worth is Worth.CURRENT
     return is_given_up or _has_succeeded(one.kept, other.kept)
+
+
+def _includes(mine: History, theirs: History) -> bool:
+    """Return whether the lineages show that one copy has every acknowledged write of another."""
+    if mine.volume_id != theirs.volume_id:
+        return False
+    if not set(theirs.sufficient).isdisjoint(mine.whole):
+        return True
+    return mine.generations[0] == theirs.generations[0] and len(mine.whole) >= len(theirs.whole)
 
 
 def _has_succeeded(one: Kept, other: Kept) -> bool:
@@ -205,11 +233,13 @@ def passed_over(chosen: KeptCopy, copies: Iterable[KeptCopy]) -> list[KeptCopy]:
 def ranked(copies: Sequence[KeptCopy]) -> list[KeptCopy]:
     """Sort the copies, with the one that passes over the fewest others first."""
 
-    def rank(copy: KeptCopy) -> tuple[int, bool, int, int, str]:
+    def rank(copy: KeptCopy) -> tuple[int, bool, bool, int, bool, int, str]:
         return (
             len(passed_over(copy, copies)),
             copy.kept.worth is not Worth.CURRENT,
-            -len(copy.snapshots),
+            copy.has_damage,
+            -len(copy.verified_snapshots),
+            not copy.has_undo_versions,
             -copy.kept.counter,
             copy.node,
         )
@@ -238,17 +268,33 @@ def is_current(chosen: KeptCopy, copies: Sequence[KeptCopy], volume: VolumeEntry
 
 def to_spare(chosen: KeptCopy, copies: Iterable[KeptCopy]) -> list[KeptCopy]:
     """Return the copies that must outlast an undelete, because the chosen one lacks their data."""
-    return [
-        each for each in copies if not covers(chosen, each) or _has_more_snapshots(each, chosen)
-    ]
+    others = (each for each in copies if each.kept.id != chosen.kept.id)
+    return [each for each in others if _may_have_more(each, chosen)]
+
+
+def _may_have_more(one: KeptCopy, chosen: KeptCopy) -> bool:
+    """Return whether `one` may have a write, a good block, a snapshot or an undo version more."""
+    if one.has_undo_versions or not covers(chosen, one):
+        return True
+    if one.kept.worth is Worth.INCOMPLETE:
+        return False
+    if chosen.has_damage:
+        return True
+    if one.history is None or chosen.history is None:
+        return one.kept.cause is DiscardCause.RETIRED
+    # A copy also counts as covered if the volume has gone on without some of its writes.
+    return not _includes(chosen.history, one.history) or _has_more_snapshots(one, chosen)
 
 
 def _has_more_snapshots(one: KeptCopy, other: KeptCopy) -> bool:
-    """Return whether `one` has a snapshot that `other` lacks, and that was not deleted later."""
-    if one.history is None or other.history is None:
-        return False
+    """Return whether `other` lacks a snapshot of `one` that was not deleted, or a verified copy."""
+    lacking = one.snapshots - other.snapshots
+    lacking |= one.verified_snapshots - other.verified_snapshots
+    deleted = other.history.deleted_snapshots if other.history else None
+    if deleted is not None:
+        return bool(lacking.difference(deleted))
     is_as_new = one.kept.cause is DiscardCause.DELETED and covers(one, other)
-    return is_as_new and not one.snapshots <= other.snapshots
+    return is_as_new and bool(lacking)
 
 
 def with_id(view: ClusterView, name: str, copy_id: int) -> tuple[str, Kept] | None:

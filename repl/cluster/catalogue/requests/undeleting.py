@@ -264,6 +264,8 @@ def _describe(copy: KeptCopy, copies: Sequence[KeptCopy]) -> str:
         facts.append(f"it has no metadata, and was last changed {written}")
     if copy.snapshots:
         facts.append(f"snapshots: {len(copy.snapshots)}")
+    if copy.has_damage:
+        facts.append("it has damaged blocks")
     for other in copies:
         is_newer = kept_copies.covers(other, copy) and not kept_copies.covers(copy, other)
         if is_newer and kept.worth is not Worth.INCOMPLETE:

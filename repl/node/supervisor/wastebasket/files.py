@@ -34,7 +34,7 @@ from repl.config.constants import NAME_PATTERN
 from repl.core.model.outbox import Commit
 from repl.core.model.record import VolumeRecord
 from repl.core.model.retirement import Ancestry, as_new_volume, is_dispensable, whole_generations
-from repl.core.model.snapshot_index import ANCHOR, BACKUP, IMAGE, Snapshot
+from repl.core.model.snapshot_index import ANCHOR, BACKUP, IMAGE, Snapshot, SnapshotIndex
 from repl.disk.delta.files import DiskFolder
 from repl.disk.replica import errors, sharing
 from repl.disk.replica.digests import digests_path
@@ -42,9 +42,11 @@ from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT, read_body
 from repl.disk.replica.open import ReplicaFiles, adopt_replica, open_replica
 from repl.disk.replica.renaming import ASIDE
+from repl.disk.replica.results_file import ResultsFile
 from repl.disk.replica.snapshots import directories
 from repl.disk.replica.snapshots.records import read_index
 from repl.disk.undo.file import folder_of as undo_folder_of
+from repl.disk.undo.file import path_of as undo_path_of
 from repl.disk.undo.file import versions_in
 from repl.messages.errors import ReplError
 from repl.system.boot import boot_id
@@ -77,6 +79,9 @@ class Item:
     sharing_device: int = 0
     #: The numbers of its undo versions, which no other replica has.
     undo_versions: tuple[int, ...] = ()
+    index: SnapshotIndex = field(default_factory=SnapshotIndex)
+    #: Whether another replica may have the only good copy of one of its blocks.
+    has_damage: bool = False
 
 
 def root_of(state_dir: str) -> str:
@@ -275,14 +280,20 @@ def read_item(state_dir: str, kept: Kept) -> Item:
         record = read_record(folder_of(state_dir, kept.id), kept.name)
     areas, area_id = areas_of(state_dir, kept), record.snapshots_id if record else 0
     is_partly_read = False
+    index = SnapshotIndex()
     for area in (each for each in areas if each.endswith(f"@{area_id:016x}")):
         try:
-            listed = read_index(DiskFolder(area), area_id).snapshots
+            index = read_index(DiskFolder(area), area_id)
+            listed = index.snapshots
             snapshots = tuple(each for each in listed if each.kind not in (ANCHOR, BACKUP, IMAGE))
         except OSError as error:
             is_partly_read = is_shortage(error)
     used_bytes: dict[int, int] = {}
-    for path in (kept.backing, *(os.path.join(a, n) for a in areas for n in _names_in(a))):
+    undo_folder = undo_folder_of(state_dir, alias_of(kept))
+    undo_versions = versions_in(undo_folder)
+    paths = [os.path.join(area, name) for area in areas for name in _names_in(area)]
+    paths += [undo_path_of(undo_folder, *each) for each in undo_versions.items()]
+    for path in (kept.backing, *paths):
         with contextlib.suppress(OSError):
             if stat.S_ISREG((found := os.stat(path)).st_mode):
                 used_bytes[found.st_dev] = used_bytes.get(found.st_dev, 0) + found.st_blocks * 512
@@ -290,8 +301,14 @@ def read_item(state_dir: str, kept: Kept) -> Item:
         kept = replace(kept, worth=Worth.MISSING)
     ancestry = _read_ancestry(state_dir, kept)
     item = Item(kept, record, snapshots if area_id else (), used_bytes, ancestry, is_partly_read)
-    undo_versions = tuple(versions_in(undo_folder_of(state_dir, alias_of(kept))))
-    return _with_sharing(replace(item, undo_versions=undo_versions))
+    has_damage = record is not None and _has_damage(state_dir, record)
+    item = replace(item, undo_versions=tuple(undo_versions), index=index, has_damage=has_damage)
+    return _with_sharing(item)
+
+
+def _has_damage(state_dir: str, record: VolumeRecord) -> bool:
+    results, _why_unusable = ResultsFile(state_dir, record.node_id).load()
+    return bool(record.condemned) or results.casts_doubt_on(record.node_id)
 
 
 def _with_sharing(item: Item) -> Item:
@@ -322,12 +339,19 @@ def facts_of(item: Item) -> KeptFacts:
     kept = replace(item.kept, settings={})
     mark = os.path.join(os.path.dirname(kept.backing), disk_marks.MARK_NAME)
     is_erased = os.path.exists(mark) and not exists(kept.backing)
+    facts = KeptFacts(kept, is_erased=is_erased, has_undo_versions=bool(item.undo_versions))
     if item.record is None or kept.cause is DiscardCause.FOUND:
-        return KeptFacts(kept, is_erased=is_erased)
+        return facts
     history = history_of(item.record, (each.id for each in item.snapshots or ()))
     if history is None:  # a half copy is of no use, even if its disk comes back
-        return KeptFacts(replace(kept, worth=Worth.INCOMPLETE))
-    return KeptFacts(kept, history, is_erased)
+        return replace(facts, kept=replace(kept, worth=Worth.INCOMPLETE), is_erased=False)
+    history = replace(
+        history,
+        doubted_snapshots=item.index.doubted,
+        deleted_snapshots=item.index.deleted,
+        has_damage=item.has_damage,
+    )
+    return replace(facts, history=history)
 
 
 def read_all(state_dir: str, known: Mapping[int, Item]) -> dict[int, Item]:

@@ -112,6 +112,7 @@ class Wastebasket:
                 sum(self._used_bytes(item).values()),
                 len(item.snapshots or ()),
                 self._trouble_of(item),
+                len(item.undo_versions),
             )
             for item in list(self._items.values())[: 2 * rules.KEPT_MAX]
         )
@@ -143,9 +144,8 @@ class Wastebasket:
             return self._staying(kept, why, "mount that disk", "forgets it, if that disk is lost")
         if (heir := self._heir_lacking(kept)) is not None:
             why = f"{kept.backing} on {self._name} may have data that {heir.name} lacks"
-            words = f"{kept.name} --id {kept.id:016x} --as NAME --lose-data"
-            first = f"to look at it:  replctl undelete {words}"
-            return self._staying(kept, f"{why}, which was undeleted", first, is_final=True)
+            why += ", which was undeleted"
+            return self._staying(kept, why, _way_to_read(kept), is_final=True)
         if kept.id in self._troubles:
             return self._troubles[kept.id]
         if self._is_given_up(item):
@@ -347,7 +347,7 @@ class Wastebasket:
         self._proven_s.pop(kept.id, None)
         is_final = isinstance(proof, HealthProof) or proof.is_final
         why = f"the former replica of {kept.name} stays in {kept.backing} on {self._name}: {why}"
-        first = "copy what you need from it" if is_final else "wait until the volume is healthy"
+        first = _way_to_read(kept) if is_final else "wait until the volume is healthy"
         self._troubles[kept.id] = self._staying(kept, why, first, is_final=is_final)
         return None
 
@@ -448,6 +448,14 @@ class Wastebasket:
                 async with self._turn:
                     if kept.id in self._items:
                         await self._let_go(item, code, why)
+
+
+def _way_to_read(kept: Kept) -> str:
+    """Return how to get at the data, the snapshots and the undo versions of a copy that stays."""
+    if not kept.worth.is_usable:
+        return "copy what you need from it"
+    words = f"{kept.name} --id {kept.id:016x} --as NAME --lose-data"
+    return f"to look at it:  replctl undelete {words}"
 
 
 def _unusable(error: OSError) -> ReplError:
