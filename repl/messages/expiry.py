@@ -21,6 +21,9 @@ class ExpiryStatus(TypedDict):
     ids: Annotated[list[str], "Their ids, oldest first. The status has only the first few."]
     kept_by: Annotated[str, "The earlier `keep`; empty if there was none, or if it is not known."]
     every_s: NotRequired[Annotated[int, "The earlier period, if the present one adds backups."]]
+    volumes: NotRequired[
+        Annotated[dict[str, str], "Only in a forecast: by id, the volume of a set's other backups."]
+    ]
 
 
 def describe_expiry(group: ExpiryStatus, now_s: float, verb: str = "will") -> str:

@@ -252,6 +252,8 @@ def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:
     ruled = sets.firsts_of(line["id"])
     groups = forecast.sooner(ruled, history, sets.uncounted, now, int(time.time()))
     for each in groups:
+        if volumes := sets.volumes_of_others(each["ids"]):
+            each["volumes"] = volumes
         each["ids"] = sorted(sets.members_of(each["ids"]))
         each["count"] = len(each["ids"])
     return groups

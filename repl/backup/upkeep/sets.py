@@ -47,6 +47,11 @@ class Sets:
         """Return the ids of the backups that the store has of these sets."""
         return {each.id for set_id in set_ids for each in self._present[set_id]}
 
+    def volumes_of_others(self, set_ids: Iterable[str]) -> dict[str, str]:
+        """Return by id the volume of each backup of these sets that is not the first."""
+        members = (each for set_id in set_ids for each in self._present[set_id])
+        return {each.id: each.volume for each in members if not each.is_first}
+
     def deletable(self, expired: Iterable[str]) -> set[str]:
         """Return the backups to delete, given the ids of the `firsts` that no rule keeps."""
         return self.members_of(it for it in expired if self._is_known(it) and self._is_replaced(it))

@@ -130,6 +130,19 @@ def test_a_schedule_refuses_a_set_after_a_rollback_just_before_its_snapshot(tmp_
         assert caught.value.code == "SERVICES_WAITING"
 
 
+def test_the_preview_of_a_schedule_names_the_volume_of_each_backup(tmp_path):
+    with apart(tmp_path / "store") as nodes:
+        alpha = nodes["alpha"]
+        for _ in range(3):
+            back_up(alpha)
+        schedule = 'backup={store="far", every="1h", keep={last=1}}'
+        lost = ctl(alpha, "set", "data", schedule, "--dry-run")["preview"]["backups"]
+        stored = ctl(alpha, "backup", "list", "far")["backups"]
+        volumes = {each["id"]: each["volume"] for each in stored}
+        assert {each["volume"] for each in lost} == {"data", "wal"}
+        assert all(each["volume"] == volumes[each["id"]] for each in lost)
+
+
 def test_a_restore_of_one_volume_names_the_other(nodes, tmp_path):
     _, wal = back_up(nodes["beta"])
     reply = ctl(nodes["beta"], "backup", "restore", "far", "data@latest", str(tmp_path / "image"))

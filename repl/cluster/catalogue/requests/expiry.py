@@ -49,7 +49,11 @@ def preview(old: VolumeEntry, new: VolumeEntry, given: Forecast | None) -> Previ
     if forecast.groups is None:
         return Preview(notes=(describe_unknown_expiry(old.name, forecast.why),))
     backups = [
-        LostBackup(old.name, backup_id, deleted_at_s=forecast.asked_at_s + group["in_s"])
+        LostBackup(
+            group.get("volumes", {}).get(backup_id, old.name),
+            backup_id,
+            deleted_at_s=forecast.asked_at_s + group["in_s"],
+        )
         for group in forecast.groups
         for backup_id in group["ids"]
     ]
