@@ -300,15 +300,15 @@ def _replica(
     for other in view.catalogue.live if device else ():
         held = other.named_replicas
         users += [other.name for each in held if (each.node, each.backing) == (node, device)]
-    users += [
-        f"a former replica of {kept.name}"
-        for place, kept in (view.kept() if device else ())
-        if (place, kept.backing) == (node, device) and order_for(kept, view.catalogue) is None
-    ]
+    advice = Advice("choose another device")
+    for place, kept in view.kept() if device else ():
+        if (place, kept.backing) == (node, device) and order_for(kept, view.catalogue) is None:
+            users.append(f"a former replica of {kept.name}")
+            advice += Step("or see what keeps that replica", f"replctl list {kept.name} --deleted")
     if users:
         what = f"{device} on {node} cannot be the backing of {volume.name}."
         why = f"it is the backing of {users[0]}"
-        raise Refused(what, why, "choose another device", code="BACKING_IN_USE")
+        raise Refused(what, why, advice, code="BACKING_IN_USE")
     return placement.new_replica(view, volume, node, device, random_id, disk)
 
 
