@@ -55,6 +55,7 @@ class Answer:
     leader_id: int = 0
     #: The first reason why it would not fail over, apart from the voters; or "".
     failover_blocker: str = ""
+    undo_versions: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,6 +54,8 @@ class Seen:
     uses: Mapping[str, str | None] = field(default_factory=dict)
     #: When they were asked. With 0, a preview lacks the deletions that future snapshots cause.
     at_s: int = 0
+    #: By node that has answered: how many undo versions its replica has.
+    undo_versions: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,7 +273,9 @@ def _kept_s(view: ClusterView, node: str) -> int:
 
 def _former(node: str, report: KeptReport, kept_s: int) -> LostReplica:
     kept = report.kept
-    return LostReplica(kept.name, node, kept.backing, kept_s, True, report.snapshots)
+    return LostReplica(
+        kept.name, node, kept.backing, kept_s, True, report.snapshots, report.undo_versions
+    )
 
 
 def _of_deletion(request: Delete, seen: Seen) -> Preview:
@@ -298,9 +302,9 @@ def _of_deletion(request: Delete, seen: Seen) -> Preview:
         is_gone = is_gone and view.report_of(volume.name, each) is None
         if not is_gone and (each.node, each.backing) not in put_away:
             is_former = volume.is_deleted or each not in volume.placed
-            replicas.append(
-                LostReplica(volume.name, each.node, each.backing, kept_s(each.node), is_former)
-            )
+            lost = LostReplica(volume.name, each.node, each.backing, kept_s(each.node), is_former)
+            undo_versions = 0 if is_former else seen.undo_versions.get(each.node, 0)
+            replicas.append(replace(lost, undo_versions=undo_versions))
     held = {node: _held_on(node, seen) for node in seen.listings}
     return Preview(
         volumes=(LostVolume(volume.name, f"{volume.id:016x}"),),
@@ -510,16 +514,22 @@ def _of_move(move: MoveReplica, seen: Seen) -> Preview:
     name = move.volume.name
     replica = move.volume.replica_on(move.leaving)
     assert replica is not None
-    replicas = (LostReplica(name, move.leaving, replica.backing, _kept_s(move.view, move.leaving)),)
+    leaving = LostReplica(name, move.leaving, replica.backing, _kept_s(move.view, move.leaving))
+    replicas = (replace(leaving, undo_versions=seen.undo_versions.get(move.leaving, 0)),)
     only = list(_only_copies(move, seen))
+    notes = []
+    if replicas[0].undo_versions:
+        notes.append(
+            f"No other replica gets the undo versions that {move.leaving} has of {name}. "
+            f"To see them, run there:  replctl undo list {name}"
+        )
     if waits_for_snapshots(move):
-        notes = [
+        notes += [
             f"The move waits until {move.staying[0]} has a copy of {name}@{each['name']}."
             for each in only
         ]
         return Preview(replicas=replicas, notes=tuple(notes))
     lost = [LostSnapshot(name, each["name"], each["id"], (move.leaving,)) for each in only]
-    notes = []
     if move.volume.is_shrinking and not move.volume.excluded:
         notes.append(f"The primary of {name} removes another replica if one fails meanwhile.")
     return Preview(replicas=replicas, snapshots=tuple(lost), notes=tuple(notes))

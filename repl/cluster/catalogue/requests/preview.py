@@ -42,6 +42,8 @@ class LostReplica:
     is_former: bool = False
     #: How many snapshots a former replica holds. Its node does not report their names.
     former_snapshots: int = 0
+    #: How many undo versions it has. No other replica has those.
+    undo_versions: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +184,8 @@ def _describe_replica(replica: LostReplica) -> str:
         details.append("a former replica")
     if count := replica.former_snapshots:
         details.append(f"with {count} snapshot{'s' if count > 1 else ''}")
+    if count := replica.undo_versions:
+        details.append(f"with {count} undo version{'s' if count > 1 else ''}")
     fate = "ERASED at once"
     if replica.kept_s:
         fate = f"kept in the wastebasket for up to {describe_duration(replica.kept_s)}"

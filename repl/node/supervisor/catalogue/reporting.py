@@ -127,6 +127,7 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
     is_open = status["problem"] is None and status["disk_state"] != "diskless"
     holder = status.get("holder")
     group = status.get("group")
+    undo = status.get("undo")
     # The voters are the same for all volumes.
     blockers = (e for e in failover_blockers(status) if e["code"] not in health.VOTER_BLOCKERS)
     return Answer(
@@ -144,6 +145,7 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
         fork=fork_of(status),
         leader_id=int(group["leader_id"], 16) if group else 0,
         failover_blocker=next((each["why"] for each in blockers), ""),
+        undo_versions=undo["versions"] if undo else 0,
     )
 
 

@@ -37,7 +37,8 @@ async def survey(
 
     listings = await asyncio.gather(*map(listing_of, volume.nodes))
     by_node = dict(zip(volume.nodes, listings, strict=True))
-    return Seen(by_node, uses_in(answers), int(time.time()))
+    undo_versions = {node: each.undo_versions for node, each in answers.items() if each}
+    return Seen(by_node, uses_in(answers), int(time.time()), undo_versions)
 
 
 async def forecast(
