@@ -171,7 +171,7 @@ def only_copy_left(node):
 
 def look_at(node, copy):
     """Follow the advice for a copy that stays, and call the new volume `old`."""
-    command = copy["next_steps"][0]["command"].partition(";")[0]
+    command = copy["next_steps"][0]["command"]
     ctl(node, *command.replace("NAME", "old").split()[1:])
 
 

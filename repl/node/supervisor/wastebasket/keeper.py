@@ -27,6 +27,7 @@ from repl.config.settings import Config
 from repl.core.model.retirement import renewed_ancestry
 from repl.disk.replica import spare_room
 from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.steps import Advice, Step, Steps
 from repl.messages.units import format_size
 from repl.node.supervisor import file_work, grace
 from repl.node.supervisor.meters.sharing_meter import SharingMeter
@@ -167,10 +168,17 @@ class Wastebasket:
         return rules.spared_for(kept, catalogue)
 
     def _staying(
-        self, kept: Kept, why: str, first: str, does: str = "deletes it", *, is_final: bool = False
+        self,
+        kept: Kept,
+        why: str,
+        first: Steps,
+        does: str = "deletes it",
+        *,
+        is_final: bool = False,
     ) -> Trouble:
         words = f"{kept.name} --purge --id {kept.id:016x}"
-        advice = f"{first}; or this {does}:  replctl delete {words} --confirm {kept.name}"
+        command = f"replctl delete {words} --confirm {kept.name}"
+        advice = Advice(first, Step(f"or this {does}", command, loses="that copy"))
         return Trouble("REPLICA_KEPT", why, advice, is_final)
 
     def _is_given_up(self, item: Item) -> bool:
