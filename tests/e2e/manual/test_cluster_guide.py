@@ -128,7 +128,10 @@ def test_manual_leads_through_the_life_of_a_volume():
             site.run(name, "! mountpoint /srv/db")
         site.follow(DELETING, "Undo a deletion")
         site.run("alpha", "replctl delete db --purge --confirm db")
-        site.run("alpha", "! ls /srv/repl/db.*")
+        # If the undelete has chosen beta's copy, alpha's is still in the wastebasket.
+        backings = "$(find /srv/repl -maxdepth 1 -name 'db.*' | wc -l)"
+        kept = "$(replctl list --deleted | grep -c '^db .* alpha ')"
+        site.run("alpha", f"test {backings} = {kept}")
 
 
 @pytest.mark.slow

@@ -119,8 +119,10 @@ def test_check_for_users_does_not_hang_while_the_kernel_holds_the_disk():
         alpha = pair.alpha
         device = attached_with_partitions(pair, 8 * MIB)
         with stopped(alpha):
+            # As the last close, that of `dd` would write the block out, without that lock.
             script = (
-                f"dd if=/dev/zero of={device} bs=4k seek=1 count=1; blockdev --rereadpt {device}"
+                f"exec 3<{device}; dd if=/dev/zero of={device} bs=4k seek=1 count=1; "
+                f"blockdev --rereadpt {device}"
             )
             reader = subprocess.Popen(["sh", "-c", script], env={"PATH": SEARCH_PATH})
             wait_for(lambda: Host().is_claimed(device), what="the device counts as busy")
