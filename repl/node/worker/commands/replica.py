@@ -18,6 +18,7 @@ from repl.api.status import has_diverged, is_connected
 from repl.core import actions, queries
 from repl.core.model.verdict import refused
 from repl.disk.replica.backing import write_out
+from repl.messages.errors import ReplError
 from repl.messages.steps import Advice
 from repl.messages.wording.reasons import operator
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
@@ -34,7 +35,11 @@ async def dump_metadata(call: Call, _command: MetadataDump) -> JsonObject:
     from repl.disk.replica.metadata.dump import dump_json, dump_text
 
     state_dir, name = call.served.settings.state_dir, call.served.name
-    return {"text": dump_text(state_dir, name), "metadata": dump_json(state_dir, name)}
+    try:
+        return {"text": dump_text(state_dir, name), "metadata": dump_json(state_dir, name)}
+    except ReplError:
+        _ = call.volume  # raises the problem of a volume that is not open, which says more
+        raise
 
 
 @handles(SplitBrainShow)
