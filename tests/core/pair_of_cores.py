@@ -257,7 +257,7 @@ class Node:
         return moved
 
     def _carry_out(self, box: Outbox) -> None:
-        self.versions += [box.keep] if box.keep else []
+        self.versions += [box.keep.cause] if box.keep else []
         self.closings += box.closed
         if box.commit is not None:
             assert self.commit is None, "one commit at a time"

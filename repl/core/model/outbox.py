@@ -18,7 +18,6 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from repl.core.model.differences import Differences
 from repl.core.model.failover import FailoverMessage
 from repl.core.model.fitness import Probe
 from repl.core.model.growth import GrowthJob
@@ -27,7 +26,7 @@ from repl.core.model.pins import PinTable
 from repl.core.model.record import VolumeRecord
 from repl.core.model.snapshot_jobs import SnapshotJob
 from repl.core.model.states import Ending
-from repl.core.model.undo import UndoCause
+from repl.core.model.undo import KeepVersion
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import VerifyJob
 from repl.core.wire import Type
@@ -163,7 +162,6 @@ class Outbox:
         "forget",
         "growth",
         "keep",
-        "kept_damage",
         "messages",
         "notes",
         "probe",
@@ -188,9 +186,7 @@ class Outbox:
         #: The jobs of snapshots. None while there is none.
         self.snapshots: list[SnapshotJob] | None = None
         #: Keep the replica's content as an undo version, before this and any later commit.
-        self.keep: UndoCause | None = None
-        #: The known damage of that content.
-        self.kept_damage: Differences = ()
+        self.keep: KeepVersion | None = None
         self.commit: Commit | None = None
         self.send: dict[str, list[SendJob]] = {}
         #: Replies go out before any disk work, which could block or fail.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
+from repl.core.model.differences import Differences
 from repl.core.wire import Fields
 
 
@@ -16,6 +17,15 @@ class UndoCause(enum.Enum):
     FULL_RESYNC = "full-resync"
     #: An automatic resync must copy a block that a verify has listed.
     RESYNC = "resync"
+
+
+@dataclass(frozen=True, slots=True)
+class KeepVersion:
+    """The order to keep a replica's present content as an undo version."""
+
+    cause: UndoCause
+    #: The known damage of that content.
+    damaged: Differences
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from repl.core.model.differences import union
-from repl.core.model.undo import Room, UndoCause
+from repl.core.model.undo import KeepVersion, Room, UndoCause
 from repl.core.state.volume_state import VolumeState
 
 __all__ = ["UndoCause", "keep_listed", "keep_version", "set_room"]
@@ -30,8 +30,8 @@ def keep_listed(volume: VolumeState) -> None:
 
 
 def _keep(volume: VolumeState, cause: UndoCause) -> None:
-    volume.outbox.keep = cause
-    volume.outbox.kept_damage = union(volume.coverage.damaged, volume.coverage.condemned.ranges)
+    damaged = union(volume.coverage.damaged, volume.coverage.condemned.ranges)
+    volume.outbox.keep = KeepVersion(cause, damaged)
 
 
 def set_room(volume: VolumeState, room: Room) -> None:

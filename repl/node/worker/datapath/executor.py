@@ -78,7 +78,7 @@ class OutboxExecutor:
         if box.snapshots is not None:
             self.snapshot_jobs.carry_out(box.snapshots)
         if box.keep is not None:
-            self.undo.begin(box.keep, box.kept_damage)
+            self.undo.begin(box.keep.cause, box.keep.damaged)
         if box.commit is not None:
             self.committer.start(box.commit)
         if box.send:
