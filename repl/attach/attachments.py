@@ -444,7 +444,10 @@ class Attachments:
         began_s = time.monotonic()
         while True:
             record = self.folder(volume).load()
-            if record is None or record.phase is Phase.ATTACHED or not record.guardian.alive:
+            if record is None or not record.guardian.alive:
+                return
+            # Without its program, the device is about to go, or its number is free already.
+            if record.phase is Phase.ATTACHED and (record.program is None or record.program.alive):
                 return
             waited_s = time.monotonic() - began_s
             if record.phase is Phase.ENDING:

@@ -89,6 +89,9 @@ def attach(
     with here.locked(volume):
         _refuse_mkfs_device(client, volume)
         found = here.find(volume)
+        if found is not None and not found.served:
+            here.await_settled(volume)
+            found = here.find(volume)
         if found is None:
             role = volumes.role(volume)
             if role != "primary":

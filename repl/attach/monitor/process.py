@@ -5,6 +5,7 @@ The monitor runs from `attach` until the device is detached, which happens in on
 - On `ATTEMPT_SIGNAL` from a command, at once. If the device is open elsewhere, it stays attached.
 - On SIGTERM or SIGINT, as soon as the device is unused.
 - On SIGWINCH from systemd, after the monitor has unmounted it (see `Release`).
+- When another program has freed its loop device, as `umount -d` does.
 - By force, when the attachment is dead (see `DaemonLiveness`), the program that serves the device
   has exited, its hold is lost (see `Tunnel`), or an operator sends `FORCE_SIGNAL`.
 
@@ -230,6 +231,8 @@ class Monitor:
         while True:
             await self._release_requested.wait()
             self._release_requested.clear()
+            if self._is_freed(device):
+                return
             release = Release(self._host, str(device), os.getpid(), self._must_release)
             try:
                 reason = await asyncio.to_thread(release.run)
@@ -366,10 +369,11 @@ class Monitor:
             )
             if reconnecting.done() or self._force_requested.is_set():
                 return await self._force_detach(device, self._why_forced(reconnecting))
-            if self._link.client_gone.is_set():
+            is_freed = self._is_freed(device)
+            if self._link.client_gone.is_set() and not is_freed:
                 return await self._force_detach(device, f"{self._driver.name} ended")
             is_attempt = self._attempt_requested.is_set()
-            if not is_attempt and self._in_use(device):
+            if not is_attempt and not is_freed and self._in_use(device):
                 await _first_of([reconnecting], forcing, IN_USE_POLL_S)
                 continue
             status = await self._detach(device, reconnecting, is_attempt=is_attempt)
@@ -383,6 +387,10 @@ class Monitor:
             return self._force_reason
         reconnecting.result()
         return self._liveness.reason
+
+    def _is_freed(self, device: Path) -> bool:
+        """Return whether the loop device is gone. Its number may be another program's by now."""
+        return isinstance(self._driver, FuseDriver) and not self._driver.owns(device)
 
     def _in_use(self, device: Path) -> bool:
         if stack.mounts_of(self._host.mounts(), str(device)):
@@ -460,7 +468,10 @@ class Monitor:
         _log.error("%s is force-detached from %s: %s.", volume, device, reason)
         if isinstance(self._link, RelayLink):
             self._link.drop_client()
-        await asyncio.to_thread(force_detach, self._driver, self._host, device)
+        if self._is_freed(device):
+            await asyncio.to_thread(self._driver.force_detach, device)
+        else:
+            await asyncio.to_thread(force_detach, self._driver, self._host, device)
         return FORCE_DETACH_EXIT_STATUS
 
     def _on_connection_change(self) -> None:
