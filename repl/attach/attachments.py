@@ -120,7 +120,8 @@ def drivers_for(folder: Folder, record: Record | None = None) -> list[Driver]:
     from repl.attach.drivers.kernel import KernelDriver
 
     mark, program = (record.mark, record.program) if record is not None else ("", None)
-    return [KernelDriver(mark), FuseDriver(folder.path, mark, program)]
+    names = (folder.guard, folder.link)
+    return [KernelDriver(mark), FuseDriver(folder.path, mark, program, names)]
 
 
 class Attachments:

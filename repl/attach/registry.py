@@ -44,7 +44,6 @@ from pathlib import Path
 from typing import Any
 
 from repl.api.usage import forcing
-from repl.attach.drivers.loop_cleaner import GUARD_NAME
 from repl.attach.host.processes import ProcessId
 from repl.config.constants import UNIX_PATH_BYTES_MAX
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError
@@ -170,7 +169,7 @@ class Folder:
         #: The stable name of the device, whose number depends on what else is attached.
         self.link = run / LINKS_NAME / volume
         #: The Proxmox plugin's paths lead through this, so that no file is created at `link`.
-        self.guard = self.path / GUARD_NAME
+        self.guard = self.path / "linked"
 
     def make(self) -> None:
         """Create the directories. Raises ReplError, or Refused if the socket path is too long."""

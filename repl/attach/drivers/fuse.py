@@ -15,6 +15,7 @@ import errno
 import os
 import signal
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -28,7 +29,7 @@ from repl.attach.drivers.fuse_mount import (
     remove_mount_point,
     why_no_fuse,
 )
-from repl.attach.drivers.loop_cleaner import GUARD_NAME, LoopCleaner
+from repl.attach.drivers.loop_cleaner import LoopCleaner
 from repl.attach.drivers.loop_device import (
     binding_of,
     clear,
@@ -54,19 +55,25 @@ LEAVE_S: Final = 2.0
 class FuseDriver(Driver):
     """The fuse driver. Its `mark` identifies the loop binding, and its `program` is the relay.
 
-    `folder` is the attachment's.
+    `folder` is the attachment's, and `names` are for its `LoopCleaner`.
     """
 
     name = "fuse"
     #: The monitor sets this before `attach`.
     link: RelayLink | None = None
 
-    def __init__(self, folder: Path, mark: str = "", program: ProcessId | None = None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        mark: str = "",
+        program: ProcessId | None = None,
+        names: Sequence[Path] = (),
+    ) -> None:
         super().__init__(mark, program)
         self._process: subprocess.Popen[bytes] | None = None
         self._cleaner: LoopCleaner | None = None
         self._mount_point = folder / "fuse"
-        self._guard = folder / GUARD_NAME
+        self._names = names
 
     def why_unavailable(self) -> str:
         return why_no_fuse()
@@ -76,7 +83,7 @@ class FuseDriver(Driver):
             loop, device = self._open_loop(export)
             try:
                 self.mark = binding_of(device)
-                self._cleaner = LoopCleaner(device, self._guard)
+                self._cleaner = LoopCleaner(device, self._names)
                 set_autoclear(loop, False)
             finally:
                 os.close(loop)

@@ -342,7 +342,7 @@ sub require_not_lost ($daemon, @disks) {
 # Return whether this node has a device of the disk, but no longer its hold.
 sub is_about_to_fail ($daemon, $disk) {
     my $volume = volume_of($disk);
-    return 0 if !-l $daemon->device_path($volume);
+    return 0 if !$daemon->is_attached($volume);
     return patiently($SETTLE_WAIT_S, \@UNSETTLED, sub { !(holds($daemon, $volume))[0] });
 }
 
@@ -901,8 +901,9 @@ sub detach_unused_snapshots ($daemon, $volume) {
 }
 
 sub attached_snapshots ($daemon, $volume) {
-    opendir(my $links, $daemon->device_path('')) or return;
-    return map { /\A\Q$volume\E\@($SNAPSHOT_NAME)\z/ } readdir $links;
+    opendir(my $records, $daemon->records_path('')) or return;
+    my @names = map { /\A\Q$volume\E\@($SNAPSHOT_NAME)\z/ } readdir $records;
+    return grep { $daemon->is_attached(with_snapshot($volume, $_)) } @names;
 }
 
 # Have each node remove its unused devices of this snapshot, or of any. Proxmox leaves them behind
@@ -923,7 +924,7 @@ sub detach ($daemon, $name, @options) {
 
 # The unflushed writes of such a device were lost with its hold.
 sub detach_leftover ($daemon, $volume) {
-    return if !-l $daemon->device_path($volume);
+    return if !$daemon->is_attached($volume);
     return unless_code(['WRITES_LOST'], sub { detach($daemon, $volume) });
 }
 
@@ -978,7 +979,7 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     require_not_lost($daemon, $disk) if is_snapshot_with_ram($disk, $snapname);
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
-    my $unsafe_drive = -l $daemon->device_path($volume) && unsafe_writer_of($disk);
+    my $unsafe_drive = $daemon->is_attached($volume) && unsafe_writer_of($disk);
     my $doubt = $daemon->post("volumes/$volume/snapshot-create", name => $name)->{doubt};
 
     # With that mode, only the daemon's sync brings the guest's flushed writes into the snapshot.

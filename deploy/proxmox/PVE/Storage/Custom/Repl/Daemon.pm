@@ -95,10 +95,23 @@ sub device_path ($self, $name) {
     return dirname($self->{socket_path}) . "/devices/$name";
 }
 
+# Return whether VOL or VOL@SNAPSHOT is attached. A killed monitor leaves only its record.
+sub is_attached ($self, $name) {
+    return 1 if -l $self->device_path($name);
+    open(my $file, '<', $self->records_path($name) . '/record.json') or return 0;
+    my $text = do { local $/ = undef; readline $file };
+    close $file;
+    return ($text // '') =~ /"phase": "attached"/ ? 1 : 0;
+}
+
+sub records_path ($self, $name) {
+    return dirname($self->{socket_path}) . "/attached/$name";
+}
+
 # Return a path of that device which leads through a folder that exists only with it. Without a
 # device, `cp` or `dd` would create a file at `device_path`, which the next attachment deletes.
 sub guarded_path ($self, $name) {
-    my $folder = dirname($self->{socket_path}) . "/attached/$name";
+    my $folder = $self->records_path($name);
     my $guard = "$folder/linked";
 
     # A monitor of release 0.5 outlives the upgrade, and has no such folder.
