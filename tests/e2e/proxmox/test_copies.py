@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.attach.drivers.loop_device import binding_of
+from repl.attach.drivers.loop_device import binding_of, set_autoclear
 from repl.attach.registry import Folder
 from tests.e2e.proxmox.scene import end_hold, import_disk, opened, running_site, write
 from tests.support.daemon import MIB, wait_for
@@ -381,6 +381,24 @@ def test_a_containers_restore_into_an_existing_disk_fails_if_its_files_are_lost(
     assert site.holders(disk) == []
 
 
+def test_such_a_restore_succeeds_on_a_device_that_works(site, alpha, tmp_path):
+    disk = alpha.alloc(site.new_guest(), 32 << 10)
+    subprocess.run(["mkfs.ext4", "-q", alpha.activate(disk)], check=True)
+    with rewriting(alpha, disk, "map_volume", "deactivate_volume") as device:
+        subprocess.run(["mount", device, tmp_path], check=True)
+        (tmp_path / "file").write_bytes(DATA)
+        subprocess.run(["umount", "-d", tmp_path], check=True)
+    assert site.holders(disk) == []
+
+
+def test_a_backup_does_not_keep_a_disk_open_that_it_has_mapped(site, alpha):
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    site.place(guest, "alpha", lock="backup", kind="lxc")
+    with rewriting(alpha, disk, "map_volume"):
+        site.nodes["alpha"].ctl_ok("detach", disk)
+
+
 def test_such_a_restore_succeeds_although_another_task_has_deactivated_the_disk(site, alpha):
     disk = alpha.alloc(site.new_guest())
     with rewriting(alpha, disk, "map_volume", "deactivate_volume") as device:
@@ -423,7 +441,7 @@ def test_a_containers_clone_ends_if_the_reset_of_its_machine_id_is_lost(site, al
 def test_such_a_clone_succeeds_on_a_device_that_works(site, alpha, tmp_path):
     with cloning_container(site, alpha, tmp_path):
         (tmp_path / "machine-id").write_text("\n")
-        subprocess.run(["umount", tmp_path], check=True)
+        subprocess.run(["umount", "-d", tmp_path], check=True)
 
 
 def copy_succeeds(site, path):
@@ -450,15 +468,100 @@ def attachment_of(site, disk):
     return Folder(site.nodes["alpha"].folder, disk)
 
 
-def test_a_disks_path_does_not_lead_to_the_freed_device_of_a_killed_monitor(site, alpha):
-    disk = alpha.alloc(site.new_guest())
-    alpha.activate(disk)
+@pytest.fixture
+def on_loop(site, alpha):
+    """The record of an active disk with a filesystem, whose device is a loop device."""
+    disk = alpha.alloc(site.new_guest(), 32 << 10)
+    subprocess.run(["mkfs.ext4", "-q", alpha.activate(disk)], check=True)
     record = attachment_of(site, disk).load()
     if record.way != "fuse":
-        pytest.skip("only a loop device is freed when its monitor dies")
+        pytest.skip("only a loop device is freed without its monitor")
+    return record
+
+
+def kill_monitor(record):
     record.guardian.signal(signal.SIGKILL)
     wait_for(lambda: binding_of(record.device) != record.mark)
-    assert not alpha.path(disk).parent.exists()
+
+
+def test_a_disks_path_does_not_lead_to_the_freed_device_of_a_killed_monitor(alpha, on_loop):
+    kill_monitor(on_loop)
+    assert not alpha.path(on_loop.volume).parent.exists()
+
+
+def test_nor_does_its_link(site, on_loop):
+    kill_monitor(on_loop)
+    assert not attachment_of(site, on_loop.volume).link.is_symlink()
+
+
+def test_ram_is_not_saved_if_a_disk_has_lost_its_monitor_and_its_hold(site, alpha, on_loop):
+    guest = int(on_loop.volume.split("-")[1])
+    site.place(guest, "alpha", config=f"scsi0: repl:{on_loop.volume}\n")
+    kill_monitor(on_loop)
+    end_hold(site, on_loop.volume)
+    with pytest.raises(PluginError, match="HOLD_LOST"):
+        alpha.alloc(guest, name=f"vm-{guest}-state-monday")
+
+
+def mount_and_free(record, directory):
+    """Unmount as Proxmox does after `pct df` or a backup, which also frees a loop device."""
+    subprocess.run(["mount", record.device, directory], check=True)
+    subprocess.run(["umount", "-d", directory], check=True)
+    wait_for(lambda: not record.program.alive)
+
+
+def test_a_device_that_an_unmount_has_freed_has_not_failed(site, on_loop, tmp_path):
+    mount_and_free(on_loop, tmp_path)
+    wait_for(lambda: not on_loop.guardian.alive)
+    assert not attachment_of(site, on_loop.volume).why_lost(on_loop.guardian)
+
+
+@contextlib.contextmanager
+def paused(monitor):
+    monitor.signal(signal.SIGSTOP)
+    try:
+        yield
+    except BaseException:
+        monitor.signal(signal.SIGKILL)
+        raise
+    monitor.signal(signal.SIGCONT)
+
+
+@pytest.mark.parametrize("is_forced", [False, True])
+def test_a_slow_monitor_leaves_the_next_user_of_its_freed_device_alone(
+    on_loop, tmp_path, is_forced
+):
+    image, directory = tmp_path / "other.raw", tmp_path / "other"
+    directory.mkdir()
+    subprocess.run(["mkfs.ext4", "-q", image, "32M"], check=True)
+    with contextlib.ExitStack() as undo:
+        with paused(on_loop.guardian):
+            mount_and_free(on_loop, directory)
+            if subprocess.run(["losetup", on_loop.device, image], check=False).returncode:
+                pytest.skip("another program has taken the device's number")
+            descriptor = os.open(on_loop.device, os.O_RDONLY)
+            undo.callback(os.close, descriptor)
+            set_autoclear(descriptor, True)
+            subprocess.run(["mount", on_loop.device, directory], check=True)
+            undo.callback(subprocess.run, ["umount", directory], check=False)
+            (directory / "file").write_bytes(DATA)
+            if is_forced:
+                on_loop.guardian.signal(on_loop.force_signal)
+        wait_for(lambda: not on_loop.guardian.alive)
+    file = subprocess.run(["debugfs", "-R", "cat file", image], capture_output=True, check=True)
+    assert len(file.stdout) == len(DATA)
+
+
+def test_an_activation_does_not_return_the_freed_device_of_a_slow_monitor(
+    site, alpha, on_loop, tmp_path
+):
+    with ThreadPoolExecutor(1) as thread, paused(on_loop.guardian):
+        mount_and_free(on_loop, tmp_path)
+        start = thread.submit(alpha.activate, on_loop.volume)
+        wait([start], timeout=HEAD_START_S)
+    start.result()
+    wait_for(lambda: not on_loop.guardian.alive)
+    assert attachment_of(site, on_loop.volume).is_linked()
 
 
 def test_a_disks_path_leads_to_a_device_that_was_attached_before_the_upgrade(site, alpha):
@@ -466,6 +569,15 @@ def test_a_disks_path_leads_to_a_device_that_was_attached_before_the_upgrade(sit
     device = alpha.activate(disk).resolve()
     attachment_of(site, disk).guard.rmdir()
     assert alpha.path(disk).samefile(device)
+
+
+@pytest.mark.parametrize("is_plain", [True, False])
+def test_proxmox_recognizes_a_disk_that_a_drive_names_by_its_path(site, alpha, is_plain):
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    path = attachment_of(site, disk).link if is_plain else alpha.path(disk)
+    site.place(guest, "alpha", config=f"scsi0: {path},size=4M\nunused0: repl:{disk}\n")
+    assert alpha.call("is_volume_in_use", alpha.config, disk, alpha.name) == [str(path)]
 
 
 def test_a_copy_to_a_templates_path_fails(site, alpha):

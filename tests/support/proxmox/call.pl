@@ -84,7 +84,13 @@ my @locked;
 # PVE::Storage calls these methods under the storage's lock, which it takes through the plugin.
 my %needs_lock = map { $_ => 1 } qw(alloc_image clone_image create_base free_image rename_volume);
 
+# qemu-server compares this path with the drives that were configured by hand.
+sub is_volume_in_use () {
+    return scalar PVE::Storage::Custom::ReplPlugin->path(@arguments);
+}
+
 sub call ($method) {
+    return is_volume_in_use() if $method eq 'is_volume_in_use';
     my $plugin = 'PVE::Storage::Custom::ReplPlugin';
     my $action = sub { $plugin->$method(@arguments) };
     return $action->() if !$needs_lock{$method};

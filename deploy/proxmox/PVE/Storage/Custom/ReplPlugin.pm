@@ -30,8 +30,8 @@ use PVE::Storage::Custom::Repl::Files qw(
     with_lock_of
 );
 use PVE::Storage::Custom::Repl::Guests qw(
-    disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram may_be_used_on
-    unsafe_source_of unsafe_writer_of why_not_taken
+    disks_used_by has_user_on is_configured is_hibernating is_in_backup is_migrating
+    is_snapshot_with_ram may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
 );
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
@@ -56,6 +56,9 @@ my $VOLUME_NAME = qr/[A-Za-z0-9][A-Za-z0-9._-]{0,62}/;
 my $NODE_NAME = $VOLUME_NAME;
 my $SNAPSHOT_NAME = qr/[A-Za-z0-9][A-Za-z0-9._-]{0,63}/;
 my $SOCKET_PATH = qr{/[A-Za-z0-9._/-]+};
+
+# How many calls may lie between a function of qemu-server and a method of the plugin.
+my $CALLERS_MAX = 5;
 
 my $BLOCK_BYTES = 4096;
 my $VOLUME_BYTES_MIN = 1 << 20;
@@ -233,7 +236,16 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
           is_template($name, $snapname)
         ? guarded_task_link($daemon->link_path($volume))
         : $daemon->guarded_path(with_snapshot($volume, $snapname));
+    my $plain_path = $daemon->device_path($volume);
+    $path = $plain_path if is_asked_whether_in_use() && is_configured($plain_path);
     return wantarray ? ($path, $vmid, $vtype) : $path;
+}
+
+# Before it deletes a disk, Proxmox compares its path with the text of each drive that was
+# configured by hand. It opens nothing then, so that path needs no guard.
+sub is_asked_whether_in_use () {
+    my @callers = map { (caller $_)[3] // '' } 1 .. $CALLERS_MAX;
+    return any { /::is_volume_in_use\z/ } @callers;
 }
 
 sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
@@ -632,7 +644,12 @@ sub require_cloud_init_written ($volid) {
 sub watch_writes ($scfg, $disk, $is_mapped) {
     return watch_new_disk($scfg, $disk, $is_mapped) if is_new($disk);
     return if !$is_mapped && !is_cloud_init($disk->{volname});
-    return expect_rewrite($disk->{volid}, daemon($scfg)->device_path(volume_of($disk)));
+
+    # Proxmox's `umount -d` frees a loop device that is not open, before the task can sync it. But a
+    # backup job may run for hours after the disk's guest has stopped, or has begun to migrate.
+    my $keeps_open = $is_mapped && !is_in_backup($disk) && !is_migrating($disk);
+    my $path = daemon($scfg)->device_path(volume_of($disk));
+    return expect_rewrite($disk->{volid}, $path, $keeps_open);
 }
 
 # Return whether this process has created the disk, under a name that Proxmox gives to a copy.

@@ -29,8 +29,8 @@ our @EXPORT_OK = qw(
 my %copies;
 # By a storage's configuration or a signal's handler. Perl deletes an entry when it frees that.
 fieldhash my %final_checks;
-# By process and disk: the path of an existing disk to which a task may write. The task does not
-# keep it open, because it may run for hours after the disk's guest has stopped.
+# By process and disk: the `path` of an existing disk to which a task may write, and its `device`
+# if the task keeps that open.
 my %rewrites;
 
 # Watch a new disk before its data is written, and return whether its device is open now. A daemon
@@ -41,8 +41,7 @@ sub watch_copy ($scfg, $disk, $path) {
 
         # Proxmox removes the lock of a live restore or import before the check.
         $copy{is_streamed} = any { lock_of($disk->{vmid}) eq $_ } qw(create import);
-        sysopen($copy{device}, $path, O_RDONLY)
-            or fail('NOT_ATTACHED', "Cannot open $path.", "$!", 'repeat the task');
+        $copy{device} = open_device($path);
     }
     else {
         $copy{scfg} = $scfg;
@@ -50,6 +49,12 @@ sub watch_copy ($scfg, $disk, $path) {
     }
     $copies{$$}{ $disk->{volid} } = \%copy;
     return defined $copy{device};
+}
+
+sub open_device ($path) {
+    sysopen(my $device, $path, O_RDONLY)
+        or fail('NOT_ATTACHED', "Cannot open $path.", "$!", 'repeat the task');
+    return $device;
 }
 
 sub is_task () {
@@ -64,15 +69,18 @@ sub forget_copy ($volid) {
     return;
 }
 
-sub expect_rewrite ($volid, $path) {
-    $rewrites{$$}{$volid} = $path if is_task();
+sub expect_rewrite ($volid, $path, $keeps_open) {
+    return if !is_task();
+    my $rewrite = $rewrites{$$}{$volid} //= { path => $path };
+    $rewrite->{device} //= open_device($path) if $keeps_open;
     return;
 }
 
 # Sync what this task may have written to an existing disk. Return the error, or ''.
 sub sync_rewrite ($volid) {
-    my $path = delete $rewrites{$$}{$volid} or return '';
-    sysopen(my $device, $path, O_RDONLY) or return "$!";
+    my $rewrite = delete $rewrites{$$}{$volid} or return '';
+    my $device = $rewrite->{device};
+    return "$!" if !$device && !sysopen($device, $rewrite->{path}, O_RDONLY);
     return $device->sync() ? '' : "$!";
 }
 

@@ -11,8 +11,8 @@ use List::Util qw(any first);
 use PVE::Cluster;
 
 our @EXPORT_OK = qw(
-    disks_used_by has_user_on is_hibernating is_migrating is_snapshot_with_ram lock_of
-    may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
+    disks_used_by has_user_on is_configured is_hibernating is_in_backup is_migrating
+    is_snapshot_with_ram lock_of may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
 );
 
 my %UNIT_BYTES = ('' => 1, K => 1 << 10, M => 1 << 20, G => 1 << 30, T => 1 << 40);
@@ -44,6 +44,11 @@ sub disks_used_by ($vmid, @disks) {
     my ($guest) = grep { $_->{vmid} eq $vmid } guests() or return;
     my $text = drives_text($guest);
     return grep { has_drive($text, $_) } @disks;
+}
+
+# Return whether a guest or one of its snapshots has this path as a drive.
+sub is_configured ($path) {
+    return any { (config_of($_) // '') =~ /^\w+:.*[ ,=]\Q$path\E(?:,|\s*$)/m } guests();
 }
 
 # Return the name of a drive that QEMU never flushes and may be copying to this new disk, or ''.
@@ -121,6 +126,10 @@ sub is_snapshot_with_ram ($disk, $snapname) {
 
 sub is_hibernating ($disk) {
     return any { lock_of($_->{vmid}) eq 'suspending' } users_of($disk);
+}
+
+sub is_in_backup ($disk) {
+    return any { lock_of($_->{vmid}) eq 'backup' } users_of($disk);
 }
 
 sub is_migrating ($disk) {
