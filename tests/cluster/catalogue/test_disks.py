@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from repl.cluster.catalogue.model import encoding
-from repl.cluster.catalogue.model.entries import DrainedDisk, Trouble
+from repl.cluster.catalogue.model.entries import DrainedDisk, PlacedReplica, Retired, Trouble
 from repl.cluster.catalogue.model.reports import ClusterView, DiskReport
 from repl.cluster.catalogue.placement import placement, rebuilding
 from repl.cluster.catalogue.placement.stalls import Stall
@@ -94,6 +94,16 @@ def test_a_node_builds_a_replica_anew_only_twice():
         assert scene.decide() is True
         scene.volume = replace(rebuilding.relocated(scene.view, scene.volume), retired=())
     assert scene.decide() == "HEALING_WAITS"
+
+
+@pytest.mark.parametrize(("down", "is_refused"), [("d", False), ("cd", True)])
+def test_a_drain_is_not_refused_for_a_former_replica_that_is_being_removed(down, is_refused):
+    scene = Scene()
+    scene.down = down
+    former = PlacedReplica("c", 3, "/srv/v.00000003.img")
+    scene.volume = replace(scene.volume, retired=(Retired(former),))
+    trouble = rebuilding.why_nothing_leaves(scene.view, "b", "/srv", scene.random_id)
+    assert (trouble is not None) == is_refused
 
 
 def test_a_healthy_replica_is_given_up_in_place_only_on_that_very_order():

@@ -550,11 +550,22 @@ def why_nothing_leaves(
         is_sound = view.is_up(node) and report is not None and not report.is_unusable
         if not is_sound or volume.move or volume.relocation or volume.creation:
             return None
+        if any(_is_being_removed(view, volume, each.replica) for each in volume.retired):
+            return None
         outcome = begin_move(view, volume, node, random_id, is_replacement=False)
         if not isinstance(outcome, Trouble) or outcome.code != "NO_PLACE":
             return None
         outcomes.append(outcome)
     return next(iter(outcomes), None)
+
+
+def _is_being_removed(view: ClusterView, volume: VolumeEntry, former: PlacedReplica) -> bool:
+    """Return whether a former replica's node is about to be free for a new one."""
+    report = view.report_of(volume.name, former)
+    is_kept = (
+        report is not None and report.trouble is not None and report.trouble.code == "REPLICA_KEPT"
+    )
+    return view.is_up(former.node) and not is_kept
 
 
 def _sender_of(view: ClusterView, volume: VolumeEntry, leaving: str = "") -> str:
