@@ -21,6 +21,7 @@ from typing import Any, Final, Protocol, TypeVar
 from repl.api.usage import forcing
 from repl.attach.drivers.driver import CLIENTS, FORMER_NAMES, Driver
 from repl.attach.drivers.force_detach import force_detach
+from repl.attach.drivers.loop_device import has_autoclear
 from repl.attach.host import stack, systemd, usage
 from repl.attach.host.bounded import wait_until
 from repl.attach.host.host import Host
@@ -440,6 +441,7 @@ class Attachments:
     def await_settled(self, volume: str) -> None:
         """Wait while a monitor is attaching or detaching for a killed or timed-out command.
 
+        A device that is left is the volume's, and stays after its present users have closed it.
         Raises Refused (ATTACH_BUSY) if a detach in progress does not finish soon.
         """
         began_s = time.monotonic()
@@ -447,8 +449,7 @@ class Attachments:
             record = self.folder(volume).load()
             if record is None or not record.guardian.alive:
                 return
-            # Without its program, the device is about to go, or its number is free already.
-            if record.phase is Phase.ATTACHED and (record.program is None or record.program.alive):
+            if record.phase is Phase.ATTACHED and self._keep_device(record):
                 return
             waited_s = time.monotonic() - began_s
             if record.phase is Phase.ENDING:
@@ -458,6 +459,20 @@ class Attachments:
             elif waited_s > END_TIMEOUT_S:
                 raise self._timeout_error(record)
             time.sleep(POLL_PAUSE_S)
+
+    def _keep_device(self, record: Record) -> bool:
+        """Call off another program's removal of a loop device. Return False if it is too late."""
+        if record.program is None:
+            return True
+        if not record.program.alive:
+            return False
+        folder = self.folder(record.volume)
+        driver = self._driver_of(folder, record)
+        # `umount -d` sets the flag on a device that is open elsewhere. A monitor of release 0.5 has
+        # no guard. It keeps its device open, and needs the flag.
+        if has_autoclear(record.device) and folder.guard.exists():
+            return driver.cancel_detach(Path(record.device))
+        return driver.owns(Path(record.device))
 
     def _wait_for_end(self, record: Record, timeout_s: float) -> None:
         if not wait_until(lambda: not record.guardian.alive, timeout_s, POLL_PAUSE_S):

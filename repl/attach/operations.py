@@ -88,10 +88,9 @@ def attach(
     _await_creation(client, volume)
     with here.locked(volume):
         _refuse_mkfs_device(client, volume)
-        found = here.find(volume)
-        if found is not None and not found.served:
+        if here.find(volume) is not None:
             here.await_settled(volume)
-            found = here.find(volume)
+        found = here.find(volume)
         if found is None:
             role = volumes.role(volume)
             if role != "primary":

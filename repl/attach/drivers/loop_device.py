@@ -103,6 +103,11 @@ def set_autoclear(descriptor: int, is_on: bool) -> None:
     fcntl.ioctl(descriptor, _SET_STATUS64, _info(_FLAG_AUTOCLEAR if is_on else 0))
 
 
+def has_autoclear(device: str) -> bool:
+    """Return whether a loop device goes at its last close."""
+    return read_attribute(SYSFS / Path(device).name / "loop/autoclear") == "1"
+
+
 def clear(descriptor: int) -> None:
     """Free a loop device at its last close, which may drop its cached writes. Raises OSError."""
     fcntl.ioctl(descriptor, _CLEAR)
