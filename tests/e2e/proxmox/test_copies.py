@@ -7,12 +7,13 @@ import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from repl.attach.drivers.loop_device import binding_of, set_autoclear
 from repl.attach.registry import Folder
-from tests.e2e.proxmox.scene import end_hold, import_disk, opened, running_site, write
+from tests.e2e.proxmox.scene import end_hold, import_disk, opened, read, running_site, write
 from tests.support.daemon import MIB, wait_for
 from tests.support.proxmox import PluginError, TaskEnded
 
@@ -381,9 +382,12 @@ def test_a_containers_restore_into_an_existing_disk_fails_if_its_files_are_lost(
     assert site.holders(disk) == []
 
 
-def test_such_a_restore_succeeds_on_a_device_that_works(site, alpha, tmp_path):
-    disk = alpha.alloc(site.new_guest(), 32 << 10)
+@pytest.mark.parametrize("lock", ["", "backup", "migrate"])
+def test_such_a_restore_succeeds_on_a_device_that_works(site, alpha, tmp_path, lock):
+    guest = site.new_guest()
+    disk = alpha.alloc(guest, 32 << 10)
     subprocess.run(["mkfs.ext4", "-q", alpha.activate(disk)], check=True)
+    site.place(guest, "alpha", lock=lock, kind="lxc")
     with rewriting(alpha, disk, "map_volume", "deactivate_volume") as device:
         subprocess.run(["mount", device, tmp_path], check=True)
         (tmp_path / "file").write_bytes(DATA)
@@ -395,7 +399,7 @@ def test_a_backup_does_not_keep_a_disk_open_that_it_has_mapped(site, alpha):
     guest = site.new_guest()
     disk = alpha.alloc(guest)
     site.place(guest, "alpha", lock="backup", kind="lxc")
-    with rewriting(alpha, disk, "map_volume"):
+    with rewriting(replace(alpha, caller="vzdump"), disk, "map_volume"):
         site.nodes["alpha"].ctl_ok("detach", disk)
 
 
@@ -517,14 +521,23 @@ def test_a_device_that_an_unmount_has_freed_has_not_failed(site, on_loop, tmp_pa
 
 
 @contextlib.contextmanager
-def paused(monitor):
-    monitor.signal(signal.SIGSTOP)
+def paused(process):
+    process.signal(signal.SIGSTOP)
     try:
         yield
     except BaseException:
-        monitor.signal(signal.SIGKILL)
+        process.signal(signal.SIGKILL)
         raise
-    monitor.signal(signal.SIGCONT)
+    process.signal(signal.SIGCONT)
+
+
+def pass_number_to(image, record, undo):
+    """Make a freed device that of an image, as for a container on a directory storage."""
+    if subprocess.run(["losetup", record.device, image], check=False).returncode:
+        pytest.skip("another program has taken the device's number")
+    descriptor = os.open(record.device, os.O_RDONLY)
+    undo.callback(os.close, descriptor)
+    set_autoclear(descriptor, True)
 
 
 @pytest.mark.parametrize("is_forced", [False, True])
@@ -537,11 +550,7 @@ def test_a_slow_monitor_leaves_the_next_user_of_its_freed_device_alone(
     with contextlib.ExitStack() as undo:
         with paused(on_loop.guardian):
             mount_and_free(on_loop, directory)
-            if subprocess.run(["losetup", on_loop.device, image], check=False).returncode:
-                pytest.skip("another program has taken the device's number")
-            descriptor = os.open(on_loop.device, os.O_RDONLY)
-            undo.callback(os.close, descriptor)
-            set_autoclear(descriptor, True)
+            pass_number_to(image, on_loop, undo)
             subprocess.run(["mount", on_loop.device, directory], check=True)
             undo.callback(subprocess.run, ["umount", directory], check=False)
             (directory / "file").write_bytes(DATA)
@@ -562,6 +571,69 @@ def test_an_activation_does_not_return_the_freed_device_of_a_slow_monitor(
     start.result()
     wait_for(lambda: not on_loop.guardian.alive)
     assert attachment_of(site, on_loop.volume).is_linked()
+
+
+@pytest.fixture
+def other_image(tmp_path):
+    image = tmp_path / "other.raw"
+    image.write_bytes(b"another guest's".ljust(MIB, b"\0"))
+    return image
+
+
+def number_to_mount(storage, disk):
+    """Have a task map the disk, and return the device to which Proxmox resolves its path."""
+    (device,) = storage.on_storage("map_volume", disk, None, overtaken_by="activate_volume")
+    return Path(device)
+
+
+def test_a_task_does_not_mount_the_freed_device_of_a_slow_relay(alpha, on_loop, other_image):
+    backup = replace(alpha, caller="vzdump")
+    with ThreadPoolExecutor(1) as thread, contextlib.ExitStack() as undo:
+        with paused(on_loop.program):
+            subprocess.run(["losetup", "--detach", on_loop.device], check=True)
+            wait_for(lambda: binding_of(on_loop.device) != on_loop.mark)
+            pass_number_to(other_image, on_loop, undo)
+            task = thread.submit(number_to_mount, backup, on_loop.volume)
+            wait([task], timeout=HEAD_START_S)
+        assert read(task.result()) != b"another guest's"
+
+
+def test_nor_a_device_that_was_freed_just_after_its_attach(alpha, on_loop, other_image, tmp_path):
+    fifo = tmp_path / "fifo"
+    os.mkfifo(fifo)
+    slow_replctl = tmp_path / "replctl"
+    slow_replctl.write_text(
+        f'#!/bin/sh\n{alpha.programs}/replctl "$@"\n[ -p {fifo} ] && cat {fifo} && rm {fifo}\n'
+    )
+    slow_replctl.chmod(0o755)
+    with ThreadPoolExecutor(1) as thread, contextlib.ExitStack() as undo:
+        with paused(on_loop.guardian):
+            task = thread.submit(number_to_mount, replace(alpha, programs=tmp_path), on_loop.volume)
+            with fifo.open("w"):
+                subprocess.run(["losetup", "--detach", on_loop.device], check=True)
+                wait_for(lambda: not on_loop.program.alive)
+                pass_number_to(other_image, on_loop, undo)
+            wait([task], timeout=HEAD_START_S)
+        assert read(task.result()) != b"another guest's"
+
+
+def test_an_earlier_unmount_does_not_free_the_device_that_a_backup_is_to_mount(
+    alpha, on_loop, tmp_path
+):
+    with open(on_loop.device, "rb"):
+        # This is `pct fstrim` beside a running container, which stops as its backup begins.
+        subprocess.run(["mount", on_loop.device, tmp_path], check=True)
+        subprocess.run(["umount", "-d", tmp_path], check=True)
+        device = number_to_mount(replace(alpha, caller="vzdump"), on_loop.volume)
+    assert binding_of(str(device)) == on_loop.mark
+
+
+def test_a_device_from_before_the_upgrade_still_goes_with_its_monitor(site, alpha, on_loop):
+    attachment_of(site, on_loop.volume).guard.rmdir()
+    with open(on_loop.device, "rb") as held_by_monitor:
+        set_autoclear(held_by_monitor.fileno(), True)
+        alpha.activate(on_loop.volume)
+    wait_for(lambda: binding_of(on_loop.device) != on_loop.mark)
 
 
 def test_a_disks_path_leads_to_a_device_that_was_attached_before_the_upgrade(site, alpha):

@@ -237,7 +237,8 @@ def test_a_migration_deactivates_a_disk_that_a_running_task_has_once_mapped(site
     guest = site.new_guest()
     disk = alpha.alloc(guest)
     site.place(guest, "alpha", lock="migrate")
-    alpha.on_storage("map_volume", disk, None, overtaken_by="deactivate_volume")
+    backup = replace(alpha, caller="vzdump")
+    backup.on_storage("map_volume", disk, None, overtaken_by="deactivate_volume")
     assert site.holders(disk) == []
 
 

@@ -4,6 +4,7 @@ import contextlib
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 
@@ -117,6 +118,31 @@ def test_such_a_start_fails_if_its_path_leads_to_a_disk_that_was_reassigned(site
             alpha.activate(f"vm-{heir}-disk-0")
 
     assert refusal(start).code == "CATALOGUE_UNAVAILABLE"
+
+
+def test_without_etcd_pvesm_prints_no_path_of_a_disk_that_was_reassigned(site, alpha):
+    beta = site.storage("beta")
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    alpha.activate(disk)
+    wait_healthy(site.nodes["alpha"], disk)
+    site.nodes["alpha"].kill()
+    heir = site.new_guest("beta")
+    site.place(guest, "beta")
+    beta.on_disk("rename_volume", disk, heir, None)
+    beta.alloc(guest)
+    wait_listed(site.nodes["beta"], disk, lambda each: each["primary"] == "beta")
+    site.nodes.voters.kill()
+    site.nodes.start(site.nodes["alpha"])
+    refusal(replace(alpha, caller="pvesm").path, disk)
+
+
+def test_without_etcd_pvesm_prints_the_path_of_a_running_guests_disk(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    device = alpha.activate(disk)
+    with opened(device):
+        lose_etcd(site)
+        assert replace(alpha, caller="pvesm").path(disk) == device
 
 
 def test_the_status_tells_that_etcd_is_away(site, alpha):

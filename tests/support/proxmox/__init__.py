@@ -64,6 +64,8 @@ class Storage:
     host_pid: int = field(default_factory=os.getpid)
     #: What calls the plugin: a "worker", a command ("cli"), or pvedaemon itself ("priv").
     process: str = "worker"
+    #: The part of Proxmox whose function makes the calls, if that matters: "vzdump" or "pvesm".
+    caller: str = ""
 
     @property
     def config(self) -> dict[str, Any]:
@@ -121,6 +123,7 @@ class Storage:
             "repetitions": repetitions,
             "then": then,
             "process": self.process,
+            "caller": self.caller,
         }
         environment = dict(os.environ)
         if migrated_from:

@@ -89,10 +89,21 @@ sub is_volume_in_use () {
     return scalar PVE::Storage::Custom::ReplPlugin->path(@arguments);
 }
 
+sub PVE::VZDump::LXC::archive ($action) {
+    return $action->();
+}
+
+sub PVE::CLI::pvesm::run ($action) {
+    return $action->();
+}
+
+my %callers = (vzdump => \&PVE::VZDump::LXC::archive, pvesm => \&PVE::CLI::pvesm::run);
+
 sub call ($method) {
     return is_volume_in_use() if $method eq 'is_volume_in_use';
     my $plugin = 'PVE::Storage::Custom::ReplPlugin';
     my $action = sub { $plugin->$method(@arguments) };
+    return $callers{ $request->{caller} }->($action) if $request->{caller};
     return $action->() if !$needs_lock{$method};
     return $plugin->cluster_lock_storage($request->{storage}, 1, undef, $action);
 }

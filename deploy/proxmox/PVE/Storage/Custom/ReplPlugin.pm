@@ -30,8 +30,8 @@ use PVE::Storage::Custom::Repl::Files qw(
     with_lock_of
 );
 use PVE::Storage::Custom::Repl::Guests qw(
-    disks_used_by has_user_on is_configured is_hibernating is_in_backup is_migrating
-    is_snapshot_with_ram may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
+    disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
+    may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
 );
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
@@ -56,9 +56,6 @@ my $VOLUME_NAME = qr/[A-Za-z0-9][A-Za-z0-9._-]{0,62}/;
 my $NODE_NAME = $VOLUME_NAME;
 my $SNAPSHOT_NAME = qr/[A-Za-z0-9][A-Za-z0-9._-]{0,63}/;
 my $SOCKET_PATH = qr{/[A-Za-z0-9._/-]+};
-
-# How many calls may lie between a function of qemu-server and a method of the plugin.
-my $CALLERS_MAX = 5;
 
 my $BLOCK_BYTES = 4096;
 my $VOLUME_BYTES_MIN = 1 << 20;
@@ -228,6 +225,10 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     my $daemon = daemon($scfg);
     my $listing = $daemon->get('cluster/owned');
     my $disk = disks_in($listing, $storeid)->{$name};
+
+    # No activation follows `pvesm path`, so nothing would notice that the label is out of date.
+    $disk = current_or_open_disk($daemon, $storeid, $name)
+        if $listing->{stale} && is_called_by(qr/\APVE::CLI::pvesm::/);
     my $is_for_copy = $disk && !$snapname && ($copier_of{ $disk->{volid} } // 0) == $$;
     attach($storeid, $scfg, $name, undef) if $is_for_copy;
     my $volume = $disk ? volume_of($disk) : free_volume_name($daemon->get('cluster'), $name);
@@ -244,8 +245,16 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
 # Before it deletes a disk, Proxmox compares its path with the text of each drive that was
 # configured by hand. It opens nothing then, so that path needs no guard.
 sub is_asked_whether_in_use () {
-    my @callers = map { (caller $_)[3] // '' } 1 .. $CALLERS_MAX;
-    return any { /::is_volume_in_use\z/ } @callers;
+    return is_called_by(qr/::is_volume_in_use\z/);
+}
+
+# Return whether the full name of a running function matches. Proxmox gives no reason for a call.
+sub is_called_by ($pattern) {
+    my $depth = 0;
+    while (my $function = (caller ++$depth)[3]) {
+        return 1 if $function =~ $pattern;
+    }
+    return 0;
 }
 
 sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
@@ -645,11 +654,11 @@ sub watch_writes ($scfg, $disk, $is_mapped) {
     return watch_new_disk($scfg, $disk, $is_mapped) if is_new($disk);
     return if !$is_mapped && !is_cloud_init($disk->{volname});
 
-    # Proxmox's `umount -d` frees a loop device that is not open, before the task can sync it. But a
-    # backup job may run for hours after the disk's guest has stopped, or has begun to migrate.
-    my $keeps_open = $is_mapped && !is_in_backup($disk) && !is_migrating($disk);
-    my $path = daemon($scfg)->device_path(volume_of($disk));
-    return expect_rewrite($disk->{volid}, $path, $keeps_open);
+    # A backup job only reads. It may run for hours after the disk's guest has stopped or migrated.
+    return if $is_mapped && is_called_by(qr/\APVE::VZDump::/);
+
+    # Proxmox's `umount -d` frees a loop device that is not open, before the task can sync it.
+    return expect_rewrite(daemon($scfg), $disk->{volid}, volume_of($disk), $is_mapped);
 }
 
 # Return whether this process has created the disk, under a name that Proxmox gives to a copy.
@@ -682,7 +691,7 @@ sub require_saved ($daemon, $disk) {
 sub watch_new_disk ($scfg, $disk, $is_mapped) {
     my $daemon = daemon($scfg);
     my $volume = volume_of($disk);
-    watch_copy($scfg, $disk, $daemon->device_path($volume)) or return;
+    watch_copy($daemon, $scfg, $disk, $volume) or return;
     if ($disk->{kind} =~ /\Astate-/) {
 
         # A snapshot's task must not end before it has resumed the guest. It then deactivates this.

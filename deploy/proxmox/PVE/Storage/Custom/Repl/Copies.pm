@@ -35,13 +35,13 @@ my %rewrites;
 
 # Watch a new disk before its data is written, and return whether its device is open now. A daemon
 # would keep it open for ever.
-sub watch_copy ($scfg, $disk, $path) {
-    my %copy = (disk => $disk, path => $path);
+sub watch_copy ($daemon, $scfg, $disk, $volume) {
+    my %copy = (disk => $disk, path => $daemon->device_path($volume));
     if (is_task()) {
 
         # Proxmox removes the lock of a live restore or import before the check.
         $copy{is_streamed} = any { lock_of($disk->{vmid}) eq $_ } qw(create import);
-        $copy{device} = open_device($path);
+        $copy{device} = $daemon->open_device($volume);
     }
     else {
         $copy{scfg} = $scfg;
@@ -49,12 +49,6 @@ sub watch_copy ($scfg, $disk, $path) {
     }
     $copies{$$}{ $disk->{volid} } = \%copy;
     return defined $copy{device};
-}
-
-sub open_device ($path) {
-    sysopen(my $device, $path, O_RDONLY)
-        or fail('NOT_ATTACHED', "Cannot open $path.", "$!", 'repeat the task');
-    return $device;
 }
 
 sub is_task () {
@@ -69,10 +63,10 @@ sub forget_copy ($volid) {
     return;
 }
 
-sub expect_rewrite ($volid, $path, $keeps_open) {
+sub expect_rewrite ($daemon, $volid, $volume, $keeps_open) {
     return if !is_task();
-    my $rewrite = $rewrites{$$}{$volid} //= { path => $path };
-    $rewrite->{device} //= open_device($path) if $keeps_open;
+    my $rewrite = $rewrites{$$}{$volid} //= { path => $daemon->device_path($volume) };
+    $rewrite->{device} //= $daemon->open_device($volume) if $keeps_open;
     return;
 }
 

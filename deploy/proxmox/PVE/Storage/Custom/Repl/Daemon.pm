@@ -8,6 +8,7 @@ package PVE::Storage::Custom::Repl::Daemon;
 use 5.036;
 
 use Exporter qw(import);
+use Fcntl qw(O_RDONLY);
 use File::Basename qw(dirname);
 use IO::Select;
 use IO::Socket::UNIX;
@@ -98,10 +99,33 @@ sub device_path ($self, $name) {
 # Return whether VOL or VOL@SNAPSHOT is attached. A killed monitor leaves only its record.
 sub is_attached ($self, $name) {
     return 1 if -l $self->device_path($name);
-    open(my $file, '<', $self->records_path($name) . '/record.json') or return 0;
+    return $self->record_text($name) =~ /"phase": "attached"/ ? 1 : 0;
+}
+
+# Return the open device of an attached volume. While it is open, it keeps its number.
+sub open_device ($self, $volume) {
+    my $path = $self->device_path($volume);
+    my $refuse = sub ($why) { fail('NOT_ATTACHED', "Cannot open $path.", $why, 'repeat the task') };
+    sysopen(my $device, $path, O_RDONLY) or $refuse->("$!");
+
+    # Another task's `umount -d` frees a loop device before its monitor can remove the link.
+    my ($loop) = readlink('/proc/self/fd/' . fileno $device) =~ m{/(loop[0-9]+)\z};
+    return $device if !$loop;
+    my ($diskseq) = $self->record_text($volume) =~ /"mark": "[^"]*:([0-9]+)"/;
+    return $device if $diskseq && text_of("/sys/block/$loop/diskseq") eq "$diskseq\n";
+    return $refuse->('its loop device has been freed');
+}
+
+sub record_text ($self, $name) {
+    return text_of($self->records_path($name) . '/record.json');
+}
+
+# Return '' for a file that cannot be read.
+sub text_of ($path) {
+    open(my $file, '<', $path) or return '';
     my $text = do { local $/ = undef; readline $file };
     close $file;
-    return ($text // '') =~ /"phase": "attached"/ ? 1 : 0;
+    return $text // '';
 }
 
 sub records_path ($self, $name) {
@@ -120,9 +144,7 @@ sub guarded_path ($self, $name) {
 }
 
 sub has_monitor ($folder) {
-    open(my $file, '<', "$folder/guardian.pid") or return 0;
-    my ($pid) = (readline($file) // '') =~ /\A([0-9]+)/;
-    close $file;
+    my ($pid) = text_of("$folder/guardian.pid") =~ /\A([0-9]+)/;
     return $pid && -e "/proc/$pid/exe";
 }
 

@@ -11,8 +11,8 @@ use List::Util qw(any first);
 use PVE::Cluster;
 
 our @EXPORT_OK = qw(
-    disks_used_by has_user_on is_configured is_hibernating is_in_backup is_migrating
-    is_snapshot_with_ram lock_of may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
+    disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
+    lock_of may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
 );
 
 my %UNIT_BYTES = ('' => 1, K => 1 << 10, M => 1 << 20, G => 1 << 30, T => 1 << 40);
@@ -126,10 +126,6 @@ sub is_snapshot_with_ram ($disk, $snapname) {
 
 sub is_hibernating ($disk) {
     return any { lock_of($_->{vmid}) eq 'suspending' } users_of($disk);
-}
-
-sub is_in_backup ($disk) {
-    return any { lock_of($_->{vmid}) eq 'backup' } users_of($disk);
 }
 
 sub is_migrating ($disk) {
