@@ -17,21 +17,22 @@ from repl.attach.host.host import SEARCH_PATH
 #: The shell's `$0`. Then come the device, the file of its diskseq, that number, guard and link.
 NAME: Final = "repl-loop-cleaner"
 #: It waits for the end of its input. An open device is not cleared, so the second check is final.
-#: The first keeps it from opening a device that another volume has got. A link that leads elsewhere
-#: is that of a newer attachment.
+#: The first keeps it from opening a device that another volume has got. If `umount -d` has freed
+#: the device, only the record's mark tells its link from that of a newer attachment.
 _SCRIPT: Final = (
     "trap '' HUP INT TERM; read -r _; "
     'is_ours() { read -r found < "$2" && [ "$found" = "$3" ]; }; '
-    'is_ours "$@" && exec 3< "$1" && is_ours "$@" || exit; '
-    '[ "$5" -ef "$1" ] && { rmdir "$4"; rm "$5"; }; exec losetup --detach "$1"'
+    'is_recorded() { grep -q ":$3\\"" "$4/../record.json"; }; '
+    '[ "$5" -ef "$1" ] && { is_ours "$@" || is_recorded "$@"; } && { rmdir "$4"; rm "$5"; }; '
+    'is_ours "$@" && exec 3< "$1" && is_ours "$@" && exec losetup --detach "$1"'
 )
 
 
 class LoopCleaner:
     """The cleaner of a device's present binding, which must be open. Raises OSError.
 
-    names: none, or an empty folder and a link to the device. It removes both before the device's
-        number can pass to another file.
+    names: none, or an empty folder beside the attachment's record and a link to the device. It
+        removes both before it frees the device, and also if that is free already.
     """
 
     def __init__(self, device: str, names: Sequence[Path]) -> None:

@@ -628,6 +628,13 @@ def test_an_earlier_unmount_does_not_free_the_device_that_a_backup_is_to_mount(
     assert binding_of(str(device)) == on_loop.mark
 
 
+def test_a_monitor_that_is_killed_after_an_unmount_leaves_no_link(site, on_loop, tmp_path):
+    with paused(on_loop.guardian):
+        mount_and_free(on_loop, tmp_path)
+        on_loop.guardian.signal(signal.SIGKILL)
+    wait_for(lambda: not attachment_of(site, on_loop.volume).link.is_symlink())
+
+
 def test_a_device_from_before_the_upgrade_still_goes_with_its_monitor(site, alpha, on_loop):
     attachment_of(site, on_loop.volume).guard.rmdir()
     with open(on_loop.device, "rb") as held_by_monitor:
