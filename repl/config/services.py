@@ -25,13 +25,13 @@ MOUNT_TIMEOUT_S: Final = 600.0
 STOP_TIMEOUT_S: Final = 60.0
 MONITOR_TIMEOUT_S: Final = 10.0
 FORMS: Final = '"mount:DIR", "device", "unit:NAME", "ip:ADDRESS/PREFIX" or "command:PROGRAM"'
-#: Stands for the `layout_digest` of a list that was emptied. No other list has it.
-EMPTIED_LAYOUT: Final = "emptied"
 
 _TABLE_KEYS: Final = ("service", "start_timeout_s", "stop_timeout_s", "options")
 _MONITOR_KEYS: Final = ("monitor", "monitor_timeout_s")
 _UNIT_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}", re.ASCII)
 _UNIT_TYPES: Final = (".service", ".target", ".socket", ".timer", ".path", ".mount", ".automount")
+#: The options with which a mount shows only a part of its filesystem.
+_PART_OPTIONS: Final = ("subvol=", "subvolid=", "X-mount.subdir=")
 _INTERFACE_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}", re.ASCII)
 
 
@@ -59,6 +59,13 @@ class ServiceSettings:
     def attaches_own_volume(self) -> bool:
         """Whether it makes a block device of the volume that lists it."""
         return self.kind in ("mount", "device") and not self.volume
+
+    @property
+    def place(self) -> str:
+        """For a mount: its directory, and the options that choose the files in it; or "device"."""
+        options = (each.strip() for each in self.options.split(","))
+        parts = [each for each in options if each.startswith(_PART_OPTIONS)]
+        return ",".join([*self.words, *parts]) or self.kind
 
     def runs_like(self, other: ServiceSettings) -> bool:
         """Return whether the two differ at most in their time limits."""
@@ -123,29 +130,55 @@ def other_mounts(services: Sequence[ServiceSettings]) -> dict[str, str]:
 def may_return(former: Sequence[ServiceSettings], new: Sequence[ServiceSettings]) -> bool:
     """Return whether a `start` list may replace the next one without an operator.
 
-    It may not if its programs could then miss what they have written to a volume.
+    It may not if its programs could then miss what they have written to a volume. An address
+    counts as a program, because it leads clients to a server that need not be in the list.
     """
-    places = {own_place(former), own_place(new)} - {""}
+    places = {_own_place(former), _own_place(new)} - {""}
     is_own_same = len(places) < 2 and not _gives_own_volume(former, new)
     return is_own_same and _have_same_other_mounts(former, new)
 
 
-def own_place(services: Sequence[ServiceSettings]) -> str:
-    """Return where programs find the list's own volume: a directory, "device", or "" if none do."""
-    return _place(services) if split_at_own_volume(services)[1] else ""
+def list_digest(services: Sequence[ServiceSettings]) -> str:
+    """Return a short digest of what a list starts. Time limits and monitors do not count."""
+    started = [(each.kind, each.words, each.options, each.volume) for each in services]
+    return hashlib.sha256(json.dumps(started).encode()).hexdigest()[:16]
+
+
+def stand_ins(services: Sequence[ServiceSettings]) -> tuple[str, ...]:
+    """Return the `list_digest` of each list that may run in the place of this one.
+
+    Those are the list itself, and its beginnings that have all its mounts. Any other difference
+    may decide which data a program finds: an option, an argument, or an earlier program.
+    """
+    mounts = [at for at, each in enumerate(services, 1) if each.kind in ("mount", "device")]
+    lengths = range(max(mounts, default=0), len(services) + 1)
+    return tuple(list_digest(services[:length]) for length in lengths)
 
 
 def layout_digest(services: Sequence[ServiceSettings]) -> str:
     """Return a digest of where a list puts its own volume and after which programs; or ""."""
     if not (place := _place(services)):
         return ""
-    without, _others = split_at_own_volume(services)
+    without, _others = _split_at_own_volume(services)
     return hashlib.sha256(json.dumps([place, sorted(without)]).encode()).hexdigest()
 
 
+def _own_place(services: Sequence[ServiceSettings]) -> str:
+    """Return where programs find the list's own volume, or "" if none do."""
+    return _place(services) if _split_at_own_volume(services)[1] else ""
+
+
 def _place(services: Sequence[ServiceSettings]) -> str:
-    own = (each for each in services if each.attaches_own_volume)
-    return next((each.words[0] if each.words else each.kind for each in own), "")
+    return next((each.place for each in services if each.attaches_own_volume), "")
+
+
+def _other_places(services: Sequence[ServiceSettings]) -> set[tuple[str, str]]:
+    return {(each.volume, each.place) for each in services if each.volume}
+
+
+def _mount_units(services: Sequence[ServiceSettings]) -> set[tuple[str, str]]:
+    units = (each.words[0] for each in services if each.kind == "unit")
+    return {("", unit) for unit in units if unit.endswith((".mount", ".automount"))}
 
 
 def _have_same_other_mounts(
@@ -154,29 +187,29 @@ def _have_same_other_mounts(
     ours, theirs = _mounts_by_program(one), _mounts_by_program(other)
     is_same_order = all(ours[each] == theirs[each] for each in ours.keys() & theirs.keys())
     # A program that is in neither list may use any mount.
-    return is_same_order and other_mounts(one) == other_mounts(other)
+    return is_same_order and _other_places(one) == _other_places(other)
 
 
 def _gives_own_volume(former: Sequence[ServiceSettings], new: Sequence[ServiceSettings]) -> bool:
     """Return whether a program that ran without the list's own volume may now run with it."""
-    without_before, with_before = split_at_own_volume(former)
-    without_now, with_now = split_at_own_volume(new)
+    without_before, with_before = _split_at_own_volume(former)
+    without_now, with_now = _split_at_own_volume(new)
     # The same change may give the program another name.
     return bool(without_before - without_now) and bool(with_now - with_before)
 
 
-def split_at_own_volume(services: Sequence[ServiceSettings]) -> tuple[set[str], set[str]]:
+def _split_at_own_volume(services: Sequence[ServiceSettings]) -> tuple[set[str], set[str]]:
     """Return the programs that start before the list's own mount or device, and the others."""
     earlier = list(takewhile(lambda each: not each.attaches_own_volume, services))
     without = set(_mounts_by_program(earlier))
     return without, set(_mounts_by_program(services)) - without
 
 
-def _mounts_by_program(services: Sequence[ServiceSettings]) -> dict[str, dict[str, str]]:
+def _mounts_by_program(services: Sequence[ServiceSettings]) -> dict[str, set[tuple[str, str]]]:
     return {
-        each.name: other_mounts(services[:index])
+        each.name: _other_places(services[:index]) | _mount_units(services[:index])
         for index, each in enumerate(services)
-        if each.kind in ("unit", "command")
+        if each.kind in ("unit", "command", "ip")
     }
 
 

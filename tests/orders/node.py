@@ -20,6 +20,7 @@ from repl.node.supervisor.commands.call import Call
 from repl.node.supervisor.meters.usage_meter import UsageMeter
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.remote.follower_links import FollowerLinks
+from repl.node.supervisor.services.lineups import Lineups
 from tests.orders.runtime import ORDER, Process, require_alive, step_done
 
 CONFIGURATION = """
@@ -55,6 +56,7 @@ class Node:
         self.process = self.participant = None
         self.workers = {}
         self.follower_links = FollowerLinks(name, lambda: (), _ping)
+        self.lineups = Lineups()
         self.etcd = world.etcd
         #: The faults strike the first.
         self.disks = [self.disk, self.folder / "other"][: 1 + world.has_two_disks]

@@ -227,10 +227,14 @@ def test_a_node_is_to_blame_only_if_the_volume_seems_to_have_a_primary(cluster):
         ("wal app db", "wal db app", False),
         ("app", "db other", False),
         ("db app", "moved app", False),
-        ("db ip", "moved ip", True),
+        ("db ip", "moved ip", False),
+        ("db app", "subvol app", False),
+        ("db app", "noatime app", True),
+        ("db wal app", "db wal-subvol app", False),
+        ("app", "unit app", False),
         ("app", "app db other", True),
         ("other db", "other db app", True),
-        ("ip", "db app ip", True),
+        ("ip", "db app ip", False),
         ("db wal app", "db wal app ip", True),
         ("db wal app", "db other wal app", True),
         ("db wal spare app", "db spare wal other", True),
@@ -241,6 +245,10 @@ def test_a_list_returns_only_if_no_program_would_miss_its_writes(former, new, re
     entries = {"db": "mount:/db", "app": "unit:app", "other": "unit:other", "ip": "ip:10.0.0.9/24"}
     entries |= {name: {"service": "mount:/wal", "volume": name} for name in ("wal", "new")}
     entries["moved"] = "mount:/moved"
+    entries["subvol"] = {"service": "mount:/db", "options": "noatime,subvol=new"}
+    entries["noatime"] = {"service": "mount:/db", "options": "noatime"}
+    entries["wal-subvol"] = entries["wal"] | {"options": "subvolid=257"}
+    entries["unit"] = "unit:db.mount"
     entries["old"] = {"service": "mount:/spare", "volume": "wal"}
     entries["spare"] = {"service": "mount:/spare", "volume": "new"}
     lists = ([parse_service(entries[word]) for word in each.split()] for each in (former, new))
@@ -293,7 +301,7 @@ def test_a_list_is_outdated_once_its_volume_has_passed_its_name_on(cluster):
     mounts = groups.mounts_of(old)
     swapped = replace(old.mounted[0], id=cluster.catalogue.named("free").id)
     new = replace(old, mounted=(swapped,), counter=old.counter + 2)
-    last = group_start.Lineup("a", new.counter, group_start.mounts_digest(new, mounts))
+    last = group_start.lineup_of("a", group_start.with_list_counters(old, new), mounts, ())
     assert group_start.judge_lineup("b", old, mounts, (), last) is not None
 
 

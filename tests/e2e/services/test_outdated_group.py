@@ -13,12 +13,13 @@ from tests.e2e.services.test_groups import APP, DEADLINE_S, WAL, Service, blocke
 from tests.support.attached import refusal
 from tests.support.daemon import wait_for
 from tests.support.lab_cluster import ClusterLab, InstalledNode
-from tests.support.lab_machine import MANAGEMENT
+from tests.support.lab_machine import MANAGEMENT, REPLICATION
 from tests.support.listing import ctl, listed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 NEW = WAL.replace('"wal"', '"new"')
 ABSENT = '"command:/etc/repl/commands/absent"'
+ADDRESS = f'"ip:{REPLICATION}.99/24"'
 COUNT = '"command:/etc/repl/commands/count"'
 COUNTER = """#!/bin/sh
 test "$1" = start || exit 0
@@ -226,3 +227,32 @@ def test_a_switch_does_not_return_a_program_to_the_bare_directory(bare):
     bare.lab.mend()
     wait_for(lambda: ctl(bare.alpha, "switch", "data", "--to", "beta"), DEADLINE_S)
     assert starts_on(bare.beta) == ["volume"]
+
+
+@pytest.fixture
+def shared(blank: Service) -> Service:
+    """Return an address for a server that always runs, and whose directory is not mounted yet."""
+    blank.alpha.ctl_ok("create", "--mkfs", "ext4", "data", "32MiB", "--nodes", "alpha,beta")
+    blank.alpha.ctl_ok("switch", "data", "--to", "alpha")
+    blank.alpha.ctl_ok("set", "data", f"start=[{ADDRESS}]")
+    return blank
+
+
+def is_bare_behind_address(node: InstalledNode) -> bool:
+    has_address = f"{REPLICATION}.99/" in node.machine.call("ip", "address").stdout
+    return has_address and "/srv/db" not in mounts_on(node)
+
+
+def test_a_failed_change_does_not_lead_an_address_to_the_bare_directory(shared):
+    shared.alpha.ctl("set", "data", f'start=["mount:/srv/db", {ADDRESS}, {ABSENT}]')
+    assert not is_bare_behind_address(shared.alpha)
+
+
+def test_a_switch_does_not_lead_an_address_to_the_bare_directory(shared):
+    shared.alpha.ctl_ok("create", "wal", "32MiB", "--nodes", "alpha,gamma")
+    cut_from_etcd(shared, shared.beta)
+    shared.alpha.ctl("set", "data", f'start=["mount:/srv/db", {ADDRESS}]')
+    wait_for(lambda: "/srv/db" in mounts_on(shared.alpha), DEADLINE_S)
+    shared.wait_state(shared.alpha, "running")
+    shared.alpha.ctl("switch", "data")
+    assert not is_bare_behind_address(shared.beta)

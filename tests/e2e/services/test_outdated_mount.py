@@ -1,9 +1,12 @@
-"""A service on one volume, whose secondary misses that the program has got the volume's mount."""
+"""A service on one volume, whose former list would start the program on other data."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 import pytest
 
@@ -19,6 +22,7 @@ DEADLINE_S = 90
 PROGRAM = """#!/bin/sh
 test "$1" = start || exit 0
 if mountpoint -q {folder}/db; then echo volume; else echo bare; fi >> {folder}/starts
+cat {folder}/db/name >> {folder}/starts || true
 """
 
 
@@ -29,6 +33,7 @@ class Scene:
         self.nodes = nodes
         self.alpha, self.beta = nodes.all[:2]
         self.mount = f'"mount:{nodes.folder}/db"'
+        self.absent = f'"command:{nodes.folder}/commands/absent"'
         self.app = f'"command:{nodes.folder}/commands/app"'
         program = nodes.folder / "commands/app"
         program.parent.mkdir()
@@ -39,10 +44,10 @@ class Scene:
             node.cluster, node.hides_mounts = (f'commands = "{program.parent}"',), True
             node.write_config()
 
-    def create(self, *entries: str) -> None:
+    def create(self, *entries: str, source: Sequence[str] = ("32MiB", "--mkfs", "ext4")) -> None:
         self.nodes.start()
         wait_all_up(self.nodes.all)
-        ctl(self.alpha, "create", "r0", "32MiB", "--mkfs", "ext4", "--nodes", "alpha,beta")
+        ctl(self.alpha, "create", "r0", *source, "--nodes", "alpha,beta")
         ctl(self.alpha, "switch", "r0", "--to", "alpha")
         ctl(self.alpha, "set", "r0", f"start=[{', '.join(entries)}]")
         wait_healthy(self.alpha, "r0")
@@ -66,6 +71,9 @@ class Scene:
         node.failover = (engine, endpoints if has_etcd else closed, lease)
         node.write_config()
         self.nodes.start(node)
+
+    def subvolume(self, name: str) -> str:
+        return f'{{ service = {self.mount}, options = "subvol={name}" }}'
 
     def take_starts(self) -> list[str]:
         """Return what the program has found at each start since the last call."""
@@ -97,6 +105,22 @@ def missed(blank: Scene) -> Scene:
     wait_for((blank.beta.state_dir / "lineups.json").exists, DEADLINE_S)
     wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
     assert blank.take_starts()[-1] == "volume"
+    return blank
+
+
+@pytest.fixture
+def btrfs(blank: Scene) -> Scene:
+    """Return a program on the subvolume `old`. That and `new` have a file with their name."""
+    if not shutil.which("mkfs.btrfs") or "btrfs" not in Path("/proc/filesystems").read_text():
+        pytest.skip("needs btrfs")
+    image = blank.nodes.folder / "image.raw"
+    subprocess.run(["truncate", "--size=32M", image], check=True)
+    subprocess.run(["mkfs.btrfs", "--quiet", "--mixed", image], check=True)
+    script = "mount image.raw db; cd db\n"
+    script += "for name in old new; do btrfs subvolume create $name; echo $name > $name/name; done"
+    subprocess.run(["unshare", "--mount", "sh", "-ec", script], cwd=image.parent, check=True)
+    blank.create(blank.subvolume("old"), blank.app, source=("--from", str(image)))
+    assert blank.take_starts() == ["volume", "old"]
     return blank
 
 
@@ -166,3 +190,62 @@ def test_a_switch_without_etcd_is_not_refused_for_a_missed_program(blank):
     wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
     ctl(blank.alpha, "switch", "r0")
     assert outcome_on(blank.beta) == "running"
+
+
+def test_a_switch_does_not_return_a_program_to_the_former_subvolume(btrfs):
+    btrfs.restart(btrfs.beta, has_etcd=False)
+    btrfs.alpha.ctl("set", "r0", f"start=[{btrfs.subvolume('new')}, {btrfs.app}]")
+    wait_for(lambda: "new" in btrfs.take_starts(), DEADLINE_S)
+    wait_for(lambda: is_in_sync(btrfs.alpha.volume()), DEADLINE_S)
+    btrfs.alpha.ctl("switch", "r0")
+    assert "old" not in btrfs.take_starts()
+
+
+def test_a_failed_change_does_not_return_a_program_to_the_former_subvolume(btrfs):
+    btrfs.alpha.ctl("set", "r0", f"start=[{btrfs.subvolume('new')}, {btrfs.app}, {btrfs.absent}]")
+    assert btrfs.take_starts()[-1] == "new"
+
+
+def test_a_switch_does_not_return_to_a_program_that_was_replaced(blank):
+    blank.create(blank.mount, blank.app)
+    blank.restart(blank.beta, has_etcd=False)
+    blank.change(blank.mount, f'{blank.app[:-1]} --data version-2"')
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+    blank.take_starts()
+    blank.alpha.ctl("switch", "r0")
+    assert not blank.take_starts()
+
+
+def test_a_resync_without_a_primary_tells_that_the_list_is_outdated(blank):
+    blank.create(blank.app)
+    blank.beta.stop()
+    blank.change(blank.mount, blank.app)
+    blank.restart(blank.alpha, has_etcd=False)
+    ctl(blank.alpha, "demote", "r0")
+    blank.restart(blank.beta, has_etcd=False)
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+    blank.take_starts()
+    wait_for(lambda: ctl(blank.beta, "promote", "r0"), DEADLINE_S)
+    assert (outcome_on(blank.beta), blank.take_starts()) == ("waiting", [])
+
+
+def test_an_undelete_does_not_end_the_wait_for_a_lost_change(missed):
+    lose_and_overtake(missed)
+    missed.nodes.start()
+    wait_for(lambda: len(missed.alpha.volume()["services"]["entries"]) == 1, DEADLINE_S)
+    wait_for(lambda: is_in_sync(missed.alpha.volume()), DEADLINE_S)
+    wait_all_up(missed.nodes.all)
+    wait_for(lambda: ctl(missed.beta, "delete", "r0", "--confirm", "r0"), DEADLINE_S)
+    wait_for(lambda: len(kept_by(missed.beta)) == 2, DEADLINE_S)
+    ctl(missed.beta, "undelete", "r0")
+    assert "start" not in listed(missed.beta, "r0")["settings"], missed.take_starts()
+
+
+def test_an_undelete_enables_a_current_list(blank):
+    blank.create(blank.app)
+    blank.change(blank.mount, blank.app)
+    ctl(blank.alpha, "delete", "r0", "--confirm", "r0")
+    wait_for(lambda: len(kept_by(blank.beta)) == 2, DEADLINE_S)
+    blank.take_starts()
+    ctl(blank.beta, "undelete", "r0")
+    assert wait_for(blank.take_starts, DEADLINE_S) == ["volume"]

@@ -30,7 +30,15 @@ T = TypeVar("T")
 _READER = JsonReader()
 #: The formats of a volume's entry, and of a file that contains such entries.
 VOLUME_FORMATS: Final = (FORMAT_VERSION, THREE_REPLICAS_FORMAT, RENAMED_FORMAT, GROUP_FORMAT)
-_OMITTED: Final = ("next_steps", "addresses", "mounted", "fork", "mounts_counter", "layout")
+_OMITTED: Final = (
+    "next_steps",
+    "addresses",
+    "mounted",
+    "fork",
+    "mounts_counter",
+    "services_counter",
+    "lists",
+)
 
 
 class Unreadable(ValueError):

@@ -176,8 +176,8 @@ class Deletion:
     was_unfilled: bool = False
     #: The other volumes that its services mounted. A kept replica may have an older `start` list.
     mounted: tuple[str, ...] = ()
-    #: The `layout_digest` of its services or `EMPTIED_LAYOUT`, for the same reason.
-    layout: str = ""
+    #: The `stand_ins` of its services, for the same reason. Empty if it has never had any.
+    lists: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,6 +318,8 @@ class VolumeEntry:
     standby_counter: int = 0
     #: The entry's counter since which its services have had their mounts, or 0 if that is unknown.
     mounts_counter: int = 0
+    #: The same for the whole `start` list.
+    services_counter: int = 0
     #: Its last replica was added to a pair, and has not been in sync yet. Only for display.
     is_growing: bool = False
     #: One of its three replicas is to go. The primary chooses which.
@@ -510,8 +512,9 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         bool(entry.deletion and entry.deletion.was_unfilled),
         bool(entry.settings_from),
         bool(entry.deletion and entry.deletion.mounted),
-        bool(entry.deletion and entry.deletion.layout),
+        bool(entry.deletion and entry.deletion.lists),
         bool(entry.mounts_counter),
+        bool(entry.services_counter),
     ]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
     return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count

@@ -14,7 +14,7 @@ from repl.cluster.catalogue.model.groups import Forks, forks_of, mounts_of, with
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests.answers import Answer, Answers
-from repl.config.services import ServiceSettings, layout_digest, own_place, split_at_own_volume
+from repl.config.services import ServiceSettings, layout_digest, list_digest, stand_ins
 from repl.messages.steps import Step, Steps
 
 
@@ -81,29 +81,33 @@ def unrecorded_start(leader: VolumeEntry, problem: str) -> Hindrance:
 
 @dataclass(frozen=True, slots=True)
 class Lineup:
-    """What a primary of the leader tells the other replicas about the group."""
+    """What a replica tells the others about the `start` list that may have written its data."""
 
     node: str
-    #: The counter of the leader's entry there.
-    counter: int
-    #: The `mounts_digest` of the other volumes that its `start` list mounts.
+    #: The `mounts_digest` of the other volumes that the list mounts.
     mounts: str
-    #: The `own_digest` of its `start` list.
-    own: str = ""
-    #: The `mounts_counter` of the leader's entry there.
-    mounts_counter: int = 0
-    #: A digest of the names of its programs.
-    programs: str = ""
+    #: The list's `layout_digest`.
+    own: str
+    #: The list's `stand_ins`. The last one is its own digest.
+    lists: tuple[str, ...]
+    #: The two counters of the leader's entry there.
+    mounts_counter: int
+    services_counter: int
 
 
 def lineup_of(
     node: str, leader: VolumeEntry, mounts: Mapping[str, str], start: Sequence[ServiceSettings]
 ) -> Lineup:
     """Return the lineup of a node that has this entry, and the list `start` in effect."""
-    names = sorted(set().union(*split_at_own_volume(start)))
-    programs = _digest(names) if names else ""
-    digests = mounts_digest(leader, mounts), own_digest(start)
-    return Lineup(node, leader.counter, *digests, leader.mounts_counter, programs)
+    return Lineup(
+        node,
+        mounts_digest(leader, mounts),
+        layout_digest(start),
+        stand_ins(start),
+        # An older release drops both fields, and may have changed the list with that write.
+        leader.mounts_counter or leader.counter,
+        leader.services_counter or leader.counter,
+    )
 
 
 def _listed(leader: VolumeEntry) -> Lineup:
@@ -111,8 +115,23 @@ def _listed(leader: VolumeEntry) -> Lineup:
     return lineup_of("", leader, mounts_of(leader), keys.parsed(leader).start)
 
 
+def _has_same_entries(one: VolumeEntry, other: VolumeEntry) -> bool:
+    return (keys.services_of(one), one.mounted) == (keys.services_of(other), other.mounted)
+
+
 def _has_same_mounts(one: Lineup, other: Lineup) -> bool:
     return (one.mounts, one.own) == (other.mounts, other.own)
+
+
+def _has_same_list(one: Lineup, other: Lineup) -> bool:
+    return (one.mounts, one.lists) == (other.mounts, other.lists)
+
+
+def is_as_new(one: Lineup, other: Lineup) -> bool:
+    """Return whether the first lineup's list was set with the knowledge of the second one's."""
+    # If etcd has lost a mount, an edit of the outdated list's programs does not make up for that.
+    knows_mounts = _has_same_mounts(one, other) or one.mounts_counter >= other.mounts_counter
+    return knows_mounts and one.services_counter >= other.services_counter
 
 
 def _digest(value: object) -> str:
@@ -127,36 +146,48 @@ def mounts_digest(leader: VolumeEntry, mounts: Mapping[str, str]) -> str:
     return _digest(places)
 
 
-def own_digest(start: Sequence[ServiceSettings]) -> str:
-    """Return a digest of how a list gives programs its own volume, or "" if it gives it to none."""
-    return layout_digest(start) if own_place(start) else ""
+def has_had_services(volume: VolumeEntry) -> bool:
+    """Return whether the entry has a `start` list, or is known to have had one."""
+    return bool(keys.services_of(volume) or volume.services_counter)
 
 
-def with_mounts_counter(known: VolumeEntry | None, new: VolumeEntry) -> VolumeEntry:
-    """Return the entry that is to follow `known`, with the right `mounts_counter`."""
-    if known is None or not (keys.services_of(known) or known.mounts_counter):
-        return replace(new, mounts_counter=new.counter if keys.services_of(new) else 0)
-    is_same = (keys.services_of(known), known.mounted) == (keys.services_of(new), new.mounted)
-    if is_same or _has_same_mounts(_listed(known), _listed(new)):
-        # An older release drops the field.
-        return replace(new, mounts_counter=known.mounts_counter or known.counter)
-    return replace(new, mounts_counter=new.counter)
+def with_list_counters(known: VolumeEntry | None, new: VolumeEntry) -> VolumeEntry:
+    """Return the entry that is to follow `known`, with the counters of its `start` list."""
+    if known is None or not has_had_services(known):
+        first = new.counter if keys.services_of(new) else 0
+        return replace(new, mounts_counter=first, services_counter=first)
+    before = _listed(known)
+    after = before if _has_same_entries(known, new) else _listed(new)
+    return replace(
+        new,
+        mounts_counter=before.mounts_counter if _has_same_mounts(before, after) else new.counter,
+        services_counter=before.services_counter if _has_same_list(before, after) else new.counter,
+    )
 
 
 def lost_lineup(old: VolumeEntry, new: VolumeEntry) -> Lineup | None:
-    """Return the lineup of an entry, if the one that outranks it has never had its mounts.
+    """Return the lineup of an entry, if the one that outranks it has never had its list.
 
     That happens if etcd has lost a change, and the outdated entry was then written often enough.
     """
-    if new.is_deleted or not 0 < new.mounts_counter < old.mounts_counter:
+    if new.is_deleted or not has_had_services(old) or _has_same_entries(old, new):
         return None
     last = _listed(old)
     return None if is_entry_current(new, last) else last
 
 
 def is_entry_current(leader: VolumeEntry, last: Lineup) -> bool:
-    """Return whether the entry's own list may follow the last primary's."""
-    return _may_follow(leader, _listed(leader), last)
+    """Return whether the entry has the last primary's list, or a later one."""
+    listed = _listed(leader)
+    return _has_same_list(listed, last) or is_as_new(listed, last)
+
+
+def without_outdated_list(leader: VolumeEntry, last: Lineup) -> VolumeEntry:
+    """Return the entry without its services and its backups, if they have to wait for that list."""
+    if _may_follow(leader, _listed(leader), last):
+        return leader
+    settings = {k: v for k, v in leader.settings.items() if k not in ("start", "backup")}
+    return replace(leader, settings=settings)
 
 
 def judge_lineup(
@@ -173,28 +204,17 @@ def judge_lineup(
     if _may_follow(leader, lineup_of(node, leader, mounts, start), last):
         return None
     whose = f"of {last.node}" if last.node else "of a change that etcd has lost"
-    why = f"{node} has an outdated `start` list, whose mounts differ from those {whose}"
+    why = f"{node} has an outdated `start` list, which differs from that {whose}"
     words = f"let {node} reach etcd, and set the new list again if etcd has lost it"
     advice = Step(words, "replctl status", node=node)
     return Hindrance(leader.name, Cause.FOREIGN, why, advice)
 
 
 def _may_follow(leader: VolumeEntry, ours: Lineup, last: Lineup) -> bool:
-    """Return whether no program of our list could miss what it has written to a volume."""
-    is_later = leader.counter >= last.counter
-    if last.mounts_counter:
-        # If etcd has lost the change, any later write raises the counter of the outdated entry.
-        is_later = (leader.mounts_counter or leader.counter) >= last.mounts_counter
-    if is_later and _has_same_mounts(ours, _listed(leader)):
+    """Return whether our list is no older than the last one, or does only what that would do."""
+    if is_as_new(ours, last) and _has_same_list(ours, _listed(leader)):
         return True
-    if ours.mounts != last.mounts:
-        return False
-    if not ours.programs:
-        return True
-    # A program may have run with other mounts in between, and have been taken out with them.
-    has_missed_mounts = bool(last.mounts_counter) and not is_later
-    is_program_doubtful = has_missed_mounts and ours.programs != last.programs
-    return last.own in ("", ours.own) and not is_program_doubtful
+    return ours.mounts == last.mounts and ours.lists[-1] in (*last.lists, list_digest(()))
 
 
 def judge_mounted(

@@ -28,8 +28,8 @@ from repl.cluster.catalogue.model.reports import ClusterView, ReplicaReport, is_
 from repl.cluster.catalogue.model.wastebasket import order_for
 from repl.cluster.catalogue.placement import clones, degraded, placement, rebuilding, replica_count
 from repl.cluster.catalogue.placement.placement import RandomId
-from repl.cluster.catalogue.requests import group_requests, leftovers
-from repl.config.services import EMPTIED_LAYOUT, layout_digest
+from repl.cluster.catalogue.requests import group_requests, group_start, leftovers
+from repl.config.services import stand_ins
 from repl.messages import pvc, units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.fences import advice_for_fence, describe_hold
@@ -441,24 +441,17 @@ def _require_one(name: str, ids: set[int]) -> None:
         raise UsageError(f"Nothing of {name} was erased.", why, advice)
 
 
-def _last_layout(volume: VolumeEntry) -> str:
-    start = keys.parsed(volume).start
-    if volume.mounts_counter and not start:
-        return EMPTIED_LAYOUT
-    return layout_digest(start)
-
-
 def tombstone(volume: VolumeEntry, deletion: Deletion) -> VolumeEntry:
     """Return the entry of a deleted volume. A repeated deletion can only add the purge."""
     if volume.is_deleted:
         purged = replace(volume.deletion or deletion, is_purged=True)
         return replace(volume, deletion=purged) if deletion.is_purged else volume
     mounted = tuple(groups.mounts_of(volume))
-    layout = _last_layout(volume)
+    lists = stand_ins(keys.parsed(volume).start) if group_start.has_had_services(volume) else ()
     return replace(
         volume,
         is_deleted=True,
-        deletion=replace(deletion, was_unfilled=volume.is_unfilled, mounted=mounted, layout=layout),
+        deletion=replace(deletion, was_unfilled=volume.is_unfilled, mounted=mounted, lists=lists),
         settings={},
         mounted=(),
         fork="",

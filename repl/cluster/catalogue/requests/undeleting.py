@@ -30,7 +30,7 @@ from repl.cluster.catalogue.placement.placement import RandomId
 from repl.cluster.catalogue.recovery import kept_copies
 from repl.cluster.catalogue.recovery.kept_copies import Inventories, KeptCopy, Obstacle
 from repl.cluster.catalogue.requests import orders
-from repl.config.services import layout_digest, split_at_own_volume
+from repl.config.services import list_digest
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.settings import inline_toml
@@ -532,7 +532,7 @@ def _usable_settings(
         cause = f"{twins[0].name} is another copy of the same volume"
         notes.append(f"Its services and backups stay off, because {cause}.")
         services = []
-    elif missed := _missed_mounts(old, services):
+    elif missed := _missed_changes(old, services):
         settings.pop("backup", None)
         cause = f"the `start` list of this copy is outdated: it lacks {' and '.join(missed)}"
         notes.append(f"Its services and backups stay off, because {cause}. Set them again.")
@@ -564,8 +564,8 @@ def _mounted_by(services: Sequence[Any]) -> list[str]:
     return [each["volume"] for each in services if isinstance(each, dict) and "volume" in each]
 
 
-def _missed_mounts(old: VolumeEntry | None, services: Sequence[Any]) -> list[str]:
-    """Return which of the mounts from before the deletion a kept list lacks.
+def _missed_changes(old: VolumeEntry | None, services: Sequence[Any]) -> list[str]:
+    """Return what a kept list lacks of the one from before the deletion.
 
     A node without etcd still replicates, so its copy can have newer data than settings.
     """
@@ -573,9 +573,10 @@ def _missed_mounts(old: VolumeEntry | None, services: Sequence[Any]) -> list[str
         return []
     missed = [name for name in old.deletion.mounted if name not in _mounted_by(services)]
     start = keys.parsed(keys.with_services(old, services)).start
-    has_programs = any(split_at_own_volume(start))
-    if has_programs and old.deletion.layout not in ("", layout_digest(start)):
-        missed.append("the last change of the volume's own mount")
+    # A node keeps no list that it knows to be outdated.
+    allowed = old.deletion.lists if start else old.deletion.lists[-1:]
+    if allowed and list_digest(start) not in allowed:
+        return missed or ["the last change"]
     return missed
 
 

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 from repl.cluster.catalogue.model import encoding, forgetting
 from repl.cluster.catalogue.model.entries import Catalogue, Horizon, NodeEntry, VolumeEntry, newer
 from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView, NodeReport
-from repl.cluster.catalogue.requests.group_start import with_mounts_counter
+from repl.cluster.catalogue.requests.group_start import with_list_counters
 from repl.cluster.etcd.catalogue import WRITES_MAX, EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
@@ -174,7 +174,7 @@ class Copy:
     def _stamped(self, entry: _Entry) -> _Entry:
         if type(entry) is not VolumeEntry:
             return entry
-        return with_mounts_counter(self.catalogue.volumes.get(entry.id), entry)
+        return with_list_counters(self.catalogue.volumes.get(entry.id), entry)
 
     async def _write(self, entry: _Entry) -> _Entry | None:
         known = self.etcd.entries.get(entry.key)

@@ -488,6 +488,7 @@ class Reconciler:
                 await self._rename_files(held)
                 await self._bring_back(held)
                 await self.seeds.discard(held, replica)
+                held = self._volumes.lineups.to_keep(held)
                 await self._wastebasket.put_away(held, entry, replica.id)
         except (ReplError, OSError) as error:
             self.troubles[name] = removal.trouble_of(name, error)

@@ -67,9 +67,10 @@ class _Sight:
     since_s: float
 
 
-def _told(lineup: Lineup) -> JsonObject:
+def _told(lineup: Lineup, *, is_in_use: bool) -> JsonObject:
     """Return a lineup as it is sent. The receiver knows the node."""
-    return {key: value for key, value in asdict(lineup).items() if key != "node"}
+    fields = {key: value for key, value in asdict(lineup).items() if key != "node"}
+    return fields | {"is_in_use": is_in_use}
 
 
 class Group:
@@ -140,18 +141,26 @@ class Group:
         return group_requests.way_back(self._leader())
 
     def lineup(self) -> JsonObject | None:
-        """Return what this node tells the other replicas, if it is a primary of the catalogue."""
-        if not self._entry_id() or self._worker.last_volume()["role"] != "primary":
+        """Return what this node tells the other replicas, if it may be the source of their data."""
+        status = self._worker.last_volume()
+        # Without a primary, a resync still brings one node the data of a list that it has missed.
+        if not self._entry_id() or any(peer["role"] == "primary" for peer in status["peers"]):
             return None
         self.outdated_list()  # drops a lineup that this node has caught up with
         if last := self._lineups.get(self._key):
-            # It starts nothing, and neither may a new replica that has got the same list.
-            return _told(last)
-        return _told(group_start.lineup_of(self._node, self._leader(), self.mounts, self.start))
+            # A new replica may have got the same outdated list.
+            return _told(last, is_in_use=False)
+        own = group_start.lineup_of(self._node, self._leader(), self.mounts, self.start)
+        return _told(own, is_in_use=status["role"] == "primary")
 
-    def hear(self, lineup: Lineup) -> None:
-        """Keep what the primary has told, until this node has caught up with it."""
-        if self._entry_id():
+    def hear(self, lineup: Lineup, *, is_in_use: bool) -> None:
+        """Keep what another replica has told, until this node has caught up with it.
+
+        is_in_use: it is the primary's own list, which replaces even a later one.
+        """
+        last = self._lineups.get(self._key)
+        is_news = is_in_use or last is None or group_start.is_as_new(lineup, last)
+        if self._entry_id() and is_news:
             self._review(lineup)
 
     def outdated_list(self) -> Hindrance | None:

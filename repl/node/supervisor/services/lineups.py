@@ -1,6 +1,6 @@
 """The lineups that this node's lists lag behind, kept in `STATE_DIR/lineups.json`.
 
-An entry exists only from a primary's report, or from the loss of a change, until
+An entry exists only from another replica's report, or from the loss of a change, until
 this node has caught up with it.
 """
 
@@ -10,8 +10,8 @@ import shlex
 from pathlib import Path
 from typing import Final
 
-from repl.cluster.catalogue.model.entries import Catalogue
-from repl.cluster.catalogue.requests.group_start import Lineup, lost_lineup
+from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
+from repl.cluster.catalogue.requests.group_start import Lineup, lost_lineup, without_outdated_list
 from repl.messages.errors import ReplError
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.stored_table import StoredTable
@@ -31,6 +31,11 @@ class Lineups(StoredTable[Lineup]):
             new = after.volumes.get(entry_id, old)
             if new is not old and node in new.nodes and (last := lost_lineup(old, new)):
                 self.put(f"{entry_id:016x}", last)
+
+    def to_keep(self, entry: VolumeEntry) -> VolumeEntry:
+        """Return the entry for a kept replica. An undelete gives it an id that has no lineup."""
+        last = self.get(f"{entry.id:016x}")
+        return entry if last is None else without_outdated_list(entry, last)
 
     async def load(self, state_dir: str) -> None:
         """Read the file. Raises ReplError, because without it an outdated list could start."""

@@ -427,13 +427,16 @@ class VolumeServices:
     def _on_lineup(self, fields: object) -> None:
         match fields:
             case {
-                "counter": int(counter),
                 "mounts": str(mounts),
                 "own": str(own),
-                "mounts_counter": int(since),
-                "programs": str(programs),
-            }:
-                self.group.hear(Lineup(self._peer, counter, mounts, own, since, programs))
+                "lists": [*lists],
+                "mounts_counter": int(mounts_counter),
+                "services_counter": int(services_counter),
+                "is_in_use": bool(is_in_use),
+            } if lists:
+                digests = tuple(map(str, lists))
+                lineup = Lineup(self._peer, mounts, own, digests, mounts_counter, services_counter)
+                self.group.hear(lineup, is_in_use=is_in_use)
 
     def _on_report(self, fields: Message) -> None:
         self._theirs = reports.read_report(fields)

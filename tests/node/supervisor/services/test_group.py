@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue.model import groups
+from repl.cluster.catalogue.model import groups, keys
 from repl.cluster.catalogue.model.reports import ReplicaReport
 from repl.cluster.catalogue.requests.answers import Answer
 from repl.cluster.catalogue.requests.group_start import Lineup
@@ -26,6 +26,7 @@ class Scene:
         #: The fork of `wal` that etcd has, and that this node has missed.
         self.missed_fork = ""
         self.status = {"name": "db", "role": "primary", "line": {"id": "1"}}
+        self.status["peers"] = []
         self.wal = Answer(ReplicaReport("wal", is_serving=True), takes_writes=True, fork="1/7")
 
     def last_volume(self):
@@ -142,7 +143,9 @@ def outdated(scene):
     """Return a group that has missed a change, which etcd has then lost and overtaken."""
     opened = scene.open()
     counter = scene.catalogue.volume.counter + 1
-    opened.hear(Lineup("b", counter, "the digest of other mounts", mounts_counter=counter))
+    opened.hear(
+        Lineup("b", "other mounts", "", ("another list",), counter, counter), is_in_use=True
+    )
     scene.catalogue.write(replace(scene.catalogue.volume, size_bytes=2 * test_groups.GIB))
     return opened
 
@@ -153,12 +156,15 @@ def test_an_unrelated_change_does_not_make_an_outdated_list_current(outdated):
 
 def test_a_new_replica_learns_that_the_list_of_its_primary_is_outdated(scene, outdated):
     newcomer = scene.open()
-    newcomer.hear(Lineup("a", **outdated.lineup()))
+    told = outdated.lineup()
+    is_in_use = told.pop("is_in_use")
+    newcomer.hear(Lineup("a", **told), is_in_use=is_in_use)
     assert newcomer.outdated_list() is not None
 
 
 def test_a_later_change_of_the_mounts_ends_the_wait(scene, outdated):
     catalogue = scene.catalogue
     catalogue.write(test_groups.planned(catalogue, "db", test_groups.mount("free")))
+    outdated.start = keys.parsed(catalogue.volume).start
     outdated.mounts = groups.mounts_of(catalogue.volume)
     assert outdated.outdated_list() is None

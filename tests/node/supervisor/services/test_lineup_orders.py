@@ -24,10 +24,14 @@ ENTRIES = {
     "wal": {"service": "mount:/wal", "volume": "wal"},
     "app": "unit:app",
     "other": "unit:other",
+    "subvol": {"service": "mount:/db", "options": "subvol=new"},
+    "patient": {"service": "unit:app", "start_timeout_s": 900},
+    "ip": "ip:10.0.0.9/24",
 }
-MOUNTS = {"db", "old", "wal"}
+MOUNTS = {"db", "old", "wal", "subvol"}
 LISTS = ["", "app", "db", "db app", "old app", "app db other", "db wal app", "db app other"]
-HISTORIES = list(itertools.product(LISTS, repeat=3))
+LISTS += ["subvol app", "db other app", "ip", "db ip"]
+HISTORIES = list(itertools.product(LISTS, ["app", "db wal app"], LISTS))
 BLANK = VolumeEntry(1, "db", 1, (PlacedReplica("a", 1, "/a"), PlacedReplica("b", 2, "/b")))
 
 
@@ -36,18 +40,18 @@ def written(known, words):
     new = keys.with_services(known, [ENTRIES[each] for each in words.split()])
     mounted = (MountedVolume("wal", 2),) if "wal" in words else ()
     new = replace(new, counter=known.counter + 1, mounted=mounted)
-    return group_start.with_mounts_counter(known, new)
+    return group_start.with_list_counters(known, new)
 
 
-def seen_by_app(words):
-    """Return the mounts with which the program starts."""
-    return MOUNTS.intersection(words.partition("app")[0].split())
+def by_older_release(entry):
+    return replace(entry, mounts_counter=0, services_counter=0)
 
 
 def would_miss_writes(history):
-    """Return whether the program of the first list has last run with a mount that it lacks."""
-    first, last = history[0], [each for each in history if "app" in each][-1:]
-    return "app" in first and bool(seen_by_app(last[0]) - seen_by_app(first))
+    """Return whether the first list starts anything that the last one does not, or not that way."""
+    first, last = history[0].split(), history[-1].split()
+    lacks_mount = bool(first and MOUNTS.intersection(last).difference(first))
+    return lacks_mount or first != last[: len(first)]
 
 
 class Node:
@@ -57,10 +61,13 @@ class Node:
         self.name, self.catalogue, self.lineups = name, Catalogue(), Lineups()
         cluster = Cluster(lambda: ClusterView(self.catalogue, {}, {}), None, None, None)
         self.group = Group(name, self, lambda: cluster, lambda: entry.id, self.lineups)
+        self.primary = "a"
         self.take(entry)
 
     def last_volume(self):
-        return {"name": "db", "role": "primary"}
+        role = "primary" if self.primary == self.name else "secondary"
+        peer_role = "secondary" if self.primary in (self.name, None) else "primary"
+        return {"name": "db", "role": role, "peers": [{"role": peer_role}]}
 
     def take(self, entry):
         before, self.catalogue = self.catalogue, self.catalogue.merged([entry])
@@ -69,7 +76,9 @@ class Node:
         self.group.start, self.group.mounts = keys.parsed(entry).start, mounts_of(entry)
 
     def tell(self, other):
-        other.group.hear(group_start.Lineup(self.name, **self.group.lineup()))
+        if told := self.group.lineup():
+            is_in_use = told.pop("is_in_use")
+            other.group.hear(group_start.Lineup(self.name, **told), is_in_use=is_in_use)
 
     @property
     def waits(self):
@@ -114,15 +123,62 @@ def test_a_node_that_gets_the_last_entry_does_not_wait():
         assert not (primary.waits or missing.waits), history
 
 
-def test_a_node_that_has_missed_no_change_of_the_mounts_does_not_wait():
-    for history in itertools.product(["db app", "db app other", "db other"], repeat=3):
-        assert not after(history)[2].waits, history
+@pytest.mark.parametrize("last", ["db app", "db patient", "db app other", "db app other ip"])
+def test_a_list_that_is_the_beginning_of_the_last_one_does_not_wait(last):
+    assert not after(["db app", "old app", last])[2].waits
+
+
+def test_an_edit_of_an_outdated_list_does_not_make_up_for_a_lost_mount():
+    first, _primary, missing = after(["app", "db app"])
+    missing.take(written(overtaken(first, "app"), "app other"))
+    assert missing.waits
+
+
+def test_a_lost_change_by_an_older_release_makes_a_node_wait():
+    first, primary, missing = after(["app"])
+    primary.take(by_older_release(written(first, "db app")))
+    primary.tell(missing)
+    missing.take(overtaken(first, "app"))
+    assert missing.waits
+
+
+def test_an_upgraded_node_takes_no_change_for_a_lost_one():
+    known = overtaken(written(BLANK, "db app"), "db app")
+    for words in LISTS:
+        node = Node("a", by_older_release(known))
+        node.take(written(known, words))
+        assert not node.waits, words
+
+
+@pytest.mark.parametrize("primary", ["a", None])
+def test_a_secondary_tells_its_list_only_while_there_is_no_primary(primary):
+    first = written(BLANK, "app")
+    missing, current = Node("a", first), Node("b", written(first, "db app"))
+    missing.primary = current.primary = primary
+    current.tell(missing)
+    assert missing.waits == (primary is None)
+
+
+def test_another_outdated_secondary_does_not_end_the_wait():
+    first, _primary, missing = after(["app", "db app"])
+    other = Node("c", first)
+    other.primary = None
+    other.tell(missing)
+    assert missing.waits
+
+
+def test_a_primary_with_the_beginning_of_the_last_list_passes_that_on():
+    first, _primary, missing = after(["db", "db other", "db app"])
+    between = Node("c", written(first, "db other"))
+    missing.primary = "b"
+    missing.tell(between)
+    assert between.waits
 
 
 def test_a_write_by_an_older_release_makes_no_node_wait():
     for history in HISTORIES:
         _first, primary, missing = after(history[:2])
-        dropped = replace(written(primary.catalogue.volumes[1], history[2]), mounts_counter=0)
+        dropped = by_older_release(written(primary.catalogue.volumes[1], history[2]))
         primary.take(dropped)
         primary.tell(missing)
         missing.take(written(dropped, history[2]))

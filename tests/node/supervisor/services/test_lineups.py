@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import asdict
 
 import pytest
 
@@ -9,7 +10,8 @@ from repl.cluster.catalogue.requests.group_start import Lineup
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services.lineups import FILE_NAME, Lineups
 
-LEADERS = {"07": {"node": "alpha", "counter": 2, "mounts": "digest"}}
+LINEUP = Lineup("alpha", "mounts", "own", ("list",), 2, 3)
+LEADERS = {"07": asdict(LINEUP)}
 
 
 def loaded(folder):
@@ -20,7 +22,7 @@ def loaded(folder):
 
 def test_a_stored_lineup_is_read(tmp_path):
     (tmp_path / FILE_NAME).write_text(json.dumps({"format": 1, "leaders": LEADERS}))
-    assert loaded(tmp_path).get("07") == Lineup("alpha", 2, "digest")
+    assert loaded(tmp_path).get("07") == LINEUP
 
 
 @pytest.mark.parametrize("content", [None, "", json.dumps({"format": 2, "leaders": LEADERS})])
