@@ -205,6 +205,8 @@ class SnapshotResult:
     unsaved: tuple[Span, ...] = ()
     #: (request, offset, length, whether it zeroes). The core submits each like a client's.
     writes: tuple[tuple[Hashable, int, int, bool], ...] = ()
+    #: The blocks that a `Restore` leaves out, because an image has saved them as damaged.
+    spoiled: tuple[Span, ...] = ()
     #: Where the next `Send`, `Sum`, `Check` or `Restore` goes on; None at the end.
     cursor: int | None = None
     count_bytes: int = 0

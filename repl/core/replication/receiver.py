@@ -503,7 +503,8 @@ class Receiver:
     def _releases_early(self, kind: Type) -> bool:
         """Return whether a frame may release its blocks before their new data is durable.
 
-        An inconsistent replica is not served until a resync has sent them again.
+        An inconsistent replica is not served until a resync has sent them again, or a rollback to
+        its image has condemned them.
         """
         return kind in _RESYNC and self._volume.record.inconsistent
 

@@ -25,6 +25,7 @@ from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.state import SnapshotState
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import VolumeState
+from repl.core.verify.verification import Verification
 from repl.core.wire import PAYLOAD_BYTES_MAX
 from repl.messages.wording.reasons import Reason, reason
 
@@ -47,6 +48,7 @@ class Rollback:
         keeper: Keeper,
         exchange: Exchange,
         cuts: Cuts,
+        verification: Verification,
     ) -> None:
         self._volume = volume
         self._state = state
@@ -56,6 +58,7 @@ class Rollback:
         self._keeper = keeper
         self._exchange = exchange
         self._cuts = cuts
+        self._verification = verification
         self._procedure = Procedure()
         #: The command that waits for the end, or 0.
         self._number = 0
@@ -303,6 +306,10 @@ class Rollback:
                 kind = WriteKind.TRIM if is_zeroing else WriteKind.WRITE
                 writes.write(op, kind, offset, length, False)
                 self._done_bytes += length
+            if read.value.spoiled:
+                condemned: Awaited[None] = Awaited()
+                self._verification.condemn_unrestored(list(read.value.spoiled), condemned.end)
+                yield condemned
             cursor = read.value.cursor
         if read.value.error:
             self._get_stuck(self._unreadable(snapshot_id, read.value))

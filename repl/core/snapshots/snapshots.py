@@ -68,7 +68,15 @@ class Snapshots(Feature):
         self._supply = Supply(volume, self.exchange, verification.urgent)
         self.cuts = Cuts(volume, state, sizes, writes, self.keeper, self.exchange, receiver_of)
         self.rollback = Rollback(
-            volume, state, holder, writes, generations, self.keeper, self.exchange, self.cuts
+            volume,
+            state,
+            holder,
+            writes,
+            generations,
+            self.keeper,
+            self.exchange,
+            self.cuts,
+            verification,
         )
         self.restore = Restore(
             volume, state, writes, generations, self.exchange, self.cuts, self.rollback

@@ -179,6 +179,19 @@ class LocalReplica:
         for span in spans:
             self.on_seen(Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]}))
 
+    def disown(self, spans: list[Span]) -> None:
+        """Condemn and list blocks that hold other data, which a resync may have passed on."""
+        volume = self._volume
+        for span in spans if volume.coverage.is_on else ():
+            volume.coverage.on_repair(*span)  # a digest of that data would release them
+        self.digests.condemn(spans)
+        self.list_damage(spans)
+        volume.intents.mark_for_unlinked(spans)
+        for peer in volume.others():
+            if not peer.is_established:
+                _mark_dirty(peer, spans)
+                _reconnect(peer, spans)
+
     def _save(self, spans: list[Span], then: Callable[[], None]) -> None:
         """Call `then` when the snapshots no longer read these blocks from the backing."""
         gate, commits = self._volume.gate, self._volume.commits

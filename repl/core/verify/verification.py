@@ -19,7 +19,7 @@ from repl.core.handshake.hello import Hello
 from repl.core.model import verify_results as stored_form
 from repl.core.model.coverage import ChangeWatch, Cover
 from repl.core.model.damage import Seen
-from repl.core.model.differences import blocks_of, overlapping, union
+from repl.core.model.differences import Span, blocks_of, overlapping, union
 from repl.core.model.outbox import Op
 from repl.core.model.progress import Progress
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
@@ -201,6 +201,11 @@ class Verification(Feature):
         self.is_active = True
         share_digests(link.pair, blocks, then)
 
+    def condemn_unrestored(self, spans: list[Span], then: Callable[[], None]) -> None:
+        """Condemn the blocks that a rollback cannot bring back, here and on the other replicas."""
+        self.replica.disown(spans)
+        self.urgent.heal(spans, lambda _lost: then())
+
     def cover_of_read(self, offset: int, length: int) -> Cover | None:
         """Return the blocks of a client's read to compare; see `CheckedReads.cover_of`."""
         return self.checked_reads.cover_of(offset, length)
@@ -342,10 +347,8 @@ class Verification(Feature):
                 keep_listed(self._volume)
             volume, is_source = self._volume, decision.action is Action.FULL_SOURCE
             if not is_source:
-                # The list and the digests go, and the snapshots must not save damage as data.
+                # The list and the digests go now, and the resync may never reach the blocks.
                 volume.coverage.condemn_listed([(0, volume.size_bytes)])
-                # The source names what it leaves out. The snapshots have yet to save the blocks.
-                volume.coverage.release_for_change(0, volume.size_bytes)
             if not is_source and not volume.record.has_known_content:
                 self.digests.restart()  # the backing may be another one
             if volume.third is None:

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.verify.requests import DECLINED
@@ -15,7 +16,7 @@ from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, Loss
 from tests.sim.healing import seeds
 from tests.sim.healing.busy_cases import Busy
-from tests.sim.healing.cases import AT, Pair, leave_out_a_block, paired
+from tests.sim.healing.cases import AT, MIB, Pair, leave_out_a_block, paired
 from tests.sim.healing.checker import disk_of, work_of
 from tests.sim.healing.test_left_out import leave_the_target_alone
 from tests.sim.healing.work import OFF
@@ -423,3 +424,33 @@ def test_a_replica_without_digests_keeps_damage_that_only_an_absent_one_can_heal
         three.checker.plant(three.b, damage_cases.AT, 2)
         three.verify()
         assert three.b.core.coverage.condemned.within(damage_cases.AT, 1)
+
+
+def lose_the_source_for_good(pair: Pair) -> None:
+    """Promote the target of a resync, which goes back to its image."""
+    pair.primary.crash()
+    pair.scenario.run(10.0)
+    pair.primary, pair.secondary = pair.secondary, pair.primary
+    pair.world.promote(pair.primary, PromoteRequest(lose_data=True))
+    pair.until(lambda: pair.primary.serving)
+
+
+def test_a_rollback_to_an_image_condemns_the_damage_that_the_resync_has_overwritten() -> None:
+    with paired(8 * MIB) as pair:
+        target = pair.secondary
+        list_damage_of_the_secondary(pair)
+        pair.lose_secondary()
+        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        target.start()
+        pair.until(lambda: not disk_of(target).in_range(AT, BLOCK_BYTES))
+        lose_the_source_for_good(pair)
+        assert pair.fetch().lost == LOST
+
+
+def test_a_full_resync_that_has_only_begun_releases_no_damage() -> None:
+    with paired(8 * MIB) as pair:
+        target = pair.secondary
+        list_damage_of_the_secondary(pair)
+        pair.world.compare_all(target)
+        pair.until(lambda: not target.core.coverage.listed)
+        assert target.core.coverage.condemned.within(AT, BLOCK_BYTES) == LOST

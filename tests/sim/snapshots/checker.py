@@ -245,8 +245,10 @@ class Checker:
             return
         spared = {block for node in self._world.every.values() for block in node.ambiguous}
         if rule is Rule.ROLLBACK and self._digests and snapshot_id in self._images:
-            # No peer has an image, so a block that it has saved as damaged stays as it is.
-            spared |= self._digests.spoiled_on(self._images[snapshot_id])
+            # No peer has an image, so a block that it has saved as damaged is lost.
+            owner = self._images[snapshot_id]
+            condemned = owner.core.coverage.condemned
+            spared |= {at for at in self._digests.spoiled_on(owner) if condemned.within(at, 1)}
         for at in range(0, len(wanted), BLOCK_BYTES):
             if found[at : at + BLOCK_BYTES] == wanted[at : at + BLOCK_BYTES] or at in spared:
                 continue

@@ -208,16 +208,20 @@ def sum_up(
     return SnapshotResult(payload=total.to_bytes(DIGEST_BYTES))
 
 
-def restore(area: Area, snapshot_id: int, cursor: int) -> tuple[list[Write], int | None]:
-    """Return the writes and the cursor for a `Restore`."""
+def restore(
+    area: Area, snapshot_id: int, cursor: int, spoiled: list[Span]
+) -> tuple[list[Write], int | None]:
+    """Return the writes and the cursor for a `Restore`. Add what they leave out to `spoiled`."""
     size_bytes, volume_bytes = _held(area, snapshot_id)[1].size_bytes, area.backing.size_bytes
     writes: list[Write] = []
     left = RESTORE_BYTES // BLOCK_BYTES
     for first, count in _differences(area, snapshot_id, 0, cursor):
         step = min(count, left)
-        for block, blocks, own in _runs_to_restore(area, snapshot_id, first, step):
+        left_out: set[int] = set()
+        for block, blocks, own in _runs_to_restore(area, snapshot_id, first, step, left_out):
             length = min(blocks * BLOCK_BYTES, size_bytes - block * BLOCK_BYTES)
             writes.append((block * BLOCK_BYTES, length, own and own[:length]))
+        spoiled += _spans_of(left_out, volume_bytes)
         if not (left := left - step):
             return writes, first + step
     # The volume has grown since. It never shrinks, so the space behind the snapshot is zeroed.
@@ -226,7 +230,7 @@ def restore(area: Area, snapshot_id: int, cursor: int) -> tuple[list[Write], int
 
 
 def _runs_to_restore(
-    area: Area, snapshot_id: int, first: int, count: int
+    area: Area, snapshot_id: int, first: int, count: int, left_out: set[int]
 ) -> list[tuple[int, int, bytes | None]]:
     """Return `transfer.split` of some blocks, without those that an image has saved as damaged.
 
@@ -237,8 +241,13 @@ def _runs_to_restore(
     except Spoiled:
         if _held(area, snapshot_id)[1].kind != IMAGE:
             raise
-        blocks = range(first, first + count) if count > 1 else ()
-        return [run for at in blocks for run in _runs_to_restore(area, snapshot_id, at, 1)]
+        if count == 1:
+            left_out.add(first)
+            return []
+        blocks = range(first, first + count)
+        return [
+            run for at in blocks for run in _runs_to_restore(area, snapshot_id, at, 1, left_out)
+        ]
     return list(transfer.split(first, bytes(data)))
 
 
@@ -246,7 +255,7 @@ def measure(area: Area, snapshot_id: int, checks: bool = False) -> int:
     """Return how many bytes a rollback changes, at most. With `checks`, read them all first."""
     cursor = 0 if checks else None
     while cursor is not None:
-        cursor = restore(area, snapshot_id, cursor)[1]
+        cursor = restore(area, snapshot_id, cursor, [])[1]
     count_bytes = (
         sum(count for _first, count in _differences(area, snapshot_id, 0, 0)) * BLOCK_BYTES
     )

@@ -353,12 +353,13 @@ class SnapshotJobs:
                 return SnapshotResult(
                     damaged=(*damaged.items(),), count_bytes=count_bytes, cursor=cursor
                 )
-            found, cursor = reading.restore(area, work.snapshot_id, work.cursor)
+            spoiled: list[Span] = []
+            found, cursor = reading.restore(area, work.snapshot_id, work.cursor, spoiled)
             writes = tuple(
                 (self._make_request(offset, length, data), offset, length, data is None)
                 for offset, length, data in _cut(found, work.write_bytes_max)
             )
-            return SnapshotResult(writes=writes, cursor=cursor)
+            return SnapshotResult(writes=writes, spoiled=tuple(spoiled), cursor=cursor)
         except Contradicted as error:
             return SnapshotResult(error=describe(error), unsaved=tuple(error.spans))
         except OSError as error:

@@ -255,7 +255,7 @@ class Node:
     def roll_back(self, snapshot_id):
         cursor = 0
         while cursor is not None:
-            writes, cursor = reading.restore(self.area, snapshot_id, cursor)
+            writes, cursor = reading.restore(self.area, snapshot_id, cursor, [])
             for offset, length, data in writes:
                 if data is None:
                     self.zero(offset, length)

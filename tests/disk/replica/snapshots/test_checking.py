@@ -101,9 +101,11 @@ def test_only_a_rollback_to_an_image_leaves_saved_damage_out():
     save(node, AT, checker_of(good))
     node.fill(0, 3)
     with pytest.raises(Damaged):
-        reading.restore(node.area, 1, 0)
+        reading.restore(node.area, 1, 0, [])
     writes = [(at, AT, good.read(at, AT)) for at in (0, 2 * AT)]
-    assert reading.restore(node.area, 2, 0) == (writes, None)
+    spoiled = []
+    assert reading.restore(node.area, 2, 0, spoiled) == (writes, None)
+    assert spoiled == [(AT, AT)]
 
 
 def test_a_block_that_is_saved_already_is_not_accused():
