@@ -144,24 +144,25 @@ def image(session: Session, volume: str, file: str, number: int | None, partial:
     with _explained(volume, f"Cannot write {file}."), interruptible():
         write_image(version, Path(file), show)
         ranges = list(version.readable_ranges())
-    damaged = _listed(version.damaged)
-    session.object({"file": file, "version": chosen, "ranges": _listed(ranges), "damaged": damaged})
+        damaged = version.damaged_ranges()
+    written = {"file": file, "version": chosen, "ranges": _listed(ranges)}
+    session.object(written | {"damaged": _listed(damaged)})
     if version.is_whole:
         session.say(f"{file} is the whole undo version {chosen['number']} of {volume}.")
     else:
         session.say(f"Only these ranges of {file} (offset, length) are from the discarded version:")
         session.data("\n".join(f"{start} {end - start}" for start, end in ranges))
-    _warn_of_damage(session, version)
+    _warn_of_damage(session, damaged)
 
 
 def _listed(ranges: Iterable[tuple[int, int]]) -> list[dict[str, int]]:
     return [{"offset": start, "length": end - start} for start, end in ranges]
 
 
-def _warn_of_damage(session: Session, version: Version) -> None:
-    if version.damaged:
+def _warn_of_damage(session: Session, damaged: list[tuple[int, int]]) -> None:
+    if damaged:
         session.say("Warning: these ranges (offset, length) have DAMAGED blocks in this version:")
-    for start, end in version.damaged:
+    for start, end in damaged:
         session.say(f"{start} {end - start}")
 
 
@@ -185,9 +186,10 @@ def export(session: Session, volume: str, path: str, number: int | None, partial
     uri = f"nbd+unix:///{volume}?socket={quote(os.path.abspath(path))}"
 
     def announce() -> None:
-        session.object({"uri": uri, "version": chosen, "damaged": _listed(version.damaged)})
+        damaged = version.damaged_ranges()
+        session.object({"uri": uri, "version": chosen, "damaged": _listed(damaged)})
         session.data(uri)
-        _warn_of_damage(session, version)
+        _warn_of_damage(session, damaged)
         session.say(f"Serving undo version {chosen['number']} of {volume}. Ctrl-C ends it.")
 
     with _explained(volume, f"Cannot serve the discarded version of {volume}."):

@@ -18,6 +18,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from repl.core.model.differences import Differences
 from repl.core.model.failover import FailoverMessage
 from repl.core.model.fitness import Probe
 from repl.core.model.growth import GrowthJob
@@ -172,6 +173,7 @@ class Outbox:
         "send",
         "snapshots",
         "sync",
+        "undo_damage",
         "verify",
         "wake_s",
     )
@@ -187,6 +189,8 @@ class Outbox:
         self.snapshots: list[SnapshotJob] | None = None
         #: Keep the replica's content as an undo version, before this and any later commit.
         self.keep: KeepVersion | None = None
+        #: Have a whole undo version name this damage, before this and any later commit.
+        self.undo_damage: Differences = ()
         self.commit: Commit | None = None
         self.send: dict[str, list[SendJob]] = {}
         #: Replies go out before any disk work, which could block or fail.
@@ -255,6 +259,6 @@ class Outbox:
             return False
         if self.rejected or self.messages or self.verify or self.snapshots or self.growth:
             return False
-        if self.dismissal is not None:
+        if self.dismissal is not None or self.undo_damage:
             return False
         return self.commit is None and self.keep is None and self.probe is None and not self.closed

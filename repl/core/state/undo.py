@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from repl.core.model.differences import union
+from repl.core.model.differences import Differences, union
 from repl.core.model.undo import KeepVersion, Room, UndoCause
 from repl.core.state.volume_state import VolumeState
 
-__all__ = ["UndoCause", "keep_listed", "keep_version", "set_room"]
+__all__ = ["UndoCause", "keep_listed", "keep_version", "name_damage", "set_room"]
 
 
 def keep_version(volume: VolumeState, cause: UndoCause) -> None:
@@ -32,6 +32,11 @@ def keep_listed(volume: VolumeState) -> None:
 def _keep(volume: VolumeState, cause: UndoCause) -> None:
     damaged = union(volume.coverage.damaged, volume.coverage.condemned.ranges)
     volume.outbox.keep = KeepVersion(cause, damaged)
+
+
+def name_damage(volume: VolumeState, damaged: Differences) -> None:
+    """Report new damage of the backing, with which a whole version shares its unsaved blocks."""
+    volume.outbox.undo_damage = union(volume.outbox.undo_damage, damaged)
 
 
 def set_room(volume: VolumeState, room: Room) -> None:

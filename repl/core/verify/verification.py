@@ -29,7 +29,7 @@ from repl.core.model.verify_jobs import Fetched, Keep, VerifyOrder, VerifyResult
 from repl.core.model.verify_results import PAIR, Results, VerifyRun, merge, merge_returned
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.feature import Feature, Opening, PollTime
-from repl.core.state.undo import keep_listed
+from repl.core.state.undo import keep_listed, name_damage
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify import first_verify, orders, overtaking, report
 from repl.core.verify.background import Background
@@ -639,7 +639,10 @@ class Verification(Feature):
         self._volume.coverage.listed = listed
         self._volume.coverage.damaged = listed
         self._volume.coverage.lost = self.results.lost
+        before = self.state.damaged
         self.state.damaged = union(listed, self._volume.coverage.condemned.ranges)
+        if self.state.damaged != before:
+            name_damage(self._volume, tuple(sorted(set(self.state.damaged) - set(before))))
 
     def _on_new_run(self) -> None:
         run = self.results.running

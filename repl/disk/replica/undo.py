@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from nbdserver.linux.shortage import is_shortage, retrying
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
-from repl.core.model.differences import Differences, bounded
+from repl.core.model.differences import Difference, Differences, bounded
 from repl.disk.delta import chain
 from repl.disk.delta.delta import Delta, Piece, bytes_for
 from repl.disk.delta.files import DiskFile, File
@@ -40,9 +40,11 @@ from repl.disk.undo.file import (
     HEADER_BYTES,
     WHY_PARTIAL,
     Header,
+    LaterDamage,
     Mark,
     OldBlocks,
     State,
+    damaged_ranges,
     data_runs,
     path_of,
     versions_in,
@@ -61,7 +63,7 @@ _Change = tuple[int, int, bool]
 class UndoArea:
     """The discarded versions of one open volume. Only the newest can be whole.
 
-    Any thread may call any method. `begin`, `give_up` and `delete` wait for the disk.
+    Any thread may call any method. The commands wait for the disk.
     """
 
     def __init__(self, folder: str, backing: Backing, node_id: int, *, trusted: bool) -> None:
@@ -218,6 +220,13 @@ class UndoArea:
         self._whole = self._backing.saver = version
         return number
 
+    def name_damage(self, damaged: Differences) -> None:
+        """Have the whole version name this damage of the backing, where it shares the blocks."""
+        if (whole := self._whole) is not None:
+            # If the file cannot even be given up, the next save fails its write.
+            with contextlib.suppress(OSError):
+                whole.name_damage(damaged)
+
     def give_up(self, state: State, detail: str = "", only: object = None) -> None:
         """Make the whole version partial; with `only`, if it is that one. Raises OSError."""
         with self._naming:
@@ -352,8 +361,59 @@ class _WholeVersion:
             try:
                 self._save([each for each in changes if not self._is_saved(*each[:2])])
             except OSError as error:
-                state = State.NO_ROOM if is_no_space(error) else State.DISK_ERROR
-                self._area.give_up(state, error.strerror or "", only=self)
+                self._give_up(error)
+
+    def name_damage(self, damaged: Differences) -> None:
+        """Store the ranges that have an unsaved block. Raises OSError as `save` does."""
+        with self._saving:
+            if self._backing.saver is not self:
+                return
+            try:
+                self._name_damage(damaged)
+            except OSError as error:
+                self._give_up(error)
+
+    def _give_up(self, error: OSError) -> None:
+        state = State.NO_ROOM if is_no_space(error) else State.DISK_ERROR
+        self._area.give_up(state, error.strerror or "", only=self)
+
+    def _name_damage(self, damaged: Differences) -> None:
+        size_bytes = self._header.size_bytes
+        named = damaged_ranges(self._file, self._header)
+        inside = [(each.start, min(each.end, size_bytes)) for each in damaged]
+        new = [
+            Difference(start, end, end - start)
+            for start, end in inside
+            if not any(first <= start and end <= last for first, last in named)
+            and self._has_unsaved(start, end)
+        ]
+        if not new:
+            return
+        self._own_delta()
+        later = LaterDamage(self._file, self._header)
+        if later.free_count == 1:
+            later.add([(0, size_bytes)])
+        else:
+            joined = bounded(new, -1, later.free_count // 2)
+            later.add([(each.start, each.end) for each in joined])
+
+    def _has_unsaved(self, start: int, end: int) -> bool:
+        first = start // BLOCK_BYTES
+        behind = -(-end // BLOCK_BYTES)
+        runs = chain.saved_runs(self._deltas, first, behind)
+        return start < end and sum(count for _block, count in runs) < behind - first
+
+    @property
+    def _deltas(self) -> list[chain.Blocks]:
+        return [*self._old, *filter(None, [self._delta])]
+
+    def _own_delta(self) -> Delta:
+        """Return the delta. A file of format 1 gets it now, together with a mark."""
+        if self._delta is None:
+            end = self._old[0].end
+            self._delta = _add_delta(self._file, self._header, end + -end % BLOCK_BYTES)
+            self._header = Header.read(self._file)
+        return self._delta
 
     def _is_saved(self, offset: int, length: int) -> bool:
         length = self._inside(offset, length)
@@ -391,8 +451,7 @@ class _WholeVersion:
                 offset = found[0]
             first = offset // BLOCK_BYTES
             count = -(-min(end - first * BLOCK_BYTES, STEP_BYTES) // BLOCK_BYTES)
-            deltas: list[chain.Blocks] = [*self._old, *filter(None, [self._delta])]
-            for index, holder, entries in chain.runs(chain.look_up(deltas, first, count)):
+            for index, holder, entries in chain.runs(chain.look_up(self._deltas, first, count)):
                 if holder is None:
                     start = (first + index) * BLOCK_BYTES
                     yield start, read_blocks(self._backing, start, len(entries) * BLOCK_BYTES)
@@ -401,10 +460,7 @@ class _WholeVersion:
     def _append(self, pieces: list[Piece]) -> None:
         if not pieces:
             return
-        if (delta := self._delta) is None:
-            end = self._old[0].end
-            delta = self._delta = _add_delta(self._file, self._header, end + -end % BLOCK_BYTES)
-            self._header = Header.read(self._file)
+        delta = self._own_delta()
         blocks = delta.lacking(pieces)
         needed_bytes = bytes_for(blocks) + delta.unwritten_bytes
         if needed_bytes > self._area.room_bytes(needed_bytes):

@@ -36,6 +36,9 @@ _MAGIC: Final = b"REPLUNDO"
 _PREFIX: Final = struct.Struct("<8sI")
 _VERSION_AND_LENGTH: Final = struct.Struct("<II")
 _MARK: Final = struct.Struct("<QQI")
+#: An entry of the later damage. The entries follow the mark's sector.
+_RANGE: Final = struct.Struct("<QQI")
+_RANGES_AT: Final = 512
 _NAME: Final = re.compile(r"([1-9][0-9]{0,8})\.([a-z-]+)")
 _RUN_OF_ONES: Final = re.compile("1+")
 
@@ -119,6 +122,57 @@ class Mark(NamedTuple):
         raw = file.read(header.mark_offset, _MARK.size) if header.mark_offset else b""
         mark = cls(*_MARK.unpack(raw.ljust(_MARK.size, b"\0"))[:2])
         return mark if mark.encode() == raw else cls()
+
+
+class LaterDamage:
+    """The ranges (start, end) whose damage became known after the version began.
+
+    Entries are only added, so a torn write loses no earlier one.
+    """
+
+    COUNT_MAX: Final = (MARK_BYTES - _RANGES_AT) // _RANGE.size
+
+    def __init__(self, file: File, header: Header) -> None:
+        self._file = file
+        self._offset = header.mark_offset + _RANGES_AT
+        size_bytes = self.COUNT_MAX * _RANGE.size
+        raw = file.read(self._offset, size_bytes) if header.mark_offset else b""
+        self.ranges: list[tuple[int, int]] = []
+        #: The number of entries up to the last intact one.
+        self._used = 0
+        for index, entry in enumerate(_RANGE.iter_unpack(raw.ljust(size_bytes, b"\0"))):
+            if entry == _with_checksum(entry[0], entry[1]):
+                self.ranges.append((entry[0], entry[1]))
+                self._used = index + 1
+
+    @property
+    def free_count(self) -> int:
+        """How many more ranges fit."""
+        return self.COUNT_MAX - self._used
+
+    def add(self, ranges: list[tuple[int, int]]) -> None:
+        """Add at most `free_count` ranges, durably."""
+        assert len(ranges) <= self.free_count
+        entries = [_RANGE.pack(*_with_checksum(start, end)) for start, end in ranges]
+        self._file.write([b"".join(entries)], self._offset + self._used * _RANGE.size)
+        self._file.sync()
+        self.ranges += ranges
+        self._used += len(ranges)
+
+
+def _with_checksum(start: int, end: int) -> tuple[int, int, int]:
+    return start, end, crc32c(struct.pack("<QQ", start, end))
+
+
+def damaged_ranges(file: File, header: Header) -> list[tuple[int, int]]:
+    """Return the ascending, disjoint ranges (start, end) in which a version has known damage."""
+    joined: list[tuple[int, int]] = []
+    for start, end in sorted([*header.damaged, *LaterDamage(file, header).ranges]):
+        if joined and start <= joined[-1][1]:
+            joined[-1] = joined[-1][0], max(joined[-1][1], end)
+        else:
+            joined.append((start, end))
+    return joined
 
 
 def folder_of(state_dir: str, volume: str) -> str:

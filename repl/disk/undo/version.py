@@ -22,7 +22,7 @@ from repl.disk.delta import chain
 from repl.disk.delta.delta import Delta
 from repl.disk.delta.files import DiskFile
 from repl.disk.delta.format import BLOCK_BYTES, Damaged
-from repl.disk.undo.file import CHECKPOINT_BYTES, Header, Mark, OldBlocks
+from repl.disk.undo.file import CHECKPOINT_BYTES, Header, Mark, OldBlocks, damaged_ranges
 from repl.system.images import Image, Piece
 
 #: A sector that the worker is just writing can look damaged. It is read again after these pauses.
@@ -47,8 +47,6 @@ class Version(Image):
         self._file = DiskFile(path, os.O_RDONLY)
         self._header = Header.read(self._file)
         self.size_bytes = self._header.size_bytes
-        #: The ranges (start, end) with known damage. They are read like any others.
-        self.damaged = self._header.damaged
         self._old = OldBlocks.of(self._file, self._header)
         self._following = threading.Lock()
         self._delta: Delta | None = None
@@ -62,6 +60,10 @@ class Version(Image):
     def is_whole(self) -> bool:
         """Whether every block can be read."""
         return self._backing_fd is not None
+
+    def damaged_ranges(self) -> list[tuple[int, int]]:
+        """Return the ranges (start, end) with known damage. They are read like any others."""
+        return damaged_ranges(self._file, Header.read(self._file))
 
     def read(self, offset: int, length: int) -> bytearray:
         """Return a range as it was when the version was discarded."""

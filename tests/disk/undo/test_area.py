@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from repl.core.model.differences import Difference, Differences
 from repl.core.model.verify_jobs import WriteBlocks
 from repl.disk.delta.files import DiskFile
 from repl.disk.delta.format import Damaged
@@ -305,3 +306,39 @@ def test_damage_gives_an_error_and_costs_only_its_blocks(
     assert replica.states == {1: state}
     assert unreadable_blocks(replica) == lost
     assert replica.area.describe()[0]["saved_bytes"] == 3 * BLOCK
+
+
+def damage_at(*blocks: int) -> Differences:
+    return tuple(Difference(each * BLOCK, (each + 1) * BLOCK, BLOCK) for each in blocks)
+
+
+def test_version_names_later_damage_only_where_it_shares_the_block(replica: Replica) -> None:
+    replica.backing.pwrite(b"x" * BLOCK, BLOCK)
+    replica.area.name_damage(damage_at(1, 3, 5000))
+    assert replica.version().damaged_ranges() == [(3 * BLOCK, 4 * BLOCK)]
+
+
+def test_later_damage_stays_named_after_saves_and_a_restart(replica: Replica) -> None:
+    replica.area.name_damage(damage_at(3))
+    replica.backing.pwrite(b"x" * BLOCK, 3 * BLOCK)
+    replica.open()
+    replica.area.name_damage(damage_at(5))
+    assert replica.version().damaged_ranges() == [(3 * BLOCK, 4 * BLOCK), (5 * BLOCK, 6 * BLOCK)]
+    replica.assert_gives_back(CONTENT)
+
+
+@pytest.mark.parametrize("at_once", [1, 100, 400])
+def test_no_later_damage_is_left_out_for_lack_of_entries(replica: Replica, at_once: int) -> None:
+    blocks = range(0, 800, 2)
+    for first in range(0, len(blocks), at_once):
+        replica.area.name_damage(damage_at(*blocks[first : first + at_once]))
+    named = replica.version().damaged_ranges()
+    assert all(any(start <= each * BLOCK < end for start, end in named) for each in blocks)
+
+
+def test_version_that_cannot_name_its_damage_is_no_longer_whole(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DiskFile, "write", failing(errno.ENOSPC))
+    replica.area.name_damage(damage_at(3))
+    assert replica.states == {1: State.NO_ROOM}

@@ -15,7 +15,7 @@ from repl.disk.delta.files import DiskFile
 from repl.disk.undo.file import State
 from repl.system.images import write_image
 from tests.disk.undo.area import BLOCK, Replica
-from tests.disk.undo.test_area import CONTENT, change_at_random, failing
+from tests.disk.undo.test_area import CONTENT, change_at_random, damage_at, failing
 
 #: What the release saves: data, zeroes, a range across two pages, and the short last block.
 SAVED = [(BLOCK, 3 * BLOCK), (500 * BLOCK, 510 * BLOCK), (4111 * BLOCK, len(CONTENT))]
@@ -121,4 +121,11 @@ def test_release_does_not_pass_a_file_of_format_2_off_as_whole(replica: Replica)
         write(8 * BLOCK, BLOCK)
     assert replica.states == {1: State.DISK_ERROR}
     assert list(replica.version().saved_ranges()) == [(0, 3 * BLOCK), *SAVED[1:]]
+    replica.assert_gives_back(CONTENT)
+
+
+def test_version_of_the_release_names_later_damage(replica: Replica) -> None:
+    replica.open()
+    replica.area.name_damage(damage_at(1, 5))
+    assert replica.version().damaged_ranges() == [(5 * BLOCK, 6 * BLOCK)]
     replica.assert_gives_back(CONTENT)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
 import pytest
 
 from tests.e2e.disks.test_listed_damage import NEW
-from tests.e2e.disks.test_lost_blocks import AT, WITH_DIGESTS, block_on
+from tests.e2e.disks.test_lost_blocks import AT, BLOCK, WITH_DIGESTS, block_on
 from tests.e2e.snapshots import steps
 from tests.e2e.verify.test_damage import block_of, start_covered, switch, write
 from tests.e2e.verify.test_verify import damage, verify
-from tests.support.daemon import MIB, wait_for
+from tests.support.daemon import MIB, Node, wait_for
 from tests.support.pair import Pair
 
 pytestmark = pytest.mark.slow
@@ -80,3 +83,31 @@ def test_an_image_does_not_serve_the_damage_that_a_full_resync_has_not_reached()
         pair.beta.start()
         go_back_to_the_image(pair)
         assert block_on(pair.beta) is None
+
+
+def list_damage_after_an_undo_version_has_begun(pair: Pair) -> None:
+    start_covered(pair)
+    pair.beta.ctl_ok("resync", "r0", "--full", "--from", "alpha", "--confirm", "r0")
+    wait_for(lambda: pair.beta.events("FULL_RESYNC_COMPARED"), what="the resync ends")
+    verify(pair.alpha)
+    damage(pair.beta, AT)
+    verify(pair.beta, exit_status=10)
+
+
+def damage_of_undo_image(node: Node, file: Path) -> list[dict[str, int]]:
+    written = json.loads(node.ctl_ok("--json", "undo", "image", "r0", str(file)))
+    return written["damaged"]
+
+
+def test_an_undo_image_names_damage_that_was_listed_later(tmp_path: Path) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        list_damage_after_an_undo_version_has_begun(pair)
+        assert damage_of_undo_image(pair.beta, tmp_path / "a") == [{"offset": AT, "length": BLOCK}]
+
+
+def test_an_undo_image_names_later_damage_that_a_client_has_overwritten(tmp_path: Path) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        list_damage_after_an_undo_version_has_begun(pair)
+        write(pair.alpha, AT, NEW)
+        verify(pair.alpha)
+        assert damage_of_undo_image(pair.beta, tmp_path / "a") == [{"offset": AT, "length": BLOCK}]

@@ -79,6 +79,8 @@ class OutboxExecutor:
             self.snapshot_jobs.carry_out(box.snapshots)
         if box.keep is not None:
             self.undo.begin(box.keep.cause, box.keep.damaged)
+        if box.undo_damage:
+            self.undo.name_damage(box.undo_damage)
         if box.commit is not None:
             self.committer.start(box.commit)
         if box.send:

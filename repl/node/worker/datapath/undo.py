@@ -10,7 +10,7 @@ from repl.disk.replica.open import ReplicaFiles
 
 
 class UndoVersions:
-    """An executor of `Outbox.keep`. `cached` is None if no write runs on the event loop."""
+    """Carries out `Outbox.keep` and `undo_damage`. Without `cached`, no write runs on the loop."""
 
     def __init__(
         self, files: ReplicaFiles, commit_thread: IoThreads, cached: CachedWrites | None
@@ -27,6 +27,11 @@ class UndoVersions:
         self._beginning += 1
         self._commit_thread.run(self._files.undo.begin, cause.value, damaged, done=self._on_begun)
 
+    def name_damage(self, damaged: Differences) -> None:
+        """Have the whole version, if any, name this damage before every later commit."""
+        if self.is_active():
+            self._commit_thread.run(self._files.undo.name_damage, damaged, done=self._on_named)
+
     def is_active(self) -> bool:
         """Return whether a version is kept or is being begun. It must see each write first."""
         return self._beginning > 0 or self._backing.saver is not None
@@ -35,6 +40,10 @@ class UndoVersions:
         """Keep writes off the event loop while they may have to save blocks first."""
         if self._cached is not None:
             self._cached.suspended = self._backing.saver is not None
+
+    def _on_named(self, _result: object, error: Exception | None) -> None:
+        assert error is None, error
+        self.update_cached_writes()
 
     def _on_begun(self, _result: object, error: Exception | None) -> None:
         self._beginning -= 1
