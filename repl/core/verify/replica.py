@@ -295,9 +295,10 @@ class LocalReplica:
         def on_durable(result: VerifyResult) -> None:
             for offset, length in spans if is_mend and not result.error else ():
                 self.state.sectors.on_repaired(offset, length, source.name)
-            for span in () if result.error else spans:
-                volume.coverage.on_replaced(*span)
-            end(result)
+            if result.error:
+                end(result)
+            else:
+                self._release_replaced(request, lambda: end(result))
 
         def end(result: VerifyResult) -> None:
             for span in spans:
@@ -326,6 +327,25 @@ class LocalReplica:
                 volume.coverage.on_repair(offset, length)
         has_marks = volume.gate.is_on or volume.coverage.is_on or len(volume.maps.dirty) > 1
         volume.commits.request(write, with_maps=has_marks)
+
+    def _release_replaced(self, write: VerifyRequest, then: Callable[[], None]) -> None:
+        """Record a durable write. Condemned blocks are read back first: a disk may drop a write."""
+        coverage = self._volume.coverage
+
+        def release() -> None:
+            for span in write.spans:
+                coverage.on_replaced(*span)
+
+        def on_read(found: VerifyResult) -> None:
+            if found.data == write.data:
+                release()
+            then()
+
+        if any(coverage.condemned.within(*span) for span in write.spans):
+            self._volume.outbox.add_verify_job(jobs.ReadBlocks(self._number(on_read), write.spans))
+        else:
+            release()
+            then()
 
 
 def _mark_dirty(peer: Peer, spans: list[Span]) -> None:

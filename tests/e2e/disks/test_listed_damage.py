@@ -90,6 +90,30 @@ def test_a_crash_in_the_repair_of_a_damaged_block_does_not_turn_it_into_data() -
         assert block_on_alpha_alone(pair) in (None, block_at(AT))
 
 
+def test_a_crash_after_a_repair_that_the_disk_has_dropped_does_not_turn_damage_into_data() -> None:
+    with damaged_on_alpha() as (pair, disk):
+        damaged = block_of(pair.alpha, AT)
+        behind = disk.shown / pair.alpha.backing().relative_to(disk.mount)
+        disk.hold("write")
+        verify(pair.alpha, "--repair", "--from", "beta", "--confirm", "r0", "--background")
+        disk.wait_held("write")
+        disk.hold("sync")
+        disk.pass_held("write")
+        disk.wait_held("sync")
+        # Not through the mount, which holds the calls.
+        with behind.open("r+b") as file:
+            file.seek(AT)
+            file.write(damaged)
+        disk.hold("read")
+        disk.pass_held("sync")
+        disk.wait_held("read")
+        pair.alpha.ctl("status", "r0")  # a release is stored meanwhile
+        group = pair.alpha.begin_kill()
+        disk.release()
+        wait_for(lambda: not process_group_members(group), what="the worker is dead")
+        assert block_on_alpha_alone(pair) is None
+
+
 def test_a_partial_write_during_a_resync_does_not_hide_the_damage_of_the_target() -> None:
     with Pair.make((WITH_DIGESTS,)) as pair:
         start_covered(pair)

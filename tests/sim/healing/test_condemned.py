@@ -403,9 +403,7 @@ def test_a_block_without_a_digest_stays_unreadable_if_the_disk_drops_its_heal() 
         work_of(pair.primary).has_room = False
         pair.checker.on_file_fault(pair.primary)
         pair.primary.turn(verification.on_digest_file_lost)
-        # The block is released until it has been compared again.
-        released = mock.patch.object(pair.checker, "_may_release", return_value=True)
-        with dropping_heals(pair.primary), released:
+        with dropping_heals(pair.primary):
             pair.primary.turn(lambda: verification.urgent.heal(LOST, lambda _lost: None))
             pair.scenario.run(1.0)
         pair.lose_secondary()
