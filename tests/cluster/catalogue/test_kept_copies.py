@@ -288,6 +288,28 @@ def test_a_repeated_undelete_succeeds_only_for_the_same_copy():
         assert refusal.value.code == "VOLUME_EXISTS"
 
 
+@pytest.mark.parametrize("order", [PLAIN, replace(PLAIN, entry_id=TOMBSTONE.id)])
+def test_a_repeated_undelete_succeeds_beside_a_spared_copy_that_is_no_newer(order):
+    view, volume = undeleted([with_undo(A), with_undo(B)], order)
+    assert undeleting.already_back(view, order) == volume
+
+
+def test_a_repeated_undelete_of_a_running_volume_succeeds_beside_an_older_copy():
+    copies = [copy("a", "ac", "ab", worth=Worth.OLDER), copy("c", "ac")]
+    running = VolumeEntry(7, "db", 1 << 20, REPLICAS[1:])
+    order = replace(LOSING, new_name="old")
+    view, volume = undeleted(copies, order, entries=(running,))
+    assert undeleting.already_back(view, order) == volume
+
+
+def test_a_repeated_undelete_succeeds_after_a_write_by_release_0_5():
+    view, volume = undeleted([with_undo(A), with_undo(B)], PLAIN)
+    provenance = replace(volume.provenance, covered=())
+    rewritten = replace(volume, provenance=provenance, counter=volume.counter + 1)
+    view = replace(view, catalogue=view.catalogue.merged([rewritten]))
+    assert undeleting.already_back(view, PLAIN).id == volume.id
+
+
 def refusal_of(copies, order, **state):
     view, inventories = cluster(copies, **state)
     with pytest.raises(ReplError) as refusal:

@@ -38,6 +38,7 @@ _OMITTED: Final = (
     "mounts_counter",
     "services_counter",
     "lists",
+    "covered",
 )
 
 

@@ -196,6 +196,8 @@ class Provenance:
     kept_id: int
     #: The ids of the kept replicas that neither expire nor are deleted to free space.
     spared: tuple[int, ...] = ()
+    #: The ids of the other kept replicas that are certain to be no newer. Release 0.5 drops them.
+    covered: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -474,7 +476,9 @@ def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
     """
     best, born_s = newer(one, other), max(one.born_s, other.born_s)
     pvc_counter, pvc = max((one.pvc_counter, one.pvc), (other.pvc_counter, other.pvc))
-    if best.provenance is None and (provenance := one.provenance or other.provenance):
+    provenances = filter(None, (best.provenance, one.provenance, other.provenance))
+    provenance = max(provenances, key=lambda each: len(each.covered), default=None)
+    if best.provenance != provenance:
         best = replace(best, provenance=provenance)
     if not best.source_id and (source_id := one.source_id or other.source_id):
         best = replace(best, source_id=source_id)
@@ -515,6 +519,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         bool(entry.deletion and entry.deletion.lists),
         bool(entry.mounts_counter),
         bool(entry.services_counter),
+        bool(entry.provenance and entry.provenance.covered),
     ]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
     return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count

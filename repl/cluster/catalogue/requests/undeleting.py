@@ -58,6 +58,15 @@ class Choice:
     spared: tuple[KeptCopy, ...]
     #: It has every write from before the deletion.
     is_current: bool
+    #: The other copies that are certain to be no newer, whether or not they are spared.
+    covered: tuple[KeptCopy, ...]
+
+    @property
+    def provenance(self) -> Provenance:
+        """What the new volume's entry records of this choice."""
+        spared = tuple(each.kept.id for each in self.spared)
+        covered = tuple(each.kept.id for each in self.covered)
+        return Provenance(self.chosen.node, self.chosen.kept.id, spared, covered)
 
 
 def _source_ids(view: ClusterView, order: Undelete, kept: Sequence[Kept]) -> list[int]:
@@ -132,7 +141,7 @@ def _may_find_newer(view: ClusterView, order: Undelete, volume: VolumeEntry) -> 
         if each.entry_id == volume.origin and order.node in ("", node)
     }
     if (used := volume.provenance) is not None:
-        others.discard(used.kept_id)
+        others -= {used.kept_id, *used.covered}
         if not others.isdisjoint(used.spared):
             return True
     if origin is None:
@@ -231,7 +240,8 @@ def choose(view: ClusterView, order: Undelete, inventories: Inventories) -> Choi
     if not is_accepted:
         advice = _advice_to_choose(order, copies, volume, best)
         raise Refused(what, listing, advice, code="KEPT_NOT_CURRENT")
-    return Choice(best, tuple(kept_copies.to_spare(best, copies)), is_current)
+    covered = tuple(each for each in copies if each is not best and kept_copies.covers(best, each))
+    return Choice(best, tuple(kept_copies.to_spare(best, copies)), is_current, covered)
 
 
 def _comparable(order: Undelete, source_id: int, named: Sequence[KeptCopy]) -> list[KeptCopy]:
@@ -411,7 +421,7 @@ def revive(
         filesystem=kept.filesystem,
         pvc=kept.pvc,
         origin=kept.entry_id,
-        provenance=Provenance(node, kept.id, tuple(each.kept.id for each in choice.spared)),
+        provenance=choice.provenance,
         revival=Revival(node, kept.id),
     )
     if (old := view.catalogue.volumes.get(kept.entry_id)) is not None:
