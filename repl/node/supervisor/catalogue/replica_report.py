@@ -100,6 +100,9 @@ def _has_damage(status: VolumeStatus, node: str) -> bool:
     reads = status.get("read_check")
     if reads and (reads["unhealed_blocks"] or reads["agreed_blocks"]):
         return True
+    # A read or a fetch also finds such damage, and `verify` is null until the first verify.
+    if (snapshots := status.get("snapshots")) and snapshots["damaged"]:
+        return True
     if not (found := status.get("verify")):
         return False
     own = found["damage"].get(node)
