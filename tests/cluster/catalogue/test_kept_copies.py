@@ -237,7 +237,7 @@ def test_an_undelete_spares_a_retired_copy_that_has_more(retired, is_spared):
     assert spared([A, B, retired]) == "c" * is_spared
 
 
-def test_of_the_copies_that_cannot_be_asked_only_the_retired_one_is_spared():
+def test_of_the_silent_copies_without_snapshots_only_the_retired_one_is_spared():
     assert spared([A, B, copy("c", "ac")], down="bc") == "c"
 
 
@@ -246,6 +246,47 @@ def test_a_twin_that_is_down_is_spared_for_the_undo_version_in_its_last_report()
     report = replace(view.reports["b"], wastebasket=(KeptReport(B[1].kept, undo_versions=1),))
     view = replace(view, reports={**view.reports, "b": report})
     assert [each.node for each in undeleting.choose(view, PLAIN, inventories).spared] == ["b"]
+
+
+def test_a_twin_that_is_down_is_spared_for_the_snapshots_in_its_last_report():
+    view, inventories = cluster([A, B], down="b")
+    report = replace(view.reports["b"], wastebasket=(KeptReport(B[1].kept, snapshots=1),))
+    view = replace(view, reports={**view.reports, "b": report})
+    assert [each.node for each in undeleting.choose(view, PLAIN, inventories).spared] == ["b"]
+
+
+def test_a_twin_whose_snapshots_cannot_be_read_is_spared():
+    node, facts = copy("b", "ac", "ab", worth=Worth.CURRENT)
+    assert spared([A, (node, replace(facts, has_unreadable_snapshots=True))]) == "b"
+
+
+def test_a_twin_is_preferred_to_one_that_listed_damage_at_the_deletion():
+    tombstone = replace(TOMBSTONE, deletion=Deletion(100, damaged_on=("a",)))
+    assert outcome([A, B], entries=(tombstone,)) == "b"
+
+
+HEIR = VolumeEntry(8, "db", 1 << 20, (), origin=TOMBSTONE.id, born_s=200)
+DELETED_HEIR = replace(HEIR, is_deleted=True, deletion=Deletion(300))
+
+
+@pytest.mark.parametrize(
+    ("entries", "heir_ids"),
+    [
+        pytest.param([TOMBSTONE, HEIR], [8], id="undeleted"),
+        pytest.param([TOMBSTONE, DELETED_HEIR], [], id="deleted again"),
+        pytest.param([TOMBSTONE, DELETED_HEIR, replace(HEIR, id=9, origin=8)], [9], id="twice"),
+        pytest.param([TOMBSTONE, replace(HEIR, name="old", born_s=50)], [], id="earlier copy"),
+        pytest.param([replace(TOMBSTONE, deletion=Deletion(100, 0, True)), HEIR], [], id="purged"),
+    ],
+)
+def test_a_copy_waits_only_for_a_volume_that_has_undone_its_deletion(entries, heir_ids):
+    heirs = wastebasket.heirs_of(B[1].kept, Catalogue().merged(entries))
+    assert [each.id for each in heirs] == heir_ids
+
+
+def test_the_time_of_a_copy_begins_again_when_the_undeleted_volume_is_deleted():
+    catalogue = Catalogue().merged([TOMBSTONE, DELETED_HEIR])
+    assert wastebasket.last_deletion_s(B[1].kept, catalogue) == DELETED_HEIR.deletion.at_s
 
 
 def test_the_device_of_a_spared_copy_is_not_overwritten():

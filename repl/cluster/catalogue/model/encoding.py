@@ -39,6 +39,7 @@ _OMITTED: Final = (
     "services_counter",
     "lists",
     "covered",
+    "damaged_on",
 )
 
 

@@ -178,6 +178,8 @@ class Deletion:
     mounted: tuple[str, ...] = ()
     #: The `stand_ins` of its services, for the same reason. Empty if it has never had any.
     lists: tuple[str, ...] = ()
+    #: The nodes that listed damage in their replica or in its snapshots.
+    damaged_on: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -517,6 +519,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         bool(entry.settings_from),
         bool(entry.deletion and entry.deletion.mounted),
         bool(entry.deletion and entry.deletion.lists),
+        bool(entry.deletion and entry.deletion.damaged_on),
         bool(entry.mounts_counter),
         bool(entry.services_counter),
         bool(entry.provenance and entry.provenance.covered),

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from repl.cluster.catalogue.model import chronology
 from repl.cluster.catalogue.model.entries import Catalogue, PlacedReplica, VolumeEntry
 
 #: After a restart nothing expires sooner than this, because the wall clock may be wrong.
@@ -83,6 +84,8 @@ class HealthProof:
     generations: tuple[int, ...]
     #: The ids of its snapshots, and of those that were deleted on purpose.
     snapshots: frozenset[int]
+    #: Those that only one replica has. Damage may show only when another one fetches them.
+    lone_snapshots: frozenset[int] = frozenset()
 
 
 #: The only two things that permit the erasure of a replica.
@@ -134,6 +137,31 @@ def spared_for(kept: Kept, catalogue: Catalogue) -> VolumeEntry | None:
         if volume.provenance is not None and kept.id in volume.provenance.spared:
             return volume
     return None
+
+
+def _succession(kept: Kept, catalogue: Catalogue) -> list[VolumeEntry]:
+    """Return a replica's volume, and each that has undone its deletion or that of such a one."""
+    origin = catalogue.volumes.get(kept.entry_id)
+    found = []
+    pending = [origin] if origin else []
+    while pending:
+        origin = pending.pop()
+        found.append(origin)
+        made = (each for each in catalogue.volumes.values() if each.origin == origin.id)
+        pending += [each for each in made if chronology.replaces(each, origin)]
+    return found
+
+
+def heirs_of(kept: Kept, catalogue: Catalogue) -> list[VolumeEntry]:
+    """Return the live volumes that have undone the deletion by which a replica would expire."""
+    if is_purged(kept, catalogue):
+        return []
+    return [each for each in _succession(kept, catalogue)[1:] if not each.is_deleted]
+
+
+def last_deletion_s(kept: Kept, catalogue: Catalogue) -> int:
+    """Return when a replica's volume, or an heir of it, was last deleted; 0 if never."""
+    return max(map(chronology.deleted_s, _succession(kept, catalogue)), default=0)
 
 
 def order_for(kept: Kept, catalogue: Catalogue) -> PurgeOrder | None:

@@ -52,6 +52,7 @@ class KeptFacts:
     #: Its file is missing, although its directory has the mark of a disk.
     is_erased: bool = False
     has_undo_versions: bool = False
+    has_unreadable_snapshots: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +90,10 @@ class KeptCopy:
     #: Its file is gone from a disk that is mounted.
     is_lost: bool = False
     has_undo_versions: bool = False
+    #: It may have snapshots, and their ids are not known.
+    has_unknown_snapshots: bool = False
+    #: Its node listed damage at the deletion. A stopped replica forgets that of its snapshots.
+    was_damaged: bool = False
 
     @property
     def is_ready(self) -> bool:
@@ -105,7 +110,7 @@ class KeptCopy:
 
     @property
     def has_damage(self) -> bool:
-        return self.history is not None and self.history.has_damage
+        return self.was_damaged or (self.history is not None and self.history.has_damage)
 
 
 def with_name(view: ClusterView, inventories: Inventories, name: str) -> list[KeptCopy]:
@@ -119,14 +124,34 @@ def with_name(view: ClusterView, inventories: Inventories, name: str) -> list[Ke
         obstacle = _why_silent(view, inventories, node)
         for kept, report in zip(view.kept_on(node), view.reports[node].wastebasket, strict=True):
             unmounted = Obstacle.UNMOUNTED if kept.worth is Worth.MISSING else None
-            copy = KeptCopy(node, kept, obstacle=obstacle or unmounted)
-            found.append(replace(copy, has_undo_versions=bool(report.undo_versions)))
-    return [each for each in found if each.kept.name == name]
+            copy = KeptCopy(
+                node,
+                kept,
+                obstacle=obstacle or unmounted,
+                has_undo_versions=bool(report.undo_versions),
+                has_unknown_snapshots=bool(report.snapshots),
+            )
+            found.append(copy)
+    named = (each for each in found if each.kept.name == name)
+    return [replace(each, was_damaged=_was_damaged(view, each)) for each in named]
+
+
+def _was_damaged(view: ClusterView, copy: KeptCopy) -> bool:
+    volume = view.catalogue.volumes.get(copy.kept.entry_id)
+    if volume is None or volume.deletion is None or copy.kept.cause is not DiscardCause.DELETED:
+        return False
+    return copy.node in volume.deletion.damaged_on
 
 
 def _answered(view: ClusterView, node: str, facts: KeptFacts) -> KeptCopy:
     kept = facts.kept
-    copy = KeptCopy(node, kept, facts.history, has_undo_versions=facts.has_undo_versions)
+    copy = KeptCopy(
+        node,
+        kept,
+        facts.history,
+        has_undo_versions=facts.has_undo_versions,
+        has_unknown_snapshots=facts.has_unreadable_snapshots,
+    )
     if kept.worth is not Worth.MISSING:
         return copy
     # The answer shows that a mark is there now, and the report that it is the disk's own.
@@ -159,8 +184,14 @@ def outstanding(
             )
             report = view.last_report_of(volume.name, replica)
             usage = report.space.usage if report else None
-            copy = KeptCopy(replica.node, kept, obstacle=obstacle)
-            found.append(replace(copy, has_undo_versions=bool(usage and usage.undo_bytes)))
+            copy = KeptCopy(
+                replica.node,
+                kept,
+                obstacle=obstacle,
+                has_undo_versions=bool(usage and usage.undo_bytes),
+                has_unknown_snapshots=bool(usage and usage.snapshots_bytes),
+            )
+            found.append(copy)
     return found
 
 
@@ -278,10 +309,10 @@ def _may_have_more(one: KeptCopy, chosen: KeptCopy) -> bool:
         return True
     if one.kept.worth is Worth.INCOMPLETE:
         return False
-    if chosen.has_damage:
+    if chosen.has_damage or one.has_unknown_snapshots:
         return True
     if one.history is None or chosen.history is None:
-        return one.kept.cause is DiscardCause.RETIRED
+        return one.kept.cause is DiscardCause.RETIRED or bool(one.snapshots)
     # A copy also counts as covered if the volume has gone on without some of its writes.
     return not _includes(chosen.history, one.history) or _has_more_snapshots(one, chosen)
 

@@ -80,6 +80,11 @@ def serving(answers: Answers) -> list[str]:
     return [node for node, report in reports_in(answers).items() if report.is_serving]
 
 
+def damaged(answers: Answers) -> tuple[str, ...]:
+    """Return the nodes that list damage in their replica or in its snapshots."""
+    return tuple(sorted(node for node, report in reports_in(answers).items() if report.has_damage))
+
+
 def source_of(answers: Answers) -> str:
     """Return the one node that serves the volume, and whose replica is undamaged; or ""."""
     nodes = serving(answers)
@@ -128,7 +133,7 @@ def proof_of(
 
     listing: its primary's result of the command `snapshots`.
     """
-    if any(report.has_damage for report in reports_in(answers).values()):
+    if damaged(answers):
         return Trouble("REPLICA_KEPT", "the volume has damaged blocks", is_final=True)
     answer = answers.get(source_of(answers))
     if answer is None or answer.report is None or listing is None:
@@ -139,7 +144,8 @@ def proof_of(
     held = [each["id"] for each in listing["snapshots"] if not _is_only_suspect(each)]
     ids = [*held, *listing.get("deleted", ())]
     snapshots = frozenset(int(each, 16) for each in ids)
-    return HealthProof(answer.report.volume_id, answer.generations, snapshots)
+    lone = frozenset(int(each["id"], 16) for each in listing["snapshots"] if len(each["nodes"]) < 2)
+    return HealthProof(answer.report.volume_id, answer.generations, snapshots, lone)
 
 
 def _is_only_suspect(snapshot: Mapping[str, Any]) -> bool:

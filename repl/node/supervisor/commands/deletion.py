@@ -158,7 +158,10 @@ async def _commit(
             answers = {**answers, **await _await_unused(participant, entry, [primary])}
         if not call.is_waiting():
             raise caller_gone(commands.ClusterDelete.verb)
-        deletion = Deletion(int(time.time()), live.final_generation(answers), is_purged)
+        generation = live.final_generation(answers)
+        deletion = Deletion(
+            int(time.time()), generation, is_purged, damaged_on=live.damaged(answers)
+        )
 
         def deleted(view: ClusterView) -> VolumeEntry:
             stray = view.catalogue.strays.get(entry.id)

@@ -54,6 +54,11 @@ def _unproven(item: Item, proof: HealthProof) -> str:
         )
     if not is_dispensable(record, with_ancestor(proof.generations, item.ancestry)):
         return "it may hold acknowledged writes that the volume lacks"
+    return beyond_writes(item, proof)
+
+
+def beyond_writes(item: Item, proof: HealthProof) -> str:
+    """Return which snapshot or undo version of a kept replica a volume lacks; "" if none."""
     if item.snapshots is None:
         return "its snapshots cannot be read"
     if lacking := [each.name for each in item.snapshots if each.id not in proof.snapshots]:

@@ -339,7 +339,12 @@ def facts_of(item: Item) -> KeptFacts:
     kept = replace(item.kept, settings={})
     mark = os.path.join(os.path.dirname(kept.backing), disk_marks.MARK_NAME)
     is_erased = os.path.exists(mark) and not exists(kept.backing)
-    facts = KeptFacts(kept, is_erased=is_erased, has_undo_versions=bool(item.undo_versions))
+    facts = KeptFacts(
+        kept,
+        is_erased=is_erased,
+        has_undo_versions=bool(item.undo_versions),
+        has_unreadable_snapshots=item.snapshots is None,
+    )
     if item.record is None or kept.cause is DiscardCause.FOUND:
         return facts
     history = history_of(item.record, (each.id for each in item.snapshots or ()))

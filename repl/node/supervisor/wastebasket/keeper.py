@@ -53,8 +53,8 @@ class Surroundings:
     config: Callable[[], Config]
     #: The newest that is known, and None while this node may lack volumes.
     catalogue: Callable[[], Catalogue | None]
-    #: Reads the catalogue again, if etcd answers soon.
-    refresh: Callable[[], Awaitable[object]]
+    #: Reads the catalogue again. If etcd does not answer soon, it returns why.
+    refresh: Callable[[], Awaitable[str]]
     #: The replicas that run here, or are being put away.
     held: Callable[[], Iterable[PlacedReplica]]
     #: Asks a volume's primary. Returns the proof, or why there is none.
@@ -78,7 +78,7 @@ class Wastebasket:
         self._stored: dict[int, Item] = {}
         self._items: dict[int, Item] = {}
         #: By item: since when, by the monotonic clock, it counts as given up.
-        self._since_s: dict[tuple[int, bool], float] = {}
+        self._since_s: dict[tuple[int, bool, int], float] = {}
         self._put_away: set[int] = set()
         self._proven_s: dict[int, float] = {}
         self._reserved_until_s: dict[int, float] = {}
@@ -336,11 +336,16 @@ class Wastebasket:
         fields = {"id": f"{kept.entry_id:016x}", "used_bytes": used_bytes}
         self._node.emit(kept.name, code, f"{text}: {why}", **fields)
 
-    async def _warrant_for(self, item: Item) -> Warrant | None:
-        """Return the order, or a proof of this moment. Without either, note why the item stays."""
+    async def _warrant_for(self, item: Item, *, can_wait: bool = False) -> Warrant | None:
+        """Return the order, or a proof of this moment. Without either, note why the item stays.
+
+        can_wait: nothing needs its room, so it also stays until the volume has its data twice.
+        """
         kept = self._shown(item)
         catalogue = self._catalogue
         if (order := rules.order_for(kept, catalogue)) is not None:
+            if heirs := rules.heirs_of(kept, catalogue):
+                return order if await self._is_released_by(heirs, item, can_wait) else None
             self._troubles.pop(kept.id, None)
             return order
         entry = catalogue.volumes.get(kept.entry_id)
@@ -351,13 +356,43 @@ class Wastebasket:
         if isinstance(proof, HealthProof) and not why:
             self._troubles.pop(kept.id, None)
             self._proven_s[kept.id] = time.monotonic()
-            return proof
+            return None if can_wait and _has_lone_snapshot(item, proof) else proof
         self._proven_s.pop(kept.id, None)
         is_final = isinstance(proof, HealthProof) or proof.is_final
         why = f"the former replica of {kept.name} stays in {kept.backing} on {self._name}: {why}"
         first = _way_to_read(kept) if is_final else "wait until the volume is healthy"
         self._troubles[kept.id] = self._staying(kept, why, first, is_final=is_final)
         return None
+
+    async def _is_released_by(self, heirs: list[VolumeEntry], item: Item, can_wait: bool) -> bool:
+        """Return whether the volumes that were undeleted from other copies can spare this one."""
+        kept = self._shown(item)
+        self._proven_s.pop(kept.id, None)
+        are_healthy = True
+        for heir in heirs:
+            proof = await self._node.prove(heir)
+            if isinstance(proof, Trouble) and not proof.is_final:
+                are_healthy = False
+                continue
+            why = proof.why if isinstance(proof, Trouble) else door.beyond_writes(item, proof)
+            if why:
+                why = f"{kept.backing} on {self._name} stays for the undeleted {heir.name}: {why}"
+                self._troubles[kept.id] = self._staying(
+                    kept, why, _way_to_read(kept), is_final=True
+                )
+                return False
+            if isinstance(proof, HealthProof) and _has_lone_snapshot(item, proof):
+                are_healthy = False
+        if are_healthy:
+            self._troubles.pop(kept.id, None)
+            self._proven_s[kept.id] = time.monotonic()
+            return True
+        known = self._troubles.get(kept.id)
+        if known is not None and known.is_final:
+            return False
+        # It must yield, because an heir's second replica may need its room.
+        self._troubles.pop(kept.id, None)
+        return not can_wait
 
     async def _renew_ancestry(self, kept: Kept, proof: HealthProof) -> None:
         """Keep a later proof possible, although the volume prunes its lineage."""
@@ -370,9 +405,11 @@ class Wastebasket:
                     await file_work.run(files.store_ancestry, self._state_dir, kept, ancestry)
                     self._stored[kept.id] = self._items[kept.id] = replace(item, ancestry=ancestry)
 
-    async def _let_go(self, item: Item, code: str, why: str) -> bool:
+    async def _let_go(self, item: Item, code: str, why: str, *, can_wait: bool = False) -> bool:
         """Erase an item if a warrant covers it now. Return whether it is gone."""
-        if self._is_reserved(item.kept) or (warrant := await self._warrant_for(item)) is None:
+        if self._is_reserved(item.kept):
+            return False
+        if (warrant := await self._warrant_for(item, can_wait=can_wait)) is None:
             return False
         try:
             await self._erase(item, warrant, code, why)
@@ -403,11 +440,13 @@ class Wastebasket:
         Count by the monotonic clock, so that a wall clock that jumps erases nothing.
         """
         kept, now_s = item.kept, time.monotonic()
-        # A retired replica gets the whole time again when its volume is deleted.
+        # A retired replica gets the whole time again when its volume is deleted. So does one that
+        # has stayed for an undeleted volume, because that volume may be undeleted once more.
         entry = self._catalogue.volumes.get(kept.entry_id)
-        key = kept.id, entry is not None and entry.is_deleted
+        deleted_s = rules.last_deletion_s(kept, self._catalogue)
+        key = kept.id, entry is not None and entry.is_deleted, deleted_s
         if key not in self._since_s:
-            began_s = max(kept.since_s, entry.deletion.at_s if entry and entry.deletion else 0)
+            began_s = max(kept.since_s, deleted_s)
             left_s = keep_s
             if began_s < self._started_time_s:
                 left_s = rules.time_left_s(time.time() - began_s, keep_s)
@@ -437,6 +476,7 @@ class Wastebasket:
             kept, code, why = item.kept, "KEPT_ERASED", ""
             if kept.worth is Worth.MISSING:
                 continue
+            can_wait = False
             if rules.is_purged(kept, self._catalogue):
                 why = "an operator has purged it"
             elif rules.is_needless(kept, self._catalogue):
@@ -445,6 +485,7 @@ class Wastebasket:
                 kept.since_s, grace.Moment.now()
             ):
                 why = "its time has run out"
+                can_wait = item not in surplus
             elif item in surplus:
                 code, why = "KEPT_YIELDED", f"a node keeps at most {rules.KEPT_MAX}"
             if time.monotonic() - self._proven_s.get(kept.id, -math.inf) > PROOF_SHOWN_S:
@@ -452,10 +493,17 @@ class Wastebasket:
                 if isinstance(warrant, HealthProof):
                     await self._renew_ancestry(kept, warrant)
             if why and self._is_given_up(item):
-                await self._node.refresh()
+                is_outdated = bool(await self._node.refresh())
+                if is_outdated and can_wait:
+                    continue  # an undelete that this node has missed may need the copy
                 async with self._turn:
                     if kept.id in self._items:
-                        await self._let_go(item, code, why)
+                        await self._let_go(item, code, why, can_wait=can_wait)
+
+
+def _has_lone_snapshot(item: Item, proof: HealthProof) -> bool:
+    """Return whether a kept replica has a snapshot of which the volume has only one copy."""
+    return any(each.id in proof.lone_snapshots for each in item.snapshots or ())
 
 
 def _way_to_read(kept: Kept) -> str:
