@@ -390,6 +390,9 @@ class _WholeVersion:
         if not new:
             return
         self._own_delta()
+        if not self._header.has_later_damage:
+            self._header = replace(self._header, has_later_damage=True)
+            self._file.write([self._header.encode()], 0)  # synced with the entries
         later = LaterDamage(self._file, self._header)
         if later.free_count == 1:
             later.add([(0, size_bytes)])

@@ -24,6 +24,8 @@ from repl.disk.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, Damaged
 FORMAT_VERSION: Final = 2
 #: The format of a version with known damage. Release 0.5 would take that for data.
 FORMAT_WITH_DAMAGE: Final = 3
+#: The format of a version that may have `LaterDamage`.
+FORMAT_WITH_LATER_DAMAGE: Final = 4
 #: So many damaged ranges fit into the header.
 DAMAGED_RANGES_MAX: Final = 100
 HEADER_BYTES: Final = 4096
@@ -74,18 +76,26 @@ class Header:
     #: Where the mark lies, which the delta follows. 0 in format 1, which has neither.
     mark_offset: int = 0
     salt: int = 0
-    #: The ranges (start, end) with blocks that were known to be damaged. Only in format 3.
+    #: The ranges (start, end) with blocks that were known to be damaged. From format 3.
     damaged: tuple[tuple[int, int], ...] = ()
+    #: Stored as the format's version, so that a change of it stays within the first sector.
+    has_later_damage: bool = False
 
     def encode(self) -> bytes:
         """Return the start of the file."""
         fields = asdict(self)
+        del fields["has_later_damage"]
         if not self.damaged:
             del fields["damaged"]
         body = json.dumps(fields).encode("ascii")
-        version = FORMAT_WITH_DAMAGE if self.damaged else FORMAT_VERSION
-        checked = _VERSION_AND_LENGTH.pack(version, len(body)) + body
+        checked = _VERSION_AND_LENGTH.pack(self._version, len(body)) + body
         return _PREFIX.pack(_MAGIC, crc32c(checked)) + checked
+
+    @property
+    def _version(self) -> int:
+        if self.has_later_damage:
+            return FORMAT_WITH_LATER_DAMAGE
+        return FORMAT_WITH_DAMAGE if self.damaged else FORMAT_VERSION
 
     @classmethod
     def read(cls, file: File) -> Header:
@@ -96,11 +106,11 @@ class Header:
         checked = raw[_PREFIX.size :][: _VERSION_AND_LENGTH.size + length]
         if magic != _MAGIC or crc32c(checked) != checksum:
             raise Damaged("its header is damaged")
-        if version not in (1, FORMAT_VERSION, FORMAT_WITH_DAMAGE):
+        if version not in (1, FORMAT_VERSION, FORMAT_WITH_DAMAGE, FORMAT_WITH_LATER_DAMAGE):
             raise Damaged(f"it has the unknown format version {version}")
         fields = json.loads(checked[_VERSION_AND_LENGTH.size :])
         damaged = tuple([(start, end) for start, end in fields.pop("damaged", ())])
-        return cls(**fields, damaged=damaged)
+        return cls(**fields, damaged=damaged, has_later_damage=version == FORMAT_WITH_LATER_DAMAGE)
 
     def delta_part(self, file: File) -> File:
         """Return the part of the file that holds the delta."""

@@ -19,7 +19,7 @@ from repl.disk.delta.format import Damaged
 from repl.disk.replica import undo
 from repl.disk.undo import file as undo_file
 from repl.disk.undo import version as undo_version
-from repl.disk.undo.file import HEADER_BYTES, State
+from repl.disk.undo.file import HEADER_BYTES, State, path_of
 from repl.disk.undo.version import NotSaved, VersionGone
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.system.images import write_image
@@ -316,6 +316,13 @@ def test_version_names_later_damage_only_where_it_shares_the_block(replica: Repl
     replica.backing.pwrite(b"x" * BLOCK, BLOCK)
     replica.area.name_damage(damage_at(1, 3, 5000))
     assert replica.version().damaged_ranges() == [(3 * BLOCK, 4 * BLOCK)]
+
+
+def test_later_damage_raises_the_format_so_that_no_older_release_serves_it(replica):
+    replica.area.name_damage(damage_at(3))
+    with open(path_of(replica.folder, 1, State.WHOLE), "rb") as file:
+        start = file.read(16)
+    assert int.from_bytes(start[12:], "little") == 4
 
 
 def test_later_damage_stays_named_after_saves_and_a_restart(replica: Replica) -> None:
