@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 from repl.node.logs import logger
 from repl.node.supervisor import file_work
@@ -16,7 +16,6 @@ from repl.system.typed_json import JsonReader
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-FORMAT: Final = 1
 #: How long `close` waits for a hung disk.
 CLOSE_TIMEOUT_S: Final = 1.0
 
@@ -29,6 +28,9 @@ class StoredTable(Generic[Row]):
     field: the name of the table in the file.
     part: the component that its warnings are logged for.
     """
+
+    #: The format that is written. Earlier ones are read through `_upgraded`.
+    FORMAT: ClassVar[int] = 1
 
     def __init__(self, field: str, row_type: type[Row], part: str) -> None:
         self._field = field
@@ -51,11 +53,17 @@ class StoredTable(Generic[Row]):
             return
         except RecursionError as error:
             raise ValueError("it is nested too deeply") from error
-        is_known = isinstance(content, dict) and content.get("format") == FORMAT
+        is_known = isinstance(content, dict) and content.get("format") in range(1, self.FORMAT + 1)
         if not is_known or not isinstance(rows := content.get(self._field), dict):
-            raise ValueError(f"it does not have the format {FORMAT}")
+            raise ValueError(f"it does not have the format {self.FORMAT}")
+        if content["format"] < self.FORMAT:
+            rows = {key: self._upgraded(row) for key, row in rows.items()}
         read = JsonReader().read
         self._rows = {key: read(self._row_type, row, path.name) for key, row in rows.items()}
+
+    def _upgraded(self, row: Any) -> Any:
+        """Return the JSON of a row from an earlier format in the present one."""
+        return row
 
     async def close(self) -> None:
         await self._storing.wait(CLOSE_TIMEOUT_S)
@@ -79,7 +87,7 @@ class StoredTable(Generic[Row]):
         while not self._is_stored:
             self._is_stored = True
             rows = {key: asdict(row) for key, row in self._rows.items()}
-            content = json.dumps({"format": FORMAT, self._field: rows}).encode()
+            content = json.dumps({"format": self.FORMAT, self._field: rows}).encode()
             try:
                 await file_work.run(replace_file, path, content, 0o600)
             except OSError as error:

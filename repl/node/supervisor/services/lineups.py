@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
 from repl.cluster.catalogue.requests.group_start import Lineup, lost_lineup, without_outdated_list
@@ -22,8 +22,18 @@ FILE_NAME: Final = "lineups.json"
 class Lineups(StoredTable[Lineup]):
     """The lineups by the ids of their leaders' entries, in hex."""
 
+    FORMAT = 2
+
     def __init__(self) -> None:
         super().__init__("leaders", Lineup, part="services")
+
+    def _upgraded(self, row: Any) -> Any:
+        """Format 1 does not say which list it was, so only one that is as new may follow it."""
+        if not isinstance(row, dict) or "lists" in row:
+            return row
+        counter = row.get("mounts_counter") or row.get("counter")
+        counters = {"mounts_counter": counter, "services_counter": counter}
+        return {"own": "", "lists": ["unknown"]} | row | counters
 
     def keep_lost(self, node: str, before: Catalogue, after: Catalogue) -> None:
         """Keep the lineup of each of the node's volumes that an outdated entry has replaced."""
