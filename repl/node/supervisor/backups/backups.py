@@ -533,7 +533,11 @@ class Backups:
         if command.here:
             return await self._on_order(command)
         await self._require_lines_of_peer(command)
-        return await self._subject().services.run_on_peer(command)
+        reply = await self._subject().services.run_on_peer(command)
+        if reply.get("backup"):
+            # By the peer's last report it still runs, so the next command would find it in use.
+            await self._exchange_reports(at_once=True)
+        return reply
 
     async def _require_lines_of_peer(self, command: BackupOnPeer) -> None:
         """Refuse a peer of 0.3, which would put the backup into the volume's first line."""
