@@ -22,8 +22,9 @@ if "repl.node.main" in sys.orig_argv:
     temporaries.LOOK_S = 0.5
     temporaries.GRACE_S = {grace_s}
 """
+# Without `-m 1`, it would read 16 MiB at once, and only write them slowly.
 _SLOW_QEMU_IMG = """#!/bin/sh
-if [ "$1" = convert ]; then shift; exec {program} convert -r {rate} "$@"; fi
+if [ "$1" = convert ]; then shift; exec {program} convert -m 1 -r {rate} "$@"; fi
 exec {program} "$@"
 """
 
