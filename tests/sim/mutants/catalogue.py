@@ -1831,7 +1831,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._replace_unproven_zeroes(extra)",
         "pass",
         Rule.CONVERGENCE,
-        case="an_unreadable_block_loses_its_digest",
+        case="a_client_writes_the_block_while_the_newcomer_is_told",
         cases="tests.sim.healing.newcomer_cases",
     ),
     mutant(
