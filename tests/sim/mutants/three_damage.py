@@ -6,7 +6,14 @@ from tests.sim.mutants.mutant import Edit, Mutant
 from tests.sim.violation import Rule
 
 _RULES = frozenset(
-    {Rule.MISSED_DIFFERENCE, Rule.UNHEALED, Rule.SPREAD, Rule.READ_DAMAGE, Rule.REPAIR}
+    {
+        Rule.MISSED_DIFFERENCE,
+        Rule.UNHEALED,
+        Rule.SPREAD,
+        Rule.READ_DAMAGE,
+        Rule.REPAIR,
+        Rule.LAUNDERED,
+    }
 )
 
 
