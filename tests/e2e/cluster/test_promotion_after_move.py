@@ -76,7 +76,9 @@ def test_the_new_pair_does_not_serve_beside_it_and_its_advice_keeps_the_promoted
         assert code_of(alpha, "promote", "db") == "SPLIT_BRAIN"
         assert code_of(gamma, "promote", "db")
 
-        assert "--from alpha" in beta.volume("db")["next"]
+        # beta is told of its retirement only if it is connected when the swap is confirmed.
+        advice = beta.volume("db")["next"]
+        assert "--from alpha" in advice or "on alpha:  replctl status db" in advice
 
         ctl(alpha, *cancel)
         ctl(alpha, *rebuild)

@@ -187,7 +187,7 @@ def test_drbd_resource_becomes_a_volume_and_a_resource_again(hosts, layout):
     for each in hosts:
         each.configure(size_bytes)
     said = follow("1. Configure", hosts, layout)
-    assert said.split()[0] == str(size_bytes) and "`volume adopt`" not in said
+    assert said.split()[0] == str(size_bytes) and "would refuse it" not in said
     follow("2. Stop", hosts, layout)
     written = alpha.data(DISK_BYTES["alpha"])
 
