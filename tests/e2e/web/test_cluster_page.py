@@ -183,7 +183,8 @@ def test_200_volumes_have_the_trouble_first_and_can_be_searched_and_sorted(brows
     def steps(page, _served, _etcd):
         sees(page, "#verdict h1", "Degraded")
         assert page.title().startswith("Degraded")
-        assert page.locator("#verdict dt").all_inner_texts() == ["Next"]
+        # Each further step of the advice has an empty label.
+        assert "".join(page.locator("#verdict dt").all_inner_texts()) == "Next"
         assert page.locator(ROWS).first.get_attribute("class") == "degraded"
         assert page.evaluate("document.documentElement.scrollHeight") < 2000
         look(page, "many-degraded")
