@@ -165,6 +165,10 @@ class Third(Feature):
     # The one-source rule.
 
     def refuse_decision(self, peer: Peer, decision: Decision) -> bool:
+        if self._is_awaited_member(peer):
+            self.change_peer()
+            peer.drop("it is the peer again: the handshake begins anew")
+            return True
         objection = self._objection(peer, decision)
         assert peer.their_hello is not None
         is_forced = _was_forced_since(self._volume.record, peer.their_hello)
@@ -189,6 +193,21 @@ class Third(Feature):
             return True
         self.change_peer()
         return False
+
+    def _is_awaited_member(self, peer: Peer) -> bool:
+        """Return whether this outdated replica resyncs its peer in vain, for want of that node.
+
+        The settings have turned it away from that member, which still has it as its peer.
+        """
+        volume, theirs = self._volume, peer.their_hello
+        assert theirs is not None
+        if peer is not volume.third or theirs.is_to_third or theirs.is_primary:
+            return False
+        if volume.is_primary or volume.is_changing_role or volume.is_changing_generation:
+            return False
+        awaited = {each.node_id for each in identity.removed_members(volume)}
+        is_in_vain = volume.record.outdated and self._peer.source is not None
+        return is_in_vain and theirs.node_id in awaited
 
     def _decline(self, peer: Peer, objection: Reason) -> None:
         """End the connection, and remember what the other node has shown."""

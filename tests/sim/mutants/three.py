@@ -64,6 +64,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Parts.on_record_stored", "new.is_follower", "False"),
     ),
     _bug(
+        "stay-away-from-the-returning-member",
+        "an_outdated_member_returns_to_the_primary_that_the_settings_had_dropped",
+        Edit("Third.refuse_decision", "if self._is_awaited_member(peer):", "if False:"),
+        rules=frozenset({Rule.CONVERGENCE}),
+    ),
+    _bug(
         "follower-is-a-source",
         "a_former_primary_is_not_promoted_beside_the_follower",
         Edit("Third._objection", "volume.record.is_follower and", "False and"),

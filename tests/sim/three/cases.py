@@ -540,6 +540,28 @@ def a_primary_that_is_alone_replaces_a_dead_peer(three: Three) -> None:
     three.until(lambda: a.core.peer_names == (c.name,) and not a.core.extra_name)
 
 
+@case
+def an_outdated_member_returns_to_the_primary_that_the_settings_had_dropped(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.power_off(c)
+    three.until(lambda: not a.core.record.generation.follower)
+    three.write(a)
+    three.hide_etcd(a)
+    b.stop()
+    three.until(lambda: b.core.state.commits.stored.outdated)
+    three.power_off(a)
+    three.until(lambda: not b.running)
+    three.world.trio.place(b, (c.name,))
+    three.world.trio.place(c, (b.name,))
+    for node in (b, c):
+        node.start()
+    three.until(lambda: c.core.record.inconsistent)
+    three.world.trio.place_all()
+    three.world.register.heal()
+    a.start()
+    three.until(lambda: a.serving or b.serving, 60.0)
+
+
 def _promote_the_follower(three: Three, offset: int = AT) -> None:
     names = f"{three.a.name},{three.b.name}"
     three.world.promote(three.c, PromoteRequest(peer_dead=names))
