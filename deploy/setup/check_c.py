@@ -25,6 +25,8 @@ CPPCHECK = (
     "--enable=warning,performance,portability",
     "--library=posix,gnu,python",
     "--inline-suppr",
+    # Debian 13's cppcheck fails with this note about the depth of its own analysis.
+    "--suppress=normalCheckLevelMaxBranches",
     "--template=gcc",
 )
 
