@@ -307,9 +307,9 @@ class Rollback:
                 writes.write(op, kind, offset, length, False)
                 self._done_bytes += length
             if read.value.spoiled:
-                condemned: Awaited[None] = Awaited()
-                self._verification.condemn_unrestored(list(read.value.spoiled), condemned.end)
-                yield condemned
+                marked_lost: Awaited[None] = Awaited()
+                self._verification.condemn_unrestored(list(read.value.spoiled), marked_lost.end)
+                yield marked_lost
             cursor = read.value.cursor
         if read.value.error:
             self._get_stuck(self._unreadable(snapshot_id, read.value))

@@ -223,7 +223,8 @@ class UndoArea:
     def name_damage(self, damaged: Differences) -> None:
         """Have the whole version name this damage of the backing, where it shares the blocks."""
         if (whole := self._whole) is not None:
-            # If the file cannot even be given up, the next save fails its write.
+            # This raises only if the version cannot be marked as partial either. The next write
+            # that has to save a block then fails.
             with contextlib.suppress(OSError):
                 whole.name_damage(damaged)
 

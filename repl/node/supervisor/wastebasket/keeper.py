@@ -339,7 +339,8 @@ class Wastebasket:
     async def _warrant_for(self, item: Item, *, can_wait: bool = False) -> Warrant | None:
         """Return the order, or a proof of this moment. Without either, note why the item stays.
 
-        can_wait: nothing needs its room, so it also stays until the volume has its data twice.
+        can_wait: the node does not need the replica's space. It then also keeps the replica until
+        two replicas of the volume have its data and snapshots.
         """
         kept = self._shown(item)
         catalogue = self._catalogue
@@ -390,7 +391,8 @@ class Wastebasket:
         known = self._troubles.get(kept.id)
         if known is not None and known.is_final:
             return False
-        # It must yield, because an heir's second replica may need its room.
+        # A node that is short of space may still erase it, or the undeleted volume might never
+        # get its second replica.
         self._troubles.pop(kept.id, None)
         return not can_wait
 
