@@ -440,6 +440,10 @@ class Replica:
         if isinstance(command, commands.SnapshotSeed):
             # `ImageReplica` builds seeds. Elsewhere, a clone is copied.
             raise Refused("It gives no seed.", code="SNAPSHOT_FAILED")
+        if isinstance(command, commands.VerifyShow):
+            return {"verify": None}
+        if isinstance(command, commands.VerifyStart):
+            raise Refused("It keeps no digests.", code="NO_DIGESTS")
         assert isinstance(command, commands.Promote), command
         if not self.is_primary and (command.peer_dead or command.lose_data):
             self._force(command)

@@ -148,3 +148,10 @@ def test_a_failover_record_stays_while_another_volume_has_its_id():
 def test_the_horizon_survives_its_encoding():
     horizon = after(view_of(catalogue())).horizon
     assert encoding.decode_entry(horizon.key, encoding.encode(horizon)) == horizon
+
+
+def test_the_tombstones_between_a_kept_copy_and_its_undeleted_volume_stay():
+    known = catalogue()
+    between = replace(known.volumes[OLDEST + 1], origin=OLDEST, born_s=NOW_S // 100, counter=9)
+    known = known.merged([between])
+    assert between.id in after(view_of(known, wastebasket=(KEPT,))).volumes

@@ -164,7 +164,10 @@ def undo_image(node, name, folder):
 
 def only_copy_left(node):
     """Wait until all copies that can expire have done so, and return the one that stays."""
-    wait_for(lambda: all(each["why"] for each in kept_by(node)), what="the others have expired")
+    wait_for(
+        lambda: all("undelete" in each["next"] for each in kept_by(node)),
+        what="the others have expired",
+    )
     (copy,) = kept_by(node)
     return copy
 

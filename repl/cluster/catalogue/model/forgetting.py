@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from repl.cluster.catalogue.model import chronology
+from repl.cluster.catalogue.model import chronology, wastebasket
 from repl.cluster.catalogue.model.entries import (
     COUNTER_LEAP,
     Catalogue,
@@ -97,6 +97,9 @@ def _unneeded(view: ClusterView) -> list[VolumeEntry]:
     reports = (view.reports[node] for node in view.keepers())
     held = {each.replica_id for report in reports for each in report.replicas.values()}
     kept = {each.entry_id for _node, each in view.kept()}
+    # A kept replica finds the volume that has its data now through each tombstone in between.
+    for _node, each in view.kept():
+        kept.update(volume.id for volume in wastebasket.succession(each, view.catalogue))
     held |= {each.id for _node, each in view.kept()}
     return [
         volume

@@ -286,7 +286,7 @@ class KeptReport:
     kept: Kept
     used_bytes: int = 0
     snapshots: int = 0
-    #: Why it neither expires nor yields its room. None if it does.
+    #: Why it does not expire. None if it does.
     trouble: Trouble | None = None
     #: 0 up to release 0.5.
     undo_versions: int = 0

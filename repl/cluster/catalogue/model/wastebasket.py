@@ -78,7 +78,7 @@ class PurgeOrder:
 
 @dataclass(frozen=True, slots=True)
 class HealthProof:
-    """What a healthy volume holds, as its primary has just answered."""
+    """What a volume without known damage holds, as its primary has just answered."""
 
     volume_id: int
     generations: tuple[int, ...]
@@ -86,6 +86,8 @@ class HealthProof:
     snapshots: frozenset[int]
     #: Those that only one replica has. Damage may show only when another one fetches them.
     lone_snapshots: frozenset[int] = frozenset()
+    #: It has two replicas in sync.
+    is_in_sync: bool = True
 
 
 #: The only two things that permit the erasure of a replica.
@@ -139,7 +141,7 @@ def spared_for(kept: Kept, catalogue: Catalogue) -> VolumeEntry | None:
     return None
 
 
-def _succession(kept: Kept, catalogue: Catalogue) -> list[VolumeEntry]:
+def succession(kept: Kept, catalogue: Catalogue) -> list[VolumeEntry]:
     """Return a replica's volume, and each that has undone its deletion or that of such a one."""
     origin = catalogue.volumes.get(kept.entry_id)
     found = []
@@ -156,12 +158,12 @@ def heirs_of(kept: Kept, catalogue: Catalogue) -> list[VolumeEntry]:
     """Return the live volumes that have undone the deletion by which a replica would expire."""
     if is_purged(kept, catalogue):
         return []
-    return [each for each in _succession(kept, catalogue)[1:] if not each.is_deleted]
+    return [each for each in succession(kept, catalogue)[1:] if not each.is_deleted]
 
 
 def last_deletion_s(kept: Kept, catalogue: Catalogue) -> int:
     """Return when a replica's volume, or an heir of it, was last deleted; 0 if never."""
-    return max(map(chronology.deleted_s, _succession(kept, catalogue)), default=0)
+    return max(map(chronology.deleted_s, succession(kept, catalogue)), default=0)
 
 
 def order_for(kept: Kept, catalogue: Catalogue) -> PurgeOrder | None:
@@ -172,6 +174,12 @@ def order_for(kept: Kept, catalogue: Catalogue) -> PurgeOrder | None:
     if is_purged(kept, catalogue) or (may_expire and spared_for(kept, catalogue) is None):
         return PurgeOrder(kept.entry_id)
     return None
+
+
+def knows_each(catalogue: Catalogue, replica_ids: Iterable[int]) -> bool:
+    """Return whether a catalogue names all these replicas, so none is of an undelete it lacks."""
+    volumes = (*catalogue.volumes.values(), *catalogue.strays.values())
+    return {each.id for volume in volumes for each in volume.named_replicas}.issuperset(replica_ids)
 
 
 def is_wanted_back(kept: Kept, node: str, catalogue: Catalogue) -> bool:

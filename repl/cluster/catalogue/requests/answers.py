@@ -129,7 +129,7 @@ def may_rejoin(volume: VolumeEntry, node: str, others: Answers) -> bool:
 def proof_of(
     volume: VolumeEntry, answers: Answers, listing: Mapping[str, Any] | None
 ) -> HealthProof | Trouble:
-    """Return what a healthy volume holds, or why it is not healthy.
+    """Return what a volume holds, or why that cannot be trusted.
 
     listing: its primary's result of the command `snapshots`.
     """
@@ -138,14 +138,20 @@ def proof_of(
     answer = answers.get(source_of(answers))
     if answer is None or answer.report is None or listing is None:
         return Trouble("REPLICA_KEPT", "no primary answers for the volume")
-    if not answer.report.is_in_sync or volume.volume_id not in (0, answer.report.volume_id):
+    if volume.volume_id not in (0, answer.report.volume_id):
         return Trouble("REPLICA_KEPT", "the volume does not have two replicas in sync")
     # The kept replica may have the only good copy of a snapshot that is suspect on the others.
     held = [each["id"] for each in listing["snapshots"] if not _is_only_suspect(each)]
     ids = [*held, *listing.get("deleted", ())]
     snapshots = frozenset(int(each, 16) for each in ids)
-    lone = frozenset(int(each["id"], 16) for each in listing["snapshots"] if len(each["nodes"]) < 2)
-    return HealthProof(answer.report.volume_id, answer.generations, snapshots, lone)
+    lone = frozenset(int(each["id"], 16) for each in listing["snapshots"] if _is_lone(each))
+    report = answer.report
+    return HealthProof(report.volume_id, answer.generations, snapshots, lone, report.is_in_sync)
+
+
+def _is_lone(snapshot: Mapping[str, Any]) -> bool:
+    trusted = set(snapshot["nodes"]).difference(snapshot.get("suspect_on", ()))
+    return len(trusted) < 2 or bool(snapshot.get("doubted"))
 
 
 def _is_only_suspect(snapshot: Mapping[str, Any]) -> bool:

@@ -334,6 +334,7 @@ class Duties:
     async def _reuse_device(self, entry: VolumeEntry, kept_id: int) -> None:
         """Build an undeleted volume's second replica on the device that has its other old one."""
         device = self._reconciler.replica_of(entry).backing
+        await self._wastebasket.require_dispensable(kept_id, entry)
         await self._wastebasket.reserve(kept_id)  # it checks that this is still that device
         await self._run(commands.Adopt(discard=True, by=BY), entry.name)
         await self._wastebasket.release_device(device, entry.name)

@@ -12,8 +12,8 @@ from repl.api.cluster_commands import KeptInventory
 from repl.api.commands import JsonObject, SnapshotList
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
-from repl.cluster.catalogue.model import encoding
-from repl.cluster.catalogue.model.entries import VolumeEntry
+from repl.cluster.catalogue.model import encoding, wastebasket
+from repl.cluster.catalogue.model.entries import Catalogue, NodeState, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.recovery.kept_copies import Inventories, Inventory
 from repl.cluster.catalogue.requests.answers import Answer, Answers
@@ -100,6 +100,13 @@ class Inquiry:
         asked = [node for node in view.keepers() if view.is_up(node) and node not in older]
         found = await asyncio.gather(*(self._inventory(node, name) for node in asked))
         return dict(zip(asked, found, strict=True))
+
+    async def confirms(self, catalogue: Catalogue) -> bool:
+        """Return whether each other node answers, and has no replica that this catalogue lacks."""
+        nodes = (each for each in catalogue.nodes.values() if each.state is not NodeState.REMOVED)
+        asked = [each.name for each in nodes if each.name != self._node]
+        found = await asyncio.gather(*(self._inventory(node, "") for node in asked))
+        return all(each and wastebasket.knows_each(catalogue, each.held) for each in found)
 
     async def _inventory(self, node: str, name: str) -> Inventory | None:
         with contextlib.suppress(ReplError, encoding.Unreadable):

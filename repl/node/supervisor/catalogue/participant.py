@@ -36,6 +36,7 @@ from repl.node.supervisor.catalogue.publisher import Publisher
 from repl.node.supervisor.catalogue.rebuilder import Rebuilder
 from repl.node.supervisor.catalogue.reconciler import Reconciler
 from repl.node.supervisor.catalogue.reporter import Reporter
+from repl.node.supervisor.catalogue.self_checks import SelfChecks
 from repl.node.supervisor.catalogue.storage import Storage
 from repl.node.supervisor.catalogue.upkeep import Upkeep
 from repl.node.supervisor.reload.reloader import Reloader
@@ -179,7 +180,9 @@ class Participant:
             catalogue=lambda: self.copy.catalogue if self._reconciler.is_informed else None,
             refresh=lambda: self.copy.try_refresh(),
             held=lambda: map(self._reconciler.replica_of, self._reconciler.held.values()),
+            confirm=self.inquiry.confirms,
             prove=self._prove,
+            verify=SelfChecks(self.inquiry).has_ended,
             emit=self._volumes.emit,
             on_change=self._on_wastebasket_change,
             sharing=self._volumes.usage.sharing,

@@ -320,6 +320,9 @@ class Reconciler:
                         continue
                     await self._bring_back(entry)
                     await disks.require_place(self._reloader.config, name, self.replica_of(entry))
+                    if trouble := await self._wastebasket.why_without_space(entry):
+                        troubles[name] = trouble
+                        continue
                     if self._awaits_seed(entry, troubles):
                         continue
             except (ReplError, OSError) as error:

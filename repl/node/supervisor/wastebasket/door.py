@@ -48,6 +48,8 @@ def _unproven(item: Item, proof: HealthProof) -> str:
     record = item.record
     if record is None or item.kept.cause is DiscardCause.FOUND or item.kept.worth is Worth.MISSING:
         return "it is not known what it holds"
+    if not proof.is_in_sync:
+        return "the volume does not have two replicas in sync"
     if record.volume_id not in (0, proof.volume_id):
         return (
             "it is from before the volume was restored, and may hold writes that the volume lacks"

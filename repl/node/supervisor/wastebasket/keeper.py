@@ -7,7 +7,7 @@ import contextlib
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -31,11 +31,14 @@ from repl.messages.steps import Advice, Step, Steps
 from repl.messages.units import format_size
 from repl.node.supervisor import file_work, grace
 from repl.node.supervisor.meters.sharing_meter import SharingMeter
-from repl.node.supervisor.wastebasket import door, files
+from repl.node.supervisor.wastebasket import decision, door, files
+from repl.node.supervisor.wastebasket.decision import Evidence, Stay
 from repl.node.supervisor.wastebasket.files import Item
 from repl.node.tasks import set_within
 
 SCAN_PAUSE_S: Final = 10.0
+#: The pause while a kept replica is in the way of a new one.
+BLOCKING_PAUSE_S: Final = 1.0
 #: How long a proof stands for the listing and the room. An erasure always takes a new one.
 PROOF_SHOWN_S: Final = 120.0
 #: How long a replica is reserved for an undelete whose entry is not written yet.
@@ -57,8 +60,12 @@ class Surroundings:
     refresh: Callable[[], Awaitable[str]]
     #: The replicas that run here, or are being put away.
     held: Callable[[], Iterable[PlacedReplica]]
+    #: Asks all other nodes whether a catalogue names their replicas. It needs no etcd.
+    confirm: Callable[[Catalogue], Awaitable[bool]]
     #: Asks a volume's primary. Returns the proof, or why there is none.
     prove: Callable[[VolumeEntry], Awaitable[HealthProof | Trouble]]
+    #: Has a volume's primary verify its replica. Returns whether that has ended.
+    verify: Callable[[VolumeEntry], Awaitable[bool]]
     #: Takes a volume's name, and an event's code, text and fields.
     emit: Callable[..., None]
     on_change: Callable[[], None]
@@ -83,6 +90,10 @@ class Wastebasket:
         self._proven_s: dict[int, float] = {}
         self._reserved_until_s: dict[int, float] = {}
         self._troubles: dict[int, Trouble] = {}
+        #: The items that have a trouble, and still count as free space.
+        self._yielding: set[int] = set()
+        #: The items for whose space a new replica waits.
+        self._blocking: set[int] = set()
         self._published: tuple[dict[int, int], dict[str, int]] | None = None
         self._turn, self._woken = asyncio.Lock(), asyncio.Event()
         self._started_time_s = time.time()
@@ -194,9 +205,15 @@ class Wastebasket:
         spare = (
             item.kept
             for item in self._items.values()
-            if self._trouble_of(item) is None and not self._is_reserved(item.kept)
+            if self._may_yield(item) and not self._is_reserved(item.kept)
         )
         return [self._items[each.id] for each in rules.in_order_of_yielding(spare)]
+
+    def _may_yield(self, item: Item) -> bool:
+        trouble = self._trouble_of(item)
+        if trouble is None:
+            return True
+        return item.kept.id in self._yielding and trouble is self._troubles.get(item.kept.id)
 
     def keeper_of(self, device: str, entry_id: int) -> int:
         """Return the id of the deleted volume's replica that lies on a device, or 0."""
@@ -232,6 +249,8 @@ class Wastebasket:
         for by_item in (self._proven_s, self._reserved_until_s, self._troubles):
             for key in by_item.keys() - self._items.keys():
                 del by_item[key]
+        self._yielding &= self._items.keys()
+        self._blocking &= self._items.keys()
 
     async def _publish(self) -> None:
         """Tell the workers and the report how much room would yield."""
@@ -315,6 +334,52 @@ class Wastebasket:
             await self._publish()
             return len(named)
 
+    async def require_dispensable(self, kept_id: int, heir: VolumeEntry) -> None:
+        """Refuse unless an undeleted volume may overwrite the device of this kept replica."""
+        is_current = await self._catch_up(needs_place=True)
+        if (item := self._items.get(kept_id)) is None:
+            return
+        if await self._warrant_for(item, is_current, needs_place=True) is None:
+            trouble = self._holding_up(item, heir)
+            what = f"{self._name} has not started its replica of {heir.name}."
+            raise Refused(what, trouble.why, trouble.advice, code=trouble.code)
+
+    async def why_without_space(self, entry: VolumeEntry) -> Trouble | None:
+        """Return why an undeleted volume's new replica must wait for a kept one's space."""
+        if not entry.origin:
+            return None
+        if not self._items:
+            async with self._turn:
+                await self._scan()
+        for item in list(self._items.values()):
+            if await self._is_in_the_way(item, entry):
+                if item.kept.id not in self._blocking:
+                    self._blocking.add(item.kept.id)
+                    self._woken.set()
+                return self._holding_up(item, entry)
+        return None
+
+    async def _is_in_the_way(self, item: Item, heir: VolumeEntry) -> bool:
+        """Return whether a volume's replica is yet to be made here, and fits only without this."""
+        replica = heir.replica_on(self._name)
+        heirs = decision.dependents(item.kept, self._catalogue)
+        if replica is None or replica.is_device or heir.id == item.kept.entry_id:
+            return False
+        if all(each.id != heir.id for each in heirs) or self._is_reserved(item.kept):
+            return False
+        return await file_work.run(_lacks_space, replica.backing, self._yield_of(item))
+
+    def _holding_up(self, item: Item, heir: VolumeEntry) -> Trouble:
+        """Return the trouble of a volume whose new replica needs the place of a kept one."""
+        kept = self._shown(item)
+        why = f"its replica on {self._name} needs the place of {kept.backing}"
+        trouble = self._trouble_of(item)
+        if trouble is None:
+            return Trouble("REPLICA_KEPT", why, "wait")
+        move = Step("put the replica elsewhere", f"replctl move {heir.name} --from {self._name}")
+        first = move if trouble.is_final else "wait"
+        return self._staying(kept, f"{why}; {trouble.why}", first, is_final=trouble.is_final)
+
     async def release_device(self, device: str, successor: str) -> None:
         """Forget the deleted volumes that have used a device which a new replica takes."""
         async with self._turn:
@@ -336,65 +401,53 @@ class Wastebasket:
         fields = {"id": f"{kept.entry_id:016x}", "used_bytes": used_bytes}
         self._node.emit(kept.name, code, f"{text}: {why}", **fields)
 
-    async def _warrant_for(self, item: Item, *, can_wait: bool = False) -> Warrant | None:
-        """Return the order, or a proof of this moment. Without either, note why the item stays.
+    async def _catch_up(self, *, needs_place: bool) -> bool:
+        """Read the catalogue again, and return whether this node has missed no undelete.
 
-        can_wait: the node does not need the replica's space. It then also keeps the replica until
-        two replicas of the volume have its data and snapshots.
+        Call it without the turn: another node may hold its own, and ask this one.
         """
-        kept = self._shown(item)
-        catalogue = self._catalogue
-        if (order := rules.order_for(kept, catalogue)) is not None:
-            if heirs := rules.heirs_of(kept, catalogue):
-                return order if await self._is_released_by(heirs, item, can_wait) else None
-            self._troubles.pop(kept.id, None)
-            return order
-        entry = catalogue.volumes.get(kept.entry_id)
-        if kept.cause is DiscardCause.FOUND or entry is None or entry.is_deleted:
-            return None
-        proof = await self._node.prove(entry)
-        why = proof.why if isinstance(proof, Trouble) else door.objection(item, proof)
-        if isinstance(proof, HealthProof) and not why:
-            self._troubles.pop(kept.id, None)
-            self._proven_s[kept.id] = time.monotonic()
-            return None if can_wait and _has_lone_snapshot(item, proof) else proof
-        self._proven_s.pop(kept.id, None)
-        is_final = isinstance(proof, HealthProof) or proof.is_final
-        why = f"the former replica of {kept.name} stays in {kept.backing} on {self._name}: {why}"
-        first = _way_to_read(kept) if is_final else "wait until the volume is healthy"
-        self._troubles[kept.id] = self._staying(kept, why, first, is_final=is_final)
-        return None
-
-    async def _is_released_by(self, heirs: list[VolumeEntry], item: Item, can_wait: bool) -> bool:
-        """Return whether the volumes that were undeleted from other copies can spare this one."""
-        kept = self._shown(item)
-        self._proven_s.pop(kept.id, None)
-        are_healthy = True
-        for heir in heirs:
-            proof = await self._node.prove(heir)
-            if isinstance(proof, Trouble) and not proof.is_final:
-                are_healthy = False
-                continue
-            why = proof.why if isinstance(proof, Trouble) else door.beyond_writes(item, proof)
-            if why:
-                why = f"{kept.backing} on {self._name} stays for the undeleted {heir.name}: {why}"
-                self._troubles[kept.id] = self._staying(
-                    kept, why, _way_to_read(kept), is_final=True
-                )
-                return False
-            if isinstance(proof, HealthProof) and _has_lone_snapshot(item, proof):
-                are_healthy = False
-        if are_healthy:
-            self._troubles.pop(kept.id, None)
-            self._proven_s[kept.id] = time.monotonic()
-            return True
-        known = self._troubles.get(kept.id)
-        if known is not None and known.is_final:
+        is_outdated = bool(await self._node.refresh())
+        if (catalogue := self._node.catalogue()) is None:
             return False
-        # A node that is short of space may still erase it, or the undeleted volume might never
-        # get its second replica.
+        return not is_outdated or (needs_place and await self._node.confirm(catalogue))
+
+    async def _decide(
+        self, item: Item, is_current: bool, needs_place: bool
+    ) -> Warrant | Stay | None:
+        """Gather the evidence of this moment, and apply the rule to it."""
+        catalogue = self._catalogue
+        volumes = decision.dependents(item.kept, catalogue)
+        verified: set[int] = set()
+        while True:
+            proofs = {each.id: await self._node.prove(each) for each in volumes}
+            evidence = Evidence(self._name, catalogue, is_current, proofs, verified)
+            verdict = decision.decide(item, evidence, needs_place=needs_place)
+            volume = verdict.to_verify if isinstance(verdict, Stay) else None
+            if volume is None or not await self._node.verify(volume):
+                return verdict
+            verified.add(volume.id)
+
+    async def _warrant_for(
+        self, item: Item, is_current: bool, *, needs_place: bool
+    ) -> Warrant | None:
+        """Return what permits an item's erasure now. Without that, note why it stays."""
+        kept = self._shown(item)
+        has_dependents = bool(decision.dependents(kept, self._catalogue))
+        verdict = await self._decide(item, is_current, needs_place)
+        self._proven_s.pop(kept.id, None)
         self._troubles.pop(kept.id, None)
-        return not can_wait
+        self._yielding.discard(kept.id)
+        if not isinstance(verdict, Stay):
+            if verdict is not None and has_dependents:
+                self._proven_s[kept.id] = time.monotonic()
+            return verdict
+        where = f"in {kept.backing} on {self._name}"
+        why = f"the former replica of {kept.name} stays {where}: {verdict.why}"
+        first = _way_to_read(kept) if verdict.is_final else "wait until the volume is healthy"
+        self._troubles[kept.id] = self._staying(kept, why, first, is_final=verdict.is_final)
+        if verdict.may_yield:
+            self._yielding.add(kept.id)
+        return None
 
     async def _renew_ancestry(self, kept: Kept, proof: HealthProof) -> None:
         """Keep a later proof possible, although the volume prunes its lineage."""
@@ -407,11 +460,14 @@ class Wastebasket:
                     await file_work.run(files.store_ancestry, self._state_dir, kept, ancestry)
                     self._stored[kept.id] = self._items[kept.id] = replace(item, ancestry=ancestry)
 
-    async def _let_go(self, item: Item, code: str, why: str, *, can_wait: bool = False) -> bool:
+    async def _let_go(
+        self, item: Item, code: str, why: str, *, is_current: bool, needs_place: bool
+    ) -> bool:
         """Erase an item if a warrant covers it now. Return whether it is gone."""
         if self._is_reserved(item.kept):
             return False
-        if (warrant := await self._warrant_for(item, can_wait=can_wait)) is None:
+        warrant = await self._warrant_for(item, is_current, needs_place=needs_place)
+        if warrant is None or self._is_reserved(item.kept):
             return False
         try:
             await self._erase(item, warrant, code, why)
@@ -425,14 +481,17 @@ class Wastebasket:
 
     async def make_room(self, path: str, free_bytes: int, volume: str) -> None:
         """Let items yield until the filesystem of `path` has this much free. Raises OSError."""
-        await self._node.refresh()
+        is_current = await self._catch_up(needs_place=True)
+        why = f"{volume} needs the space"
         async with self._turn:
             device = (await file_work.run(os.stat, path)).st_dev
             yields = [(each, self._yield_of(each).get(device, 0)) for each in self._spare()]
             for item, freed_bytes in (each for each in yields if each[1]):
                 if (before := await file_work.run(spare_room.free_bytes, path)) >= free_bytes:
                     break
-                if await self._let_go(item, "KEPT_YIELDED", f"{volume} needs the space"):
+                if await self._let_go(
+                    item, "KEPT_YIELDED", why, is_current=is_current, needs_place=True
+                ):
                     await _await_free(path, before + freed_bytes // 2)
             await self._publish()
 
@@ -465,7 +524,15 @@ class Wastebasket:
                     await self._scan()
                 await self._judge_all()
             await self._publish()
-            await set_within(self._woken, min(SCAN_PAUSE_S, self._keep_s or math.inf))
+            pause_s = BLOCKING_PAUSE_S if self._blocking & self._yielding else SCAN_PAUSE_S
+            await set_within(self._woken, min(pause_s, self._keep_s or math.inf))
+
+    async def _blocked_by(self, item: Item) -> VolumeEntry | None:
+        """Return an undeleted volume whose new replica waits for an item's space."""
+        for heir in decision.dependents(item.kept, self._catalogue):
+            if await self._is_in_the_way(item, heir):
+                return heir
+        return None
 
     async def _judge_all(self) -> None:
         if not self._items:
@@ -478,34 +545,44 @@ class Wastebasket:
             kept, code, why = item.kept, "KEPT_ERASED", ""
             if kept.worth is Worth.MISSING:
                 continue
-            can_wait = False
+            blocked = await self._blocked_by(item)
+            if blocked is None:
+                self._blocking.discard(kept.id)
             if rules.is_purged(kept, self._catalogue):
                 why = "an operator has purged it"
             elif rules.is_needless(kept, self._catalogue):
                 why = "its creation was undone"
+            elif blocked is not None:
+                code, why = "KEPT_YIELDED", f"{blocked.name} needs the space"
             elif self._is_expired(item, keep_s) and not waiting.covers(
                 kept.since_s, grace.Moment.now()
             ):
                 why = "its time has run out"
-                can_wait = item not in surplus
             elif item in surplus:
                 code, why = "KEPT_YIELDED", f"a node keeps at most {rules.KEPT_MAX}"
             if time.monotonic() - self._proven_s.get(kept.id, -math.inf) > PROOF_SHOWN_S:
-                warrant = await self._warrant_for(item)
+                warrant = await self._warrant_for(item, is_current=True, needs_place=False)
                 if isinstance(warrant, HealthProof):
                     await self._renew_ancestry(kept, warrant)
             if why and self._is_given_up(item):
-                is_outdated = bool(await self._node.refresh())
-                if is_outdated and can_wait:
-                    continue  # an undelete that this node has missed may need the copy
+                needs_place = blocked is not None
+                is_current = await self._catch_up(needs_place=needs_place)
                 async with self._turn:
                     if kept.id in self._items:
-                        await self._let_go(item, code, why, can_wait=can_wait)
+                        await self._let_go(
+                            item, code, why, is_current=is_current, needs_place=needs_place
+                        )
 
 
-def _has_lone_snapshot(item: Item, proof: HealthProof) -> bool:
-    """Return whether a kept replica has a snapshot of which the volume has only one copy."""
-    return any(each.id in proof.lone_snapshots for each in item.snapshots or ())
+def _lacks_space(backing: str, needed_bytes: Mapping[int, int]) -> bool:
+    """Return whether a file is yet to be made, and its filesystem has less free than it needs.
+
+    needed_bytes: by the device number of each filesystem.
+    """
+    folder = os.path.dirname(backing)
+    if os.path.lexists(backing) or not os.path.isdir(folder):
+        return False
+    return spare_room.free_bytes(folder) < needed_bytes.get(os.stat(folder).st_dev, 0)
 
 
 def _way_to_read(kept: Kept) -> str:
