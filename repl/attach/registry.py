@@ -4,6 +4,7 @@
     RUN/attached/VOL/guardian.pid   the monitor's pid, for a service manager
     RUN/attached/VOL/umount.json    the unmount in progress (`Unmount`)
     RUN/attached/VOL/grow.sock      where the monitor takes requests to grow the device
+    RUN/attached/VOL/keep.sock      a connection has the monitor keep its loop device open
     RUN/attached/VOL/linked/        empty, and exists only while the link below leads to the device
     RUN/attached/VOL/...            the driver's sockets and mount points
     RUN/attached/.locks/VOL         held by a command that changes the attachment
@@ -165,6 +166,7 @@ class Folder:
         #: Where the daemon mounts a new volume during its creation.
         self.mkfs_point = run / f"mkfs-{volume}"
         self.growth_socket = self.path / "grow.sock"
+        self.keep_socket = self.path / "keep.sock"
         self.tunnel_socket = self.path / "hold.sock"
         #: The stable name of the device, whose number depends on what else is attached.
         self.link = run / LINKS_NAME / volume

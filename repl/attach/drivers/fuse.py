@@ -5,7 +5,9 @@ to unmount it. It goes when the loop device releases the file, and the relay the
 kills the relay when the monitor exits. Once the relay is dead, every request to the file fails.
 
 The kernel writes a block device's page cache back, and drops it, only at the last close. So the
-monitor does not keep the device open, and the device has no `autoclear` until it is detached.
+monitor does not keep the device open, and the device has no `autoclear` until it is detached. But
+`umount -d` frees a device that is not open, and its link would then lead to the next file with that
+number. So `keep_open` prevents that, and a read-only device is always kept open.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from repl.attach.drivers.loop_cleaner import LoopCleaner
 from repl.attach.drivers.loop_device import (
     binding_of,
     clear,
+    has_autoclear,
     open_loop,
     reopened_loop,
     set_autoclear,
@@ -74,6 +77,7 @@ class FuseDriver(Driver):
         self._cleaner: LoopCleaner | None = None
         self._mount_point = folder / "fuse"
         self._names = names
+        self._keeps_open = False
 
     def why_unavailable(self) -> str:
         return why_no_fuse()
@@ -84,7 +88,8 @@ class FuseDriver(Driver):
             try:
                 self.mark = binding_of(device)
                 self._cleaner = LoopCleaner(device, self._names)
-                set_autoclear(loop, False)
+                self._keeps_open = self.is_read_only
+                self._retain(device, loop)
             finally:
                 os.close(loop)
         except BaseException as error:
@@ -133,6 +138,20 @@ class FuseDriver(Driver):
         with reopened_loop(str(device), self.mark) as loop:
             take_file_size(loop)
 
+    def keep_open(self, device: Path) -> bool:
+        """Let no other program free the device from now on. Return False if it is too late."""
+        self._keeps_open = True
+        return self.cancel_detach(device)
+
+    def _retain(self, device: str, loop: int) -> None:
+        """Have the device stay after this descriptor is closed. Raises OSError."""
+        cleaner = self._cleaner
+        if self._keeps_open and cleaner is not None:
+            cleaner.keep_open(loop)
+        # Setting the flag waits for the requests in flight, which a failover may hold up.
+        if has_autoclear(device):
+            set_autoclear(loop, False)
+
     def detach(self, device: Path) -> None:
         self._flush_and_let_go(device)
         process = self._process
@@ -153,7 +172,7 @@ class FuseDriver(Driver):
     def cancel_detach(self, device: Path) -> bool:
         try:
             with reopened_loop(str(device), self.mark) as loop:
-                set_autoclear(loop, False)
+                self._retain(str(device), loop)
         except OSError:
             return False
         return True
@@ -183,6 +202,8 @@ class FuseDriver(Driver):
             with reopened_loop(str(device), self.mark) as loop:
                 os.fsync(loop)
                 set_autoclear(loop, True)
+                if (cleaner := self._cleaner) is not None:
+                    cleaner.let_go()
         except OSError as error:
             # After an earlier call, its last user may close it at any moment.
             if error.errno != errno.ENXIO:

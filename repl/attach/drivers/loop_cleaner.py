@@ -6,6 +6,8 @@ cost each attachment several more MiB.
 
 from __future__ import annotations
 
+import contextlib
+import socket
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -39,17 +41,30 @@ class LoopCleaner:
         diskseq = SYSFS / Path(device).name / "diskseq"
         number = diskseq.read_text().strip()
         paths = [each.absolute() for each in names]
+        self._sender, self._keeper = socket.socketpair(type=socket.SOCK_DGRAM)
         self._shell = subprocess.Popen(
             ["/bin/sh", "-c", _SCRIPT, NAME, device, diskseq, number, *paths],
             stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
+            stdout=self._keeper.fileno(),
             stderr=subprocess.DEVNULL,
             cwd="/",
             env={"PATH": SEARCH_PATH},
             start_new_session=True,
         )
 
+    def keep_open(self, descriptor: int) -> None:
+        """Keep the device open until `let_go`, or until the shell has ended. Raises OSError."""
+        self.let_go()
+        # In a socket's queue, it outlasts this process, and no process counts as the device's user.
+        socket.send_fds(self._sender, [b"\0"], [descriptor])
+
+    def let_go(self) -> None:
+        """Close what `keep_open` has kept. Raises OSError."""
+        # The kernel closes a descriptor that the receiver does not ask for.
+        with contextlib.suppress(BlockingIOError):
+            self._keeper.recv(1, socket.MSG_DONTWAIT)
+
     def dismiss(self) -> None:
-        """End the shell, and leave the device as it is."""
-        with self._shell:
+        """End the shell, and no longer keep the device open."""
+        with self._keeper, self._sender, self._shell:
             self._shell.kill()

@@ -5,7 +5,7 @@ The monitor runs from `attach` until the device is detached, which happens in on
 - On `ATTEMPT_SIGNAL` from a command, at once. If the device is open elsewhere, it stays attached.
 - On SIGTERM or SIGINT, as soon as the device is unused.
 - On SIGWINCH from systemd, after the monitor has unmounted it (see `Release`).
-- When another program has freed its loop device, as `umount -d` does.
+- When another program has freed its loop device, as `umount -d` does unless it is kept open.
 - By force, when the attachment is dead (see `DaemonLiveness`), the program that serves the device
   has exited, its hold is lost (see `Tunnel`), or an operator sends `FORCE_SIGNAL`.
 
@@ -163,6 +163,8 @@ class Monitor:
                 with contextlib.ExitStack() as servers:
                     if not self._is_snapshot:
                         servers.callback((await self._serve_growth(device)).close)
+                    if isinstance(self._driver, FuseDriver) and not self._is_snapshot:
+                        servers.callback((await self._serve_keeping(self._driver, device)).close)
                     self._on_attached(device)
                     tasks.append(asyncio.create_task(self._release_on_request(device)))
                     if self._tunnel is not None:
@@ -262,6 +264,20 @@ class Monitor:
             return await growth.serve(self._folder.growth_socket)
         except OSError as error:
             raise self._failed(f"{self._folder.growth_socket}: {error.strerror}") from error
+
+    async def _serve_keeping(self, driver: FuseDriver, device: Path) -> asyncio.AbstractServer:
+        """Answer a connection with "kept" once only this monitor can free the device."""
+
+        async def keep(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with contextlib.closing(writer):
+                is_attached = self._record.phase is Phase.ATTACHED
+                if is_attached and await asyncio.to_thread(driver.keep_open, device):
+                    writer.write(b"kept\n")
+
+        try:
+            return await asyncio.start_unix_server(keep, self._folder.keep_socket)
+        except OSError as error:
+            raise self._failed(f"{self._folder.keep_socket}: {error.strerror}") from error
 
     def _on_attached(self, device: Path) -> None:
         record = replace(self._record, phase=Phase.ATTACHED, device=str(device))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from repl.attach.drivers.loop_device import binding_of, set_autoclear
-from repl.attach.registry import Folder
+from repl.attach.registry import ATTEMPT_SIGNAL, FORCE_SIGNAL, Folder
 from tests.e2e.proxmox.scene import end_hold, import_disk, opened, read, running_site, write
 from tests.support.daemon import MIB, wait_for
 from tests.support.proxmox import PluginError, TaskEnded
@@ -508,7 +508,7 @@ def test_ram_is_not_saved_if_a_disk_has_lost_its_monitor_and_its_hold(site, alph
 
 
 def mount_and_free(record, directory):
-    """Unmount as Proxmox does after `pct df` or a backup, which also frees a loop device."""
+    """Unmount a device that no task has mapped, in the way that also frees a loop device."""
     subprocess.run(["mount", record.device, directory], check=True)
     subprocess.run(["umount", "-d", directory], check=True)
     wait_for(lambda: not record.program.alive)
@@ -606,9 +606,10 @@ def test_nor_a_device_that_was_freed_just_after_its_attach(alpha, on_loop, other
         f'#!/bin/sh\n{alpha.programs}/replctl "$@"\n[ -p {fifo} ] && cat {fifo} && rm {fifo}\n'
     )
     slow_replctl.chmod(0o755)
+    start = replace(alpha, programs=tmp_path, caller="lxc")
     with ThreadPoolExecutor(1) as thread, contextlib.ExitStack() as undo:
         with paused(on_loop.guardian):
-            task = thread.submit(number_to_mount, replace(alpha, programs=tmp_path), on_loop.volume)
+            task = thread.submit(number_to_mount, start, on_loop.volume)
             with fifo.open("w"):
                 subprocess.run(["losetup", "--detach", on_loop.device], check=True)
                 wait_for(lambda: not on_loop.program.alive)
@@ -626,6 +627,67 @@ def test_an_earlier_unmount_does_not_free_the_device_that_a_backup_is_to_mount(
         subprocess.run(["umount", "-d", tmp_path], check=True)
         device = number_to_mount(replace(alpha, caller="vzdump"), on_loop.volume)
     assert binding_of(str(device)) == on_loop.mark
+
+
+@contextlib.contextmanager
+def after_an_unmount(record, image):
+    """Mount and unmount a device under a slow monitor. If that frees it, give it to the image."""
+    directory = image.with_suffix("")
+    directory.mkdir()
+    with contextlib.ExitStack() as undo, paused(record.guardian):
+        subprocess.run(["mount", "-o", "ro,noload", record.device, directory], check=True)
+        subprocess.run(["umount", "-d", directory], check=True)
+        if binding_of(record.device) != record.mark:
+            pass_number_to(image, record, undo)
+        yield
+
+
+@pytest.fixture
+def mapped(alpha, on_loop):
+    """The record of a disk on a loop device that an ended task has mapped for a container."""
+    replace(alpha, caller="lxc").on_storage("map_volume", on_loop.volume, None)
+    return on_loop
+
+
+def test_an_earlier_path_does_not_lead_to_another_disk_after_an_unmount(alpha, mapped, other_image):
+    path = alpha.path(mapped.volume)
+    with after_an_unmount(mapped, other_image):
+        write(path, b"overwritten")
+    assert read(other_image) == b"another guest's"
+
+
+def test_nor_after_a_deactivation_that_has_found_an_unseen_user(site, mapped, other_image):
+    folder = attachment_of(site, mapped.volume)
+    with open(mapped.device, "rb"):
+        mapped.guardian.signal(ATTEMPT_SIGNAL)
+        wait_for(lambda: folder.load().refusals)
+    with after_an_unmount(mapped, other_image):
+        assert read(folder.link) != b"another guest's"
+
+
+def test_nor_does_the_path_of_a_snapshot(site, alpha, on_loop, other_image):
+    alpha.on_disk("volume_snapshot", on_loop.volume, "vzdump")
+    (path,) = alpha.on_storage("map_volume", on_loop.volume, "vzdump")
+    with after_an_unmount(attachment_of(site, f"{on_loop.volume}@vzdump").load(), other_image):
+        assert read(Path(path)) != b"another guest's"
+
+
+def test_a_mapped_tpm_state_is_written_back_at_its_last_close(alpha, on_loop):
+    (path,) = alpha.on_storage("map_volume", on_loop.volume, None)
+    Path(path).write_bytes(DATA)
+    kill_monitor(on_loop)
+    assert alpha.activate(on_loop.volume).read_bytes().startswith(DATA)
+
+
+def test_a_mapped_device_goes_at_its_deactivation(alpha, mapped):
+    alpha.deactivate(mapped.volume)
+    assert binding_of(mapped.device) != mapped.mark
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, FORCE_SIGNAL])
+def test_a_mapped_device_goes_with_its_monitor(mapped, number):
+    mapped.guardian.signal(number)
+    wait_for(lambda: binding_of(mapped.device) != mapped.mark)
 
 
 def test_a_monitor_that_is_killed_after_an_unmount_leaves_no_link(site, on_loop, tmp_path):

@@ -64,7 +64,7 @@ class Storage:
     host_pid: int = field(default_factory=os.getpid)
     #: What calls the plugin: a "worker", a command ("cli"), or pvedaemon itself ("priv").
     process: str = "worker"
-    #: The part of Proxmox whose function makes the calls, if that matters: "vzdump" or "pvesm".
+    #: The part of Proxmox whose function makes the calls, if it matters: "lxc", "pvesm", "vzdump".
     caller: str = ""
 
     @property

@@ -90,14 +90,22 @@ sub is_volume_in_use () {
 }
 
 sub PVE::VZDump::LXC::archive ($action) {
-    return $action->();
+    return PVE::LXC::mountpoint_mount($action);
 }
 
 sub PVE::CLI::pvesm::run ($action) {
     return $action->();
 }
 
-my %callers = (vzdump => \&PVE::VZDump::LXC::archive, pvesm => \&PVE::CLI::pvesm::run);
+sub PVE::LXC::mountpoint_mount ($action) {
+    return $action->();
+}
+
+my %callers = (
+    lxc => \&PVE::LXC::mountpoint_mount,
+    pvesm => \&PVE::CLI::pvesm::run,
+    vzdump => \&PVE::VZDump::LXC::archive,
+);
 
 sub call ($method) {
     return is_volume_in_use() if $method eq 'is_volume_in_use';

@@ -622,12 +622,19 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
         my $name = with_snapshot(volume_of($disk), $snapname);
         pin($daemon, volume_of($disk), $name) if $options{is_pinned};
         $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
+        $daemon->keep_device($name) if $options{is_pinned} && !$snapname && is_for_container();
         watch_writes($scfg, $disk, $options{is_pinned}) if !$snapname;
         return $daemon->device_path($name);
     };
 
     # The daemon may complete a pending release after `acquire` has found that hold.
     return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $attach);
+}
+
+# Only a container's disk is mounted. A virtual machine's, such as its TPM state, needs its last
+# close, which drops the cache that a migration makes stale.
+sub is_for_container () {
+    return is_called_by(qr/\APVE::LXC::/);
 }
 
 # The activation outwaits etcd, but Proxmox keeps its earlier path, which may be another disk's now.
@@ -656,8 +663,6 @@ sub watch_writes ($scfg, $disk, $is_mapped) {
 
     # A backup job only reads. It may run for hours after the disk's guest has stopped or migrated.
     return if $is_mapped && is_called_by(qr/\APVE::VZDump::/);
-
-    # Proxmox's `umount -d` frees a loop device that is not open, before the task can sync it.
     return expect_rewrite(daemon($scfg), $disk->{volid}, volume_of($disk), $is_mapped);
 }
 

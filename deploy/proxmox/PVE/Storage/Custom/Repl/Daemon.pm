@@ -28,6 +28,7 @@ our $HOST_PID = 1;
 my $QUERY_TIMEOUT_S = 5;
 # The daemon ends each command sooner by itself. A snapshot takes the longest.
 my $COMMAND_TIMEOUT_S = 400;
+my $KEEP_TIMEOUT_S = 30;
 my $SWITCH_WAIT_S = 5;
 my $RETRY_PAUSE_S = 0.2;
 my $READ_BYTES = 1 << 16;
@@ -99,25 +100,27 @@ sub device_path ($self, $name) {
 # Return whether VOL or VOL@SNAPSHOT is attached. A killed monitor leaves only its record.
 sub is_attached ($self, $name) {
     return 1 if -l $self->device_path($name);
-    return $self->record_text($name) =~ /"phase": "attached"/ ? 1 : 0;
+    return text_of($self->records_path($name) . '/record.json') =~ /"phase": "attached"/ ? 1 : 0;
 }
 
-# Return the open device of an attached volume. While it is open, it keeps its number.
+# Have an attached volume's device stay until its monitor detaches it. Proxmox's `umount -d` would
+# free a loop device, whose number could pass to another disk before the monitor removes the link.
+sub keep_device ($self, $volume) {
+    my $path = $self->records_path($volume) . '/keep.sock';
+    my $socket = IO::Socket::UNIX->new(Type => SOCK_STREAM, Peer => $path);
+    return if $socket && read_all($socket, $KEEP_TIMEOUT_S, "The monitor of $volume") eq "kept\n";
+
+    # An nbd device stays anyway, and a monitor of release 0.5 always keeps its device open.
+    return if !$socket && -l $self->device_path($volume) && !-S $path;
+    return fail('NOT_ATTACHED', "The device of $volume has just gone.", '', 'repeat the task');
+}
+
+# Return the open device of an attached volume.
 sub open_device ($self, $volume) {
     my $path = $self->device_path($volume);
-    my $refuse = sub ($why) { fail('NOT_ATTACHED', "Cannot open $path.", $why, 'repeat the task') };
-    sysopen(my $device, $path, O_RDONLY) or $refuse->("$!");
-
-    # Another task's `umount -d` frees a loop device before its monitor can remove the link.
-    my ($loop) = readlink('/proc/self/fd/' . fileno $device) =~ m{/(loop[0-9]+)\z};
-    return $device if !$loop;
-    my ($diskseq) = $self->record_text($volume) =~ /"mark": "[^"]*:([0-9]+)"/;
-    return $device if $diskseq && text_of("/sys/block/$loop/diskseq") eq "$diskseq\n";
-    return $refuse->('its loop device has been freed');
-}
-
-sub record_text ($self, $name) {
-    return text_of($self->records_path($name) . '/record.json');
+    sysopen(my $device, $path, O_RDONLY)
+        or fail('NOT_ATTACHED', "Cannot open $path.", "$!", 'repeat the task');
+    return $device;
 }
 
 # Return '' for a file that cannot be read.
@@ -173,7 +176,7 @@ sub request ($self, $line, $body, $timeout_s) {
     # With HTTP/1.0, the response ends when the daemon closes the connection.
     my $request = "$line HTTP/1.0\r\nContent-Length: " . length($body) . "\r\n\r\n$body";
     send($socket, $request, MSG_NOSIGNAL);
-    my $response = $self->read_all($socket, $timeout_s);
+    my $response = read_all($socket, $timeout_s, "repld on $path");
 
     my ($status, $text) = $response =~ m{\AHTTP/1\.\d (\d+) .*?\r\n\r\n(.*)\z}s
         or unreachable("repld on $path closed the connection.");
@@ -185,7 +188,7 @@ sub request ($self, $line, $body, $timeout_s) {
 }
 
 # The time limit does not use alarm(), because Proxmox's storage lock does.
-sub read_all ($self, $socket, $timeout_s) {
+sub read_all ($socket, $timeout_s, $peer) {
     my $deadline_s = now_s() + $timeout_s;
     my $select = IO::Select->new($socket);
     my $response = '';
@@ -195,7 +198,7 @@ sub read_all ($self, $socket, $timeout_s) {
         next if !defined $count && $!{EINTR};
         return $response if !$count;
     }
-    return unreachable("repld on $self->{socket_path} sent no response for $timeout_s s.");
+    return unreachable("$peer sent no response for $timeout_s s.");
 }
 
 # Run replctl without a shell, and return its result. It has time limits of its own.
