@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Protocol
+from typing import Protocol
 
 from repl.core.membership import adopt, full_resync, placement, splitbrain
 from repl.core.membership.promotion import PromoteRequest
@@ -25,9 +25,7 @@ from repl.core.parts import Parts
 from repl.core.resync import throttling
 from repl.core.snapshots import cuts
 from repl.core.state import undo
-
-#: The first version of the peer protocol that carries notices.
-_NOTICES_SINCE: Final = 3
+from repl.core.state.notices import NOTICES_SINCE
 
 
 class VolumeAction(Protocol):
@@ -117,13 +115,11 @@ class SendNotice:
 
     def apply(self, parts: Parts, number: int) -> None:
         assert len(self.text) <= NOTICE_CHARACTERS_MAX
-        to, third = parts.state.peers.get(self.peer), parts.state.third
-        if third is not None and third.name == self.peer and parts.state.is_primary:
-            to = third  # a follower takes notices, but cannot answer them
+        to = parts.state.peers.get(self.peer)
         if to is None or to.phase not in AGREED or to.their_hello is None:
             cause = parts.state.reason("not-connected", peer=self.peer)
             verdict = refused("PEER_NOT_IN_SYNC", cause)
-        elif (protocol := to.their_hello.protocol) < _NOTICES_SINCE:
+        elif (protocol := to.their_hello.protocol) < NOTICES_SINCE:
             verdict = refused("PEER_TOO_OLD", to.reason("takes-no-notices", protocol=protocol))
         else:
             to.send_status({"notice": self.text})

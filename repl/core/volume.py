@@ -47,7 +47,7 @@ from repl.core.parts import Parts
 from repl.core.rest import Rest
 from repl.core.resync import resuming
 from repl.core.resync.source import Source
-from repl.core.state import invariants, undo
+from repl.core.state import invariants, notices, undo
 from repl.core.state.feature import Opening
 from repl.core.state.volume_state import VolumeState
 from repl.core.status import out_of_sync, volume_status
@@ -650,6 +650,10 @@ class Volume:
     def set_undo_room(self, room: Room) -> None:
         """Report the room in the undo area, which the peer's operator is shown too."""
         undo.set_room(self.state, room)
+
+    def set_standing_notice(self, text: str) -> None:
+        """Have this text reach the supervisor of each node before any further data of this one."""
+        notices.set_standing(self.state, text)
 
     def enable_forwarding(self) -> None:
         """Tell the peer, in each hello from now on, that this node has a gateway."""

@@ -8,7 +8,7 @@ honest pair never breaks the protocol, so tests may claim that `broken` stays em
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import count
@@ -102,6 +102,8 @@ class Node:
         self.notes: list[str] = []
         self.told: list[Note] = []
         self.drops: list[str] = []
+        #: Is given each message for the supervisor, before the writes of that turn.
+        self.hears: Callable[[object], None] = lambda _message: None
         #: The causes of the undo versions that it was told to keep.
         self.versions: list[object] = []
         #: How often an outbox has said `closed`.
@@ -259,6 +261,8 @@ class Node:
     def _carry_out(self, box: Outbox) -> None:
         self.versions += [box.keep.cause] if box.keep else []
         self.closings += box.closed
+        for message in box.messages or ():
+            self.hears(message)
         if box.commit is not None:
             assert self.commit is None, "one commit at a time"
             self.commit = box.commit

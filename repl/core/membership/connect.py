@@ -39,7 +39,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.resync import recovery
 from repl.core.resync.source import Source
 from repl.core.resync.target import Target
-from repl.core.state import events
+from repl.core.state import events, notices
 from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer
 from repl.core.wire import FLAG_UNLOGGED, Fields, PeerError, Type
@@ -496,6 +496,7 @@ class Session:
         peer.keeps_log = theirs.is_exact is not None
         if not peer.keeps_log:
             peer.set_exact(False)
+        notices.send_standing(peer, is_peer_primary=theirs.is_primary)
         volume.hooks.on_handshake_agreed(peer)
 
 

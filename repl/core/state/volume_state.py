@@ -307,6 +307,10 @@ class VolumeState:
         #: The room in this node's undo area; None until the caller has reported it.
         self.undo_room: Room | None = None
 
+        # Owner: state/notices.py
+        #: The text that precedes this node's data on each connection, or "".
+        self.standing_notice = ""
+
         # Owner: snapshots/rollback.py
         #: No client may use the backing: in a rollback, on a standby, or while the holder changes.
         self.is_withheld = False

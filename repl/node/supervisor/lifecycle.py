@@ -66,6 +66,7 @@ class Lifecycle:
 
     def open(self) -> None:
         """Start the volume with the daemon, unless Pacemaker decides when it runs."""
+        self.services.tell_lineup()
         if self._is_managed:
             self.mark_stopped("Pacemaker has not started it since repld started")
         else:

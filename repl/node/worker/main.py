@@ -87,7 +87,8 @@ class Worker:
     def _on_message(self, message: dict[str, Any], fds: list[int]) -> None:
         kind = message["kind"]
         if kind == "settings":
-            self._open(WorkerSettings.from_message(message), fds.pop() if fds else None)
+            settings = WorkerSettings.from_message(message)
+            self._open(settings, message.get("notice", ""), fds.pop() if fds else None)
             return
         volume = self._volume
         assert volume is not None, "settings come first"
@@ -121,6 +122,7 @@ class Worker:
             volume.take_register_result(message)
         elif kind == "ailments":
             self._quiet_s = max(HEARTBEAT_S, message.get("quiet_s", 0))
+            volume.take_standing_notice(message.get("notice", ""))
             volume.take_ailments(ailments_in(message))
         elif kind == "rest":
             volume.take_rest(message)
@@ -133,7 +135,7 @@ class Worker:
         else:
             raise AssertionError(f"the supervisor sent an unknown message {kind!r}")
 
-    def _open(self, settings: WorkerSettings, arming_fd: int | None) -> None:
+    def _open(self, settings: WorkerSettings, notice: str, arming_fd: int | None) -> None:
         self._volume = ServedVolume(
             self._loop,
             settings,
@@ -143,6 +145,7 @@ class Worker:
             on_fatal=self._fatal,
             failover_link=FailoverLink(self._send_for_failover, arming_fd),
         )
+        self._volume.take_standing_notice(notice)
         self._volume.open()
         self._heartbeat()
 

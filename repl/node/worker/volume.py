@@ -115,6 +115,7 @@ class ServedVolume:
         self.node = settings.node
         self._links = PeerLinks(loop, settings, on_change=on_change, on_event=on_event)
         self._engine: DataPath | None = None
+        self._standing_notice = ""
         self._exports: SnapshotExports | None = None
         self._seeds: Seeds
         self._lane_report: LaneReport
@@ -288,6 +289,7 @@ class ServedVolume:
             snapshot_dir=self._snapshot_dir.move.directory,
             timed=self._clients.timed,
         )
+        core.set_standing_notice(self._standing_notice)
         self._engine.lane.is_enabled = self.settings.volume.lane
         self._engine.set_io_limits(self.settings.io_limits)
         self._lane_report = LaneReport(self._engine.lane.share)
@@ -477,6 +479,13 @@ class ServedVolume:
         """Take what the supervisor has found, which also shows that it runs."""
         if self._engine is not None:
             self._engine.set_ailments(ailments)
+
+    def take_standing_notice(self, text: str) -> None:
+        """Take the supervisor's text for the other nodes, also for a later open."""
+        is_new = text != self._standing_notice
+        self._standing_notice = text
+        if is_new and (engine := self._engine) is not None:
+            engine.run_turn(partial(engine.volume.set_standing_notice, text))
 
     def take_rest(self, message: dict[str, Any]) -> None:
         """Take the supervisor's leave to rest, or its hint to wake."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -249,3 +250,18 @@ def test_an_undelete_enables_a_current_list(blank):
     blank.take_starts()
     ctl(blank.beta, "undelete", "r0")
     assert wait_for(blank.take_starts, DEADLINE_S) == ["volume"]
+
+
+def test_a_resync_tells_that_the_list_is_outdated_before_the_supervisor_sees_it(blank):
+    blank.create(blank.app)
+    blank.beta.stop()
+    blank.change(blank.mount, blank.app)
+    os.kill(blank.alpha.process.pid, signal.SIGSTOP)
+    try:
+        blank.restart(blank.beta, has_etcd=False)
+        wait_for(lambda: is_in_sync(blank.beta.volume()), DEADLINE_S)
+    finally:
+        blank.alpha.kill()
+    blank.take_starts()
+    wait_for(lambda: ctl(blank.beta, "promote", "r0", "--peer-dead", "alpha"), DEADLINE_S)
+    assert (outcome_on(blank.beta), blank.take_starts()) == ("waiting", [])

@@ -56,7 +56,6 @@ class PeerCalls:
     def __init__(self, volume: str, peer: str, send: Callable[[str], Awaitable[object]]) -> None:
         self.handlers: PeerHandlers = {}
         self.on_report: Callable[[Message], None] = lambda _report: None
-        self.on_lineup: Callable[[Message], None] = lambda _lineup: None
         self._volume = volume
         self.peer = peer
         self._send_text = send
@@ -71,10 +70,6 @@ class PeerCalls:
     def report(self, fields: Message) -> None:
         """Send a report, which gets no reply and may be lost."""
         self._post({"report": fields})
-
-    def tell_lineup(self, fields: Message) -> None:
-        """Send a lineup, which may be lost too. A long report leaves no space for it."""
-        self._post({"lineup": fields})
 
     async def run(self, command: Command) -> Message:
         """Run a command on the peer. Return its result's declared fields, None for a missing one.
@@ -133,8 +128,6 @@ class PeerCalls:
                 pass
             case {"report": dict(report)}:
                 self.on_report(report)
-            case {"lineup": dict(lineup)}:
-                self.on_lineup(lineup)
             case {"ping": str(name), "about": str(about)} if len(name) <= ID_CHARACTERS_MAX:
                 result = {"clock_s": volume_now_s(), "is_running": about in self._running}
                 self._post({"reply": name, "result": result})

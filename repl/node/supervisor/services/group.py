@@ -141,17 +141,15 @@ class Group:
         return group_requests.way_back(self._leader())
 
     def lineup(self) -> JsonObject | None:
-        """Return what this node tells the other replicas, if it may be the source of their data."""
-        status = self._worker.last_volume()
-        # Without a primary, a resync still brings one node the data of a list that it has missed.
-        if not self._entry_id() or any(peer["role"] == "primary" for peer in status["peers"]):
+        """Return what this node tells each replica of whose data it may be the source."""
+        if not self._entry_id():
             return None
         self.outdated_list()  # drops a lineup that this node has caught up with
         if last := self._lineups.get(self._key):
             # A new replica may have got the same outdated list.
             return _told(last, is_in_use=False)
         own = group_start.lineup_of(self._node, self._leader(), self.mounts, self.start)
-        return _told(own, is_in_use=status["role"] == "primary")
+        return _told(own, is_in_use=self._worker.last_volume()["role"] == "primary")
 
     def hear(self, lineup: Lineup, *, is_in_use: bool) -> None:
         """Keep what another replica has told, until this node has caught up with it.

@@ -6,10 +6,12 @@ this node has caught up with it.
 
 from __future__ import annotations
 
+import json
 import shlex
 from pathlib import Path
 from typing import Any, Final
 
+from repl.api.commands import JsonObject
 from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
 from repl.cluster.catalogue.requests.group_start import Lineup, lost_lineup, without_outdated_list
 from repl.messages.errors import ReplError
@@ -17,6 +19,33 @@ from repl.messages.steps import Advice, Step
 from repl.node.supervisor.stored_table import StoredTable
 
 FILE_NAME: Final = "lineups.json"
+
+
+def notice_of(told: JsonObject | None) -> str:
+    """Return the notice for the result of `Group.lineup`, or "" for None."""
+    return json.dumps({"lineup": told}) if told else ""
+
+
+def read_notice(peer: str, text: str) -> tuple[Lineup, bool] | None:
+    """Return the lineup in a peer's notice, if it has one, and whether that list is in use."""
+    try:
+        notice = json.loads(text)
+    except (ValueError, RecursionError):
+        return None
+    match notice:
+        case {
+            "lineup": {
+                "mounts": str(mounts),
+                "own": str(own),
+                "lists": [*lists],
+                "mounts_counter": int(mounts_counter),
+                "services_counter": int(services_counter),
+                "is_in_use": bool(is_in_use),
+            }
+        } if lists:
+            digests = tuple(map(str, lists))
+            return Lineup(peer, mounts, own, digests, mounts_counter, services_counter), is_in_use
+    return None
 
 
 class Lineups(StoredTable[Lineup]):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from functools import partial
@@ -18,9 +17,8 @@ from typing import Any, Final, TypeVar
 
 from repl.api import commands
 from repl.api.declaration import Command, PeerCommand
-from repl.api.replicas import is_outside_pair, third_of
+from repl.api.replicas import is_outside_pair
 from repl.api.schema import ProblemStatus, VolumeStatus
-from repl.cluster.catalogue.requests.group_start import Lineup
 from repl.config.services import ServiceSettings
 from repl.config.settings import Config, VolumeSettings
 from repl.core.failover.controller import HEAD_START_S
@@ -35,6 +33,7 @@ from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.corrupting_disk import CorruptingDisk
 from repl.node.supervisor.services.group import Group
 from repl.node.supervisor.services.kinds.service import then_repeat
+from repl.node.supervisor.services.lineups import notice_of, read_notice
 from repl.node.supervisor.services.reports import ServicesReport
 from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason, mount_point_of
 from repl.node.supervisor.services.site import Site
@@ -117,6 +116,8 @@ class VolumeServices:
         self._next_handover = Backoff(*HANDOVER_PAUSES_S, self._on_change)
         self._corrupting_disk = CorruptingDisk(site.node, self._switch, self._on_change)
         self._tasks: set[asyncio.Task[Any]] = set()
+        # A lineup is sent once, and the worker also replicates before `open` and after `close`.
+        worker.on_any_notice = self._hear_lineup
 
     def open(self) -> None:
         """Start to follow the worker."""
@@ -126,7 +127,6 @@ class VolumeServices:
             **self._more_handlers,
         }
         self._calls.on_report = self._on_report
-        self._calls.on_lineup = self._on_lineup
         hooks = ServiceHooks(
             on_status=self._on_status,
             on_notice=self._calls.on_notice,
@@ -134,6 +134,7 @@ class VolumeServices:
             is_following=lambda: bool(self._runner.services),
         )
         self._worker.connect_services(hooks)
+        self.tell_lineup()
         self._runner.open()
 
     async def close(self) -> None:
@@ -401,6 +402,7 @@ class VolumeServices:
         return _is_connected(status) and not is_outside_pair(status, self._site.node)
 
     def _on_change(self) -> None:
+        self.tell_lineup()
         self._worker.instructions.set_ailments(reports.ailments_of(self._runner, self._site))
         self._worker.instructions.suspend_limits(self, self._runner.is_changing)
         has_news = self._runner.services or self._moves_mounts
@@ -416,27 +418,16 @@ class VolumeServices:
 
     def _send_report(self, *, asks: bool) -> None:
         self._sent, self._sent_s = reports.report_of(self._runner, self._site), time.monotonic()
-        if lineup := self.group.lineup():
-            self._calls.tell_lineup(lineup)
         self._calls.report({**self._sent, "asks": asks})
-        if lineup and (third := third_of(self._worker.last_volume())):
-            # A follower gets no report, but it has the data and can be promoted.
-            notice = commands.Notice(peer=third["name"], text=json.dumps({"lineup": lineup}))
-            self._spawn(self._worker.run(notice))
 
-    def _on_lineup(self, fields: object) -> None:
-        match fields:
-            case {
-                "mounts": str(mounts),
-                "own": str(own),
-                "lists": [*lists],
-                "mounts_counter": int(mounts_counter),
-                "services_counter": int(services_counter),
-                "is_in_use": bool(is_in_use),
-            } if lists:
-                digests = tuple(map(str, lists))
-                lineup = Lineup(self._peer, mounts, own, digests, mounts_counter, services_counter)
-                self.group.hear(lineup, is_in_use=is_in_use)
+    def tell_lineup(self) -> None:
+        """Have the worker send this node's lineup ahead of its data."""
+        self._worker.instructions.set_standing_notice(notice_of(self.group.lineup()))
+
+    def _hear_lineup(self, peer: str, text: str) -> None:
+        if (told := read_notice(peer, text)) is not None:
+            lineup, is_in_use = told
+            self.group.hear(lineup, is_in_use=is_in_use)
 
     def _on_report(self, fields: Message) -> None:
         self._theirs = reports.read_report(fields)

@@ -27,6 +27,7 @@ class Instructions:
         self._settings = settings
         self._quiet_s = quiet_s
         self._ailments: list[Ailment] = []
+        self._notice = ""
         #: The operations for which the volume's I/O limits are suspended.
         self._limit_suspensions: set[Hashable] = set()
         self._run: Run | None = None
@@ -44,7 +45,7 @@ class Instructions:
     def on_start(self, run: Run, *fds: int) -> None:
         """Send a new worker its first message, with these descriptors."""
         self._run = run
-        run.channel.send(self._settings.to_message(), *fds)
+        run.channel.send(self._settings.to_message() | {"notice": self._notice}, *fds)
 
     def on_status(self, run: Run) -> None:
         """Send what is due, now that the worker has said which messages it takes."""
@@ -161,8 +162,17 @@ class Instructions:
         """Tell this worker and later ones why the node could not run the volume's services."""
         if list(ailments) != self._ailments:
             self._ailments = list(ailments)
-            if self._run is not None and self._ailments_sent_s is not None:
-                self._send_ailments(self._run)
+            self._resend_ailments()
+
+    def set_standing_notice(self, text: str) -> None:
+        """Have this worker and later ones send a text to each node ahead of the volume's data."""
+        if text != self._notice:
+            self._notice = text
+            self._resend_ailments()
+
+    def _resend_ailments(self) -> None:
+        if self._run is not None and self._ailments_sent_s is not None:
+            self._send_ailments(self._run)
 
     def _send_ailments(self, run: Run) -> None:
         self._ailments_sent_s = volume_now_s()
@@ -170,4 +180,5 @@ class Instructions:
         # A worker of an earlier release takes exactly these three texts.
         listed = [[each["code"], each["why"], each["next"]] for each in frames]
         message = {"kind": "ailments", "ailments": listed, "quiet_s": self._quiet_s()}
-        run.channel.send(message | {"next_steps": [each.get("next_steps") for each in frames]})
+        steps = [each.get("next_steps") for each in frames]
+        run.channel.send(message | {"next_steps": steps, "notice": self._notice})

@@ -177,6 +177,8 @@ class WorkerProcess:
         # Who is told of changes.
         self._on_event = on_event
         self._services = ServiceHooks()
+        #: Is given each notice with its sender, also while no services are connected.
+        self.on_any_notice: Callable[[str, str], None] = lambda _peer, _text: None
         #: Further functions that are called like `ServiceHooks.on_status`.
         self.watchers: list[Callable[[], None]] = []
         #: Set for an instant at each change. It wakes its waiters in order, so commands reach the
@@ -402,7 +404,8 @@ class WorkerProcess:
                 self.arbiter_calls.ask_register(run.channel, core, request, may_wait)
             case {"kind": "cluster", "core": int(core), "request": dict(request)}:
                 self.arbiter_calls.ask_pacemaker(run.channel, core, request)
-            case {"kind": "notice", "peer": str(), "text": str(text)}:
+            case {"kind": "notice", "peer": str(peer), "text": str(text)}:
+                self.on_any_notice(peer, text)
                 self._services.on_notice(text)
             case {"kind": "witness"}:
                 if fds:  # none came if this process is out of descriptors

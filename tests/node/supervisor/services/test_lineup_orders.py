@@ -16,7 +16,7 @@ from repl.cluster.catalogue.model.groups import mounts_of
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests import group_start
 from repl.node.supervisor.services.group import Cluster, Group
-from repl.node.supervisor.services.lineups import Lineups
+from repl.node.supervisor.services.lineups import Lineups, notice_of, read_notice
 
 ENTRIES = {
     "db": "mount:/db",
@@ -66,8 +66,7 @@ class Node:
 
     def last_volume(self):
         role = "primary" if self.primary == self.name else "secondary"
-        peer_role = "secondary" if self.primary in (self.name, None) else "primary"
-        return {"name": "db", "role": role, "peers": [{"role": peer_role}]}
+        return {"name": "db", "role": role}
 
     def take(self, entry):
         before, self.catalogue = self.catalogue, self.catalogue.merged([entry])
@@ -76,9 +75,8 @@ class Node:
         self.group.start, self.group.mounts = keys.parsed(entry).start, mounts_of(entry)
 
     def tell(self, other):
-        if told := self.group.lineup():
-            is_in_use = told.pop("is_in_use")
-            other.group.hear(group_start.Lineup(self.name, **told), is_in_use=is_in_use)
+        lineup, is_in_use = read_notice(self.name, notice_of(self.group.lineup()))
+        other.group.hear(lineup, is_in_use=is_in_use)
 
     @property
     def waits(self):
@@ -150,13 +148,12 @@ def test_an_upgraded_node_takes_no_change_for_a_lost_one():
         assert not node.waits, words
 
 
-@pytest.mark.parametrize("primary", ["a", None])
-def test_a_secondary_tells_its_list_only_while_there_is_no_primary(primary):
+def test_a_secondary_tells_its_list_too():
     first = written(BLANK, "app")
     missing, current = Node("a", first), Node("b", written(first, "db app"))
-    missing.primary = current.primary = primary
+    missing.primary = current.primary = None
     current.tell(missing)
-    assert missing.waits == (primary is None)
+    assert missing.waits
 
 
 def test_another_outdated_secondary_does_not_end_the_wait():
