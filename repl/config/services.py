@@ -138,6 +138,25 @@ def may_return(former: Sequence[ServiceSettings], new: Sequence[ServiceSettings]
     return is_own_same and _have_same_other_mounts(former, new)
 
 
+def may_have_moved_on(
+    former: Sequence[ServiceSettings],
+    new: Sequence[ServiceSettings],
+    started: Sequence[ServiceSettings],
+) -> bool:
+    """Return whether the `started` entries of a new list may have written where `former` does not.
+
+    They may if one is a former program after other entries, or if one may replace a former program.
+    """
+    same = takewhile(lambda pair: pair[0].runs_like(pair[1]), zip(former, started, strict=False))
+    changed = _programs(started[len(list(same)) :])
+    dropped = _programs(former) - _programs(new)
+    return bool(changed & _programs(former)) or bool(changed and dropped)
+
+
+def _programs(services: Sequence[ServiceSettings]) -> set[tuple[str, ...]]:
+    return {each.words for each in services if each.kind in ("unit", "command")}
+
+
 def list_digest(services: Sequence[ServiceSettings]) -> str:
     """Return a short digest of what a list starts. Time limits and monitors do not count."""
     started = [(each.kind, each.words, each.options, each.volume) for each in services]

@@ -178,9 +178,11 @@ CODES = {
     ),
     "SERVICES_KEPT": Code(
         error="The changed services have not started. The former list was not put back, because "
-        "the change gives them other volumes.",
+        "it could miss writes. The change gives them other volumes, or a changed program may have "
+        "run.",
         remedy="Remove the cause, or go back with the `replctl set` command that the error names. "
-        "Before you go back, give the former volumes what a program has written to the new ones.",
+        "Before you go back, move what a program has written since to where the former list finds "
+        "it.",
     ),
     "ORDER_UNCERTAIN": Code(
         error="The answer to a change of the catalogue was lost, so the change may or may not be "

@@ -282,6 +282,11 @@ def test_a_failure_undoes_a_change_that_keeps_the_volumes(cluster):
     assert after_outcome(cluster, FAILURE, "start+=unit:typo").settings == ran
 
 
+def test_a_change_that_the_primary_has_kept_stays(cluster):
+    kept = Trouble(groups.KEPT, "it has failed")
+    assert "unit:typo" in after_outcome(cluster, kept, "start+=unit:typo").settings["start"]
+
+
 @pytest.mark.parametrize("change", [REPLACE, "start-=mount:/srv/wal"])
 def test_the_advice_after_a_failed_change_of_volumes_restores_the_list(cluster, change):
     ran = after_outcome(cluster, True, "start+=unit:app")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -265,3 +266,13 @@ def test_a_resync_tells_that_the_list_is_outdated_before_the_supervisor_sees_it(
     blank.take_starts()
     wait_for(lambda: ctl(blank.beta, "promote", "r0", "--peer-dead", "alpha"), DEADLINE_S)
     assert (outcome_on(blank.beta), blank.take_starts()) == ("waiting", [])
+
+
+def test_a_failed_change_does_not_return_to_a_program_whose_successor_has_run(blank):
+    blank.create(blank.mount, blank.app)
+    blank.take_starts()
+    entries = [blank.mount, f'{blank.app[:-1]} --data version-2"', blank.absent]
+    error = error_of(blank.alpha, "set", "r0", f"start=[{', '.join(entries)}]")
+    assert (error["code"], blank.take_starts()) == ("SERVICES_KEPT", [])
+    blank.alpha.ctl(*shlex.split(error["next_steps"][-1]["command"])[1:])
+    assert wait_for(blank.take_starts, DEADLINE_S) == ["volume"]

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Final
 
 from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import Catalogue, MountedVolume, VolumeEntry
-from repl.config.services import may_return, other_mounts
+from repl.config.services import may_have_moved_on, may_return, other_mounts
 
+#: The code with which a primary reports a failed change of the services that it has not undone.
+KEPT: Final = "SERVICES_KEPT"
 #: By the id of a volume's entry: a fork of its data, as `repl.api.groups.fork_of` names it.
 Forks = Mapping[int, str]
 
@@ -64,7 +67,17 @@ def is_final(leader: VolumeEntry) -> bool:
     if leader.trial is None:
         return False
     former = keys.with_services(leader, leader.trial.former)
-    return not may_return(keys.parsed(former).start, keys.parsed(leader).start)
+    is_kept = leader.rejection is not None
+    return is_kept or not may_return(keys.parsed(former).start, keys.parsed(leader).start)
+
+
+def may_become_final(leader: VolumeEntry) -> bool:
+    """Return whether the last change of the services is final, or will be once it has begun."""
+    if leader.trial is None:
+        return False
+    former = keys.parsed(keys.with_services(leader, leader.trial.former)).start
+    new = keys.parsed(leader).start
+    return is_final(leader) or may_have_moved_on(former, new, new)
 
 
 def without_unmounted(leader: VolumeEntry) -> VolumeEntry:

@@ -128,7 +128,7 @@ def with_facts(volume: VolumeEntry, primary: Primary) -> VolumeEntry | None:
     if volume.trial is not None and isinstance(primary.trial, Trouble):
         # The stored format of an entry has only the text of the advice.
         rejection = replace(primary.trial, next_steps=())
-        if not groups.is_final(volume):
+        if rejection.code != groups.KEPT and not groups.is_final(volume):
             volume = keys.with_services(volume, volume.trial.former)
             return replace(volume, trial=None, rejection=rejection)
         if volume.rejection is None:

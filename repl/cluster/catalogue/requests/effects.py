@@ -103,7 +103,7 @@ def _work_on_services(report: ReplicaReport) -> str:
 def _awaits_outcome(volume: VolumeEntry, report: ReplicaReport) -> bool:
     """Return whether the entry has yet to say how its changed services have fared."""
     if report.use.services in ("failed", "waiting"):
-        return volume.rejection is None and groups.is_final(volume)
+        return volume.rejection is None and groups.may_become_final(volume)
     return report.is_serving and volume.trial is not None and report.use.services in ("running", "")
 
 

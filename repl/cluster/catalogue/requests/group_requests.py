@@ -82,12 +82,12 @@ def removal(leader: VolumeEntry, name: str) -> Step:
 
 
 def way_back(leader: VolumeEntry) -> Steps:
-    """Return the step that undoes a final change of the services, if there is such a change."""
-    if leader.trial is None or not groups.is_final(leader):
+    """Return the step that undoes a change of the services, unless that has run."""
+    if leader.trial is None:
         return ""
     former = inline_toml(list(leader.trial.former))
     command = shlex.join(["replctl", "set", leader.name, f"start={former}"])
-    loses = "any write that only the new volumes have"
+    loses = "any write that only the new list finds"
     return Step("or go back to the former list", command, loses=loses)
 
 

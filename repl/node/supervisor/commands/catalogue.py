@@ -426,7 +426,7 @@ async def _settle(
     if current.rejection and of_services and groups.is_final(current):
         raise Refused(
             f"The services of {entry.name} have not started. The new `start` list stays, because "
-            "it changes their volumes.",
+            "the former one could miss writes.",
             current.rejection.why,
             Advice(current.rejection.advice or "correct that", group_requests.way_back(current)),
             code="SERVICES_KEPT",

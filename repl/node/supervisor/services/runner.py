@@ -7,7 +7,7 @@ knows nothing of the peer.
 No failure is final. A primary repeats a failed start, any node repeats a failed stop, and a
 secondary forgets its failed start so that the volume can come back. Each has its `Backoff`.
 The exception is a newly changed `start` list. If it fails, the runner goes back to the previous
-list, unless that has other volumes.
+list, unless that could miss what the new one has written.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from repl.cluster.catalogue.model.groups import KEPT
 from repl.cluster.catalogue.requests.group_start import Hindrance
-from repl.config.services import ServiceSettings, may_return, other_mounts
+from repl.config.services import ServiceSettings, may_have_moved_on, may_return, other_mounts
 from repl.messages.errors import ReplError
 from repl.messages.steps import Advice
 from repl.node.supervisor.services import local_device, programs
@@ -138,6 +139,8 @@ class Runner:
         #: True once the list on trial has run for a while, or the error that has ended it.
         self.trial_outcome: ReplError | bool = False
         self._ordered = list(settings)
+        #: A program may have written where the `former` list would not find it.
+        self._has_moved_on = False
         self._emit = site.emit
         self._on_change = on_change
         self._was_disturbed = was_disturbed
@@ -179,6 +182,7 @@ class Runner:
     def open(self) -> None:
         """Take over what a crashed daemon has left, and start to follow the duty."""
         configured = [service.settings for service in self.services]
+        self._note_started(configured)  # before the restart, or on another node
         left = self._leftovers.load()
         left = configured if left is None else left
         self._must_restart = left != configured[: len(left)]
@@ -270,7 +274,14 @@ class Runner:
     @property
     def _is_final(self) -> bool:
         """Whether the list has not run yet, and stays even if it fails. See `groups.is_final`."""
-        return self.former is not None and not may_return(self.former, self._ordered)
+        if self.former is None:
+            return False
+        return self._has_moved_on or not may_return(self.former, self._ordered)
+
+    def _note_started(self, started: Sequence[ServiceSettings]) -> None:
+        """Take it that these services may have run since the `former` list did."""
+        if self.former is not None and self.has_list(self._ordered):
+            self._has_moved_on |= may_have_moved_on(self.former, self._ordered, started)
 
     @property
     def stop_timeout_s(self) -> float:
@@ -311,6 +322,7 @@ class Runner:
             self.holds.discard(StopReason.OPERATOR)
             self._group.forget_forks()
         if duty.lets_go:
+            self._note_started(self._ordered)  # on the next primary
             self._has_given_up = self._is_repeating = False
             self._next_start.reset()
             self._restarts_s.clear()
@@ -328,8 +340,12 @@ class Runner:
     ) -> None:
         """Take another list, which is on trial unless `former` is None."""
         if (list(settings), former) != (self._ordered, self.former):
+            may_have_run_elsewhere = self.duty is not Duty.RUN or bool(self.outdated_list)
+            self._has_moved_on &= former == self.former
             self._ordered, self.former, self.trial_outcome = list(settings), former, False
             self.change(settings)
+            if may_have_run_elsewhere:
+                self._note_started(settings)
 
     def _reject_if_on_trial(self, service: Service, error: ReplError) -> bool:
         """Restore the former `start` list if the failure may be due to a service on trial.
@@ -339,6 +355,7 @@ class Runner:
         former, earlier = self.former, self.services[: self.services.index(service) + 1]
         if former is None or self.trial_outcome or all(e.settings in former for e in earlier):
             return False
+        self._note_started([each.settings for each in earlier[:-1]])
         if self._is_final:
             return False
         if error.code == "UNFORMATTED" and not former:
@@ -351,10 +368,13 @@ class Runner:
 
     def _with_way_back(self, error: ReplError) -> ReplError:
         """Return the error, with the command that undoes the change if that is final."""
-        if not self._is_final or error.code == "UNFORMATTED" or self.outdated_list:
+        if error.code == "UNFORMATTED" or self.outdated_list:
             return error
-        self.trial_outcome = error
-        why = f"{error.why}; the new `start` list stays, because it changes the volumes"
+        self._note_started(self._ordered)  # by a repeated start, or after a handover
+        if not self._is_final:
+            return error
+        self.trial_outcome = ReplError(error.what, error.why, error.advice, code=KEPT)
+        why = f"{error.why}; the new `start` list stays, because the former one could miss writes"
         advice = Advice(error.advice or "correct that", self._group.way_back())
         return type(error)(error.what, why, advice, code=error.code)
 
@@ -579,6 +599,8 @@ class Runner:
     async def _stop_all(self) -> None:
         first_error, has_given_up = None, self._has_given_up
         self._next_stop.cancel()
+        running = (each for each, state in self._started.items() if state is State.RUNNING)
+        self._note_started([each.settings for each in running])
         if not self._is_cut_off:  # the force-detach thaws by itself
             await local_device.thaw(self._site)
             for each in filter(self._must_stop, _other_mounts(self._started)):
@@ -697,6 +719,7 @@ class Runner:
                 self._on_loss(service, why, self.services[:index])
         is_proven = is_running() and began_s - self._running_since_s >= WATCH_PAUSE_S / 2
         if is_proven and self.former is not None and (self._is_final or not self.trial_outcome):
+            self._note_started(self._ordered)  # a further change may come before that is recorded
             self.trial_outcome = True
 
     def _on_loss(self, service: Service, why: str, earlier: list[Service]) -> None:

@@ -306,3 +306,59 @@ async def test_pauses_double_up_to_their_limit_until_a_reset(monkeypatch):
         backoff.start()
         end()
     assert pauses_s == [100, 200, 300, 300, 100]
+
+
+def listed(stage, names):
+    return [parse_service(stage.entry(name)) for name in names]
+
+
+async def outcome_of(stage, opened, former, new):
+    """Put a list on trial, and return the names of the list that is then in effect."""
+    opened.try_out(listed(stage, new), listed(stage, former))
+    opened.follow(Duty.RUN)
+    with contextlib.suppress(ReplError):
+        await opened.await_start()
+    return "".join(each.settings.words[-1] for each in opened.services)
+
+
+@pytest.fixture
+def on_trial(stage, monkeypatch):
+    """Return a stage whose service `x` does not start."""
+    monkeypatch.setattr(Group, "way_back", lambda _group: "")
+    stage.make("fail-start-x")
+    return stage
+
+
+@pytest.mark.parametrize(
+    ("new", "result"),
+    [
+        ("abcx", "ab"),
+        ("ax", "ab"),
+        ("axc", "ab"),
+        ("acxb", "ab"),
+        ("acx", "acx"),
+        ("acbx", "acbx"),
+        ("bx", "bx"),
+    ],
+)
+@in_loop
+async def test_a_failed_list_stays_only_if_a_changed_program_has_run(on_trial, new, result):
+    opened = on_trial.open("a", "b")
+    await serve(opened)
+    assert await outcome_of(on_trial, opened, "ab", new) == result
+
+
+@pytest.mark.parametrize(("new", "result"), [("ax", "ax"), ("abx", "ab")])
+@in_loop
+async def test_a_later_primary_undoes_no_replacement(on_trial, new, result):
+    opened = on_trial.open("a", "b")
+    await leave(opened)
+    assert await outcome_of(on_trial, opened, "ab", new) == result
+
+
+@in_loop
+async def test_a_second_change_does_not_undo_a_replacement_that_has_run(on_trial):
+    opened = on_trial.open("a", "b")
+    await serve(opened)
+    await outcome_of(on_trial, opened, "ab", "ac")
+    assert await outcome_of(on_trial, opened, "ab", "ax") == "ax"
