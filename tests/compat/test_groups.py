@@ -8,6 +8,7 @@ from tests.support.attached import refusal
 from tests.support.daemon import wait_for
 from tests.support.listing import ctl, listed, wait_all_up
 from tests.support.nodes import Nodes
+from tests.support.pair import is_in_sync
 from tests.support.released import RELEASE_0_5, released_tree
 from tests.support.services import wait_services
 
@@ -53,3 +54,26 @@ def test_a_service_on_one_volume_moves_between_the_releases_after_each_change(bl
         leaving.stop()
         wait_services(other, "running")
         blank.nodes.start()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_an_outdated_list_of_the_old_node_does_not_pass_after_a_loss_of_etcd(blank):
+    new, old = blank.alpha, blank.beta
+    install(old, released_tree(RELEASE_0_5))
+    blank.create(blank.app)
+    blank.restart(old, has_etcd=False)
+    blank.change(blank.mount, blank.app)
+    wait_for(lambda: is_in_sync(new.volume()), 90)
+    old.stop()
+    test_outdated_mount.lose_and_overtake(blank)
+    old.stop()
+    blank.take_starts()
+    blank.nodes.start(new)
+    wait_for(lambda: len(new.volume()["services"]["entries"]) == 1, 90)
+    wait_for(
+        lambda: new.volume()["serving"] or ctl(new, "promote", "r0", "--peer-dead", "beta"), 90
+    )
+    assert test_outdated_mount.outcome_on(new) == "waiting"
+    assert "bare" not in blank.take_starts()
+    test_outdated_mount.follow_the_advice(blank, new)

@@ -46,6 +46,8 @@ class EtcdCatalogue:
         #: EPOCH:COUNT:NONCE. A new epoch begins when the stamp is missing.
         self._stamp: str | None = None
         self._revision = 0
+        #: Whether a stamp has not followed the one before, since the last `take_setback`.
+        self._has_gone_back = False
         #: Changes whenever `entries` may have.
         self.version = 0
         self._whole_read_s = -math.inf
@@ -71,9 +73,18 @@ class EtcdCatalogue:
         is_due = began_s - self._whole_read_s >= WHOLE_READ_S
         if is_due or stamp != self._stamp:
             await self._read_entries(is_whole=is_due or not _follows(stamp, self._stamp))
+            if self._stamp not in (None, stamp) and not _follows(stamp, self._stamp):
+                self._has_gone_back = True
             self._stamp = stamp
         self._take_beats({key.removeprefix("nodes/"): text for key, text in live.items()}, began_s)
         self.polled_s = began_s
+
+    def take_setback(self, node: str) -> bool:
+        """Return whether etcd has lost writes since the last call, or since this node last ran."""
+        has_gone_back = self._has_gone_back
+        self._has_gone_back = False
+        has_run_here = bool(self._own_beat) or self.last_beats_s().get(node, 0.0) > 0
+        return has_gone_back or not has_run_here
 
     async def _read_entries(self, *, is_whole: bool) -> None:
         prefix = f"{self._prefix}entries/"

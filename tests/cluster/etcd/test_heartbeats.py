@@ -3,6 +3,8 @@
 import asyncio
 import time
 
+import pytest
+
 from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, NodeReport
 from repl.cluster.etcd.catalogue import EtcdCatalogue
 
@@ -106,3 +108,19 @@ def test_a_heartbeat_does_not_confirm_the_report_before_an_unreadable_one():
     seen.client.values["/repl/cluster/reports/alpha"] = "{}"
     seen.confirm()
     assert seen.reader.unconfirmed() == {"alpha"}
+
+
+@pytest.mark.parametrize(("node", "is_setback"), [("alpha", False), ("beta", True)])
+def test_a_node_that_finds_no_heartbeat_of_its_own_knows_of_a_setback(node, is_setback):
+    assert Observed().reader.take_setback(node) is is_setback
+
+
+@pytest.mark.parametrize(
+    ("stamp", "is_setback"), [("a:6:0", False), ("a:4:0", True), ("b:9:0", True)]
+)
+def test_a_stamp_that_does_not_follow_the_last_one_is_one_setback(stamp, is_setback):
+    seen = Observed()
+    for each in ("a:5:0", stamp):
+        seen.client.values["/repl/cluster/live/stamp"] = each
+        seen.read()
+    assert [seen.reader.take_setback("alpha") for _ in range(2)] == [is_setback, False]

@@ -165,15 +165,33 @@ def with_list_counters(known: VolumeEntry | None, new: VolumeEntry) -> VolumeEnt
     )
 
 
-def lost_lineup(old: VolumeEntry, new: VolumeEntry) -> Lineup | None:
-    """Return the lineup of an entry, if the one that outranks it has never had its list.
+def lost_lineup(
+    old: VolumeEntry, new: VolumeEntry, stored: Lineup | None, *, has_etcd_gone_back: bool
+) -> Lineup | None:
+    """Return the lineup to keep, if the entry that outranks `old` has never had the last list.
 
     That happens if etcd has lost a change, and the outdated entry was then written often enough.
+    stored: the lineup that the node lags behind, if any.
     """
-    if new.is_deleted or not has_had_services(old) or _has_same_entries(old, new):
+    if new.is_deleted:
         return None
-    last = _listed(old)
+    if _has_same_entries(old, new):
+        return None if stored is None or is_entry_current(old, stored) else _ahead_of(new, stored)
+    if not has_had_services(old):
+        return None
+    last = _ahead_of(new, _listed(old)) if has_etcd_gone_back else _listed(old)
     return None if is_entry_current(new, last) else last
+
+
+def _ahead_of(entry: VolumeEntry, last: Lineup) -> Lineup:
+    """Return the lineup so that an entry does not pass it merely by an older release's writes."""
+    if entry.services_counter:
+        return last
+    return replace(
+        last,
+        mounts_counter=max(last.mounts_counter, entry.counter + 1),
+        services_counter=max(last.services_counter, entry.counter + 1),
+    )
 
 
 def is_entry_current(leader: VolumeEntry, last: Lineup) -> bool:

@@ -51,8 +51,9 @@ class Copy:
         self._node = node
         self.catalogue = catalogue
         self._on_change = on_change
-        #: Is given the catalogue and its successor, before anything can act on that.
-        self.before_change: Callable[[Catalogue, Catalogue], None] = lambda _old, _new: None
+        #: Is given the catalogue and its successor, before anything can act on that. The third
+        #: argument says whether the successor is from an etcd that has lost writes.
+        self.before_change: Callable[[Catalogue, Catalogue, bool], None] = lambda *_change: None
         self._etcd: EtcdCatalogue | None = None
         self._turn = asyncio.Lock()
         self.own_report = NodeReport()
@@ -62,6 +63,8 @@ class Copy:
         self.error = "no voter has answered yet"
         #: The version of etcd's entries that was found to equal the catalogue.
         self._compared: int | None = None
+        #: etcd has lost writes, and has not been found to have all of this node's entries since.
+        self._has_etcd_gone_back = False
 
     def connect(self, etcd: EtcdCatalogue) -> None:
         self._etcd = etcd
@@ -131,6 +134,7 @@ class Copy:
             await etcd.read_reports()
         if self._compared == etcd.version:
             return True
+        self._has_etcd_gone_back |= etcd.take_setback(self._node)
         self._take(self.catalogue.merged(etcd.entries.values()))
         etcd.set_aside(self.catalogue.horizon)
         lacking = [
@@ -142,11 +146,12 @@ class Copy:
             await etcd.write(lacking[:WRITES_MAX])
         else:
             self._compared = etcd.version
+            self._has_etcd_gone_back = False
         return not lacking
 
     def _take(self, catalogue: Catalogue) -> None:
         if catalogue is not self.catalogue:
-            self.before_change(self.catalogue, catalogue)
+            self.before_change(self.catalogue, catalogue, self._has_etcd_gone_back)
             self.catalogue, self._compared = catalogue, None
             self._on_change()
 

@@ -64,12 +64,17 @@ class Lineups(StoredTable[Lineup]):
         counters = {"mounts_counter": counter, "services_counter": counter}
         return {"own": "", "lists": ["unknown"]} | row | counters
 
-    def keep_lost(self, node: str, before: Catalogue, after: Catalogue) -> None:
+    def keep_lost(
+        self, node: str, before: Catalogue, after: Catalogue, has_etcd_gone_back: bool
+    ) -> None:
         """Keep the lineup of each of the node's volumes that an outdated entry has replaced."""
         for entry_id, old in before.volumes.items():
             new = after.volumes.get(entry_id, old)
-            if new is not old and node in new.nodes and (last := lost_lineup(old, new)):
-                self.put(f"{entry_id:016x}", last)
+            if new is old or node not in new.nodes:
+                continue
+            key = f"{entry_id:016x}"
+            if last := lost_lineup(old, new, self.get(key), has_etcd_gone_back=has_etcd_gone_back):
+                self.put(key, last)
 
     def to_keep(self, entry: VolumeEntry) -> VolumeEntry:
         """Return the entry for a kept replica. An undelete gives it an id that has no lineup."""

@@ -68,9 +68,9 @@ class Node:
         role = "primary" if self.primary == self.name else "secondary"
         return {"name": "db", "role": role}
 
-    def take(self, entry):
+    def take(self, entry, *, has_etcd_gone_back=False):
         before, self.catalogue = self.catalogue, self.catalogue.merged([entry])
-        self.lineups.keep_lost(self.name, before, self.catalogue)
+        self.lineups.keep_lost(self.name, before, self.catalogue, has_etcd_gone_back)
         self.group.outdated_list()  # the former list is still in effect
         self.group.start, self.group.mounts = keys.parsed(entry).start, mounts_of(entry)
 
@@ -138,6 +138,31 @@ def test_a_lost_change_by_an_older_release_makes_a_node_wait():
     primary.tell(missing)
     missing.take(overtaken(first, "app"))
     assert missing.waits
+
+
+def after_loss_and_older_writes(history):
+    """Return the outdated entry and both nodes, after an older release has written it."""
+    entry, *nodes = after(history)
+    entry = overtaken(entry, history[0])
+    for has_etcd_gone_back in (True, False, False):
+        entry = by_older_release(written(entry, history[0]))
+        for node in nodes:
+            node.take(entry, has_etcd_gone_back=has_etcd_gone_back)
+    return entry, *nodes
+
+
+def test_an_older_release_cannot_make_an_outdated_list_current():
+    for history in filter(would_miss_writes, HISTORIES):
+        _entry, primary, missing = after_loss_and_older_writes(history)
+        assert primary.waits and missing.waits, history
+
+
+def test_an_older_release_can_set_the_lost_list_again():
+    for history in HISTORIES:
+        entry, *nodes = after_loss_and_older_writes(history)
+        for node in nodes:
+            node.take(by_older_release(written(entry, history[-1])))
+            assert not node.waits, history
 
 
 def test_an_upgraded_node_takes_no_change_for_a_lost_one():
