@@ -180,7 +180,11 @@ class LocalReplica:
             self.on_seen(Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]}))
 
     def disown(self, spans: list[Span]) -> None:
-        """Condemn and list blocks that hold other data, which a resync may have passed on."""
+        """Condemn and list blocks that hold other data, and have each other replica resynced.
+
+        That includes a replica in sync: its digest of that data would release the blocks. Only a
+        resync replaces such a digest, and outlasts the loss of the connection.
+        """
         volume = self._volume
         for span in spans if volume.coverage.is_on else ():
             volume.coverage.on_repair(*span)  # a digest of that data would release them
@@ -188,9 +192,8 @@ class LocalReplica:
         self.list_damage(spans)
         volume.intents.mark_for_unlinked(spans)
         for peer in volume.others():
-            if not peer.is_established:
-                _mark_dirty(peer, spans)
-                _reconnect(peer, spans)
+            _mark_dirty(peer, spans)
+            peer.drop("a rollback has lost blocks that it may have: the handshake begins anew")
 
     def _save(self, spans: list[Span], then: Callable[[], None]) -> None:
         """Call `then` when the snapshots no longer read these blocks from the backing."""

@@ -339,8 +339,14 @@ class Checker:
                 continue
             self._left_out[self._resync_to(target)].add(block)
             span = slice(block, block + BLOCK_BYTES)
-            if target.data.image[span] != source.data.image[span]:
+            is_different = target.data.image[span] != source.data.image[span]
+            if is_different or self._may_be_unrestored(source, block):
                 self._spoiled[target.name].add(block)
+
+    def _may_be_unrestored(self, node: Node, block: int) -> bool:
+        """Whether a rollback may have lost a block. An equal copy of it is wrong too."""
+        is_condemned = bool(node.core.coverage.condemned.within(block, 1))
+        return is_condemned and self._has_seen_rollback(node)
 
     def _even_out_spared(self, source: Node, newcomer: Node, block: int) -> None:
         """Turn what a newcomer keeps in place of an unreadable block into flaws, if it is wrong."""

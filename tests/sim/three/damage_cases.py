@@ -119,7 +119,7 @@ def expect_listed(node: Node, *damaged: Node) -> None:
 
 
 @contextlib.contextmanager
-def with_digests() -> Iterator[Damaged]:
+def with_digests(snapshot_bytes: int = 0) -> Iterator[Damaged]:
     geometry = Geometry(size_bytes=2 * MIB)
     drawn = plan_of(2, ("three",))
     policy = replace(drawn.policies[0], lease_s=4.0, prefer="")
@@ -133,6 +133,7 @@ def with_digests() -> Iterator[Damaged]:
         opening=(),
         policies=(policy, policy),
         digests=(KEEPS, KEEPS),
+        snapshot_bytes=snapshot_bytes or drawn.snapshot_bytes,
     )
     with applied(geometry), seeds.small_pauses(plan):
         yield Damaged(Scenario(plan))
