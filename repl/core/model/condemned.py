@@ -4,12 +4,16 @@
 block, content that matches its digest, or an operator's repair. **A client's change stores its
 release when the snapshots have saved the block and the new data is durable, and is acknowledged
 only then.** So no crash lets known damage pass for data, or leaves an acknowledged write
-unreadable. docs/internals/verify.md has more.
+unreadable.
+
+**The overflow rule.** A full set gives up only blocks that keep their digests. Otherwise it joins
+the closest ranges, and so condemns the blocks between them. docs/internals/verify.md has more.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from repl.core.model.differences import (
@@ -17,12 +21,12 @@ from repl.core.model.differences import (
     Difference,
     Differences,
     Span,
+    bounded,
     overlapping,
     union,
 )
 
-#: The volume record holds so many ranges. They are never joined, which would condemn good blocks.
-#: So one more must still be within the limit of `union`.
+#: The volume record holds so many ranges. One more must still be within the limit of `union`.
 RANGES_MAX: Final = 999
 
 
@@ -37,31 +41,45 @@ class Condemned:
         self.maybe_stored = ranges
         #: Puts `recorded` into the volume record.
         self.on_changed: Callable[[], None] = lambda: None
+        #: Returns whether each block of a range (offset, length) has a valid digest.
+        self.has_digests: Callable[[int, int], bool] = lambda _offset, _length: False
 
     def within(self, offset: int, length: int) -> list[Span]:
         """Return the condemned parts of a range."""
         return spans_within(self.ranges, offset, length)
 
     def add(self, spans: list[Span]) -> None:
-        """Condemn these blocks, up to `RANGES_MAX` ranges. Only digests protect the others."""
+        """Condemn blocks that keep their digests, as far as there is room."""
         self._set(_with(self.ranges, spans), _with(self.recorded, spans))
+
+    def add_all(self, spans: list[Span]) -> None:
+        """Condemn all these blocks, and give up no other: any block may lose its digest now."""
+        if spans:
+            self._set_joined(_merged(self.ranges, _exact(spans)), self.recorded, -1)
+
+    def add_for_change(self, spans: list[Span]) -> None:
+        """Condemn all these blocks, because a change is about to remove their digests."""
+        added = _exact(spans)
+        self._set_fitted(_merged(self.ranges, added), _merged(self.recorded, added), spans)
 
     def release(self, offset: int, length: int, size_bytes: int) -> None:
         """Release the whole blocks of a range. The volume's last block may be short."""
-        blocks = whole_blocks(offset, length, size_bytes)
-        self._set(_without(self.ranges, *blocks), _without(self.recorded, *blocks))
+        start, end = whole_blocks(offset, length, size_bytes)
+        ranges = _without(self.ranges, start, end)
+        self._set_fitted(ranges, _without(self.recorded, start, end), [(start, end - start)])
 
     def release_for_change(self, offset: int, length: int, size_bytes: int) -> None:
         """Like `release`, but the blocks stay in `recorded` until `record_release`."""
-        self._set(_without(self.ranges, *whole_blocks(offset, length, size_bytes)), self.recorded)
+        start, end = whole_blocks(offset, length, size_bytes)
+        self._set_fitted(_without(self.ranges, start, end), self.recorded, [(start, end - start)])
 
     def add_released(self, spans: list[Span]) -> None:
         """Put blocks into `recorded`, because a change is about to remove their digests."""
-        self._set(self.ranges, _with(self.recorded, spans))
+        self._set_fitted(self.ranges, _merged(self.recorded, _exact(spans)), spans)
 
     def cancel_release(self, offset: int, length: int) -> None:
         """Condemn again what a change has released, because it may never reach the backing."""
-        self.add(spans_within(self.recorded, offset, length))
+        self.add_all(spans_within(self.recorded, offset, length))
 
     def is_releasing(self, offset: int, length: int) -> bool:
         """Return whether a range has a block that has left `ranges`, but not `recorded`."""
@@ -73,7 +91,7 @@ class Condemned:
             start, end = offset - offset % BLOCK_BYTES, offset + length
             end += -end % BLOCK_BYTES
             left = _without(self.recorded, start, end)
-            self._set(self.ranges, _with(left, self.within(start, end - start)))
+            self._set_fitted(self.ranges, _merged(left, self.ranges), [(start, end - start)])
 
     def holds_back(self, offset: int, length: int) -> bool:
         """Return whether a range has a block that has left `recorded`, and may still be stored."""
@@ -84,6 +102,27 @@ class Condemned:
     def on_stored(self) -> None:
         """Record that the stored record has exactly `recorded`."""
         self.maybe_stored = self.recorded
+
+    def _set_fitted(self, ranges: Differences, recorded: Differences, changing: list[Span]) -> None:
+        """Keep the overflow rule. The digests of the `changing` blocks protect nothing."""
+        excess = max(len(ranges), len(recorded)) - RANGES_MAX
+        if excess <= 0:
+            self._set(ranges, recorded)
+            return
+        protected = (
+            each
+            for each in sorted(recorded, key=lambda each: each.differing_bytes)
+            if self.has_digests(each.start, each.differing_bytes)
+            if not any(spans_within((each,), *span) for span in changing)
+        )
+        for spare in islice(protected, excess):
+            ranges = _without(ranges, spare.start, spare.end)
+            recorded = _without(recorded, spare.start, spare.end)
+        self._set_joined(ranges, recorded, changing[0][0])
+
+    def _set_joined(self, ranges: Differences, recorded: Differences, kept_at: int) -> None:
+        ranges = joined_to(ranges, RANGES_MAX, kept_at)
+        self._set(ranges, joined_to(_merged(recorded, ranges), RANGES_MAX, kept_at))
 
     def _set(self, ranges: Differences, recorded: Differences) -> None:
         if (ranges, recorded) != (self.ranges, self.recorded):
@@ -105,10 +144,31 @@ def _without(ranges: Differences, start: int, end: int) -> Differences:
         return ranges
     before = spans_within(ranges, 0, start)
     behind = spans_within(ranges, end, max(0, ranges[-1].end - end))
-    left = [Difference(at, at + size, size) for at, size in before + behind]
-    if len(left) > RANGES_MAX:
-        left.remove(min(left, key=lambda each: each.differing_bytes))
-    return tuple(left)
+    return _exact(before + behind)
+
+
+def _exact(spans: list[Span]) -> Differences:
+    return tuple([Difference(at, at + size, size) for at, size in spans])
+
+
+def _merged(one: Differences, other: Differences) -> Differences:
+    """Like `union`, but without a limit."""
+    merged: list[Difference] = []
+    for each in sorted([*one, *other]):
+        if merged and each.start <= merged[-1].end:
+            start, end = merged[-1].start, max(merged[-1].end, each.end)
+            merged[-1] = Difference(start, end, end - start)
+        else:
+            merged.append(each)
+    return tuple(merged)
+
+
+def joined_to(ranges: Differences, count_max: int, kept_at: int = -1) -> Differences:
+    """Return at most so many ranges. The narrowest gaps are closed, except the one at `kept_at`."""
+    if len(ranges) <= count_max:
+        return ranges
+    joined = bounded(list(ranges), kept_at, count_max)
+    return tuple([Difference(start, end, end - start) for start, end, _ in joined])
 
 
 def spans_within(ranges: Differences, offset: int, length: int) -> list[Span]:

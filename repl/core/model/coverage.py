@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.condemned import Condemned, spans_within, whole_blocks
+from repl.core.model.condemned import RANGES_MAX, Condemned, spans_within, whole_blocks
 from repl.core.model.differences import (
     BLOCK_BYTES,
     Difference,
@@ -129,6 +129,7 @@ class Coverage:
         self.uncovered = uncovered
         self.guards = Guards(uncovered, guarded)
         self.condemned = Condemned(condemned)
+        self.condemned.has_digests = lambda offset, length: not uncovered.any_in(offset, length)
         #: What the results list as damaged on this replica.
         self.listed: Differences = ()
         #: The same, without the blocks that have been replaced since.
@@ -202,13 +203,21 @@ class Coverage:
     def condemn_listed(self, spans: list[Span]) -> bool:
         """Condemn the `uncondemned_damage` of ranges that lose their digests. True if there is any.
 
-        A joined range has good blocks too. A lost block is condemned already, unless all replicas
-        agree on it.
+        That includes the good blocks of a joined range, which another replica's digests release.
         """
         before = self.condemned.ranges
         damaged = [part for span in spans for part in self.uncondemned_damage(*span)]
-        self.condemned.add([part for span in damaged for part in self._beyond_doubt(*span)])
+        self.condemned.add_all([part for span in damaged for part in self._unexcused(*span)])
         return self.condemned.ranges != before
+
+    def condemn_certain(self, spans: list[Span]) -> None:
+        """Condemn those of these listed blocks that are in no joined range."""
+        exact = [part for span in spans for part in self._exactly_listed(*span)]
+        self.condemned.add_for_change([part for span in exact for part in self._unexcused(*span)])
+
+    def _exactly_listed(self, offset: int, length: int) -> list[Span]:
+        exact = tuple(filter(is_exact, overlapping(self.damaged, offset, offset + length)))
+        return spans_within(exact, offset, length)
 
     def condemn_before_resize(self, block_shift: int) -> None:
         """Condemn the listed damage that may come to share its bit with an uncovered block."""
@@ -221,18 +230,22 @@ class Coverage:
 
     def condemn_voided(self, intact: Bitmap) -> None:
         """Condemn the listed damage that only a damaged page of the metadata has uncovered."""
-        listed = self._beyond_doubt(0, intact.size_bytes)
+        listed = self._unexcused(0, intact.size_bytes)
         were_covered = [part for span in listed for part in spans_in(intact, *span, False)]
         voided = [part for span in were_covered for part in spans_in(self.uncovered, *span, True)]
-        self.condemned.add(voided)
+        self.condemned.add_all(voided)
 
-    def _beyond_doubt(self, offset: int, length: int) -> list[Span]:
-        """Return the parts of listed damage that are neither in a joined range nor lost."""
+    def _unexcused(self, offset: int, length: int) -> list[Span]:
+        """Return the parts of listed damage, without those on which all replicas may agree.
+
+        Any other lost block is condemned already, unless the set has had no room for it.
+        """
         end = offset + length
-        exact = tuple(filter(is_exact, overlapping(self.damaged, offset, end)))
-        for lost in overlapping(self.lost, offset, end):
-            exact = revise(exact, lost.start, lost.end, [], 0)
-        return spans_within(exact, offset, length)
+        listed = overlapping(self.damaged, offset, end)
+        is_crowded = len(self.damaged) + len(self.condemned.recorded) >= RANGES_MAX
+        for lost in () if is_crowded else overlapping(self.lost, offset, end):
+            listed = revise(listed, lost.start, lost.end, [], 0)
+        return spans_within(listed, offset, length)
 
     def on_replaced(self, offset: int, length: int) -> None:
         """Record a durable heal or repair. The results tell of it only later."""
@@ -363,7 +376,7 @@ class Coverage:
         if not self.damaged:
             return condemned
         damaged = self.uncondemned_damage(offset, length)
-        spans = [part for span in damaged for part in self._beyond_doubt(*span)]
+        spans = [part for span in damaged for part in self._unexcused(*span)]
         return union(condemned, _as_ranges(spans))
 
     def cover_to_keep(self, extent: int) -> Cover:

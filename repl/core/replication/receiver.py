@@ -462,11 +462,11 @@ class Receiver:
         coverage = self._volume.coverage
         damaged = coverage.damage_beside(offset, length)
         if self._peer.phase is _TARGET:
-            coverage.condemned.add(damaged)
+            coverage.condemned.add_for_change(damaged)
         else:
-            coverage.condemn_listed(damaged)
+            coverage.condemn_certain(damaged)
         if coverage.damage_beside(offset, length) == damaged:
-            return False  # there is none, or the record has no room for it
+            return False  # there is none, or it is not certain
         self.hold()
         self._peer.drop("a write changes a part of a damaged block: the handshake begins anew")
         return True

@@ -145,6 +145,12 @@ class Digests:
         if self._coverage.is_on:
             self._coverage.condemned.add(spans)
 
+    def condemn_all(self, spans: list[Span]) -> None:
+        """Like `condemn`, for blocks that have no digest and get none."""
+        self._keep_for_loss()
+        if self._coverage.is_on:
+            self._coverage.condemned.add_all(spans)
+
     def _keep_for_loss(self) -> None:
         """Override `digests = false`. Only a replica with digests tells lost blocks from data."""
         self.configure(True)

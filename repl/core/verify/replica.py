@@ -188,7 +188,7 @@ class LocalReplica:
         volume = self._volume
         for span in spans if volume.coverage.is_on else ():
             volume.coverage.on_repair(*span)  # a digest of that data would release them
-        self.digests.condemn(spans)
+        self.digests.condemn_all(spans)
         self.list_damage(spans)
         volume.intents.mark_for_unlinked(spans)
         for peer in volume.others():
@@ -264,7 +264,7 @@ class LocalReplica:
                 then(DECLINED)
 
         if damaged and coverage.is_on:
-            coverage.condemned.add(damaged)
+            coverage.condemned.add_for_change(damaged)
             self._volume.commits.request(on_stored)
         else:
             self._prepare_write(request, is_valid, then, source)

@@ -1,13 +1,14 @@
 """The set of blocks that are known not to be the data."""
 
+import random
 from dataclasses import replace
 
 import pytest
 
 from repl.core.model import retirement
-from repl.core.model.condemned import RANGES_MAX, Condemned
+from repl.core.model.condemned import RANGES_MAX, Condemned, spans_within
 from repl.core.model.coverage import Coverage
-from repl.core.model.differences import BLOCK_BYTES, blocks_of
+from repl.core.model.differences import BLOCK_BYTES, blocks_of, revise
 from repl.core.model.record import Bitmaps, VolumeRecord
 
 SIZE_BYTES = 1 << 30
@@ -72,6 +73,75 @@ def test_a_full_set_releases_the_middle_of_a_range() -> None:
     condemned = condemn(*[(4 * each, 3) for each in range(RANGES_MAX)])
     condemned.release(BLOCK_BYTES, BLOCK_BYTES, SIZE_BYTES)
     assert 1 not in blocks_in(condemned) and len(condemned.ranges) == RANGES_MAX
+
+
+def test_a_release_keeps_every_other_block_of_a_full_set_without_digests() -> None:
+    condemned = condemn(*[(4 * each, 3) for each in range(RANGES_MAX)])
+    before = blocks_in(condemned)
+    condemned.release(BLOCK_BYTES, BLOCK_BYTES, SIZE_BYTES)
+    assert before - blocks_in(condemned) == {1}
+
+
+def test_a_full_set_gives_up_a_range_with_digests_before_it_condemns_a_good_block() -> None:
+    condemned = condemn(*[(4 * each, 3) for each in range(RANGES_MAX)])
+    condemned.has_digests = lambda offset, _length: offset <= 8 * BLOCK_BYTES
+    before = blocks_in(condemned)
+    condemned.release(BLOCK_BYTES, BLOCK_BYTES, SIZE_BYTES)
+    assert blocks_in(condemned) < before
+
+
+@pytest.mark.parametrize("has_digests", [False, True])
+@pytest.mark.parametrize(
+    "add", [Condemned.add_all, Condemned.add_for_change, Condemned.add_released]
+)
+def test_a_full_set_records_a_block_that_loses_its_digest(add, has_digests: bool) -> None:
+    condemned = condemn(*[(2 * each, 1) for each in range(RANGES_MAX)])
+    condemned.has_digests = lambda _offset, _length: has_digests
+    span = SIZE_BYTES // 2, BLOCK_BYTES
+    add(condemned, [span])
+    assert spans_within(condemned.recorded, *span) == [span]
+    assert len(condemned.recorded) == RANGES_MAX
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_order_of_changes_makes_a_full_set_forget_a_block_without_a_digest(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("repl.core.model.condemned.RANGES_MAX", 4)
+    choice = random.Random(seed)
+    condemned = Condemned(())
+    wrong: set[int] = set()
+    for _ in range(200):
+        span = choice.randrange(60) * BLOCK_BYTES, choice.randint(1, 3) * BLOCK_BYTES
+        if choice.random() < 0.5:
+            choice.choice([condemned.add_all, condemned.add_for_change])([span])
+            wrong |= blocks_of([span])
+        else:
+            condemned.release_for_change(*span, SIZE_BYTES)
+            condemned.record_release(*span)
+            wrong -= blocks_of([span])
+            assert not spans_within(condemned.recorded, *span)
+        assert wrong <= blocks_of(condemned.within(0, SIZE_BYTES))
+        assert condemned.recorded == condemned.ranges and len(condemned.ranges) <= 4
+
+
+def with_much_listed_damage(*, is_lost: bool) -> tuple[Coverage, set[int]]:
+    """Return a covered replica whose list has joined ranges, and its damaged blocks."""
+    maps = Bitmaps.empty(SIZE_BYTES, ())
+    coverage = Coverage(maps.uncovered, maps.tabled, 7)
+    spans = [(2 * each * BLOCK_BYTES, BLOCK_BYTES) for each in range(RANGES_MAX + 100)]
+    coverage.damaged = revise((), 0, SIZE_BYTES, spans, 0)
+    if is_lost:
+        coverage.lost = coverage.damaged
+        coverage.condemned.add(spans)
+    return coverage, blocks_of(spans)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_all_of_a_long_list_is_condemned_before_its_digests_go(is_lost: bool) -> None:
+    coverage, damaged = with_much_listed_damage(is_lost=is_lost)
+    coverage.condemn_listed([(0, SIZE_BYTES)])
+    assert damaged <= blocks_of(coverage.condemned.within(0, SIZE_BYTES))
 
 
 def test_a_replica_keeps_its_condemned_blocks_as_a_new_volume() -> None:

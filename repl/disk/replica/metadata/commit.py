@@ -18,6 +18,8 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Protocol
 
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.condemned import joined_to
+from repl.core.model.guards import ranges_of
 from repl.core.model.outbox import Commit, MapName
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.disk.replica import errors
@@ -453,8 +455,8 @@ def _choose(file: MetadataFile, name: str, path: str) -> Choice:
 def _encode_record(superblock: Superblock) -> bytes:
     """Encode the record. If it is too long, drop the permit texts of older generations.
 
-    Those texts are only informational. If it is still too long, drop most condemned ranges, which
-    digests protect too. Raises ReplError if the record does not fit even then.
+    Those texts are only informational. If it is still too long, join the closest condemned
+    ranges. Raises ReplError if the record does not fit even then.
     """
     try:
         return encode_superblock(superblock)
@@ -464,7 +466,8 @@ def _encode_record(superblock: Superblock) -> bytes:
     body = replace(superblock.body, facts=replace(record, lineage=short))
     with contextlib.suppress(FormatError):
         return encode_superblock(replace(superblock, body=body))
-    condemned = record.condemned[: 2 * _CONDEMNED_RANGES_KEPT]
+    joined = joined_to(ranges_of(record.condemned), _CONDEMNED_RANGES_KEPT)
+    condemned = tuple([at for each in joined for at in each[:2]])
     body = replace(body, facts=body.facts.with_condemned(condemned))
     try:
         return encode_superblock(replace(superblock, body=body))

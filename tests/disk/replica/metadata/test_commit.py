@@ -8,6 +8,8 @@ from dataclasses import replace
 import pytest
 
 from repl.core.model.condemned import RANGES_MAX
+from repl.core.model.differences import overlapping
+from repl.core.model.guards import ranges_of
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import Bitmaps, PeerRecord
@@ -366,7 +368,9 @@ def test_many_condemned_ranges_make_room_for_a_long_history() -> None:
     condemned = tuple((1 << 45) + 4096 * each for each in range(2 * RANGES_MAX))
     carry(metadata, Commit(1, replace(OPEN, lineage=lineage, condemned=condemned)))
     loaded = Metadata.load(disk, NAME).record
-    assert (len(loaded.lineage), loaded.condemned) == (250, condemned[:256])
+    assert len(loaded.lineage) == 250
+    kept = ranges_of(loaded.condemned)
+    assert all(overlapping(kept, at, at + 1) for at in condemned[::2])
 
 
 def test_a_history_too_long_altogether_is_refused_and_changes_nothing() -> None:

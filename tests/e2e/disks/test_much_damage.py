@@ -1,0 +1,99 @@
+"""Known damage does not pass for data when it has more ranges than a node can record."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+
+from repl.core.model.differences import RANGES_MAX
+from tests.e2e.disks.test_damage_in_images import go_back_to_the_image
+from tests.e2e.disks.test_listed_damage import NEW, remove_digest_file, restart_alpha_alone_after
+from tests.e2e.disks.test_lost_blocks import BLOCK, WITH_DIGESTS
+from tests.e2e.snapshots import steps
+from tests.e2e.verify.test_damage import DATA, block_at, block_of, read, start_covered, write
+from tests.e2e.verify.test_verify import REPAIR, verify
+from tests.support import libnbd
+from tests.support.daemon import Node, wait_for
+from tests.support.pair import Pair
+
+pytestmark = pytest.mark.slow
+
+DAMAGED = [2 * BLOCK * each for each in range(1, RANGES_MAX + 101)]
+
+
+def list_much_damage(pair: Pair, node: Node) -> None:
+    start_covered(pair)
+    with node.backing().open("r+b") as file:
+        for offset in DAMAGED:
+            file.seek(offset)
+            file.write(b"rot")
+    verify(pair.alpha, exit_status=10)
+
+
+def wrong_blocks_of(node: Node) -> list[int]:
+    """Return the damaged blocks that a client can read, with other data than was written."""
+    wrong = []
+    with steps.connected(node) as handle:
+        for offset in DAMAGED:
+            with contextlib.suppress(libnbd.load().Error):
+                if bytes(handle.pread(BLOCK, offset)) != block_at(offset):
+                    wrong.append(offset)
+    return wrong
+
+
+def lose_the_digests_of_much_damage(pair: Pair) -> None:
+    list_much_damage(pair, pair.alpha)
+    restart_alpha_alone_after(pair, remove_digest_file)
+
+
+def test_all_listed_damage_outlives_the_digest_file() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        lose_the_digests_of_much_damage(pair)
+        assert not wrong_blocks_of(pair.alpha)
+
+
+def test_a_heal_releases_the_good_blocks_between_the_damaged_ones() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        lose_the_digests_of_much_damage(pair)
+        pair.beta.start()
+        pair.wait_in_sync()
+        verify(pair.alpha, "--heal")
+        pair.beta.stop()
+        assert bytes(read(pair.alpha, 0, len(DATA))) == DATA
+
+
+def overwrite_much_damage_and_go_back(pair: Pair) -> None:
+    list_much_damage(pair, pair.beta)
+    pair.beta.stop()
+    write(pair.alpha, 0, NEW * (WITH_DIGESTS.size_bytes // BLOCK))
+    pair.alpha.ctl_ok("resync", "r0", "limit", "2M")
+    pair.beta.start()
+    wait_for(lambda: block_of(pair.beta, DAMAGED[-1]) == NEW, what="the resync has copied all")
+    go_back_to_the_image(pair)
+
+
+def test_an_image_serves_no_newer_block_in_place_of_its_damage() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        overwrite_much_damage_and_go_back(pair)
+        assert not wrong_blocks_of(pair.beta)
+
+
+def test_a_repair_without_the_peer_releases_the_good_blocks_of_an_image() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        overwrite_much_damage_and_go_back(pair)
+        verify(pair.beta, "--alone", *REPAIR, "beta")
+        served = bytes(read(pair.beta, 0, len(DATA)))
+        assert all(served[at + BLOCK :][:BLOCK] == block_at(at + BLOCK) for at in DAMAGED)
+
+
+def test_an_image_serves_no_damage_that_a_full_resync_has_not_reached() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        list_much_damage(pair, pair.beta)
+        pair.beta.stop()
+        pair.alpha.ctl_ok("demote", "r0")
+        pair.alpha.promote("r0", "--lose-data", "r0")
+        pair.alpha.ctl_ok("resync", "r0", "pause")
+        pair.beta.start()
+        go_back_to_the_image(pair)
+        assert not wrong_blocks_of(pair.beta)
