@@ -58,7 +58,7 @@ class Condemned:
             self._set_joined(_merged(self.ranges, _exact(spans)), self.recorded, -1)
 
     def add_for_change(self, spans: list[Span]) -> None:
-        """Condemn all these blocks, because a change is about to remove their digests."""
+        """Condemn all these blocks, which lack their digests or lose them in a change."""
         added = _exact(spans)
         self._set_fitted(_merged(self.ranges, added), _merged(self.recorded, added), spans)
 

@@ -200,6 +200,13 @@ class Coverage:
         before = self.uncondemned_damage(start, first - start)
         return before + self.uncondemned_damage(last, end - last)
 
+    def condemn(self, spans: list[Span]) -> None:
+        """Condemn these blocks. A full set leaves out only those that have a digest."""
+        self.condemned.add(spans)
+        left_out = [span for span in spans if self.condemned.within(*span) != [span]]
+        if bare := [part for span in left_out for part in spans_in(self.uncovered, *span, True)]:
+            self.condemned.add_for_change(bare)
+
     def condemn_listed(self, spans: list[Span]) -> bool:
         """Condemn the `uncondemned_damage` of ranges that lose their digests. True if there is any.
 

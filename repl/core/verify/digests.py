@@ -143,7 +143,7 @@ class Digests:
         if spans:
             self._keep_for_loss()
         if self._coverage.is_on:
-            self._coverage.condemned.add(spans)
+            self._coverage.condemn(spans)
 
     def condemn_all(self, spans: list[Span]) -> None:
         """Like `condemn`, for blocks that have no digest and get none."""

@@ -464,7 +464,8 @@ class Verification(Feature):
         elif not (checks or (not run.alone_id and any(self._links.checks))):
             # An earlier sweep's repairs must be durable first.
             known = self.results.ranges
-            only = known if run.source_id else None
+            # The overflow rule condemns blocks that no check has listed.
+            only = union(known, self.state.damaged) if run.source_id else None
             self._sweep = Sweep(checks, run, self.count_client_requests, self, only)
             self.is_active = True
             self._sweep.start(has_known_ranges=bool(known))

@@ -125,6 +125,16 @@ def test_no_order_of_changes_makes_a_full_set_forget_a_block_without_a_digest(
         assert condemned.recorded == condemned.ranges and len(condemned.ranges) <= 4
 
 
+def test_a_full_set_takes_a_lost_block_that_has_no_digest() -> None:
+    maps = Bitmaps.empty(SIZE_BYTES, ())
+    coverage = Coverage(maps.uncovered, maps.tabled, 7)
+    coverage.condemn([(2 * each * BLOCK_BYTES, BLOCK_BYTES) for each in range(RANGES_MAX)])
+    span = SIZE_BYTES // 2, BLOCK_BYTES
+    coverage.uncover(*span)
+    coverage.condemn([span])
+    assert coverage.condemned.within(*span) == [span]
+
+
 def with_much_listed_damage(*, is_lost: bool) -> tuple[Coverage, set[int]]:
     """Return a covered replica whose list has joined ranges, and its damaged blocks."""
     maps = Bitmaps.empty(SIZE_BYTES, ())
