@@ -31,7 +31,9 @@ async def unfinished(world):
         for disk in each.drained_disks
     ]
     waits += [
-        orders.ClusterMove(name=each.name, cancel=True, wait_s=0, only_wait=True)
+        orders.ClusterMove(
+            name=each.name, id=f"{each.id:016x}", cancel=True, wait_s=0, only_wait=True
+        )
         for each in catalogue.live
     ]
     for command in waits:
