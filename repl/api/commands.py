@@ -793,6 +793,7 @@ class VerifyStart(VerifyRun, verb="verify-start", result="verify reason", timeou
     resume: Flag = False
     older_than_s: Annotated[int, "whole seconds since the last verify, 0 for any"] = 0
     heal: Annotated[bool, "true to overwrite the blocks that fail their stored checksums"] = False
+    without_digests: Annotated[bool, "true to allow a self-check without stored checksums"] = False
 
 
 class VerifyRepair(

@@ -140,6 +140,8 @@ class Replica:
         self._alone_s = time.monotonic()
         #: The id of the backup that was restored onto it.
         self._restored = ""
+        #: The last run of a verify, as the status has it.
+        self._self_check = None
         self._open(open_replica)
 
     def __repr__(self):
@@ -441,9 +443,17 @@ class Replica:
             # `ImageReplica` builds seeds. Elsewhere, a clone is copied.
             raise Refused("It gives no seed.", code="SNAPSHOT_FAILED")
         if isinstance(command, commands.VerifyShow):
-            return {"verify": None}
+            return {"verify": {"ranges": [], "run": self._self_check}}
         if isinstance(command, commands.VerifyStart):
-            raise Refused("It keeps no digests.", code="NO_DIGESTS")
+            self._self_check = {
+                "id": f"{random_id():016x}",
+                "kind": "verify",
+                "state": "finished",
+                "alone_on": self.node.name,
+                "start_bytes": 0,
+                "end_bytes": self.last_volume()["size_bytes"],
+            }
+            return {}
         assert isinstance(command, commands.Promote), command
         if not self.is_primary and (command.peer_dead or command.lose_data):
             self._force(command)

@@ -39,6 +39,8 @@ class VerifyOrder:
     heals: bool = False
     #: Check this replica against its stored digests, without the peer.
     is_alone: bool = False
+    #: Without digests, a self-check still finds unreadable blocks and damaged snapshots.
+    needs_digests: bool = True
     #: Only decide whether the order would be accepted.
     is_trial: bool = False
     by: str = ""

@@ -50,7 +50,7 @@ def _refusal_alone(volume: VolumeState, pair: Pair | None, order: VerifyOrder) -
         return refused("NO_SUCH_PEER", cause)
     if volume.failed:
         return refused("DISK_FAILED", volume.reason("failed-see-status", reason=volume.failed))
-    if not volume.coverage.is_on:
+    if order.needs_digests and not volume.coverage.is_on:
         return refused("NO_DIGESTS", volume.reason("no-digests"))
     if volume.record.inconsistent or volume.record.fresh:
         return refused("NO_DIGESTS", volume.reason("nothing-to-check"))

@@ -687,7 +687,7 @@ class Verification(Feature):
         run = self.results.running
         order = VerifyOrder()
         if run is not None and run.alone_id == self._volume.record.node_id:
-            order = VerifyOrder(is_alone=True)
+            order = VerifyOrder(is_alone=True, needs_digests=False)
         elif run is not None and self._volume.third is not None:
             order = VerifyOrder(source=report.node_names(self._volume).get(run.source_id, ""))
         refusal = orders.refusal(self._volume, self._pair, order)

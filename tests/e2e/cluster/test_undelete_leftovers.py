@@ -301,3 +301,35 @@ def test_a_primary_of_release_0_5_verifies_its_replica_for_the_second(small_node
     ctl(beta, "undelete", "db", "--from=alpha")
     wait_healthy(beta, "db")
     assert alpha.volume("db")["verify"]["run"]["state"] == "finished"
+
+
+def test_without_digests_the_only_good_copy_of_a_snapshot_is_not_erased(small_nodes):  # noqa: F811
+    alpha, beta = small_nodes
+    create(alpha, "db", "digests=false", size="56MiB")
+    fill(alpha, "db", 56 * MIB)
+    transfer(alpha, "db", SAVED)
+    damage_a_snapshot_on_alpha(small_nodes)
+    delete(alpha)
+    ctl(alpha, "undelete", "db", "--from=alpha")
+    wait_for(lambda: has_found_damage(alpha))
+    assert not run_short_of_space(beta)
+
+
+def test_without_digests_the_second_replica_takes_the_space_of_the_other_copy(small_nodes):  # noqa: F811
+    alpha, _beta = small_nodes
+    create(alpha, "db", "digests=false", size="56MiB")
+    fill(alpha, "db", 56 * MIB)
+    ctl(alpha, "snapshot", "create", "db", "then")
+    delete(alpha)
+    ctl(alpha, "undelete", "db", "--from=alpha")
+    wait_healthy(alpha, "db")
+
+
+def test_a_verify_from_before_the_deletion_does_not_hold_up_the_second_replica(small_nodes):  # noqa: F811
+    alpha, _beta = small_nodes
+    create(alpha, size="56MiB")
+    fill(alpha, "db", 56 * MIB)
+    ctl(alpha, "verify", "db", "--rate=1M", "--background")
+    delete(alpha)
+    ctl(alpha, "undelete", "db", "--from=alpha")
+    wait_healthy(alpha, "db")

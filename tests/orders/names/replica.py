@@ -137,7 +137,6 @@ class NamedReplica(Replica):
             commands.SnapshotList: self._list_snapshots,
             commands.SnapshotCreate: self._create_snapshot,
             commands.SnapshotDelete: self._delete_snapshot,
-            commands.VerifyShow: lambda _command: {"verify": {"ranges": []}},
             commands.RestoreBegin: self._begin_restore,
             commands.RestoreWrite: self._require_restore,
             commands.RestoreFinish: self._finish_restore,

@@ -182,7 +182,7 @@ class Participant:
             held=lambda: map(self._reconciler.replica_of, self._reconciler.held.values()),
             confirm=self.inquiry.confirms,
             prove=self._prove,
-            verify=SelfChecks(self.inquiry).has_ended,
+            verify=SelfChecks(self.inquiry).why_unverified,
             emit=self._volumes.emit,
             on_change=self._on_wastebasket_change,
             sharing=self._volumes.usage.sharing,

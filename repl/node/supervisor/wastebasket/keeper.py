@@ -64,8 +64,8 @@ class Surroundings:
     confirm: Callable[[Catalogue], Awaitable[bool]]
     #: Asks a volume's primary. Returns the proof, or why there is none.
     prove: Callable[[VolumeEntry], Awaitable[HealthProof | Trouble]]
-    #: Has a volume's primary verify its replica. Returns whether that has ended.
-    verify: Callable[[VolumeEntry], Awaitable[bool]]
+    #: Has a volume's primary verify its replica. Returns "" once that has ended, or else why not.
+    verify: Callable[[VolumeEntry], Awaitable[str]]
     #: Takes a volume's name, and an event's code, text and fields.
     emit: Callable[..., None]
     on_change: Callable[[], None]
@@ -422,10 +422,11 @@ class Wastebasket:
             proofs = {each.id: await self._node.prove(each) for each in volumes}
             evidence = Evidence(self._name, catalogue, is_current, proofs, verified)
             verdict = decision.decide(item, evidence, needs_place=needs_place)
-            volume = verdict.to_verify if isinstance(verdict, Stay) else None
-            if volume is None or not await self._node.verify(volume):
+            if not isinstance(verdict, Stay) or verdict.to_verify is None:
                 return verdict
-            verified.add(volume.id)
+            if why := await self._node.verify(verdict.to_verify):
+                return replace(verdict, why=f"{verdict.why}, and {why}")
+            verified.add(verdict.to_verify.id)
 
     async def _warrant_for(
         self, item: Item, is_current: bool, *, needs_place: bool

@@ -30,7 +30,10 @@ STORE_STEP_S: Final = 0.01
 @handles(VerifyStart)
 async def start(call: Call, command: VerifyStart) -> JsonObject:
     order = VerifyOrder(
-        older_than_s=command.older_than_s, resumes=command.resume, heals=command.heal
+        older_than_s=command.older_than_s,
+        resumes=command.resume,
+        heals=command.heal,
+        needs_digests=not command.without_digests,
     )
     return await _begin(call, command, order)
 
