@@ -493,6 +493,10 @@ class DetachSnapshots(
     node: Annotated[str, "the node with the devices, or empty for this one"] = ""
 
 
+#: How long the result of a long action waits for the caller's next request.
+RESULT_KEPT_S: Final = 10.0
+
+
 class SnapshotRollback(
     Command,
     verb="snapshot-rollback",
@@ -502,6 +506,7 @@ class SnapshotRollback(
 ):
     """Roll back to a snapshot. While `done` is false, the caller repeats the request.
 
+    A request that comes more than 10 s after the rollback's end begins another rollback.
     A dry run fails with `ROLLBACK_CLIENTS` only if it has found no other obstacle.
     """
 

@@ -28,6 +28,11 @@ def forced_wait_s(parts: Parts) -> float:
     return 0.0 if parts.failover is None else parts.failover.forced_wait_s
 
 
+def write_number(parts: Parts) -> int:
+    """Return a number that grows with each write on the primary."""
+    return parts.writes.number
+
+
 def handshakes_decided(parts: Parts) -> int:
     return parts.state.contact.handshakes_decided
 

@@ -139,8 +139,8 @@ class ServedVolume:
         self._releases = ReleaseSchedule()
         self._timeouts = LiveTimeouts(loop, settings, self._set_timeouts)
         self._client_sizes = ClientSizes(self._connections)
-        #: The long actions of this core, for `Call.follow`.
-        self.jobs: dict[Hashable, asyncio.Task[Verdict]] = {}
+        #: The long actions of this core, for `Call.follow`. Each ends with a write number.
+        self.jobs: dict[Hashable, asyncio.Task[tuple[Verdict, int]]] = {}
         #: Counts demote commands. A waiting promotion is abandoned when this changes.
         self.demotions = 0
         self._tally = ClientTally(lambda text, fields: self.emit("CLIENTS_CHANGED", text, **fields))

@@ -2,15 +2,18 @@
 
 import contextlib
 import json
+import signal
 import threading
+import time
 
 import pytest
 
-from repl.api.commands import SnapshotRollback
+from repl.api.commands import RESULT_KEPT_S, SnapshotRollback
 from repl.messages.errors import ReplError
+from repl.node.worker.commands.call import FOLLOW_S
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, assert_on_both, create, read, write
-from tests.support.daemon import MIB, VolumeSpec
+from tests.support.daemon import CAPTURED, MIB, VolumeSpec, finish, start, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
 
@@ -51,8 +54,8 @@ def test_a_rollback_to_a_damaged_snapshot_changes_nothing(served):
 
 
 @pytest.fixture
-def interrupted():
-    """A pair whose primary, alpha, was killed in the middle of a rollback; and the target."""
+def slow():
+    """A pair, beta's disk that makes a rollback slow, the snapshot `good`, and the present data."""
     with Pair.make((VolumeSpec("r0", SIZE_BYTES),)) as pair, contextlib.ExitStack() as stack:
         alpha, beta = pair.nodes
         disk = stack.enter_context(FailingDisk.make(beta.folder / "disk"))
@@ -64,18 +67,63 @@ def interrupted():
         create(alpha, "good")
         bad = write(alpha, (0, SIZE_BYTES))
         disk.slow_down("write", 0.1)
+        yield pair, disk, good, bad
 
-        def roll_back():
-            with contextlib.suppress(ReplError):
-                steps.roll_back(alpha, "good")
 
-        (asking := threading.Thread(target=roll_back)).start()
-        alpha.wait_volume(lambda _: alpha.backing().read_bytes() != bad, "has begun")
-        alpha.kill()
-        asking.join()
-        assert alpha.backing().read_bytes() not in (good, bad)
-        disk.heal()
-        yield pair, good
+@pytest.fixture
+def interrupted(slow):
+    """A pair whose primary, alpha, was killed in the middle of a rollback; and the target."""
+    pair, disk, good, bad = slow
+    alpha = pair.alpha
+
+    def roll_back():
+        with contextlib.suppress(ReplError):
+            steps.roll_back(alpha, "good")
+
+    (asking := threading.Thread(target=roll_back)).start()
+    alpha.wait_volume(lambda _: alpha.backing().read_bytes() != bad, "has begun")
+    alpha.kill()
+    asking.join()
+    assert alpha.backing().read_bytes() not in (good, bad)
+    disk.heal()
+    return pair, good
+
+
+def write_after_the_rollback(node, disk):
+    disk.heal()
+    wait_for(lambda: node.events("ROLLBACK_FINISHED") and node.volume()["serving"])
+    return write(node, (0, 4096))
+
+
+@pytest.mark.slow
+def test_the_end_of_an_unattended_rollback_does_not_pass_for_a_later_one(slow):
+    pair, disk, good, _bad = slow
+    disk.slow_down("write", 0.3)
+    assert not steps.run(pair.alpha, SnapshotRollback(name="good"))["done"]
+    write_after_the_rollback(pair.alpha, disk)
+    assert steps.code_of(pair.alpha, SnapshotRollback(name="good")) == "SNAPSHOT_FAILED"
+    steps.roll_back(pair.alpha, "good")
+    assert read(pair.alpha, "r0") == good
+
+
+@pytest.mark.slow
+def test_a_suspended_command_does_not_roll_back_a_second_time(slow):
+    pair, disk, _good, _bad = slow
+    alpha = pair.alpha
+    disk.slow_down("write", 0.3)
+    replctl = [alpha.python, "-m", "repl.cli.main", "--socket", str(alpha.control)]
+    words = ["snapshot", "rollback", "r0", "good", "--confirm=r0"]
+    command = start([*replctl, *words], cwd=alpha.root, **CAPTURED)
+    wait_for(lambda: alpha.events("ROLLBACK_STARTED"))
+    command.send_signal(signal.SIGSTOP)
+    try:
+        time.sleep(1.5 * FOLLOW_S)  # its last request returns before the rollback ends
+        later = write_after_the_rollback(alpha, disk)
+        time.sleep(RESULT_KEPT_S + 1)
+    finally:
+        command.send_signal(signal.SIGCONT)
+    finish(command, 60)
+    assert read(alpha, "r0") == later
 
 
 @pytest.mark.slow

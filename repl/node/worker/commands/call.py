@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable, Hashable
 from functools import cached_property, partial
 from typing import Final, TypeVar
 
-from repl.api.commands import JsonObject
+from repl.api.commands import RESULT_KEPT_S, JsonObject
+from repl.core import queries
 from repl.core.actions import VolumeAction
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
@@ -23,9 +24,8 @@ TRANSIENT_STEP_S: Final = 0.1
 TRANSIENT_CODES: Final = frozenset(
     {"PROMOTE_HANDSHAKE", "PROMOTE_SETTLING", "PROMOTE_UNRECORDED", "VOLUME_BUSY"}
 )
-#: How long one request waits for a long action, and how long its verdict waits for the next.
+#: How long one request waits for a long action.
 FOLLOW_S: Final = 1.0
-KEPT_S: Final = 10.0
 
 T = TypeVar("T")
 
@@ -54,10 +54,15 @@ class Call:
         self.data_path.command(action, partial(resolve, answered))
         return await answered
 
-    async def follow(self, key: Hashable, action: VolumeAction) -> Verdict | None:
+    async def follow(
+        self, key: Hashable, action: VolumeAction, if_overwritten: Verdict | None = None
+    ) -> Verdict | None:
         """Return the verdict of a long action, or None after `FOLLOW_S` while it runs.
 
         The action goes on if the caller leaves. A later call with an equal key waits for it again.
+
+        if_overwritten: it replaces a success that has waited for this call while the volume was
+        written. That call may be a new request, for which the success is no longer true.
         """
         jobs, loop = self.served.jobs, asyncio.get_running_loop()
 
@@ -65,15 +70,25 @@ class Call:
             if jobs.get(key) is job:
                 del jobs[key]
 
+        def write_number() -> int:
+            return 0 if if_overwritten is None else self.volume.query(queries.write_number)
+
+        async def carry_out() -> tuple[Verdict, int]:
+            verdict = await retry(lambda: self.ask(action))
+            return verdict, write_number()
+
         if key not in jobs:
-            jobs[key] = loop.create_task(retry(lambda: self.ask(action)))
-            jobs[key].add_done_callback(lambda _: loop.call_later(KEPT_S, forget))
+            jobs[key] = loop.create_task(carry_out())
+            jobs[key].add_done_callback(lambda _: loop.call_later(RESULT_KEPT_S, forget))
         job = jobs[key]
+        has_waited = job.done()
         await asyncio.wait([job], timeout=FOLLOW_S)
         if not job.done():
             return None
         forget()
-        return job.result()
+        verdict, number = job.result()
+        is_outdated = verdict.ok and has_waited and number != write_number()
+        return if_overwritten if is_outdated else verdict
 
 
 handles: Final = Handlers[Call]()

@@ -208,7 +208,8 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
         return result
     if action not in served.jobs:
         require_no_clients(call, what)
-    verdict = await call.follow(action, action)
+    outdated = refused("SNAPSHOT_FAILED", reason("written-since-rollback"))
+    verdict = await call.follow(action, action, if_overwritten=outdated)
     if verdict is None:
         return {
             "done": False,
