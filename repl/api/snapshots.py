@@ -9,8 +9,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.api.client import Client
-from repl.api.commands import JsonObject
+from repl.api.commands import BackupAskPrimary, JsonObject, SnapshotList
+from repl.api.status import is_in_sync, read_volume
 from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.steps import Step
 
 _TICKET: Final = re.compile(r"snapshot (?P<id>[0-9a-f]{16}) (?P<name>\S+)")
 
@@ -67,6 +69,36 @@ def find_snapshot(listing: JsonObject, volume: str, name: str | None) -> JsonObj
         f"replctl snapshot list {volume}",
         code="NO_SUCH_SNAPSHOT",
     )
+
+
+def find_to_read(client: Client, volume: str, name: str) -> JsonObject:
+    """Like `find_snapshot`, but refuse one whose name has passed on without this node knowing."""
+    found = find_snapshot(client.run(SnapshotList(), volume), volume, name)
+    if (listing := _listing_if_ahead(client, volume)) is not None:
+        require_not_replaced(volume, found, listing)
+    return found
+
+
+def _listing_if_ahead(client: Client, volume: str) -> JsonObject | None:
+    """Return the primary's listing if this node may have missed a change, and can ask for it."""
+    with contextlib.suppress(ReplError):  # the primary may be lost, and the snapshot needed
+        status = read_volume(client.volume(volume))
+        if status["role"] != "primary" and not is_in_sync(status) and "cluster" in client.status():
+            return dict(client.run(BackupAskPrimary(request=SnapshotList.verb), volume)["reply"])
+    return None
+
+
+def require_not_replaced(volume: str, entry: Mapping[str, Any], of_primary: JsonObject) -> None:
+    """Raise Refused if the primary's listing has another snapshot under an entry's name."""
+    name = entry["name"]
+    if any(each["name"] == name and each["id"] != entry["id"] for each in of_primary["snapshots"]):
+        primary = of_primary["node"]
+        raise Refused(
+            f"Cannot read {volume}@{name} here.",
+            f"on the primary, {primary}, another snapshot has that name now",
+            Step(f"run the command on {primary}", node=primary),
+            code="SNAPSHOT_NOT_HELD",
+        )
 
 
 def doubt_of(client: Client, volume: str, taken: JsonObject) -> str:

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from repl.api.client import Client
-from repl.api.commands import ServicesStop, SnapshotList
+from repl.api.commands import ServicesStop
 from repl.api.paths import absolute
 from repl.api.services import act_on_services
-from repl.api.snapshots import find_snapshot
+from repl.api.snapshots import find_to_read
 from repl.api.status import read_volume
 from repl.attach.attachments import Attachment, Attachments, not_primary
 from repl.attach.daemon_volumes import DaemonVolumes
@@ -117,7 +117,7 @@ def attach_snapshot(
         entry = require_local_copy(client, volume, snapshot)
         address = DaemonVolumes(client).address(volume)
     else:
-        entry = find_snapshot(client.run(SnapshotList(), volume), volume, snapshot)
+        entry = find_to_read(client, volume, snapshot)
         address = "the cluster"
     options = {"snapshot_id": entry["id"], "is_local": is_local, "no_partitions": no_partitions}
     here = attachments(client, options=options)

@@ -14,9 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from repl.api.client import Client
-from repl.api.commands import SnapshotList
 from repl.api.images import FORMATS
-from repl.api.snapshots import SnapshotTicket, find_snapshot
+from repl.api.snapshots import SnapshotTicket, find_to_read
 from repl.attach.client.connect import NoConnection, connected
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.links import ADMISSION_S, linked
@@ -94,7 +93,7 @@ class Export:
                 name = temporary.new_name(self.client, self.volume, "export")
                 stack.callback(temporary.delete, self.client, self.volume, name)
                 temporary.take(self.client, self.volume, name, self.observer)
-            yield find_snapshot(self.client.run(SnapshotList(), self.volume), self.volume, name)
+            yield find_to_read(self.client, self.volume, name)
 
     def _convert(self, snapshot: dict[str, Any], target: Path) -> None:
         size_bytes = snapshot["size_bytes"]

@@ -20,7 +20,7 @@ from repl.api.commands import (
     SnapshotRollback,
 )
 from repl.api.images import looks_temporary
-from repl.api.snapshots import doubt_of, export_description, find_snapshot
+from repl.api.snapshots import doubt_of, export_description, find_snapshot, find_to_read
 from repl.cli import parameters, previews
 from repl.cli.output import Session, format_time, pass_session, write_words
 from repl.health.features.snapshots import describe_rollback, describe_space
@@ -236,7 +236,7 @@ def _connect(session: Session, volume: str, name: str) -> ExportImage:
     from repl.attach.daemon_volumes import DaemonVolumes
 
     session.client.volume_here(volume)
-    found = _find(session, volume, name)
+    found = find_to_read(session.client, volume, name)
     address = DaemonVolumes(session.client).address(volume)
     descriptions = [export_description(found["id"])]
     if session.client.status()["node"] in found.get("suspect_on", ()):

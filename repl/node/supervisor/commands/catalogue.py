@@ -13,7 +13,7 @@ from typing import Final, cast
 from repl.api import cluster_commands as commands
 from repl.api.commands import Grow, JsonObject, SnapshotList
 from repl.api.schema import ClusterStatus, SnapshotEntry
-from repl.api.snapshots import is_only_suspect, suspect_refusal
+from repl.api.snapshots import is_only_suspect, require_not_replaced, suspect_refusal
 from repl.attach.mount.filesystems import MAKERS
 from repl.cluster.catalogue.model import groups, keys, owners
 from repl.cluster.catalogue.model.entries import Creation, Deletion, NodeState, VolumeEntry
@@ -268,9 +268,21 @@ async def _snapshot(
         if each["name"] == name and is_only_suspect(each):
             raise suspect_refusal(what, volume, name, each["nodes"][0])
         if each["name"] == name:
+            await _require_current(participant, volume, each)
             return each
     why, advice = f"{volume} has no snapshot {name}", f"replctl snapshot list {volume}"
     raise NoSuchThing(what, why, advice, code="NO_SUCH_SNAPSHOT")
+
+
+async def _require_current(participant: Participant, name: str, snapshot: SnapshotEntry) -> None:
+    """Refuse a snapshot whose name has passed on while its node was cut off from the primary."""
+    view = participant.copy.view()
+    if (volume := view.catalogue.named(name)) is None:
+        return
+    for node in view.primaries_of(volume):
+        is_unheard = node not in snapshot["nodes"] and view.is_up(node)
+        if is_unheard and (listing := await participant.inquiry.snapshots(volume, node)):
+            require_not_replaced(name, snapshot, listing)
 
 
 def _new_volume(command: commands.ClusterCreate, source: SnapshotEntry | None) -> orders.NewVolume:

@@ -1,0 +1,59 @@
+"""A snapshot's name passes to another one while a replica is cut off from the primary."""
+
+import contextlib
+
+import pytest
+
+from tests.e2e.cluster.test_wastebasket import create
+from tests.e2e.snapshots import steps
+from tests.support.daemon import MIB, wait_for
+from tests.support.listing import code_of, ctl
+from tests.support.three_replicas import running_nodes
+
+pytestmark = pytest.mark.slow
+
+
+@contextlib.contextmanager
+def cut_off():
+    """Yield the primary, the replica that has missed the new `db@again`, and the earlier data."""
+    with running_nodes(3) as nodes:
+        primary = nodes[create(nodes["alpha"])["primary"]]
+        other = nodes["beta" if primary.name == "alpha" else "alpha"]
+        earlier = steps.write(primary, (0, MIB), volume="db")
+        for name in ("again", "once"):
+            ctl(primary, "snapshot", "create", "db", name)
+        wait_for(lambda: steps.holders(other, "db") == dict.fromkeys(("again", "once"), steps.BOTH))
+        ctl(other, "disconnect", "db")
+        steps.write(primary, (0, MIB), volume="db")
+        ctl(primary, "snapshot", "delete", "db", "again")
+        ctl(primary, "snapshot", "create", "db", "again")
+        yield primary, other, earlier
+
+
+@pytest.fixture(scope="module")
+def scene():
+    with cut_off() as found:
+        yield found
+
+
+def test_the_earlier_snapshot_is_not_exported(scene, tmp_path):
+    _primary, other, _earlier = scene
+    assert code_of(other, "export", "db@again", str(tmp_path / "db.raw")) == "SNAPSHOT_NOT_HELD"
+
+
+def test_the_earlier_snapshot_is_not_cloned(scene):
+    _primary, other, _earlier = scene
+    assert code_of(other, "clone", "db@again", "copy") == "SNAPSHOT_NOT_HELD"
+
+
+def test_a_snapshot_that_has_kept_its_name_is_exported(scene, tmp_path):
+    _primary, other, earlier = scene
+    ctl(other, "export", "db@once", str(tmp_path / "db.raw"))
+    assert (tmp_path / "db.raw").read_bytes() == earlier
+
+
+def test_a_lost_primary_prevents_no_export(tmp_path):
+    with cut_off() as (primary, other, earlier):
+        primary.kill()
+        ctl(other, "export", "db@once", str(tmp_path / "db.raw"))
+        assert (tmp_path / "db.raw").read_bytes() == earlier
