@@ -9,7 +9,7 @@ from repl.api.commands import VerifyShow, VerifyStart, VerifyStop
 from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.cluster.catalogue.model.reports import ReplicaReport
 from repl.cluster.catalogue.requests import answers as live
-from repl.messages.errors import ReplError, UsageError
+from repl.messages.errors import ReplError
 from repl.node.supervisor.catalogue.inquiry import ANSWER_TIMEOUT_S, Inquiry
 
 BY: Final = "the wastebasket"
@@ -52,8 +52,6 @@ class SelfChecks:
         except ReplError as error:
             if error.code != "NO_DIGESTS":
                 raise
-            try:
-                await ask(VerifyStart(alone=True, without_digests=True, by=BY))
-            except UsageError:  # release 0.5 does not know the argument
-                raise error from None
+            # Release 0.5 refuses this argument, so it is sent only if it is needed.
+            await ask(VerifyStart(alone=True, without_digests=True, by=BY))
         return False
