@@ -9,7 +9,8 @@
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin"
 
-readonly TOOLS=(build-essential debhelper python3-dev python3-venv libffi8 libuv1 libxxhash-dev libzstd1)
+readonly TOOLS=(build-essential debhelper python3-dev python3-venv libxxhash-dev
+    libffi8 libuv1 libxxhash0 libzstd1)
 readonly SOURCES=(CHANGELOG.md LICENSE README.md pyproject.toml setup.py deploy docs nbdserver repl)
 # The manual's site links to these. A change in them is not worth a new package.
 readonly LINKED=(CONTRIBUTING.md bench tests)
