@@ -5,8 +5,8 @@ import pytest
 from tests.compat.test_rolling_upgrade import install
 from tests.e2e.services import test_outdated_mount
 from tests.support.attached import refusal
-from tests.support.daemon import wait_for
-from tests.support.listing import ctl, listed, wait_all_up
+from tests.support.daemon import ROOT, wait_for
+from tests.support.listing import code_of, ctl, listed, wait_all_up
 from tests.support.nodes import Nodes
 from tests.support.pair import is_in_sync
 from tests.support.released import RELEASE_0_5, released_tree
@@ -58,16 +58,39 @@ def test_a_service_on_one_volume_moves_between_the_releases_after_each_change(bl
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_an_outdated_list_of_the_old_node_does_not_pass_after_a_loss_of_etcd(blank):
+def test_a_change_by_the_old_node_passes_on_a_node_that_was_down(blank):
     new, old = blank.alpha, blank.beta
     install(old, released_tree(RELEASE_0_5))
     blank.create(blank.app)
+    new.stop()
+    wait_services(old, "running")
+    old.ctl("set", "r0", f"start=[{blank.mount}, {blank.app}]")
+    blank.nodes.start(new)
+    wait_for(lambda: ctl(old, "switch", "r0", "--to", "alpha"), 90)
+    assert test_outdated_mount.outcome_on(new) == "running"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("loss", ["wiped", "restored", "wiped before an upgrade"])
+def test_an_outdated_list_of_the_old_node_does_not_pass_after_a_loss_of_etcd(blank, loss):
+    new, old = blank.alpha, blank.beta
+    install(old, released_tree(RELEASE_0_5))
+    blank.create(blank.app)
+    snapshot = blank.nodes.folder / "etcd.db"
+    blank.nodes.voters.etcdctl("snapshot", "save", snapshot)
     blank.restart(old, has_etcd=False)
     blank.change(blank.mount, blank.app)
     wait_for(lambda: is_in_sync(new.volume()), 90)
     old.stop()
-    test_outdated_mount.lose_and_overtake(blank)
+    test_outdated_mount.lose_and_overtake(blank, snapshot if loss == "restored" else None)
     old.stop()
+    if loss == "wiped before an upgrade":
+        old.root = ROOT
+        blank.nodes.start(old)
+        wait_for(lambda: listed(old, "r0"), 90)
+        assert code_of(old, "set", "r0", "iops_limit=2000") == "NODE_LAGS"
+        old.stop()
     blank.take_starts()
     blank.nodes.start(new)
     wait_for(lambda: len(new.volume()["services"]["entries"]) == 1, 90)

@@ -46,7 +46,7 @@ class EtcdCatalogue:
         #: EPOCH:COUNT:NONCE. A new epoch begins when the stamp is missing.
         self._stamp: str | None = None
         self._revision = 0
-        #: Whether a stamp has not followed the one before, since the last `take_setback`.
+        #: Whether the stamp or the own heartbeat has gone back, since the last `take_setback`.
         self._has_gone_back = False
         #: Changes whenever `entries` may have.
         self.version = 0
@@ -55,7 +55,7 @@ class EtcdCatalogue:
         self._beats: dict[str, tuple[str, float]] = {}
         #: By node: the version of the report in `reports`.
         self._versions: dict[str, str] = {}
-        self._own_beat = ""
+        self._own_name = self._own_beat = ""
         #: Since when the polls have gone on without a gap.
         self.watched_s = -math.inf
         #: By node: a time after which it has certainly written its present heartbeat.
@@ -68,9 +68,13 @@ class EtcdCatalogue:
     async def poll(self) -> None:
         """Read the heartbeats, and the entries that have changed."""
         began_s = time.monotonic()
+        own_beat = self._own_beat
         live, _ = await self._client.read_prefix(f"{self._prefix}live/")
+        # A restored etcd's stamp follows the last one again after enough writes.
+        is_restored = _time_of(live.get(f"nodes/{self._own_name}", "")) < _time_of(own_beat)
+        self._has_gone_back |= is_restored
         stamp = live.pop("stamp", None)
-        is_due = began_s - self._whole_read_s >= WHOLE_READ_S
+        is_due = is_restored or began_s - self._whole_read_s >= WHOLE_READ_S
         if is_due or stamp != self._stamp:
             await self._read_entries(is_whole=is_due or not _follows(stamp, self._stamp))
             if self._stamp not in (None, stamp) and not _follows(stamp, self._stamp):
@@ -79,12 +83,11 @@ class EtcdCatalogue:
         self._take_beats({key.removeprefix("nodes/"): text for key, text in live.items()}, began_s)
         self.polled_s = began_s
 
-    def take_setback(self, node: str) -> bool:
-        """Return whether etcd has lost writes since the last call, or since this node last ran."""
+    def take_setback(self) -> bool:
+        """Return whether etcd has lost writes since the last call."""
         has_gone_back = self._has_gone_back
         self._has_gone_back = False
-        has_run_here = bool(self._own_beat) or self.last_beats_s().get(node, 0.0) > 0
-        return has_gone_back or not has_run_here
+        return has_gone_back
 
     async def _read_entries(self, *, is_whole: bool) -> None:
         prefix = f"{self._prefix}entries/"
@@ -203,7 +206,7 @@ class EtcdCatalogue:
         """Write this node's report, and a heartbeat that names its version."""
         beat, key = f"{version} {time.time():.3f}", f"{self._prefix}reports/{node}"
         await self._client.put({self._beat_key(node): beat, key: encoding.encode(report)})
-        self._own_beat = beat
+        self._own_name, self._own_beat = node, beat
 
     async def beat(self, node: str) -> bool:
         """Renew the heartbeat. Return False if etcd has lost the last, and so maybe the report."""

@@ -110,9 +110,14 @@ def test_a_heartbeat_does_not_confirm_the_report_before_an_unreadable_one():
     assert seen.reader.unconfirmed() == {"alpha"}
 
 
-@pytest.mark.parametrize(("node", "is_setback"), [("alpha", False), ("beta", True)])
-def test_a_node_that_finds_no_heartbeat_of_its_own_knows_of_a_setback(node, is_setback):
-    assert Observed().reader.take_setback(node) is is_setback
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_node_that_finds_an_earlier_heartbeat_of_its_own_knows_of_a_setback(is_restored):
+    seen = Observed()
+    asyncio.run(seen.reader.publish("beta", "1", NodeReport()))
+    if is_restored:
+        seen.client.values["/repl/cluster/live/nodes/beta"] = "1 1000.0"
+    seen.read()
+    assert seen.reader.take_setback() is is_restored
 
 
 @pytest.mark.parametrize(
@@ -123,4 +128,4 @@ def test_a_stamp_that_does_not_follow_the_last_one_is_one_setback(stamp, is_setb
     for each in ("a:5:0", stamp):
         seen.client.values["/repl/cluster/live/stamp"] = each
         seen.read()
-    assert [seen.reader.take_setback("alpha") for _ in range(2)] == [is_setback, False]
+    assert [seen.reader.take_setback() for _ in range(2)] == [is_setback, False]

@@ -136,10 +136,10 @@ def outcome_on(node: ClusterNode) -> str:
     return wait_for(settled, DEADLINE_S)
 
 
-def lose_and_overtake(scene: Scene) -> None:
+def lose_and_overtake(scene: Scene, snapshot: Path | None = None) -> None:
     """Let etcd lose the change while alpha is down, and write the entry several times."""
     scene.alpha.stop()
-    scene.nodes.voters.wipe()
+    scene.nodes.voters.wipe(snapshot)
     scene.restart(scene.beta, has_etcd=True)
     wait_for(lambda: listed(scene.beta, "r0"), DEADLINE_S)
     for limit in range(1000, 1004):

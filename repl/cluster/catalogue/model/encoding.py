@@ -37,6 +37,7 @@ _OMITTED: Final = (
     "fork",
     "mounts_counter",
     "services_counter",
+    "guessed_counter",
     "lists",
     "covered",
     "damaged_on",

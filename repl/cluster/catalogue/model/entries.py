@@ -324,6 +324,8 @@ class VolumeEntry:
     mounts_counter: int = 0
     #: The same for the whole `start` list.
     services_counter: int = 0
+    #: The value that both were given after an older release had dropped them, or 0.
+    guessed_counter: int = 0
     #: Its last replica was added to a pair, and has not been in sync yet. Only for display.
     is_growing: bool = False
     #: One of its three replicas is to go. The primary chooses which.
@@ -522,6 +524,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         bool(entry.deletion and entry.deletion.damaged_on),
         bool(entry.mounts_counter),
         bool(entry.services_counter),
+        bool(entry.guessed_counter),
         bool(entry.provenance and entry.provenance.covered),
     ]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))

@@ -155,13 +155,14 @@ def with_list_counters(known: VolumeEntry | None, new: VolumeEntry) -> VolumeEnt
     """Return the entry that is to follow `known`, with the counters of its `start` list."""
     if known is None or not has_had_services(known):
         first = new.counter if keys.services_of(new) else 0
-        return replace(new, mounts_counter=first, services_counter=first)
+        return replace(new, mounts_counter=first, services_counter=first, guessed_counter=0)
     before = _listed(known)
     after = before if _has_same_entries(known, new) else _listed(new)
     return replace(
         new,
         mounts_counter=before.mounts_counter if _has_same_mounts(before, after) else new.counter,
         services_counter=before.services_counter if _has_same_list(before, after) else new.counter,
+        guessed_counter=known.guessed_counter if known.services_counter else known.counter,
     )
 
 
@@ -175,9 +176,11 @@ def lost_lineup(
     """
     if new.is_deleted:
         return None
-    if _has_same_entries(old, new):
-        return None if stored is None or is_entry_current(old, stored) else _ahead_of(new, stored)
-    if not has_had_services(old):
+    if stored is not None and not is_entry_current(old, stored):
+        awaited = _ahead_of(new, stored)
+        if not is_entry_current(new, awaited):
+            return awaited
+    if _has_same_entries(old, new) or not has_had_services(old):
         return None
     last = _ahead_of(new, _listed(old)) if has_etcd_gone_back else _listed(old)
     return None if is_entry_current(new, last) else last
@@ -185,13 +188,26 @@ def lost_lineup(
 
 def _ahead_of(entry: VolumeEntry, last: Lineup) -> Lineup:
     """Return the lineup so that an entry does not pass it merely by an older release's writes."""
-    if entry.services_counter:
-        return last
-    return replace(
-        last,
-        mounts_counter=max(last.mounts_counter, entry.counter + 1),
-        services_counter=max(last.services_counter, entry.counter + 1),
-    )
+    if entry.mounts_counter <= entry.guessed_counter:
+        last = replace(last, mounts_counter=max(last.mounts_counter, entry.counter + 1))
+    if entry.services_counter <= entry.guessed_counter:
+        last = replace(last, services_counter=max(last.services_counter, entry.counter + 1))
+    return last
+
+
+def unreported_lists(view: ClusterView, node: str) -> set[int]:
+    """Return the ids of the node's volumes whose `start` list is later than its report.
+
+    etcd has had each entry that a report in it names. It may have lost any later one.
+    """
+
+    def is_unreported(volume: VolumeEntry) -> bool:
+        if (replica := volume.replica_on(node)) is None:
+            return False
+        report = view.last_report_of(volume.name, replica)
+        return report is None or report.counter < (volume.services_counter or volume.counter)
+
+    return {each.id for each in view.catalogue.live if is_unreported(each)}
 
 
 def is_entry_current(leader: VolumeEntry, last: Lineup) -> bool:

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 from repl.cluster.catalogue.model import encoding, forgetting
 from repl.cluster.catalogue.model.entries import Catalogue, Horizon, NodeEntry, VolumeEntry, newer
 from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView, NodeReport
-from repl.cluster.catalogue.requests.group_start import with_list_counters
+from repl.cluster.catalogue.requests.group_start import unreported_lists, with_list_counters
 from repl.cluster.etcd.catalogue import WRITES_MAX, EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
@@ -52,8 +52,8 @@ class Copy:
         self.catalogue = catalogue
         self._on_change = on_change
         #: Is given the catalogue and its successor, before anything can act on that. The third
-        #: argument says whether the successor is from an etcd that has lost writes.
-        self.before_change: Callable[[Catalogue, Catalogue, bool], None] = lambda *_change: None
+        #: argument has the ids of the volumes of which etcd may have lost a change.
+        self.before_change: Callable[[Catalogue, Catalogue, set[int]], None] = lambda *_all: None
         self._etcd: EtcdCatalogue | None = None
         self._turn = asyncio.Lock()
         self.own_report = NodeReport()
@@ -63,8 +63,9 @@ class Copy:
         self.error = "no voter has answered yet"
         #: The version of etcd's entries that was found to equal the catalogue.
         self._compared: int | None = None
-        #: etcd has lost writes, and has not been found to have all of this node's entries since.
-        self._has_etcd_gone_back = False
+        #: The volumes of which etcd may have lost a change, until it has all entries again.
+        self._in_doubt: set[int] = set()
+        self._has_met_etcd = False
 
     def connect(self, etcd: EtcdCatalogue) -> None:
         self._etcd = etcd
@@ -130,11 +131,16 @@ class Copy:
         """Exchange entries with etcd once. Return whether etcd already had all of this node's."""
         etcd = self.etcd
         await etcd.poll()
-        if with_reports:
+        if with_reports or not self._has_met_etcd:
             await etcd.read_reports()
+        if not self._has_met_etcd:
+            self._has_met_etcd = True
+            as_found = ClusterView(self.catalogue, etcd.reports, {})
+            self._in_doubt = unreported_lists(as_found, self._node)
         if self._compared == etcd.version:
             return True
-        self._has_etcd_gone_back |= etcd.take_setback(self._node)
+        if etcd.take_setback():
+            self._in_doubt = set(self.catalogue.volumes)
         self._take(self.catalogue.merged(etcd.entries.values()))
         etcd.set_aside(self.catalogue.horizon)
         lacking = [
@@ -146,12 +152,12 @@ class Copy:
             await etcd.write(lacking[:WRITES_MAX])
         else:
             self._compared = etcd.version
-            self._has_etcd_gone_back = False
+            self._in_doubt = set()
         return not lacking
 
     def _take(self, catalogue: Catalogue) -> None:
         if catalogue is not self.catalogue:
-            self.before_change(self.catalogue, catalogue, self._has_etcd_gone_back)
+            self.before_change(self.catalogue, catalogue, self._in_doubt)
             self.catalogue, self._compared = catalogue, None
             self._on_change()
 

@@ -64,16 +64,19 @@ class Lineups(StoredTable[Lineup]):
         counters = {"mounts_counter": counter, "services_counter": counter}
         return {"own": "", "lists": ["unknown"]} | row | counters
 
-    def keep_lost(
-        self, node: str, before: Catalogue, after: Catalogue, has_etcd_gone_back: bool
-    ) -> None:
-        """Keep the lineup of each of the node's volumes that an outdated entry has replaced."""
+    def keep_lost(self, node: str, before: Catalogue, after: Catalogue, in_doubt: set[int]) -> None:
+        """Keep the lineup of each of the node's volumes that an outdated entry has replaced.
+
+        in_doubt: the ids of the volumes of which etcd may have lost a change.
+        """
         for entry_id, old in before.volumes.items():
             new = after.volumes.get(entry_id, old)
             if new is old or node not in new.nodes:
                 continue
             key = f"{entry_id:016x}"
-            if last := lost_lineup(old, new, self.get(key), has_etcd_gone_back=has_etcd_gone_back):
+            if last := lost_lineup(
+                old, new, self.get(key), has_etcd_gone_back=entry_id in in_doubt
+            ):
                 self.put(key, last)
 
     def to_keep(self, entry: VolumeEntry) -> VolumeEntry:

@@ -13,7 +13,7 @@ from repl.cluster.catalogue.model.entries import (
     VolumeEntry,
 )
 from repl.cluster.catalogue.model.groups import mounts_of
-from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport
 from repl.cluster.catalogue.requests import group_start
 from repl.node.supervisor.services.group import Cluster, Group
 from repl.node.supervisor.services.lineups import Lineups, notice_of, read_notice
@@ -44,7 +44,7 @@ def written(known, words):
 
 
 def by_older_release(entry):
-    return replace(entry, mounts_counter=0, services_counter=0)
+    return replace(entry, mounts_counter=0, services_counter=0, guessed_counter=0)
 
 
 def would_miss_writes(history):
@@ -70,7 +70,8 @@ class Node:
 
     def take(self, entry, *, has_etcd_gone_back=False):
         before, self.catalogue = self.catalogue, self.catalogue.merged([entry])
-        self.lineups.keep_lost(self.name, before, self.catalogue, has_etcd_gone_back)
+        in_doubt = {entry.id} if has_etcd_gone_back else set()
+        self.lineups.keep_lost(self.name, before, self.catalogue, in_doubt)
         self.group.outdated_list()  # the former list is still in effect
         self.group.start, self.group.mounts = keys.parsed(entry).start, mounts_of(entry)
 
@@ -155,6 +156,37 @@ def test_an_older_release_cannot_make_an_outdated_list_current():
     for history in filter(would_miss_writes, HISTORIES):
         _entry, primary, missing = after_loss_and_older_writes(history)
         assert primary.waits and missing.waits, history
+
+
+def test_an_upgrade_does_not_make_an_outdated_list_current():
+    for history in filter(would_miss_writes, HISTORIES):
+        first, *nodes = after(history)
+        upgraded = overtaken(by_older_release(overtaken(first, history[0])), history[0])
+        for node in nodes:
+            node.take(upgraded, has_etcd_gone_back=True)
+            node.take(written(upgraded, history[0]))
+            assert node.waits, history
+
+
+def test_an_edit_after_an_upgrade_does_not_make_up_for_a_lost_mount():
+    first, primary, _missing = after(["app", "db app"])
+    edited = written(by_older_release(overtaken(first, "app")), "app other")
+    primary.take(edited, has_etcd_gone_back=True)
+    assert primary.waits
+
+
+def test_an_older_release_cannot_end_the_wait_with_a_list_in_between():
+    first, _primary, missing = after(["app", "old app", "db app"])
+    missing.take(by_older_release(overtaken(first, "old app")))
+    assert missing.waits
+
+
+@pytest.mark.parametrize(("reported", "in_doubt"), [(None, {1}), (0, {1}), (1, set())])
+def test_only_a_report_of_the_list_shows_that_etcd_has_not_lost_it(reported, in_doubt):
+    catalogue = Catalogue().merged([overtaken(written(BLANK, "app"), "app")])
+    replicas = {"db": ReplicaReport("db", 1, reported)} if reported is not None else {}
+    view = ClusterView(catalogue, {"a": NodeReport(replicas=replicas)}, {})
+    assert group_start.unreported_lists(view, "a") == in_doubt
 
 
 def test_an_older_release_can_set_the_lost_list_again():
