@@ -120,6 +120,8 @@ class WorkerSettings:
     failover: FailoverPolicy = dataclasses.field(default_factory=FailoverPolicy)
     #: The directory of the control socket.
     run_dir: str = ""
+    #: The id of the volume's entry in the catalogue, or 0.
+    entry_id: int = 0
     #: The node whose replica is to succeed that of `peer`, or has done so.
     newcomer: WorkerPeer | None = None
     #: See `Placement.is_switching`.
@@ -225,6 +227,7 @@ class WorkerSettings:
             ),
             state_dir=config.node.state_dir,
             run_dir=os.path.dirname(config.node.control),
+            entry_id=volume.entry_id,
             peer=peer,
             newcomer=newcomer,
             others=tuple(WorkerPeer.of(config, name) for name in volume.others),

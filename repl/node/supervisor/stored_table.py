@@ -80,6 +80,15 @@ class StoredTable(Generic[Row]):
                 del self._rows[key]
             else:
                 self._rows[key] = row
+        self._store_if_due()
+
+    async def flush(self) -> bool:
+        """Wait for the store of the present rows. Return whether it has succeeded."""
+        self._store_if_due()
+        await self._storing.wait()
+        return self._is_stored or self._path is None
+
+    def _store_if_due(self) -> None:
         if self._path and not self._is_stored and not self._storing:
             self._storing.start(self._store(self._path), f"store {self._path.name}")
 

@@ -33,6 +33,7 @@ from repl.config.snapshots import default_limit_bytes
 from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
 from repl.core.model.budget import CELLS, Budget
+from repl.core.model.failover import FailoverMessage, Notice
 from repl.core.model.fitness import Ailment
 from repl.core.model.placement import Placement
 from repl.core.model.read_check import ReadCheck
@@ -57,6 +58,7 @@ from repl.messages.errors import ReplError
 from repl.messages.events import Note, event
 from repl.messages.wording.reasons import operator
 from repl.node.clock import volume_now_s
+from repl.node.heard_lineups import HeardLineups
 from repl.node.worker import restore_export, tickets
 from repl.node.worker.bound_clients import are_any_bound
 from repl.node.worker.client_sizes import ClientSizes
@@ -116,6 +118,7 @@ class ServedVolume:
         self._links = PeerLinks(loop, settings, on_change=on_change, on_event=on_event)
         self._engine: DataPath | None = None
         self._standing_notice = ""
+        self._heard = HeardLineups(settings.state_dir)
         self._exports: SnapshotExports | None = None
         self._seeds: Seeds
         self._lane_report: LaneReport
@@ -281,7 +284,7 @@ class ServedVolume:
             on_change=self._changed,
             on_lost=self._links.on_lost,
             on_fatal=self._on_fatal,
-            on_message=self._failover_link.for_new_core(),
+            on_message=partial(self._on_core_message, self._failover_link.for_new_core()),
             cut_device_off=lambda: Thread(target=self._cut_device_off, daemon=True).start(),
             limits=self._clients.limits,
             spin=self.settings.volume.spin,
@@ -486,6 +489,15 @@ class ServedVolume:
         self._standing_notice = text
         if is_new and (engine := self._engine) is not None:
             engine.run_turn(partial(engine.volume.set_standing_notice, text))
+
+    def _on_core_message(
+        self, pass_on: Callable[[FailoverMessage], None], message: FailoverMessage
+    ) -> None:
+        pass_on(message)
+        if isinstance(message, Notice) and (entry_id := self.settings.entry_id):
+            # This blocks, so that the lineup is durable before the data that follows it.
+            with contextlib.suppress(OSError):  # the supervisor reports that, and tries again
+                self._heard.keep(entry_id, message.peer, message.text, self._standing_notice)
 
     def take_rest(self, message: dict[str, Any]) -> None:
         """Take the supervisor's leave to rest, or its hint to wake."""

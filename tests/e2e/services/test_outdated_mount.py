@@ -276,3 +276,20 @@ def test_a_failed_change_does_not_return_to_a_program_whose_successor_has_run(bl
     assert (error["code"], blank.take_starts()) == ("SERVICES_KEPT", [])
     blank.alpha.ctl(*shlex.split(error["next_steps"][-1]["command"])[1:])
     assert wait_for(blank.take_starts, DEADLINE_S) == ["volume"]
+
+
+def test_a_lineup_outlasts_a_crash_before_the_supervisor_has_heard_it(blank):
+    blank.create(blank.app)
+    blank.restart(blank.beta, has_etcd=False)
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+    os.kill(blank.beta.process.pid, signal.SIGSTOP)
+    try:
+        blank.change(blank.mount, blank.app)
+        assert is_in_sync(blank.alpha.volume())
+    finally:
+        blank.alpha.kill()
+        blank.beta.kill()
+    blank.take_starts()
+    blank.nodes.start(blank.beta)
+    wait_for(lambda: ctl(blank.beta, "promote", "r0", "--peer-dead", "alpha"), DEADLINE_S)
+    assert (outcome_on(blank.beta), blank.take_starts()) == ("waiting", [])

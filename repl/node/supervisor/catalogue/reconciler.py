@@ -39,6 +39,7 @@ from repl.node.supervisor.catalogue.reporting import accepting
 from repl.node.supervisor.catalogue.seeds import Seeds
 from repl.node.supervisor.catalogue.stored import Stored
 from repl.node.supervisor.reload.reloader import Reloader
+from repl.node.supervisor.services.lineups import FILE_NAME as LINEUPS_FILE
 from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
@@ -50,6 +51,7 @@ RETRY_PAUSE_S: Final = 2.0
 DETACH_PAUSE_S: Final = 15.0
 #: In place of a volume's name, for what concerns the whole node.
 _OF_NODE: Final = ""
+_FREE_SPACE: Final = "free some space, or check that disk"
 
 
 class Reconciler:
@@ -261,14 +263,17 @@ class Reconciler:
             nodes, volumes, tuple(held.values()), catalogue.horizon, self.state_id, file_names
         )
         if new != self._stored:
+            # The lineups may be the only trace of a list that this catalogue replaces.
+            if not await self._volumes.lineups.flush():
+                why = f"{LINEUPS_FILE} cannot be written in {self._state_dir}"
+                self.troubles[_OF_NODE] = Trouble("NODE_LAGS", why, _FREE_SPACE)
+                return False
             try:
                 # No time limit: a late write would replace a newer file.
                 await file_work.run(stored.save, self._state_dir, new)
             except OSError as error:
                 why = f"{stored.path_of(self._state_dir)} cannot be written: {error.strerror}"
-                self.troubles[_OF_NODE] = Trouble(
-                    "NODE_LAGS", why, "free some space, or check that disk"
-                )
+                self.troubles[_OF_NODE] = Trouble("NODE_LAGS", why, _FREE_SPACE)
                 return False
             self._stored = new
         if catalogue is not self._followed:

@@ -13,9 +13,16 @@ from typing import Any, Final
 
 from repl.api.commands import JsonObject
 from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
-from repl.cluster.catalogue.requests.group_start import Lineup, lost_lineup, without_outdated_list
+from repl.cluster.catalogue.requests.group_start import (
+    Lineup,
+    is_as_new,
+    lost_lineup,
+    without_outdated_list,
+)
 from repl.messages.errors import ReplError
 from repl.messages.steps import Advice, Step
+from repl.node import heard_lineups
+from repl.node.supervisor import file_work
 from repl.node.supervisor.stored_table import StoredTable
 
 FILE_NAME: Final = "lineups.json"
@@ -84,11 +91,26 @@ class Lineups(StoredTable[Lineup]):
         last = self.get(f"{entry.id:016x}")
         return entry if last is None else without_outdated_list(entry, last)
 
+    def _take_heard(self, key: str, peer: str, text: str) -> None:
+        """Take the content of a worker's file. Raises ValueError."""
+        told = read_notice(peer, text)
+        if told is None or json.loads(text).get("format") != heard_lineups.FORMAT:
+            raise ValueError(f"it does not have the format {heard_lineups.FORMAT}")
+        last = self.get(key)
+        if last is None or is_as_new(told[0], last):
+            self.put(key, told[0])
+
     async def load(self, state_dir: str) -> None:
-        """Read the file. Raises ReplError, because without it an outdated list could start."""
+        """Read the files. Raises ReplError, because without them an outdated list could start."""
         path = Path(state_dir, FILE_NAME)
         try:
             await self._load(path)
+            heard = await file_work.run(heard_lineups.files_in, state_dir)
+            for path, key, peer in heard:  # an error names this `path`
+                self._take_heard(key, peer, (await file_work.read_bytes(path)).decode())
+            if await self.flush():
+                for path, _key, _peer in heard:
+                    await file_work.run(path.unlink)
         except (OSError, ValueError) as error:
             raise ReplError(
                 f"{path} cannot be read. It says which `start` lists are outdated on this node.",

@@ -2,13 +2,14 @@
 
 import asyncio
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import pytest
 
 from repl.cluster.catalogue.requests.group_start import Lineup
 from repl.messages.errors import ReplError
-from repl.node.supervisor.services.lineups import FILE_NAME, Lineups
+from repl.node.heard_lineups import HeardLineups
+from repl.node.supervisor.services.lineups import FILE_NAME, Lineups, notice_of
 
 LINEUP = Lineup("alpha", "mounts", "own", ("list",), 2, 3)
 LEADERS = {"07": asdict(LINEUP)}
@@ -39,3 +40,29 @@ def test_a_file_that_cannot_be_used_does_not_count_as_empty(tmp_path, content):
         (tmp_path / FILE_NAME).write_text(content)
     with pytest.raises(ReplError, match="cannot be read"):
         loaded(tmp_path)
+
+
+KEY = f"{7:016x}"
+OWN = replace(LINEUP, lists=("former",), services_counter=2)
+
+
+def hear(folder, lineup):
+    theirs, ours = (notice_of(asdict(each) | {"is_in_use": True}) for each in (lineup, OWN))
+    HeardLineups(str(folder)).keep(7, "alpha", theirs, ours)
+
+
+def test_what_a_worker_has_heard_outlasts_two_starts(tmp_path):
+    hear(tmp_path, LINEUP)
+    assert [loaded(tmp_path).get(KEY) for _ in range(2)] == [LINEUP, LINEUP]
+
+
+def test_a_worker_writes_nothing_for_its_own_list(tmp_path):
+    hear(tmp_path, OWN)
+    assert not list(tmp_path.iterdir())
+
+
+def test_what_a_worker_has_heard_replaces_no_later_lineup(tmp_path):
+    hear(tmp_path, LINEUP)
+    loaded(tmp_path)
+    hear(tmp_path, replace(OWN, lists=("first",), services_counter=1))
+    assert loaded(tmp_path).get(KEY) == LINEUP

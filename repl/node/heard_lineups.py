@@ -1,0 +1,54 @@
+"""The files in which a worker leaves a peer's lineup for the next start of the daemon.
+
+The supervisor stores a lineup too, but the worker does not wait for that before it takes the data.
+A file is `STATE_DIR/lineups.ENTRY_ID.PEER.json`.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any, Final
+
+from repl.system.files import replace_file
+
+FORMAT: Final = 1
+
+
+def _lineup_in(notice: str) -> dict[str, Any]:
+    """Return the lineup of a notice, or {}. Once it is stored, it no longer counts as in use."""
+    if not notice.startswith('{"lineup": '):
+        return {}
+    try:
+        return {**json.loads(notice)["lineup"], "is_in_use": False}
+    except (ValueError, TypeError, RecursionError):
+        return {}
+
+
+class HeardLineups:
+    """The files of one volume of the catalogue."""
+
+    def __init__(self, state_dir: str) -> None:
+        self._state_dir = state_dir
+        self._stored: dict[str, dict[str, Any]] = {}
+
+    def keep(self, entry_id: int, peer: str, notice: str, own_notice: str) -> None:
+        """Store the lineup of a notice, if it has another list than this node. Raises OSError."""
+        theirs = _lineup_in(notice)
+        if not theirs or theirs == self._stored.get(peer):
+            return
+        ours = _lineup_in(own_notice)
+        is_same = all(theirs.get(key) == ours.get(key) for key in ("mounts", "lists"))
+        path = Path(self._state_dir, f"lineups.{entry_id:016x}.{peer}.json")
+        if not is_same or path.exists():
+            replace_file(path, json.dumps({"format": FORMAT, "lineup": theirs}).encode(), 0o600)
+            self._stored[peer] = theirs
+
+
+def files_in(state_dir: str) -> list[tuple[Path, str, str]]:
+    """Return each file, with its entry's id in hex and its peer. Its content reads as a notice."""
+    found = []
+    for path in sorted(Path(state_dir).glob("lineups.*.*.json")):
+        _, key, peer = path.stem.split(".", 2)
+        found.append((path, key, peer))
+    return found
