@@ -7,6 +7,7 @@ planted. The promises hold for those. An *exposed* flaw may spread, and may get 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
@@ -73,6 +74,8 @@ class Checker:
         self._tolerated: dict[int, set[bytes]] = {}
         #: The blocks that a resync's source has found damaged, and that it may leave out.
         self._left_out: defaultdict[str, set[int]] = defaultdict(set)
+        #: The blocks that a rollback could not bring back.
+        self._unrestored: set[int] = set()
         #: Spared blocks whose replicas differ by a write that need not last. Neither is wrong.
         self._ambiguous: set[int] = set()
         #: The nodes whose digest file has had a fault.
@@ -104,6 +107,7 @@ class Checker:
             node.digests = DigestWork(node, self, mode, ReadCheck(read_check))
         world.on_start.append(lambda node: work_of(node).on_start())
         world.on_start.append(self._condemned.on_start)
+        world.on_start.append(self._note_unrestored)
         world.on_verify_jobs = lambda node, jobs: work_of(node).jobs.carry_out(jobs)
 
     def others_of(self, node: Node) -> list[Node]:
@@ -346,7 +350,18 @@ class Checker:
     def _may_be_unrestored(self, node: Node, block: int) -> bool:
         """Whether a rollback may have lost a block. An equal copy of it is wrong too."""
         is_condemned = bool(node.core.coverage.condemned.within(block, 1))
-        return is_condemned and self._has_seen_rollback(node)
+        return is_condemned and block in self._unrestored
+
+    def _note_unrestored(self, node: Node) -> None:
+        """From now on, record the blocks that a node's rollbacks find spoiled."""
+        verification = node.core.verification
+        condemn = verification.condemn_unrestored
+
+        def note(spans: list[Span], then: Callable[[], None]) -> None:
+            self._unrestored.update(_blocks_of(spans))
+            condemn(spans, then)
+
+        verification.condemn_unrestored = note
 
     def _even_out_spared(self, source: Node, newcomer: Node, block: int) -> None:
         """Turn what a newcomer keeps in place of an unreadable block into flaws, if it is wrong."""
