@@ -7,7 +7,8 @@ only then.** So no crash lets known damage pass for data, or leaves an acknowled
 unreadable.
 
 **The overflow rule.** A full set gives up only blocks that keep their digests. Otherwise it joins
-the closest ranges, and so condemns the blocks between them. docs/internals/verify.md has more.
+the closest ranges, and so condemns the blocks between them. **Once it has given up a block, each
+block that contradicts its digest counts as condemned.** docs/internals/verify.md has more.
 """
 
 from __future__ import annotations
@@ -33,15 +34,17 @@ RANGES_MAX: Final = 999
 class Condemned:
     """The condemned blocks of one replica. Every byte of each range is condemned."""
 
-    def __init__(self, ranges: Differences) -> None:
+    def __init__(self, ranges: Differences, *, has_overflowed: bool = False) -> None:
         self.ranges = ranges
+        #: Whether blocks were left to their digests for lack of room. It is not known which.
+        self.has_overflowed = has_overflowed
         #: What the volume record and the snapshots go by: also the blocks that are being changed.
         self.recorded = ranges
         #: They include those of the stored record, and of each record that may become that.
         self.maybe_stored = ranges
-        #: Puts `recorded` into the volume record.
+        #: Puts `recorded` and `has_overflowed` into the volume record.
         self.on_changed: Callable[[], None] = lambda: None
-        #: Returns whether each block of a range (offset, length) has a valid digest.
+        #: Returns whether each block of a range (offset, length) is listed, and has a digest.
         self.has_digests: Callable[[int, int], bool] = lambda _offset, _length: False
 
     def within(self, offset: int, length: int) -> list[Span]:
@@ -50,7 +53,13 @@ class Condemned:
 
     def add(self, spans: list[Span]) -> None:
         """Condemn blocks that keep their digests, as far as there is room."""
-        self._set(_with(self.ranges, spans), _with(self.recorded, spans))
+        ranges = _with(self.ranges, spans)
+        recorded = _with(self.recorded, spans)
+        if any(
+            spans_within(each, *span) != [span] for each in (ranges, recorded) for span in spans
+        ):
+            self._set_overflowed(True)
+        self._set(ranges, recorded)
 
     def add_all(self, spans: list[Span]) -> None:
         """Condemn all these blocks, and give up no other: any block may lose its digest now."""
@@ -103,6 +112,15 @@ class Condemned:
         """Record that the stored record has exactly `recorded`."""
         self.maybe_stored = self.recorded
 
+    def on_no_damage_left(self) -> None:
+        """Record that the replica lists no damage. So it has none that was given up either."""
+        self._set_overflowed(False)
+
+    def _set_overflowed(self, has_overflowed: bool) -> None:
+        if has_overflowed != self.has_overflowed:
+            self.has_overflowed = has_overflowed
+            self.on_changed()
+
     def _set_fitted(self, ranges: Differences, recorded: Differences, changing: list[Span]) -> None:
         """Keep the overflow rule. The digests of the `changing` blocks protect nothing."""
         excess = max(len(ranges), len(recorded)) - RANGES_MAX
@@ -116,6 +134,7 @@ class Condemned:
             if not any(spans_within((each,), *span) for span in changing)
         )
         for spare in islice(protected, excess):
+            self._set_overflowed(True)
             ranges = _without(ranges, spare.start, spare.end)
             recorded = _without(recorded, spare.start, spare.end)
         self._set_joined(ranges, recorded, changing[0][0])

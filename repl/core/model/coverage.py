@@ -125,11 +125,13 @@ class Coverage:
         digests_id: int,
         guarded: Differences = (),
         condemned: Differences = (),
+        *,
+        has_overflowed: bool = False,
     ) -> None:
         self.uncovered = uncovered
         self.guards = Guards(uncovered, guarded)
-        self.condemned = Condemned(condemned)
-        self.condemned.has_digests = lambda offset, length: not uncovered.any_in(offset, length)
+        self.condemned = Condemned(condemned, has_overflowed=has_overflowed)
+        self.condemned.has_digests = self._is_listed_and_covered
         #: What the results list as damaged on this replica.
         self.listed: Differences = ()
         #: The same, without the blocks that have been replaced since.
@@ -149,6 +151,11 @@ class Coverage:
         #: The blocks that were covered when a change touched them, since the last snapshot. Such a
         #: block keeps its content until it is saved. None while no snapshot saves blocks.
         self._outgoing: Bitmap | None = None
+
+    def _is_listed_and_covered(self, offset: int, length: int) -> bool:
+        # Only listed damage is condemned again when its digest goes.
+        is_listed = spans_within(self.damaged, offset, length) == [(offset, length)]
+        return is_listed and not self.uncovered.any_in(offset, length)
 
     def on_change(self, offset: int, length: int) -> None:
         """Record that a range is about to change."""
@@ -217,14 +224,9 @@ class Coverage:
         self.condemned.add_all([part for span in damaged for part in self._unexcused(*span)])
         return self.condemned.ranges != before
 
-    def condemn_certain(self, spans: list[Span]) -> None:
-        """Condemn those of these listed blocks that are in no joined range."""
-        exact = [part for span in spans for part in self._exactly_listed(*span)]
-        self.condemned.add_for_change([part for span in exact for part in self._unexcused(*span)])
-
-    def _exactly_listed(self, offset: int, length: int) -> list[Span]:
-        exact = tuple(filter(is_exact, overlapping(self.damaged, offset, offset + length)))
-        return spans_within(exact, offset, length)
+    def condemn_for_change(self, spans: list[Span]) -> None:
+        """Condemn these listed blocks, except those on which all replicas may agree."""
+        self.condemned.add_for_change([part for span in spans for part in self._unexcused(*span)])
 
     def condemn_before_resize(self, block_shift: int) -> None:
         """Condemn the listed damage that may come to share its bit with an uncovered block."""
@@ -250,7 +252,10 @@ class Coverage:
         end = offset + length
         listed = overlapping(self.damaged, offset, end)
         is_crowded = len(self.damaged) + len(self.condemned.recorded) >= RANGES_MAX
-        for lost in () if is_crowded else overlapping(self.lost, offset, end):
+        if is_crowded or self.condemned.has_overflowed:
+            return spans_within(listed, offset, length)
+        # A joined range also has blocks that are not lost.
+        for lost in filter(is_exact, overlapping(self.lost, offset, end)):
             listed = revise(listed, lost.start, lost.end, [], 0)
         return spans_within(listed, offset, length)
 
@@ -265,6 +270,16 @@ class Coverage:
         lacking = [span for span in spans if spans_within(self.damaged, *span) != [span]]
         if lacking:
             self.damaged = union(self.damaged, _as_ranges(lacking))
+
+    def on_examined(self, offset: int, length: int, intact: int) -> None:
+        """Take the blocks that match their digests out of the joined ranges of `damaged`.
+
+        `intact` is their mask. A write that has waited for the check arrives before the results.
+        """
+        end = offset + length
+        if intact and not all(map(is_exact, overlapping(self.damaged, offset, end))):
+            doubted = mask_of(offset, spans_within(self.damaged, offset, length)) & ~intact
+            self.damaged = revise(self.damaged, offset, end, spans_of(offset, length, doubted), 0)
 
     def with_condemned(self, offset: int, length: int, different: bytes) -> bytes:
         """Add the condemned blocks to the bits of a resync's comparison. A copy releases them."""

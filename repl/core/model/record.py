@@ -130,6 +130,8 @@ class VolumeRecord:
     guarded: tuple[int, ...] = ()
     #: The same for the ranges that are known not to be the data. See `condemned.py`.
     condemned: tuple[int, ...] = ()
+    #: Whether `condemned` has had no room for some blocks, which only their digests protect.
+    has_overflowed: bool = False
     #: The nodes of the last move: the former peer, and the one that has taken its place.
     moved_from: str = ""
     moved_to: str = ""
@@ -321,6 +323,10 @@ class VolumeRecord:
     def with_condemned(self, condemned: tuple[int, ...]) -> VolumeRecord:
         """Name the condemned ranges."""
         return replace(self, condemned=condemned)
+
+    def with_overflow(self, has_overflowed: bool) -> VolumeRecord:
+        """Say whether the condemned ranges lack blocks for which they have had no room."""
+        return replace(self, has_overflowed=has_overflowed)
 
     def with_voided_holder(self, number: int) -> VolumeRecord:
         """Take the source's `voided_holder` at the end of a resync, together with its data."""

@@ -464,9 +464,9 @@ class Receiver:
         if self._peer.phase is _TARGET:
             coverage.condemned.add_for_change(damaged)
         else:
-            coverage.condemn_certain(damaged)
+            coverage.condemn_for_change(damaged)
         if coverage.damage_beside(offset, length) == damaged:
-            return False  # there is none, or it is not certain
+            return False  # there is none, or all replicas agree on it
         self.hold()
         self._peer.drop("a write changes a part of a damaged block: the handshake begins anew")
         return True

@@ -247,6 +247,7 @@ class VolumeState:
             record.digests_id,
             guards.ranges_of(record.guarded),
             guards.ranges_of(record.condemned),
+            has_overflowed=record.has_overflowed,
         )
         self.intents = Intents(maps.intents, self.coverage)
         self.intents.allows_wide = self.intents.may_widen = wide_intents

@@ -130,7 +130,8 @@ class Digests:
                 condemned.on_stored()
 
         edges = tuple([at for each in condemned.recorded for at in each[:2]])
-        volume.change_record(volume.record.with_condemned(edges))
+        record = volume.record.with_condemned(edges)
+        volume.change_record(record.with_overflow(condemned.has_overflowed))
         volume.commits.request(on_stored, with_maps=True)
         self.on_condemned_changed()
 
@@ -317,10 +318,16 @@ class Digests:
             return
         if request.step is VerifyStep.EXAMINE:
             self._coverage.release(watch)
-            if self._coverage.listed:
-                contradicted = found.valid & untouched & ~matching(result, found.digests)
+            has_overflowed = self._coverage.condemned.has_overflowed
+            if self._coverage.listed or has_overflowed:
+                intact = found.valid & untouched & matching(result, found.digests)
+                contradicted = found.valid & untouched & ~intact
+                self._coverage.on_examined(offset, length, intact)
                 for span in spans_of(offset, length, contradicted):
                     self._coverage.on_contradicted(*span)
+                # A resync's source would take a target's condemned block for a recorded loss.
+                if has_overflowed and not self.is_target:
+                    condemned |= contradicted
             stored = requests.pack_stored(found.digests, found.valid & untouched, condemned)
             then(VerifyResult(result.data, result.hole_end, stored))
             return

@@ -2,7 +2,7 @@
 
 **A mismatch is a suspicion, and never a verdict.** Listed damage fails later reads, so a block is
 listed only if another replica has it intact, or if all replicas were asked and differ in it.
-Zeroes count as a difference, for the reason that `blank_in` gives.
+Zeroes and a condemned copy count as a difference, for the reasons that `beyond_doubt` gives.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, blocks_of
 from repl.core.model.read_check import Mismatches
 from repl.core.model.verify_jobs import UNREADABLE, VerifyResult
-from repl.core.verify.proof import blank_in
+from repl.core.verify.proof import beyond_doubt
 from repl.core.verify.requests import stored_of
 from repl.core.wire import DIGEST_BYTES
 
@@ -38,7 +38,7 @@ def conclude(
 ) -> Conclusion:
     """Judge the last comparison of a piece. `here` is this replica's answer to it."""
     start, node_id = seen.start, seen.node_ids[0]
-    unequal = mask_of(start, seen.left) | blank_in(here)
+    unequal = beyond_doubt([here], mask_of(start, seen.left))
     damaged = mask_of(start, seen.damaged[node_id])
     listed = damaged & good_elsewhere
     if has_asked_all:

@@ -644,6 +644,8 @@ class Verification(Feature):
         self.state.damaged = union(listed, self._volume.coverage.condemned.ranges)
         if self.state.damaged != before:
             name_damage(self._volume, tuple(sorted(set(self.state.damaged) - set(before))))
+        if before and not self.state.damaged:
+            self._volume.coverage.condemned.on_no_damage_left()
 
     def _on_new_run(self) -> None:
         run = self.results.running

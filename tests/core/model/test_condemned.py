@@ -135,6 +135,23 @@ def test_a_full_set_takes_a_lost_block_that_has_no_digest() -> None:
     assert coverage.condemned.within(*span) == [span]
 
 
+def test_a_full_set_gives_up_no_range_that_is_not_listed() -> None:
+    maps = Bitmaps.empty(SIZE_BYTES, ())
+    coverage = Coverage(maps.uncovered, maps.tabled, 7)
+    coverage.condemn([(4 * each * BLOCK_BYTES, 3 * BLOCK_BYTES) for each in range(RANGES_MAX)])
+    before = blocks_in(coverage.condemned)
+    coverage.release_condemned(BLOCK_BYTES, BLOCK_BYTES)
+    assert before - blocks_in(coverage.condemned) == {1}
+
+
+def test_a_set_that_gives_up_a_range_has_overflowed() -> None:
+    condemned = condemn(*[(4 * each, 3) for each in range(RANGES_MAX)])
+    condemned.has_digests = lambda _offset, _length: True
+    assert not condemned.has_overflowed
+    condemned.release(BLOCK_BYTES, BLOCK_BYTES, SIZE_BYTES)
+    assert condemned.has_overflowed
+
+
 def with_much_listed_damage(*, is_lost: bool) -> tuple[Coverage, set[int]]:
     """Return a covered replica whose list has joined ranges, and its damaged blocks."""
     maps = Bitmaps.empty(SIZE_BYTES, ())

@@ -8,11 +8,25 @@ import pytest
 
 from repl.core.model.differences import RANGES_MAX
 from tests.e2e.disks.test_damage_in_images import go_back_to_the_image
-from tests.e2e.disks.test_listed_damage import NEW, remove_digest_file, restart_alpha_alone_after
-from tests.e2e.disks.test_lost_blocks import BLOCK, WITH_DIGESTS
+from tests.e2e.disks.test_listed_damage import (
+    NEW,
+    remove_digest_file,
+    restart_alpha_alone_after,
+    restart_in_sync,
+)
+from tests.e2e.disks.test_lost_blocks import BLOCK, WITH_DIGESTS, WITHOUT_DIGESTS
 from tests.e2e.snapshots import steps
-from tests.e2e.verify.test_damage import DATA, block_at, block_of, read, start_covered, write
-from tests.e2e.verify.test_verify import REPAIR, verify
+from tests.e2e.verify.test_damage import (
+    DATA,
+    block_at,
+    block_of,
+    read,
+    start_covered,
+    switch,
+    wait_covered,
+    write,
+)
+from tests.e2e.verify.test_verify import REPAIR, damage, verify
 from tests.support import libnbd
 from tests.support.daemon import Node, wait_for
 from tests.support.pair import Pair
@@ -97,3 +111,47 @@ def test_an_image_serves_no_damage_that_a_full_resync_has_not_reached() -> None:
         pair.beta.start()
         go_back_to_the_image(pair)
         assert not wrong_blocks_of(pair.beta)
+
+
+def test_a_partial_write_does_not_hide_damage_in_a_joined_range_of_the_secondary() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        list_much_damage(pair, pair.beta)
+        for node in pair.nodes:
+            node.volumes = (WITHOUT_DIGESTS,)  # so the primary heals nothing
+            node.write_config()
+        restart_in_sync(pair)
+        at = DAMAGED[1]
+        write(pair.alpha, at + 1024, block_at(at)[1024:1536])
+        pair.wait_in_sync()
+        switch(pair, pair.beta)
+        pair.alpha.stop()
+        assert not wrong_blocks_of(pair.beta)
+
+
+def test_a_partial_write_to_a_good_block_in_a_joined_range_keeps_the_connection() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        list_much_damage(pair, pair.beta)
+        before = pair.alpha.events("PEER_DISCONNECTED")
+        for at in DAMAGED[:5]:
+            write(pair.alpha, at + BLOCK, NEW[:512])
+        assert pair.alpha.events("PEER_DISCONNECTED") == before
+
+
+def lose_many_writes(pair: Pair) -> None:
+    """Have alpha's disk drop writes that beta has missed. Both then have the same older blocks."""
+    pair.start_in_sync(primary=pair.alpha)
+    write(pair.alpha, 0, NEW * (len(DATA) // BLOCK))
+    pair.beta.stop()
+    write(pair.alpha, 0, DATA)
+    verify(pair.alpha, "--alone")
+    wait_covered(pair.alpha)
+    for offset in DAMAGED:
+        damage(pair.alpha, offset, NEW)
+    pair.beta.start()
+    pair.wait_in_sync()
+
+
+def test_no_agreement_excuses_a_lost_block_that_a_full_set_has_left_out() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        lose_many_writes(pair)
+        assert not wrong_blocks_of(pair.alpha)
