@@ -46,6 +46,8 @@ class Condemned:
         self.on_changed: Callable[[], None] = lambda: None
         #: Returns whether each block of a range (offset, length) is listed, and has a digest.
         self.has_digests: Callable[[int, int], bool] = lambda _offset, _length: False
+        #: Returns whether a range has a write that no digest of any replica may prove right.
+        self.has_unproven_write: Callable[[int, int], bool] = lambda _offset, _length: False
 
     def within(self, offset: int, length: int) -> list[Span]:
         """Return the condemned parts of a range."""
@@ -140,8 +142,9 @@ class Condemned:
         self._set_joined(ranges, recorded, changing[0][0])
 
     def _set_joined(self, ranges: Differences, recorded: Differences, kept_at: int) -> None:
-        ranges = joined_to(ranges, RANGES_MAX, kept_at)
-        self._set(ranges, joined_to(_merged(recorded, ranges), RANGES_MAX, kept_at))
+        goes_last = self.has_unproven_write
+        ranges = joined_to(ranges, RANGES_MAX, kept_at, goes_last)
+        self._set(ranges, joined_to(_merged(recorded, ranges), RANGES_MAX, kept_at, goes_last))
 
     def _set(self, ranges: Differences, recorded: Differences) -> None:
         if (ranges, recorded) != (self.ranges, self.recorded):
@@ -182,11 +185,16 @@ def _merged(one: Differences, other: Differences) -> Differences:
     return tuple(merged)
 
 
-def joined_to(ranges: Differences, count_max: int, kept_at: int = -1) -> Differences:
-    """Return at most so many ranges. The narrowest gaps are closed, except the one at `kept_at`."""
+def joined_to(
+    ranges: Differences,
+    count_max: int,
+    kept_at: int = -1,
+    goes_last: Callable[[int, int], bool] | None = None,
+) -> Differences:
+    """Return at most so many ranges. `bounded` closes gaps, except the one at `kept_at`."""
     if len(ranges) <= count_max:
         return ranges
-    joined = bounded(list(ranges), kept_at, count_max)
+    joined = bounded(list(ranges), kept_at, count_max, goes_last)
     return tuple([Difference(start, end, end - start) for start, end, _ in joined])
 
 

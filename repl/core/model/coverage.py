@@ -132,6 +132,9 @@ class Coverage:
         self.guards = Guards(uncovered, guarded)
         self.condemned = Condemned(condemned, has_overflowed=has_overflowed)
         self.condemned.has_digests = self._is_listed_and_covered
+        self.condemned.has_unproven_write = self._has_unproven_write
+        #: The blocks that were changed while any was condemned, or that a peer lacked at the start.
+        self._written = Bitmap(uncovered.size_bytes, uncovered.block_shift, uncovered.page_bytes)
         #: What the results list as damaged on this replica.
         self.listed: Differences = ()
         #: The same, without the blocks that have been replaced since.
@@ -157,10 +160,23 @@ class Coverage:
         is_listed = spans_within(self.damaged, offset, length) == [(offset, length)]
         return is_listed and not self.uncovered.any_in(offset, length)
 
+    def _has_unproven_write(self, offset: int, length: int) -> bool:
+        if not length or not self._written.any_in(offset, length):
+            return False
+        written = spans_in(self._written, offset, length, True)
+        return any(self.uncovered.any_in(*span) for span in written)
+
+    def note_unshared(self, dirty: Bitmap) -> None:
+        """Record the writes that a peer lacks at a start. Its digests cannot release them."""
+        # A bitmap can be large, and so few ranges are not about to be joined.
+        if len(self.damaged) + len(self.condemned.ranges) > RANGES_MAX // 2:
+            self._written.mark_spans(spans_in(dirty, 0, dirty.size_bytes, True))
+
     def on_change(self, offset: int, length: int) -> None:
         """Record that a range is about to change."""
         uncovered = self.uncovered
         if self.condemned.ranges:
+            self._written.mark(offset, length)
             self.release_for_change(offset, length)
         if not uncovered.all_in(offset, length):
             if self._outgoing is not None:
@@ -462,6 +478,7 @@ class Coverage:
         has_table = self.is_watched or self.tabled.is_set((end - 1) >> EXTENT_SHIFT)
         self._void_watches()
         self.uncovered.resize(size_bytes, block_shift)
+        self._written.resize(size_bytes, block_shift)
         self.tabled.resize(size_bytes, EXTENT_SHIFT)
         self.guards.on_maps_replaced()
         self.track_outgoing(self.has_outgoing)

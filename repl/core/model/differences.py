@@ -8,7 +8,7 @@ that differ. That is safe, because a repair compares each block again before it 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -126,8 +126,16 @@ def _touching_joined(differences: list[Difference]) -> list[Difference]:
     return joined
 
 
-def bounded(differences: list[Difference], cursor: int, count_max: int = 0) -> Differences:
-    """Close the narrowest gaps, except at `cursor`: exact counts must not mix with estimates."""
+def bounded(
+    differences: list[Difference],
+    cursor: int,
+    count_max: int = 0,
+    goes_last: Callable[[int, int], bool] | None = None,
+) -> Differences:
+    """Close the narrowest gaps, except at `cursor`: exact counts must not mix with estimates.
+
+    A gap (offset, length) that `goes_last` is closed only if no other is left.
+    """
     excess = len(differences) - (count_max or RANGES_MAX)
     if excess <= 0:
         return tuple(differences)
@@ -136,6 +144,8 @@ def bounded(differences: list[Difference], cursor: int, count_max: int = 0) -> D
         for index, (first, second) in enumerate(pairwise(differences), 1)
         if not first.end <= cursor <= second.start
     )
+    if goes_last is not None:
+        gaps.sort(key=lambda gap: goes_last(differences[gap[1] - 1].end, gap[0]))
     closed = {index for _width, index in gaps[:excess]}
     joined: list[Difference] = []
     for index, each in enumerate(differences):

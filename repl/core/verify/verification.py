@@ -139,6 +139,8 @@ class Verification(Feature):
         self._list(results)
         self._on_new_run()
         maps = self._volume.maps
+        for dirty in maps.dirty.values():
+            self._volume.coverage.note_unshared(dirty)
         if maps.intact_uncovered is not None and self._volume.coverage.is_on:
             self._volume.coverage.condemn_voided(maps.intact_uncovered)
         maps.intact_uncovered = None

@@ -144,6 +144,17 @@ def test_a_full_set_gives_up_no_range_that_is_not_listed() -> None:
     assert before - blocks_in(coverage.condemned) == {1}
 
 
+def test_a_write_that_splits_a_range_of_a_full_set_condemns_no_earlier_write() -> None:
+    maps = Bitmaps.empty(SIZE_BYTES, ())
+    coverage = Coverage(maps.uncovered, maps.tabled, 7)
+    coverage.condemn([(4 * each * BLOCK_BYTES, 3 * BLOCK_BYTES) for each in range(RANGES_MAX)])
+    written = [3, 1, 5, 9, 13]
+    for block in written:
+        coverage.on_change(block * BLOCK_BYTES, BLOCK_BYTES)
+        coverage.condemned.record_release(block * BLOCK_BYTES, BLOCK_BYTES)
+    assert blocks_in(coverage.condemned).isdisjoint(written)
+
+
 def test_a_set_that_gives_up_a_range_has_overflowed() -> None:
     condemned = condemn(*[(4 * each, 3) for each in range(RANGES_MAX)])
     condemned.has_digests = lambda _offset, _length: True

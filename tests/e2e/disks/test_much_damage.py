@@ -77,6 +77,18 @@ def test_a_heal_releases_the_good_blocks_between_the_damaged_ones() -> None:
         assert bytes(read(pair.alpha, 0, len(DATA))) == DATA
 
 
+def test_a_full_set_does_not_condemn_the_writes_between_its_ranges() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        lose_the_digests_of_much_damage(pair)
+        written = [at + BLOCK for at in DAMAGED[:4]]
+        for at in written:
+            write(pair.alpha, at, NEW)
+        pair.alpha.stop()
+        pair.start_in_sync(primary=pair.alpha)
+        verify(pair.alpha, "--heal")
+        assert [bytes(read(pair.alpha, at)) for at in written] == [NEW] * len(written)
+
+
 def overwrite_much_damage_and_go_back(pair: Pair) -> None:
     list_much_damage(pair, pair.beta)
     pair.beta.stop()
