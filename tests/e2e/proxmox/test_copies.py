@@ -672,6 +672,54 @@ def test_nor_does_the_path_of_a_snapshot(site, alpha, on_loop, other_image):
         assert read(Path(path)) != b"another guest's"
 
 
+@contextlib.contextmanager
+def about_to_mount(storage, disk, snapshot=None):
+    """Have a task resolve a disk's path to a device's number, and mount that after the block."""
+    fifo = storage.lock_folder / f"{disk}.fifo"
+    os.mkfifo(fifo)
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(storage.on_storage, "mount", disk, snapshot, str(fifo))
+        with fifo.open("w"):
+            yield
+        task.result()
+
+
+def frees_its_number_by_force(record):
+    record.guardian.signal(FORCE_SIGNAL)
+    wait_for(lambda: not record.guardian.alive)
+    return binding_of(record.device) != record.mark
+
+
+@pytest.mark.parametrize(("caller", "process"), [("vzdump", "worker"), ("lxc", "priv")])
+def test_a_failed_device_keeps_its_number_until_proxmox_has_mounted_it(
+    alpha, on_loop, caller, process
+):
+    with about_to_mount(replace(alpha, caller=caller, process=process), on_loop.volume):
+        assert not frees_its_number_by_force(on_loop)
+
+
+def test_so_does_that_of_a_snapshot(site, alpha, on_loop):
+    alpha.on_disk("volume_snapshot", on_loop.volume, "vzdump")
+    with about_to_mount(alpha, on_loop.volume, "vzdump"):
+        assert not frees_its_number_by_force(attachment_of(site, f"{on_loop.volume}@vzdump").load())
+
+
+def test_so_does_that_of_a_template(site, alpha, on_loop):
+    with about_to_mount(alpha, alpha.make_base(on_loop.volume)):
+        (folder,) = attachment_of(site, on_loop.volume).path.parent.glob(f"{on_loop.volume}@*")
+        assert not frees_its_number_by_force(attachment_of(site, folder.name).load())
+
+
+def test_a_backup_job_does_not_keep_the_device_open_after_its_mount(alpha, on_loop, tmp_path):
+    fifo = tmp_path / "next-guest"
+    os.mkfifo(fifo)
+    job = replace(alpha, caller="vzdump")
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(job.on_storage, "mount", on_loop.volume, None, os.devnull, then=[str(fifo)])
+        with fifo.open("w"):
+            assert frees_its_number_by_force(on_loop)
+
+
 def test_a_mapped_tpm_state_is_written_back_at_its_last_close(alpha, on_loop):
     (path,) = alpha.on_storage("map_volume", on_loop.volume, None)
     Path(path).write_bytes(DATA)

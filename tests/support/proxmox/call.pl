@@ -107,10 +107,22 @@ my %callers = (
     vzdump => \&PVE::VZDump::LXC::archive,
 );
 
+# pve-container mounts a disk in these steps. The stand-in for `mount` waits at a FIFO.
+sub PVE::LXC::__mountpoint_mount ($storeid, $scfg, $volname, $snapname, $fifo) {
+    my $plugin = 'PVE::Storage::Custom::ReplPlugin';
+    my $path = $plugin->map_volume($storeid, $scfg, $volname, $snapname);
+    my ($vtype) = $plugin->parse_volname($volname);
+    die "the disk has the type $vtype\n" if $vtype ne 'images';
+    $path = trusted(realpath($path));
+    take_step($fifo);
+    return $path;
+}
+
 sub call ($method) {
     return is_volume_in_use() if $method eq 'is_volume_in_use';
     my $plugin = 'PVE::Storage::Custom::ReplPlugin';
-    my $action = sub { $plugin->$method(@arguments) };
+    my $function = $method eq 'mount' && \&PVE::LXC::__mountpoint_mount;
+    my $action = sub { $function ? $function->(@arguments) : $plugin->$method(@arguments) };
     return $callers{ $request->{caller} }->($action) if $request->{caller};
     return $action->() if !$needs_lock{$method};
     return $plugin->cluster_lock_storage($request->{storage}, 1, undef, $action);

@@ -24,7 +24,9 @@ use PVE::Storage::Custom::Repl::Copies qw(
     check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy
     refuse_lost_rewrite sync_rewrite watch_copy
 );
-use PVE::Storage::Custom::Repl::Daemon qw(checked fail has_code number patiently unless_code);
+use PVE::Storage::Custom::Repl::Daemon qw(
+    checked fail has_code number open_device patiently unless_code
+);
 use PVE::Storage::Custom::Repl::Files qw(
     guarded_task_link random_hex record_undos recorded_undos replace_link targets_of_tasks task_link
     with_lock_of
@@ -33,6 +35,7 @@ use PVE::Storage::Custom::Repl::Guests qw(
     disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
     may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
 );
+use PVE::Storage::Custom::Repl::Mounts qw(expect_mount with_device_to_mount);
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
 
@@ -198,7 +201,8 @@ sub parse_volname ($class, $volname, @) {
         my $why = "a name is vm-ID- or base-ID-, and then up to 128 letters, digits, '-' or '_'";
         fail('USAGE', "'$volname' is not the name of a disk.", $why);
     }
-    return ('images', "$prefix-$vmid-$kind", $vmid, undef, undef, is_base($volname), 'raw');
+    my $type = with_device_to_mount('images');
+    return ($type, "$prefix-$vmid-$kind", $vmid, undef, undef, is_base($volname), 'raw');
 }
 
 sub is_base ($volname) {
@@ -626,9 +630,18 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
         watch_writes($scfg, $disk, $options{is_pinned}) if !$snapname;
         return $daemon->device_path($name);
     };
+    my $prepare = sub {
+        my $path = $attach->();
+        expect_mount(open_device($path)) if $options{is_pinned} && is_about_to_mount();
+        return $path;
+    };
 
     # The daemon may complete a pending release after `acquire` has found that hold.
-    return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $attach);
+    return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $prepare);
+}
+
+sub is_about_to_mount () {
+    return is_called_by(qr/\APVE::LXC::__mountpoint_mount\z/);
 }
 
 # Only a container's disk is mounted. A virtual machine's, such as its TPM state, needs its last

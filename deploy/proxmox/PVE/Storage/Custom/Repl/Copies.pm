@@ -16,7 +16,7 @@ use POSIX ();
 use Scalar::Util qw(weaken);
 
 use PVE::RESTEnvironment;
-use PVE::Storage::Custom::Repl::Daemon qw(fail);
+use PVE::Storage::Custom::Repl::Daemon qw(fail open_device);
 use PVE::Storage::Custom::Repl::Guests qw(lock_of unsafe_source_of);
 
 our @EXPORT_OK = qw(
@@ -41,7 +41,7 @@ sub watch_copy ($daemon, $scfg, $disk, $volume) {
 
         # Proxmox removes the lock of a live restore or import before the check.
         $copy{is_streamed} = any { lock_of($disk->{vmid}) eq $_ } qw(create import);
-        $copy{device} = $daemon->open_device($volume);
+        $copy{device} = open_device($copy{path});
     }
     else {
         $copy{scfg} = $scfg;
@@ -66,7 +66,7 @@ sub forget_copy ($volid) {
 sub expect_rewrite ($daemon, $volid, $volume, $keeps_open) {
     return if !is_task();
     my $rewrite = $rewrites{$$}{$volid} //= { path => $daemon->device_path($volume) };
-    $rewrite->{device} //= $daemon->open_device($volume) if $keeps_open;
+    $rewrite->{device} //= open_device($rewrite->{path}) if $keeps_open;
     return;
 }
 

@@ -17,7 +17,7 @@ use List::Util qw(any);
 use Socket qw(MSG_NOSIGNAL SOCK_STREAM);
 use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
 
-our @EXPORT_OK = qw(checked fail has_code number patiently printable unless_code);
+our @EXPORT_OK = qw(checked fail has_code number open_device patiently printable unless_code);
 
 # Where the Debian package and pip install replctl.
 our $PROGRAM_PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin';
@@ -115,9 +115,8 @@ sub keep_device ($self, $volume) {
     return fail('NOT_ATTACHED', "The device of $volume has just gone.", '', 'repeat the task');
 }
 
-# Return the open device of an attached volume.
-sub open_device ($self, $volume) {
-    my $path = $self->device_path($volume);
+# Return the open device. While it is open, it keeps its number.
+sub open_device ($path) {
     sysopen(my $device, $path, O_RDONLY)
         or fail('NOT_ATTACHED', "Cannot open $path.", "$!", 'repeat the task');
     return $device;
