@@ -493,26 +493,33 @@ class DetachSnapshots(
     node: Annotated[str, "the node with the devices, or empty for this one"] = ""
 
 
-#: How long the result of a long action waits for the caller's next request.
-RESULT_KEPT_S: Final = 10.0
+#: How the ticket of a rollback begins. No snapshot's name has a space.
+ROLLBACK_TICKET: Final = "rollback "
 
 
 class SnapshotRollback(
     Command,
     verb="snapshot-rollback",
-    result="done undo reason rollback",
+    result="done undo reason rollback ticket",
     runs_in=BOTH,
     timeout_s=20,
 ):
-    """Roll back to a snapshot. While `done` is false, the caller repeats the request.
+    """Roll back to a snapshot. While `done` is false, the caller sends `ticket` as `name`.
 
-    A request that comes more than 10 s after the rollback's end begins another rollback.
+    Such a request only waits. Release 0.5 returns no ticket, and needs the first request repeated.
+    That still works, but begins another rollback if it comes more than 10 s after the end.
     A dry run fails with `ROLLBACK_CLIENTS` only if it has found no other obstacle.
     """
 
-    name: SnapshotName = ""
+    # The ticket is no argument of its own, which release 0.5 would drop or refuse as it passes the
+    # request on. As a name, it cannot begin a rollback on any release.
+    name: Annotated[str, "the snapshot's name, or the `ticket` of the last result"] = ""
     abandon: Annotated[bool, "true to end a rollback that cannot finish"] = False
     dry_run: cluster_commands.DryRun = False
+
+    @property
+    def only_waits(self) -> bool:
+        return self.name.startswith(ROLLBACK_TICKET) and not self.dry_run
 
 
 class SnapshotHold(Command, verb="snapshot-hold", route="", result="reason", timeout_s=55):

@@ -12,13 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from repl.api.cluster_commands import ClusterList
-from repl.api.commands import (
-    RESULT_KEPT_S,
-    SnapshotCreate,
-    SnapshotDelete,
-    SnapshotList,
-    SnapshotRollback,
-)
+from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
 from repl.api.images import looks_temporary
 from repl.api.snapshots import doubt_of, export_description, find_snapshot, find_to_read
 from repl.cli import parameters, previews
@@ -33,8 +27,6 @@ if TYPE_CHECKING:
 
 #: How many names `create` tries for the snapshots of one second.
 NAMES_TRIED_MAX: Final = 20
-#: The time that is allowed for a request to reach the primary.
-REQUEST_DELAY_S: Final = 2.0
 
 _COLUMNS: Final = ("NAME", "TAKEN", "NODES", "HOLDS", "FREES")
 _NAME = click.argument("name", metavar="NAME", type=parameters.SNAPSHOT)
@@ -350,35 +342,18 @@ def rollback(
     overwrites.warn_of_group(session, volume)
     request = SnapshotRollback(name=name or "", abandon=abandon)
     with ProgressLine(plain=True) as line:
-        asked_s = _now_s()
         while not (reply := session.client.run(request, volume))["done"]:
             if (state := reply["rollback"]) and state["total_bytes"]:
                 share = state["done_bytes"] / state["total_bytes"]
                 line.show(volume, describe_rollback(state), 100 * share)
-            _require_no_pause(volume, asked_s)
-            asked_s = _now_s()
+            if ticket := reply.get("ticket"):  # release 0.5 gives none
+                request = SnapshotRollback(name=ticket)
     session.object(reply)
     session.say(f"{volume} is rolled back to {name}." if name else f"{volume} is served as it is.")
     if name and (hint := size_hint(session, volume, targets[0]["size_bytes"])):
         session.say(hint)
     if reply["undo"]:
         session.say(lost.way_back(volume, reply["undo"], has_lost))
-
-
-def _now_s() -> float:
-    """Return a time that also advances while the machine sleeps."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
-
-
-def _require_no_pause(volume: str, asked_s: float) -> None:
-    """Raise Refused if a repeated request could begin a second rollback, and undo later writes."""
-    if _now_s() - asked_s > RESULT_KEPT_S - REQUEST_DELAY_S:
-        raise Refused(
-            f"It is not known whether the rollback of {volume} has ended.",
-            "this command was suspended or delayed, and the rollback has continued without it",
-            f"look for ROLLBACK_FINISHED:  replctl events {volume}",
-            code="ROLLBACK_UNFINISHED",
-        )
 
 
 def _find(session: Session, volume: str, name: str | None) -> dict[str, Any]:

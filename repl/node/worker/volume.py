@@ -14,8 +14,9 @@ import os
 import secrets
 import socket
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Hashable
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import filterfalse
 from pathlib import Path
@@ -85,12 +86,24 @@ if TYPE_CHECKING:
 HANDOVER_TIMEOUT_S = 6.0
 #: The time between two attempts to open a volume during a shortage.
 SHORTAGE_RETRY_S = 2.0
+#: How many rollbacks are remembered for callers that have their tickets.
+ROLLBACKS_KEPT = 16
 #: The peer hears of the room in the undo area in steps of this size.
 ROOM_STEP_BYTES = 1 << 20
 #: The free space that the wastebasket leaves for making the files of a replica.
 NEW_REPLICA_BYTES = 8 << 20
 #: Shared memory. The forker maps it with this import, so all its workers have the same.
 _BUDGET_CELLS = memoryview(mmap.mmap(-1, 8 * CELLS)).cast("d")
+
+
+@dataclass(frozen=True, slots=True)
+class LongAction:
+    """An action of the core that may outlast a request."""
+
+    key: Hashable
+    #: It ends with the verdict, and with the volume's write number at that time.
+    task: asyncio.Task[tuple[Verdict, int]]
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
 
 
 class ServedVolume:
@@ -142,8 +155,10 @@ class ServedVolume:
         self._releases = ReleaseSchedule()
         self._timeouts = LiveTimeouts(loop, settings, self._set_timeouts)
         self._client_sizes = ClientSizes(self._connections)
-        #: The long actions of this core, for `Call.follow`. Each ends with a write number.
-        self.jobs: dict[Hashable, asyncio.Task[tuple[Verdict, int]]] = {}
+        #: The long actions of this core, for `Call.begin`.
+        self.jobs: dict[Hashable, LongAction] = {}
+        #: The latest rollbacks that have given a ticket out, also after their end.
+        self.rollbacks: deque[LongAction] = deque(maxlen=ROLLBACKS_KEPT)
         #: Counts demote commands. A waiting promotion is abandoned when this changes.
         self.demotions = 0
         self._tally = ClientTally(lambda text, fields: self.emit("CLIENTS_CHANGED", text, **fields))
@@ -302,6 +317,7 @@ class ServedVolume:
         self._engine.verify_host.on_reads_ended = partial(self._on_reads_ended, self._engine)
         self._engine.grower.run_dir = self.settings.run_dir
         self.jobs = {}
+        self.rollbacks.clear()
         self._writeback_guard.open(core, files.backing.path)
         self._start_forwarding(self._engine)
         self._engine.verify_host.open(

@@ -82,7 +82,7 @@ def delete(node, name):
 def roll_back(node, name):
     """Return the name of the snapshot that undoes the rollback."""
     while not (reply := run(node, SnapshotRollback(name=name)))["done"]:
-        pass
+        name = reply.get("ticket") or name
     return reply["undo"]
 
 

@@ -8,14 +8,15 @@ import time
 
 import pytest
 
-from repl.api.commands import RESULT_KEPT_S, SnapshotRollback
+from repl.api.commands import SnapshotRollback
 from repl.messages.errors import ReplError
-from repl.node.worker.commands.call import FOLLOW_S
+from repl.node.worker.commands.call import FOLLOW_S, KEPT_S
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, assert_on_both, create, read, write
 from tests.support.daemon import CAPTURED, MIB, VolumeSpec, finish, start, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
+from tests.support.released import RELEASE_0_5, ROOT, released_tree
 
 
 def test_a_rollback_changes_both_replicas_and_can_be_undone(served):
@@ -54,10 +55,15 @@ def test_a_rollback_to_a_damaged_snapshot_changes_nothing(served):
 
 
 @pytest.fixture
-def slow():
-    """A pair, beta's disk that makes a rollback slow, the snapshot `good`, and the present data."""
+def slow(request):
+    """A pair, beta's disk that makes a rollback slow, the snapshot `good`, and the present data.
+
+    A parameter names the node that runs release 0.5.
+    """
     with Pair.make((VolumeSpec("r0", SIZE_BYTES),)) as pair, contextlib.ExitStack() as stack:
         alpha, beta = pair.nodes
+        if old := getattr(request, "param", ""):
+            getattr(pair, old).root = released_tree(RELEASE_0_5)
         disk = stack.enter_context(FailingDisk.make(beta.folder / "disk"))
         stack.callback(beta.clean_up)
         beta.disk_folder = disk.mount
@@ -106,23 +112,67 @@ def test_the_end_of_an_unattended_rollback_does_not_pass_for_a_later_one(slow):
     assert read(pair.alpha, "r0") == good
 
 
+def begin_slowly(node, disk):
+    """Begin a rollback to `good`, and return the request that waits for it."""
+    disk.slow_down("write", 0.3)
+    return SnapshotRollback(name=steps.run(node, SnapshotRollback(name="good"))["ticket"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("asked", ["alpha", "beta"])
+def test_a_late_ticket_gets_the_result_and_begins_nothing(slow, asked):
+    pair, disk, _good, _bad = slow
+    node = getattr(pair, asked)
+    waiting = begin_slowly(node, disk)
+    later = write_after_the_rollback(pair.alpha, disk)
+    for _ in range(2):
+        assert steps.run(node, waiting)["undo"].startswith("before-rollback-")
+    assert read(pair.alpha, "r0") == later
+
+
+@pytest.mark.slow
+def test_a_ticket_begins_nothing_on_the_next_primary(slow):
+    pair, disk, _good, _bad = slow
+    waiting = begin_slowly(pair.alpha, disk)
+    later = write_after_the_rollback(pair.alpha, disk)
+    pair.beta.ctl_ok("switch", "r0")
+    assert steps.code_of(pair.alpha, waiting) == "ROLLBACK_UNFINISHED"
+    assert read(pair.beta, "r0") == later
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slow", ["alpha", "beta"], indirect=True)
+@pytest.mark.parametrize("asked", ["alpha", "beta"])
+def test_the_command_follows_a_rollback_beside_release_0_5(slow, asked):
+    pair, disk, good, _bad = slow
+    disk.slow_down("write", 0.3)
+    node = getattr(pair, asked)
+    assert finish(start_rollback(node), 60).returncode == 0
+    assert read(pair.alpha, "r0") == good
+
+
+def start_rollback(node):
+    """Start this release's `replctl snapshot rollback`, whichever release the node runs."""
+    replctl = [node.python, "-m", "repl.cli.main", "--socket", str(node.control)]
+    words = ["snapshot", "rollback", "r0", "good", "--confirm=r0"]
+    return start([*replctl, *words], cwd=ROOT, **CAPTURED)
+
+
 @pytest.mark.slow
 def test_a_suspended_command_does_not_roll_back_a_second_time(slow):
     pair, disk, _good, _bad = slow
     alpha = pair.alpha
     disk.slow_down("write", 0.3)
-    replctl = [alpha.python, "-m", "repl.cli.main", "--socket", str(alpha.control)]
-    words = ["snapshot", "rollback", "r0", "good", "--confirm=r0"]
-    command = start([*replctl, *words], cwd=alpha.root, **CAPTURED)
+    command = start_rollback(alpha)
     wait_for(lambda: alpha.events("ROLLBACK_STARTED"))
     command.send_signal(signal.SIGSTOP)
     try:
         time.sleep(1.5 * FOLLOW_S)  # its last request returns before the rollback ends
         later = write_after_the_rollback(alpha, disk)
-        time.sleep(RESULT_KEPT_S + 1)
+        time.sleep(KEPT_S + 1)
     finally:
         command.send_signal(signal.SIGCONT)
-    finish(command, 60)
+    assert finish(command, 60).returncode == 0
     assert read(alpha, "r0") == later
 
 

@@ -248,6 +248,8 @@ class NodeSnapshots:
         return shortened(await self._roll_back_here(self._subject_of(volume), command))
 
     async def _roll_back_here(self, subject: Subject, command: SnapshotRollback) -> Message:
+        if command.only_waits:
+            return await subject.worker.run(command)
         try:
             await _require_unused(subject, f"Cannot roll {subject.settings.name} back.")
         except Refused:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from functools import cached_property, partial
 from typing import Final, TypeVar
 
-from repl.api.commands import RESULT_KEPT_S, JsonObject
+from repl.api.commands import JsonObject
 from repl.core import queries
 from repl.core.actions import VolumeAction
 from repl.core.model.verdict import Verdict
@@ -16,7 +16,7 @@ from repl.messages.errors import NoSuchThing, Refused
 from repl.node.clock import volume_now_s
 from repl.node.handlers import Handlers
 from repl.node.worker.datapath.loop import DataPath
-from repl.node.worker.volume import ServedVolume, resolve
+from repl.node.worker.volume import LongAction, ServedVolume, resolve
 
 #: A command is retried for this long before a transient refusal is returned to the caller.
 TRANSIENT_WAIT_S: Final = 5.0
@@ -24,8 +24,9 @@ TRANSIENT_STEP_S: Final = 0.1
 TRANSIENT_CODES: Final = frozenset(
     {"PROMOTE_HANDSHAKE", "PROMOTE_SETTLING", "PROMOTE_UNRECORDED", "VOLUME_BUSY"}
 )
-#: How long one request waits for a long action.
+#: How long one request waits for a long action, and how long its verdict waits for the next.
 FOLLOW_S: Final = 1.0
+KEPT_S: Final = 10.0
 
 T = TypeVar("T")
 
@@ -54,41 +55,40 @@ class Call:
         self.data_path.command(action, partial(resolve, answered))
         return await answered
 
-    async def follow(
-        self, key: Hashable, action: VolumeAction, if_overwritten: Verdict | None = None
-    ) -> Verdict | None:
-        """Return the verdict of a long action, or None after `FOLLOW_S` while it runs.
+    def begin(self, key: Hashable, action: VolumeAction) -> LongAction:
+        """Begin a long action, or return the one with an equal key whose verdict nobody has got.
 
-        The action goes on if the caller leaves. A later call with an equal key waits for it again.
-
-        if_overwritten: it replaces a success that has waited for this call while the volume was
-        written. That call may be a new request, for which the success is no longer true.
+        The action goes on if the caller leaves.
         """
         jobs, loop = self.served.jobs, asyncio.get_running_loop()
 
-        def forget() -> None:
-            if jobs.get(key) is job:
-                del jobs[key]
-
-        def write_number() -> int:
-            return 0 if if_overwritten is None else self.volume.query(queries.write_number)
-
         async def carry_out() -> tuple[Verdict, int]:
             verdict = await retry(lambda: self.ask(action))
-            return verdict, write_number()
+            return verdict, self.volume.query(queries.write_number)
 
         if key not in jobs:
-            jobs[key] = loop.create_task(carry_out())
-            jobs[key].add_done_callback(lambda _: loop.call_later(RESULT_KEPT_S, forget))
-        job = jobs[key]
-        has_waited = job.done()
-        await asyncio.wait([job], timeout=FOLLOW_S)
-        if not job.done():
+            job = jobs[key] = LongAction(key, loop.create_task(carry_out()))
+            job.task.add_done_callback(lambda _: loop.call_later(KEPT_S, self._forget, job))
+        return jobs[key]
+
+    async def follow(self, job: LongAction) -> Verdict | None:
+        """Return the verdict of a long action, or None after `FOLLOW_S` while it runs."""
+        await asyncio.wait([job.task], timeout=FOLLOW_S)
+        if not job.task.done():
             return None
-        forget()
-        verdict, number = job.result()
-        is_outdated = verdict.ok and has_waited and number != write_number()
-        return if_overwritten if is_outdated else verdict
+        self._forget(job)
+        return job.task.result()[0]
+
+    def is_outdated(self, job: LongAction) -> bool:
+        """Return whether a long action has succeeded, and the volume was written since."""
+        if not job.task.done():
+            return False
+        verdict, write_number = job.task.result()
+        return verdict.ok and write_number != self.volume.query(queries.write_number)
+
+    def _forget(self, job: LongAction) -> None:
+        if self.served.jobs.get(job.key) is job:
+            del self.served.jobs[job.key]
 
 
 handles: Final = Handlers[Call]()

@@ -22,7 +22,7 @@ async def grow(call: Call, command: Grow) -> JsonObject:
         raise UsageError(f"{what}.", f"the size {why}", "replctl volume grow --help")
     nodes = frozenset(filter(None, command.overwrite.split(",")))
     order = GrowOrder(size_bytes, nodes, command.strict)
-    verdict = await call.follow(order, actions.Grow(order))
+    verdict = await call.follow(call.begin(order, actions.Grow(order)))
     if verdict is None:
         return {"done": False, "size_bytes": volume.served_bytes, "reason": ""}
     if volume.size_bytes == size_bytes:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from repl.api import standby
 from repl.api.commands import (
+    ROLLBACK_TICKET,
     JsonObject,
     SnapshotDelete,
     SnapshotExport,
@@ -28,7 +29,7 @@ from repl.messages.wording.reasons import reason
 from repl.node.worker import restore_export
 from repl.node.worker.commands.call import FOLLOW_S, Call, handles, require_granted, retry
 from repl.node.worker.snapshot_exports import older_bookmarks
-from repl.node.worker.volume import resolve
+from repl.node.worker.volume import LongAction, resolve
 
 #: How long a listing waits for the sizes, and any command for the area to be loaded.
 SIZES_S: Final = 20.0
@@ -206,19 +207,48 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
         # Last, because a caller that is about to stop the clients takes this refusal for a yes.
         require_no_clients(call, what)
         return result
+    if command.only_waits:
+        return await _follow_rollback(call, _rollback_of(call, command.name), what)
     if action not in served.jobs:
         require_no_clients(call, what)
-    outdated = refused("SNAPSHOT_FAILED", reason("written-since-rollback"))
-    verdict = await call.follow(action, action, if_overwritten=outdated)
+    job = call.begin(action, action)
+    # This may be a new request, for which the earlier success is no longer true.
+    is_outdated = call.is_outdated(job)
+    result = await _follow_rollback(call, job, what)
+    if is_outdated:
+        require_granted(what, refused("SNAPSHOT_FAILED", reason("written-since-rollback")))
+    return result
+
+
+def _rollback_of(call: Call, ticket: str) -> LongAction:
+    """Return the rollback that has given a ticket out. Raises Refused."""
+    for job in call.served.rollbacks:
+        if ticket == ROLLBACK_TICKET + job.id:
+            return job
+    raise Refused(
+        f"It is not known whether the rollback of {call.served.name} has ended.",
+        "the volume was restarted, or another node is primary now",
+        f"look for ROLLBACK_FINISHED:  replctl events {call.served.name}",
+        code="ROLLBACK_UNFINISHED",
+    )
+
+
+async def _follow_rollback(call: Call, job: LongAction, what: str) -> JsonObject:
+    served = call.served
+    verdict = await call.follow(job)
     if verdict is None:
+        if job not in served.rollbacks:
+            served.rollbacks.append(job)
         return {
             "done": False,
             "undo": "",
             "reason": "",
             "rollback": call.volume.snapshots.status()["rollback"],
+            "ticket": ROLLBACK_TICKET + job.id,
         }
     if verdict.code == "ROLLBACK_UNFINISHED":
         what = f"The rollback of {served.name} has not ended"
     require_granted(what, verdict)
     undo = verdict.cause.fields["undo"]
-    return {"done": True, "undo": undo, "reason": verdict.reason if undo else "", "rollback": None}
+    remark = verdict.reason if undo else ""
+    return {"done": True, "undo": undo, "reason": remark, "rollback": None, "ticket": ""}
