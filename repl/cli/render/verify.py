@@ -209,7 +209,7 @@ def _describe_run(run: VerifyRunStatus | None) -> str:
     elif run["source"]:
         did = f"copied {done} from {run['source']}"
     elif run["alone_on"]:
-        did = f"checked {done}{start} on {run['alone_on']} against its digests"
+        did = f"checked {done}{start} on {run['alone_on']} alone"
     else:
         healed = f" and healed {format_size(run['repaired_bytes'])}"
         did = f"compared {done}{start}{healed if run['repaired_bytes'] else ''}"
