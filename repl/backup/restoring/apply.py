@@ -47,6 +47,8 @@ WINDOW_REQUESTS: Final = 32
 #: A write may wait for a lost peer, a full disk or an operator's permit.
 REPLY_S: Final = 600.0
 HANDSHAKE_S: Final = 10.0
+#: The refusals of `RestoreWrite` that come before the volume depends on its undo snapshot.
+_REFUSED_UNMARKED: Final = ("SNAPSHOT_FAILED", "SNAPSHOT_NOT_HELD")
 #: What a chunk needs: nothing, a write over zeroes, or a write over other data.
 _EQUAL, _BLANK, _OTHER = range(3)
 
@@ -107,7 +109,11 @@ def apply(
             if only_blank and (replaced_bytes or (plan.meets_data and any(plan.needs))):
                 raise has_data(store, volume)
             is_marked = True
-            client.run(RestoreWrite(ticket=ticket, replaced_bytes=replaced_bytes), volume)
+            try:
+                client.run(RestoreWrite(ticket=ticket, replaced_bytes=replaced_bytes), volume)
+            except Refused as refusal:
+                is_marked = refusal.code not in _REFUSED_UNMARKED
+                raise
             plan.carry_out(writer, writing)
             name = manifest.id
             if isinstance(store, Salvaging) and store.lost_ranges(manifest):

@@ -55,6 +55,17 @@ def test_a_dry_run_names_the_clients_only_if_nothing_else_is_in_the_way(served):
             assert code_of(node, *ROLLBACK, "--dry-run") == "SNAPSHOT_FAILED"
 
 
+@pytest.mark.parametrize("served", [('snapshot_size = "10MiB"',)], indirect=True)
+def test_a_restore_whose_undo_would_not_fit_leaves_no_snapshot(served, tmp_path):
+    alpha, store = served.alpha, str(tmp_path / "store")
+    ctl(alpha, "backup", "init", store, "--no-key")
+    backup_id = ctl(alpha, "backup", "create", "r0", store)["id"]
+    write(alpha, (0, 12 * MIB))
+    restore = ("backup", "restore", store, backup_id, "--volume=r0", "--confirm=r0")
+    assert code_of(alpha, *restore) == "SNAPSHOT_FAILED"
+    assert not holders(alpha)
+
+
 def test_an_older_primary_refuses_a_dry_run_and_still_runs_the_real_rollback():
     with Pair.make((VolumeSpec("r0", SIZE_BYTES),)) as pair:
         alpha, beta = pair.nodes
