@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import BackupAskPrimary, JsonObject, SnapshotList
-from repl.api.status import is_in_sync, read_volume
+from repl.api.status import is_connected, is_in_sync, read_volume
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.messages.steps import Step
 
@@ -71,20 +72,42 @@ def find_snapshot(listing: JsonObject, volume: str, name: str | None) -> JsonObj
     )
 
 
-def find_to_read(client: Client, volume: str, name: str) -> JsonObject:
-    """Like `find_snapshot`, but refuse one whose name has passed on without this node knowing."""
-    found = find_snapshot(client.run(SnapshotList(), volume), volume, name)
-    if (listing := _listing_if_ahead(client, volume)) is not None:
-        require_not_replaced(volume, found, listing)
+def find_to_read(client: Client, volume: str, name: str, warn: Callable[[str], None]) -> JsonObject:
+    """Like `find_snapshot`, but refuse one whose name has passed on without this node knowing.
+
+    warn: takes a clause if no primary can tell. It may be lost, and the snapshot needed.
+    """
+    listing = client.run(SnapshotList(), volume)
+    found, node = find_snapshot(listing, volume, name), listing["node"]
+    if not _is_cut_off(client, volume):
+        return found
+    if (of_primary := _listing_of_primary(client, volume, node)) is not None:
+        require_not_replaced(volume, found, of_primary)
+        return found
+    taken = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(found["made_at_s"]))
+    warn(
+        f"{node} reaches no primary. This {volume}@{name} was taken on {taken}, and a later "
+        "snapshot may have that name now"
+    )
     return found
 
 
-def _listing_if_ahead(client: Client, volume: str) -> JsonObject | None:
-    """Return the primary's listing if this node may have missed a change, and can ask for it."""
-    with contextlib.suppress(ReplError):  # the primary may be lost, and the snapshot needed
+def _is_cut_off(client: Client, volume: str) -> bool:
+    """Return whether the replica may have missed a change of the snapshots."""
+    with contextlib.suppress(ReplError):
         status = read_volume(client.volume(volume))
-        if status["role"] != "primary" and not is_in_sync(status) and "cluster" in client.status():
-            return dict(client.run(BackupAskPrimary(request=SnapshotList.verb), volume)["reply"])
+        if status["role"] != "primary" and not is_in_sync(status):
+            return "cluster" in client.status() or not any(map(is_connected, status["peers"]))
+    return False
+
+
+def _listing_of_primary(client: Client, volume: str, asking: str) -> JsonObject | None:
+    """Return None if the primary cannot be asked through the cluster."""
+    with contextlib.suppress(ReplError):
+        if "cluster" in client.status():
+            reply = client.run(BackupAskPrimary(request=SnapshotList.verb), volume)["reply"]
+            # Without a primary, the node answers itself.
+            return None if reply["node"] == asking else dict(reply)
     return None
 
 

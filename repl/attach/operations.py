@@ -107,17 +107,23 @@ def attach(
 
 
 def attach_snapshot(
-    client: Client, name: str, dead_after_s: float, driver: str = "", *, no_partitions: bool = False
+    client: Client,
+    name: str,
+    dead_after_s: float,
+    driver: str = "",
+    *,
+    no_partitions: bool = False,
+    warn: Callable[[str], None],
 ) -> Attachment:
     """Return the read-only attachment of VOLUME@SNAPSHOT, which is made if this node has none."""
     volume, _, snapshot = name.partition("@")
     attachments(client).check_allowed()
+    entry = find_to_read(client, volume, snapshot, warn)
     is_local = "cluster" not in client.status()
     if is_local:
         entry = require_local_copy(client, volume, snapshot)
         address = DaemonVolumes(client).address(volume)
     else:
-        entry = find_to_read(client, volume, snapshot)
         address = "the cluster"
     options = {"snapshot_id": entry["id"], "is_local": is_local, "no_partitions": no_partitions}
     here = attachments(client, options=options)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -10,6 +11,7 @@ from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import BackupTable
 from repl.api.images import is_temporary
+from repl.api.snapshots import find_to_read
 from repl.backup.history import carried
 from repl.backup.observer import Observer
 from repl.images import temporary
@@ -46,6 +48,8 @@ def clone(
         listed[volume]["settings"] = client.run(BackupTable(), volume)["settings"]
     settings = inherited_settings(listed[volume])
     if snapshot:
+        with contextlib.suppress(ReplError):  # the cluster decides, and may read another node
+            find_to_read(client, volume, snapshot, observer.warn)
         return create(original, settings)
     if name in listed:
         snapshot = _snapshot_in_use(client, listed[name], volume)

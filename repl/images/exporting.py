@@ -93,7 +93,7 @@ class Export:
                 name = temporary.new_name(self.client, self.volume, "export")
                 stack.callback(temporary.delete, self.client, self.volume, name)
                 temporary.take(self.client, self.volume, name, self.observer)
-            yield find_to_read(self.client, self.volume, name)
+            yield find_to_read(self.client, self.volume, name, self.observer.warn)
 
     def _convert(self, snapshot: dict[str, Any], target: Path) -> None:
         size_bytes = snapshot["size_bytes"]

@@ -18,6 +18,7 @@ from repl.cli.commands.wait import DURATION
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
 from repl.cli.targets import same_volume
+from repl.cli.terminal import Terminal
 from repl.messages.errors import UsageError
 from repl.messages.sanitize import one_line
 
@@ -123,7 +124,12 @@ def attach(
         if source is ParameterSource.DEFAULT:
             dead_after_s = SNAPSHOT_DEAD_AFTER_S
         found = operations.attach_snapshot(
-            session.client, volume, dead_after_s, driver or "", no_partitions=no_partitions
+            session.client,
+            volume,
+            dead_after_s,
+            driver or "",
+            no_partitions=no_partitions,
+            warn=Terminal(session).warn,
         )
         _report(session, found)
         return

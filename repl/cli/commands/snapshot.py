@@ -226,9 +226,10 @@ def _connect(session: Session, volume: str, name: str) -> ExportImage:
     from repl.attach.client.connect import NoConnection
     from repl.attach.client.export_image import ExportImage
     from repl.attach.daemon_volumes import DaemonVolumes
+    from repl.cli.terminal import Terminal
 
     session.client.volume_here(volume)
-    found = find_to_read(session.client, volume, name)
+    found = find_to_read(session.client, volume, name, Terminal(session).warn)
     address = DaemonVolumes(session.client).address(volume)
     descriptions = [export_description(found["id"])]
     if session.client.status()["node"] in found.get("suspect_on", ()):

@@ -57,3 +57,15 @@ def test_a_lost_primary_prevents_no_export(tmp_path):
         primary.kill()
         ctl(other, "export", "db@once", str(tmp_path / "db.raw"))
         assert (tmp_path / "db.raw").read_bytes() == earlier
+
+
+def test_an_export_warns_if_no_primary_can_confirm_the_name(tmp_path):
+    with cut_off() as (primary, other, _earlier):
+        primary.kill()
+        done = other.ctl("export", "db@again", str(tmp_path / "db.raw"))
+        assert "This db@again was taken on" in done.stderr
+
+
+def test_an_export_does_not_warn_of_a_name_that_the_primary_confirms(scene, tmp_path):
+    _primary, other, _earlier = scene
+    assert "Warning" not in other.ctl("export", "db@once", str(tmp_path / "db.raw")).stderr
