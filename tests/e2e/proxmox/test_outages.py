@@ -3,12 +3,14 @@
 import contextlib
 import os
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
 
 from repl.attach.registry import Folder
+from repl.node.worker.commands.call import KEPT_S
 from tests.e2e.proxmox.scene import opened, read, refusal, running_site, write
 from tests.support.daemon import wait_for
 from tests.support.listing import cluster_of, wait_healthy, wait_listed
@@ -41,6 +43,41 @@ def test_a_pair_creates_and_deletes_disks_while_one_node_is_down(site, alpha):
     write(alpha.activate(disk), b"on one replica")
     alpha.free(disk)
     assert alpha.sizes() == {}
+
+
+def paused_at(fifo):
+    """Wait until a task waits at this FIFO. It goes on when the returned file is closed."""
+
+    def writer():
+        with contextlib.suppress(OSError):
+            return os.open(fifo, os.O_WRONLY | os.O_NONBLOCK)
+        return None
+
+    return os.fdopen(wait_for(writer, what="the task pauses"), "w")
+
+
+def test_a_suspended_task_does_not_roll_back_a_second_time(site, alpha):
+    primary = site.nodes["alpha"]
+    disk = alpha.alloc(site.new_guest())
+    wait_healthy(primary, disk)
+    alpha.on_disk("volume_snapshot", disk, "first")
+    fifos = [str(alpha.lock_folder / f"{name}.fifo") for name in ("first", "second")]
+    for fifo in fifos:
+        os.mkfifo(fifo)
+    call = ("volume_snapshot_rollback", alpha.config, alpha.name, disk, "first")
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(alpha.call, *call, pauses_rollback_at=fifos)
+        with paused_at(fifos[0]):
+            # The rollback waits for this worker, and so outlasts its first request.
+            worker = site.nodes["beta"].signal_worker(signal.SIGSTOP, disk)
+        with paused_at(fifos[1]):
+            os.kill(worker, signal.SIGCONT)
+            wait_for(lambda: primary.events("ROLLBACK_FINISHED"))
+            write(alpha.activate(disk), b"later")
+            alpha.deactivate(disk)
+            time.sleep(KEPT_S + 1)
+        task.result()
+    assert read(alpha.activate(disk)) == b"later"
 
 
 def test_without_etcd_disks_are_listed_and_deactivated_but_not_deleted(site, alpha):

@@ -82,6 +82,7 @@ class Storage:
         asks_path_first: bool = False,
         overtaken_by: str = "",
         overtakes_snapshot: bool = False,
+        pauses_rollback_at: Sequence[str] = (),
         repetitions: int = 1,
         then: Sequence[Sequence[Any]] = (),
     ) -> dict[str, Any]:
@@ -96,6 +97,7 @@ class Storage:
         overtaken_by: the task resolves the path from `map_volume` to a device's number, which is
             the result. Another task then calls this method for the disk, without a snapshot.
         overtakes_snapshot: that task calls it for the same snapshot instead.
+        pauses_rollback_at: the FIFOs to wait at, one before each of a rollback's first requests.
         then: the task's further steps. Each is a method with its arguments, or a FIFO to wait at.
             With "return", the function of Proxmox that has made the calls returns.
         """
@@ -120,6 +122,7 @@ class Storage:
             "path": f"{self.programs}:/usr/sbin:/usr/bin:/sbin:/bin",
             "api_version": self.api_version,
             "aborts_wait": int(aborts_wait),
+            "pauses_rollback_at": pauses_rollback_at,
             "repetitions": repetitions,
             "then": then,
             "process": self.process,

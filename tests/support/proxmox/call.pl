@@ -77,6 +77,8 @@ my @locked;
     *PVE::Storage::Custom::Repl::Daemon::post = sub ($daemon, $route, %arguments) {
         kill 'INT', $$ if $arguments{only_wait} && $request->{aborts_wait};
         push @locked, { route => $route, %arguments } if $PVE::Storage::Plugin::IS_LOCKED;
+        my $fifo = $route =~ /snapshot-rollback\z/ && shift $request->{pauses_rollback_at}->@*;
+        take_step($fifo) if $fifo;
         return $post->($daemon, $route, %arguments);
     };
 }

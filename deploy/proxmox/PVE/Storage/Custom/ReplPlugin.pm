@@ -1090,9 +1090,13 @@ sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
     vacate($daemon, $disk);
+
+    # Unlike the name, the ticket cannot begin a second rollback. Release 0.5 gives none.
     my $result = {};
-    $result = $daemon->post("volumes/$volume/snapshot-rollback", name => $name)
-        while !$result->{done};
+    while (!$result->{done}) {
+        my $name_or_ticket = $result->{ticket} || $name;
+        $result = $daemon->post("volumes/$volume/snapshot-rollback", name => $name_or_ticket);
+    }
 
     # After an error, Proxmox would leave the guest locked, and its other disks as they are.
     unless_code(\@UNSETTLED, sub { delete_older_undos($daemon, $volume, $result->{undo}) });
