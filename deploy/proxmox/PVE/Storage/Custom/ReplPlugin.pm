@@ -35,7 +35,9 @@ use PVE::Storage::Custom::Repl::Guests qw(
     disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
     may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
 );
-use PVE::Storage::Custom::Repl::Mounts qw(expect_mount with_device_to_mount);
+use PVE::Storage::Custom::Repl::Mounts qw(
+    expect_mount require_replayed_journal with_device_to_mount
+);
 use PVE::Storage::Custom::Repl::Status qw(space warn_of_cluster warn_of_disk);
 use PVE::Storage::Custom::Repl::Stream qw(device_bytes read_size receive_device send_device);
 
@@ -632,7 +634,11 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
     };
     my $prepare = sub {
         my $path = $attach->();
-        expect_mount(open_device($path)) if $options{is_pinned} && is_about_to_mount();
+        return $path if !$options{is_pinned} || !is_about_to_mount();
+        my $device = open_device($path);
+        my $is_read_only = $snapname || is_base($volname);
+        require_replayed_journal($device, with_snapshot($volname, $snapname)) if $is_read_only;
+        expect_mount($device);
         return $path;
     };
 
