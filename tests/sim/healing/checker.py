@@ -313,6 +313,8 @@ class Checker:
             if not (flaw.is_exposed or is_chosen) and work_of(node).mode != OLDER:
                 raise Violation(Rule.SPREAD, f"{node.name} is given the damaged byte {place}")
             self._on_overruled(node, block, flaw)
+            if not disk.in_range(block, BLOCK_BYTES):
+                self._condemned.on_given_flaw(node, block)
             flaw.is_exposed = True
             self._spoiled[node.name].add(block)
             return disk.tagged(place, flaw)

@@ -22,6 +22,8 @@ class CondemnedBlocks:
     def __init__(self, reached: Counter[str]) -> None:
         self._reached = reached
         self._wrong: defaultdict[str, set[int]] = defaultdict(set)
+        #: By node: the blocks of `on_given_flaw` that are still condemned.
+        self._given: defaultdict[str, set[int]] = defaultdict(set)
         #: By node: the changes that have begun since one of its blocks was last condemned.
         self._changes: defaultdict[str, list[Span]] = defaultdict(list)
 
@@ -42,6 +44,10 @@ class CondemnedBlocks:
         """A repair releases its block only after the write."""
         self._wrong[node.name].discard(block)
 
+    def on_given_flaw(self, node: Node, block: int) -> None:
+        """A repair copies a flaw that no digest shows, so the node rightly releases the block."""
+        self._given[node.name].add(block)
+
     def look(self, node: Node, *, may_release: Callable[[int], bool]) -> None:
         stored = guards.ranges_of(node.core.state.commits.stored.condemned)
         wrong, disk = self._wrong[node.name], cast(FlawedDisk, node.data)
@@ -59,8 +65,10 @@ class CondemnedBlocks:
             elif not is_flawed:
                 # A write to a part has replaced the flaw. A later one could not be seen to land.
                 wrong.remove(block)
+        given = self._given[node.name]
+        given -= {block for block in given if not overlapping(stored, block, block + 1)}
         for start, end, _ in stored:
-            for block in set(range(start, end, BLOCK_BYTES)) - wrong:
+            for block in set(range(start, end, BLOCK_BYTES)) - wrong - given:
                 is_kept = node.core.coverage.condemned.within(block, 1)
                 if is_kept and disk.in_range(block, BLOCK_BYTES):
                     wrong.add(block)
