@@ -239,7 +239,7 @@ class Source:
         if fields.flag("whole") != (self.action is Action.FULL_SOURCE):
             raise PeerError("READY: it does not answer what was started")
         self._answered = True
-        if self._form is Form.AS_RESYNC:
+        if self._form is Form.AS_RESYNC and not self._stays_outdated():
             # The target has stored that it is inconsistent, so this is the best replica left.
             volume.change_record(volume.record.finish_crash_recovery())
         if self.action is Action.FULL_SOURCE:
@@ -898,8 +898,15 @@ class Source:
         elif peer.rejoin_backoff.over(self._volume.now) or peer.is_named:
             self._volume.hooks.on_resync_done(peer)
 
+    def _stays_outdated(self) -> bool:
+        """Return whether this replica may lack writes of a member, which the target is not."""
+        volume = self._volume
+        return volume.record.outdated and not (volume.is_primary or self._peer.is_member)
+
     def _end_crash_recovery(self) -> None:
         peer, volume = self._peer, self._volume
+        if self._stays_outdated():
+            return  # both replicas would then pass for up-to-date
         if not peer.is_extra:
             volume.change_record(volume.record.finish_crash_recovery())
             volume.intents.clear_suspects()

@@ -70,6 +70,12 @@ MUTANTS: tuple[Mutant, ...] = (
         rules=frozenset({Rule.CONVERGENCE}),
     ),
     _bug(
+        "follower-ends-an-outdated-mark",
+        "an_outdated_member_stays_outdated_beside_an_equal_follower",
+        Edit("Source._stays_outdated", "volume.record.outdated and", "False and"),
+        rules=frozenset({Rule.LEDGER}),
+    ),
+    _bug(
         "follower-is-a-source",
         "a_former_primary_is_not_promoted_beside_the_follower",
         Edit("Third._objection", "volume.record.is_follower and", "False and"),

@@ -562,6 +562,31 @@ def an_outdated_member_returns_to_the_primary_that_the_settings_had_dropped(thre
     three.until(lambda: a.serving or b.serving, 60.0)
 
 
+@case
+def an_outdated_member_stays_outdated_beside_an_equal_follower(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.write(a)
+    three.hide_etcd(a)
+    three.part(a, b, c)
+    three.part(b, c)
+    three.submit(a)
+    three.until(lambda: b.serving, 60.0)
+    three.write(b)
+    three.world.register.heal()
+    three.until(lambda: a.core.state.commits.stored.outdated, 60.0)
+    three.power_off(b)
+    three.world.trio.place(a, (c.name,))
+    three.world.trio.place(c, (a.name,))
+    three.world.trio.parted.clear()
+    three.until(lambda: a.core.state.peers[c.name].source is not None, 60.0)
+    three.run(5.0)
+    if not a.core.record.outdated:
+        raise Violation(Rule.LEDGER, f"{a.name} passes for up-to-date without {b.name}'s write")
+    three.world.trio.place_all()
+    b.start()
+    three.until(lambda: a.serving or b.serving, 60.0)
+
+
 def _promote_the_follower(three: Three, offset: int = AT) -> None:
     names = f"{three.a.name},{three.b.name}"
     three.world.promote(three.c, PromoteRequest(peer_dead=names))
