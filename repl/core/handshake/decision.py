@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass
+from itertools import takewhile
 
 from repl.core.handshake.hello import Hello
 from repl.core.model import lineage
@@ -366,13 +367,15 @@ def _answered_since(one: Hello, other: Hello, ancestor: Generation) -> bool:
     - `other` was primary of such a generation. Only the primary has the mark, and `other` removed
       the generation from its lineage because it lost writes acknowledged under it
       (`VolumeRecord.lacking`). With three replicas, see `_may_hide_answers`.
-    - Both nodes removed the same generation from their lineages. Each may hold a part of it.
+    - `one` removed a generation that `other` has removed too, or has never had.
     """
     newer = lineage.since(one.lineage, ancestor.id)
     if any(entry.answered for entry in newer) or _may_hide_answers(one, other, ancestor):
         return True
-    named = {entry.counter for entry in lineage.since(other.lineage, ancestor.id)}
-    return not lineage.left_out(newer, ancestor) <= named
+    oldest_first = reversed(lineage.since(other.lineage, ancestor.id))
+    # From a forced promotion on, an equal counter belongs to another generation.
+    unforced = takewhile(lambda entry: entry.origin not in lineage.FORCED_ORIGINS, oldest_first)
+    return not lineage.left_out(newer, ancestor) <= {entry.counter for entry in unforced}
 
 
 def _may_hide_answers(one: Hello, other: Hello, ancestor: Generation) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from repl.core.handshake.decision import MIRROR, TARGET_ACTIONS, Action, decide
+from repl.core.model.lineage import Origin
 from tests.core.asking import LOSE_DATA, promote
 from tests.core.handshake.test_decision import (
     COMMON,
@@ -43,6 +44,14 @@ def test_what_the_forced_copy_led_and_names_no_more_counts_as_answered(
     high = hello(HIGH, LOW, forced(THEIRS_ID, HIGH))
     assert decide(low, high).action is (Action.SPLIT_BRAIN if kept else Action.YIELD)
     assert decide(high, low).action is (Action.SPLIT_BRAIN if kept else Action.AWAIT_YIELD)
+
+
+def test_a_forced_generation_does_not_stand_in_for_a_removed_one_of_its_counter() -> None:
+    # The high node may have the last copy of the writes of its removed generation 2.
+    own = generation(3, THEIRS_ID, members=(HIGH,), primary=HIGH)
+    high = hello(HIGH, LOW, (replace(own, origin=Origin.DATA_LOST), *COMMON))
+    low = hello(LOW, HIGH, forced(MINE_ID, LOW))
+    assert decide(high, low).action is Action.SPLIT_BRAIN
 
 
 def test_a_primary_goes_on_alone_before_it_is_a_side_of_the_fork() -> None:
