@@ -213,9 +213,11 @@ def test_a_long_action_is_given_once_and_its_verdict_is_fetched_once(
     monkeypatch.setattr(call, "FOLLOW_S", 0.01)
     engine, answers = EngineWithAnswers(), []
     engine.command = lambda _action, answer: answers.append(answer)
+    engine.volume.query = lambda _query: 0
 
     async def follow() -> Verdict | None:
-        return await call.Call(engine.served, lambda: True).follow("key", actions.StopGrow())
+        request = call.Call(engine.served, lambda: True)
+        return await request.follow(request.begin("key", actions.StopGrow()))
 
     async def repeated() -> None:
         assert [await follow(), await follow(), len(answers)] == [None, None, 1]
