@@ -63,8 +63,6 @@ TEMPLATES: dict[str, Template | str] = {
             where="its peer",
         ),
     ),
-    "written-since-rollback": "the same rollback has just ended, and the volume was written since "
-    "→ repeat the command only if you want to undo those writes too",
     "other-rollback": "a rollback or a restore of {volume} is running, so nothing was begun → "
     + STATUS,
     "not-taken": "it was not taken, because {cause} → " + STATUS,

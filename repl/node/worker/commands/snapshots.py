@@ -216,7 +216,12 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     is_outdated = call.is_outdated(job)
     result = await _follow_rollback(call, job, what)
     if is_outdated:
-        require_granted(what, refused("SNAPSHOT_FAILED", reason("written-since-rollback")))
+        raise Refused(
+            f"{what}.",
+            "the same rollback has just ended, and the volume was written since",
+            "repeat the command only if you want to undo those writes too",
+            code="SNAPSHOT_FAILED",
+        )
     return result
 
 
