@@ -367,7 +367,8 @@ def _answered_since(one: Hello, other: Hello, ancestor: Generation) -> bool:
     - `other` was primary of such a generation. Only the primary has the mark, and `other` removed
       the generation from its lineage because it lost writes acknowledged under it
       (`VolumeRecord.lacking`). With three replicas, see `_may_hide_answers`.
-    - `one` removed a generation that `other` has removed too, or has never had.
+    - `one` removed a generation that `other` has removed too, or has never had. `one` may then
+      hold the only copy of some of its writes.
     """
     newer = lineage.since(one.lineage, ancestor.id)
     if any(entry.answered for entry in newer) or _may_hide_answers(one, other, ancestor):

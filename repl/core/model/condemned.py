@@ -6,8 +6,8 @@ release when the snapshots have saved the block and the new data is durable, and
 only then.** So no crash lets known damage pass for data, or leaves an acknowledged write
 unreadable.
 
-**The overflow rule.** A full set gives up only blocks that keep their digests. Otherwise it joins
-the closest ranges, and so condemns the blocks between them. **Once it has given up a block, each
+**The overflow rule.** A full set omits only blocks that keep their digests. Otherwise it joins
+the closest ranges, and so condemns the blocks between them. **Once it has omitted a block, each
 block that contradicts its digest counts as condemned.** docs/internals/verify.md has more.
 """
 
@@ -36,7 +36,7 @@ class Condemned:
 
     def __init__(self, ranges: Differences, *, has_overflowed: bool = False) -> None:
         self.ranges = ranges
-        #: Whether blocks were left to their digests for lack of room. It is not known which.
+        #: Whether the set has omitted blocks at `RANGES_MAX`. Only their digests identify them.
         self.has_overflowed = has_overflowed
         #: What the volume record and the snapshots go by: also the blocks that are being changed.
         self.recorded = ranges
@@ -54,7 +54,7 @@ class Condemned:
         return spans_within(self.ranges, offset, length)
 
     def add(self, spans: list[Span]) -> None:
-        """Condemn blocks that keep their digests, as far as there is room."""
+        """Condemn blocks that keep their digests, until the set has `RANGES_MAX` ranges."""
         ranges = _with(self.ranges, spans)
         recorded = _with(self.recorded, spans)
         if any(
@@ -115,7 +115,7 @@ class Condemned:
         self.maybe_stored = self.recorded
 
     def on_no_damage_left(self) -> None:
-        """Record that the replica lists no damage. So it has none that was given up either."""
+        """Record that the replica lists no damage. So no omitted block is damaged either."""
         self._set_overflowed(False)
 
     def _set_overflowed(self, has_overflowed: bool) -> None:
