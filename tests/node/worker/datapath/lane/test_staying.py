@@ -174,7 +174,6 @@ def test_a_lane_without_a_free_slot_serves_the_event_loop_and_does_not_spin(
     setup: Setup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handover, "AGE_S_MAX", 1000.0)
-    monkeypatch.setattr(driver, "RUN_S_MAX", 1000.0)
     visits = Counter()
     visit = LaneDriver._visit
 
@@ -190,6 +189,8 @@ def test_a_lane_without_a_free_slot_serves_the_event_loop_and_does_not_spin(
         lane = pair.alpha.engine.lane
         pair.beta.engine.lane.is_enabled = False  # it shares this loop
         await pair.until(lambda: lane._stream_of[client.connection].is_muted, "the mute")
+        # Not earlier: of two lanes in one loop, only the first learns that a timer is due.
+        monkeypatch.setattr(driver, "RUN_S_MAX", 1000.0)
         before = visits[lane]
         await asyncio.sleep(4 * RUN_S_MAX)
         assert visits[lane] - before < 50
