@@ -115,6 +115,12 @@ def _comparison(mine: Hello, theirs: Hello) -> Reason:
     plain = not (older.is_primary or newer.inconsistent)
     if relation in (Relation.ANCESTOR, Relation.DESCENDANT) and plain:
         return reason("overwrite-older", volume=mine.volume, older=older.node, newer=newer.node)
+    if relation is Relation.UNRELATED and mine.inconsistent != theirs.inconsistent:
+        # An inconsistent replica is refused as the source of a comparison.
+        broken, whole = (mine, theirs) if mine.inconsistent else (theirs, mine)
+        return reason(
+            "overwrite-inconsistent", volume=mine.volume, node=broken.node, source=whole.node
+        )
     # Suggest keeping the other replica first if one lost power or was restored from an image taken
     # while in use. That one may lack writes.
     first, second = (mine, theirs) if theirs.cache_lost and not mine.cache_lost else (theirs, mine)

@@ -194,6 +194,16 @@ TEMPLATES: dict[str, Template | str] = {
             loses="what only that replica has",
         ),
     ),
+    "overwrite-inconsistent": Template(
+        "",
+        Step("{node}'s replica is inconsistent, so copy what you need of it", node="{node}"),
+        Step(
+            "then overwrite it",
+            "replctl resync {volume} --full --from {source}",
+            node="{node}",
+            loses="what only that replica has",
+        ),
+    ),
     "overwrite-either": Template(
         "",
         Step("one replica is overwritten, so copy what you need of it", where="one replica"),

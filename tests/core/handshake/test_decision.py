@@ -490,6 +490,13 @@ def test_unrelated_copies_are_refused() -> None:
     assert decide(low, high).rule == "unrelated"
 
 
+def test_an_unrelated_copy_that_is_inconsistent_is_not_advised_as_a_source() -> None:
+    low = hello(LOW, HIGH, (generation(1, MINE_ID),))
+    high = replace(hello(HIGH, LOW, (generation(1, THEIRS_ID),)), inconsistent=True)
+    steps = [(step.node, step.command) for step in decide(low, high).cause.advice if step.command]
+    assert steps == [(high.node, f"replctl resync {low.volume} --full --from {low.node}")]
+
+
 def test_failed_sync_then_crash() -> None:
     """Inconsistent is looked at before the table: equal generation and no dirt is not in sync."""
     low = replace(hello(LOW, HIGH, COMMON), inconsistent=True, everything_suspect=True)
