@@ -37,6 +37,8 @@ _REPEAT_S = 0.1
 _TYPING_S = 0.5
 #: A step that begins so belongs to the one before it. Any other begins another way.
 _GOES_ON = re.compile(r"(then|and|once)\b")
+#: A step with these words precedes each of the following ways, on that way's node.
+_IF_PRIMARY = "if its node is primary"
 _IF_GONE = re.compile(r"if (?:both )?(\w+)(?: and (\w+))? (?:is|are) (?:stopped|gone for good)")
 
 Way = list[Step]
@@ -109,17 +111,26 @@ class AdvisedOperator:
         """Return the ways that change something, and whose conditions are true."""
         # Where a step leaves the machine to the operator, the advising one is as good as any.
         steps = (Step(s.words, s.command, s.node or node.name, loses=s.loses) for s in advice)
+        ways = self._with_demotions(ways_of(Advice(*steps)))
         return [
-            way
-            for way in ways_of(Advice(*steps))
-            if any(map(self._command_of, way)) and all(map(self._is_true, way))
+            way for way in ways if any(map(self._command_of, way)) and all(map(self._is_true, way))
         ]
+
+    def _with_demotions(self, ways: list[Way]) -> list[Way]:
+        """Put a demotion that the advice mentions once before each later way on a primary."""
+        demotion = None
+        result = []
+        for way in ways:
+            if way[0].words == _IF_PRIMARY:
+                demotion = way[0]
+            elif demotion is not None and _is_primary(self._world.every[way[0].node]):
+                result.append([Step(demotion.words, demotion.command, way[0].node), *way])
+            else:
+                result.append(way)
+        return result
 
     def _is_true(self, step: Step) -> bool:
         every, words = self._world.every, step.words
-        if "if its node is primary" in words:
-            node = every[step.node]
-            return node.running and node.core.status()["role"] == "primary"
         if "if none is left" in words:
             return not any(map(_is_consistent, self._world.replicas.values()))
         match = _IF_GONE.search(words)
@@ -255,6 +266,10 @@ def _value_of(option: str, words: list[str]) -> str:
     return words[words.index(option) + 1] if option in words else ""
 
 
+def _is_primary(node: Node) -> bool:
+    return node.running and node.core.status()["role"] == "primary"
+
+
 def _is_consistent(node: Node) -> bool:
     return node.running and not (node.core.record.fresh or node.core.record.inconsistent)
 
@@ -283,6 +298,9 @@ class SplitChecker:
             for other in world.replicas.values()
             if other is not node and self._can_meet(node, other) and not _conflict(node, other)
         }
+        # Those have not split from this node so far. If they do now, this promotion is the cause.
+        for earlier in self._promotions:
+            earlier.reachable.pop(node.name, None)
         self._promotions.append(_Promotion(node, node.node_id, reachable, world.faults))
 
     def _can_meet(self, node: Node, other: Node) -> bool:
