@@ -257,7 +257,7 @@ class Attachments:
                 if driver.outlives_monitor and not force:
                     self.check_unused(record.device, volume)
                     self._await_closed(record)
-                force_detach(driver, self._host, device)
+                force_detach(driver, self._host, device, keeps_mounts=record.keeps_mounts)
             else:
                 driver.force_detach(None)
         folder.remove(lost=bool(record and record.holder))
@@ -384,7 +384,14 @@ class Attachments:
             return ""
         reason = ""
         if record.device and self._driver_of(folder, record).owns(Path(record.device)):
-            reason = Release(self._host, record.device, record.guardian.pid, lambda: True).run()
+            release = Release(
+                self._host,
+                record.device,
+                record.guardian.pid,
+                lambda: True,
+                keeps_mounts=record.keeps_mounts,
+            )
+            reason = release.run()
         if not reason and not wait_until(
             lambda: self._attempt_detach(record), BUSY_S, POLL_PAUSE_S
         ):

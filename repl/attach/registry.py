@@ -117,6 +117,12 @@ class Record:
     #: The id of the volume that it holds. Empty for a monitor of release 0.5 or older.
     volume_id: str = ""
 
+    @property
+    def keeps_mounts(self) -> bool:
+        """Whether the device's filesystems stay mounted when it fails or has to go."""
+        # Another program has mounted a guest's disk, and would go on in the bare directory.
+        return self.no_partitions
+
     def to_json(self) -> dict[str, Any]:
         return asdict(self) | {"phase": self.phase.value, "force_signal": self.force_signal.name}
 

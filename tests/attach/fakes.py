@@ -176,6 +176,7 @@ class FakeAttachments(Attachments):
     def __init__(self, diary: Diary, host: FakeHost, run: Path) -> None:
         super().__init__(run, host, never_start)
         self.diary = diary
+        self.host = host
         self.current: Attachment | None = None
         self.left: Leftover | None = None
 
@@ -192,6 +193,7 @@ class FakeAttachments(Attachments):
         if self.left is not None:
             self.diary.note("clear by force" if force else "clear")
             self.left = None
+            self._drop_mounts()
 
     def attach(
         self, volume: str, address: str, made_by: str, dead_after_s: float = 5.0, driver: str = ""
@@ -206,6 +208,11 @@ class FakeAttachments(Attachments):
     def detach(self, volume: str, *, force: bool = False) -> None:
         self.diary.note("cut off" if force else "detach")
         self.current = None
+        if force:
+            self._drop_mounts()
+
+    def _drop_mounts(self) -> None:
+        self.host.table = [mount for mount in self.host.table if mount.source != DEVICE]
 
 
 def never_start(order: dict[str, Any]) -> Started:

@@ -22,8 +22,11 @@ TOOL_TIMEOUT_S: Final = 5.0
 _log = logging.getLogger("repl.attach")
 
 
-def force_detach(driver: Driver, host: Host, device: Path) -> None:
-    """Fail all requests of a device, remove what is on it, and log who still holds it."""
+def force_detach(driver: Driver, host: Host, device: Path, *, keeps_mounts: bool = False) -> None:
+    """Fail all requests of a device, remove what is on it, and log who still holds it.
+
+    keeps_mounts: shut its filesystems down, but leave them mounted.
+    """
     table = host.mounts()
     layers = stack.layers(str(device), table)
     mounted = [mount for mount in table if any(layer.carries(mount) for layer in layers)]
@@ -39,9 +42,12 @@ def force_detach(driver: Driver, host: Host, device: Path) -> None:
     # theirs. A RAID has no deferred removal.
     raids = [layer for layer in layers if layer.removal[:1] == ("mdadm",)]
     _remove(host, [layer for layer in layers if layer not in raids])
+    if not keeps_mounts:
+        for mount in reversed(mounted):
+            unmount_lazily(host, mount)
     # A bound node keeps no device open, so it would lead to the next device with that number.
-    for mount in (*reversed(mounted), *bound):
-        _unmount(host, mount)
+    for mount in bound:
+        unmount_lazily(host, mount)
     _remove(host, raids)
     partitions.remove_stale(str(device))
     if holders:
@@ -49,7 +55,7 @@ def force_detach(driver: Driver, host: Host, device: Path) -> None:
         _log.warning("The device will disappear when these processes close it: %s.", named)
 
 
-def _unmount(host: Host, mount: Mount) -> None:
+def unmount_lazily(host: Host, mount: Mount) -> None:
     """Unmount lazily, together with whatever is mounted over it on the same directory."""
     point = one_line(mount.point)
     for _ in range(sum(other.point == mount.point for other in host.mounts())):

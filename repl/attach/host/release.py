@@ -40,15 +40,23 @@ class Release:
 
     monitor_pid: the attachment's monitor, which holds the device open and is no user of it.
     is_forced: whether the device has to go even if it is in use. May block.
+    keeps_mounts: unmount nothing, and count a mount as a user.
     """
 
     def __init__(
-        self, host: Host, device: str, monitor_pid: int, is_forced: Callable[[], bool]
+        self,
+        host: Host,
+        device: str,
+        monitor_pid: int,
+        is_forced: Callable[[], bool],
+        *,
+        keeps_mounts: bool = False,
     ) -> None:
         self._host = host
         self._device = device
         self._monitor_pid = monitor_pid
         self._is_forced = is_forced
+        self._keeps_mounts = keeps_mounts
         self._abandoned = threading.Event()
         self._rounds = 0
 
@@ -108,7 +116,7 @@ class Release:
     def _unmount(self) -> str:
         """Unmount what can be unmounted; return what still uses the device, or ""."""
         for point in self._points():
-            if self._abandoned.is_set():
+            if self._keeps_mounts or self._abandoned.is_set():
                 break
             if not self._host.run("umount", "--recursive", "--", point).status:
                 _log.info("%s was unmounted.", point)

@@ -235,7 +235,13 @@ class Monitor:
             self._release_requested.clear()
             if self._is_freed(device):
                 return
-            release = Release(self._host, str(device), os.getpid(), self._must_release)
+            release = Release(
+                self._host,
+                str(device),
+                os.getpid(),
+                self._must_release,
+                keeps_mounts=self._record.keeps_mounts,
+            )
             try:
                 reason = await asyncio.to_thread(release.run)
             except Exception as error:  # a shutdown waits for this monitor, so it has to go on
@@ -487,7 +493,10 @@ class Monitor:
         if self._is_freed(device):
             await asyncio.to_thread(self._driver.force_detach, device)
         else:
-            await asyncio.to_thread(force_detach, self._driver, self._host, device)
+            keeps_mounts = self._record.keeps_mounts
+            await asyncio.to_thread(
+                force_detach, self._driver, self._host, device, keeps_mounts=keeps_mounts
+            )
         return FORCE_DETACH_EXIT_STATUS
 
     def _on_connection_change(self) -> None:

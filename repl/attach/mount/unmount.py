@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from repl.api.usage import forcing
 from repl.attach.attachments import Attachment, Attachments, frozen_refusal
+from repl.attach.drivers.force_detach import unmount_lazily
 from repl.attach.host import mounts, shell, stack
 from repl.attach.host.bounded import wait_until
 from repl.attach.host.host import Host
@@ -75,6 +77,7 @@ class Unmounting:
                     f": {attachment.frozen}" if attachment.frozen else ""
                 )
                 self._attachments.detach(volume, force=True)
+                self._remove_kept(usage.mounted)
                 detached = True
             else:
                 if why := self._attachments.await_thaw(volume, attachment.frozen):
@@ -90,6 +93,12 @@ class Unmounting:
             if demote:
                 self._demote(volume, directory)
         return Unmounted(volume, directory, detached, demote, lost)
+
+    def _remove_kept(self, mounted: Sequence[mounts.Mount]) -> None:
+        """Unmount those of the mounts that a force-detach has left (see `Record.keeps_mounts`)."""
+        for mount in reversed(mounted):
+            if mount in self._host.mounts():
+                unmount_lazily(self._host, mount)
 
     def _detach_unless_kept(self, volume: str, keep: bool) -> tuple[bool, str]:
         """Return whether the volume is detached now, and why data was lost."""
@@ -136,6 +145,7 @@ class Unmounting:
                 self._unmount(volume, directory, found.source, demote)
                 self._await_unclaimed(found.source)
             self._attachments.clear_leftovers(volume, force=force)
+            self._remove_kept([found])
             if demote:
                 self._demote(volume, directory)
         lost = "" if left.works and not force else "the monitor of its device was dead"

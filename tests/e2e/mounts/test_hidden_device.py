@@ -2,11 +2,14 @@
 
 import json
 import os
+import signal
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from repl.attach.host import stack
+from repl.attach.registry import Folder
 from tests.e2e.growth.test_grow import grow
 from tests.support.attached import (
     BY_FUSE,
@@ -68,3 +71,20 @@ def test_a_device_that_has_partitions_is_not_passed_off_as_hidden(partitioned):
     device = alpha.ctl_ok("attach", "r0", *BY_FUSE).strip()
     assert refusal(alpha, *HIDDEN)["code"] == "ATTACH_IMPOSSIBLE"
     assert len(stack.partitions(device)) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_monitor", [True, False])
+def test_a_forced_umount_removes_the_mount_of_such_a_device(partitioned, has_monitor):
+    alpha = partitioned.alpha
+    device = alpha.ctl_ok(*HIDDEN).strip()
+    point = mount_point(alpha)
+    point.mkdir(exist_ok=True)
+    subprocess.run(["mkfs.ext4", "-qF", device], check=True)
+    subprocess.run(["mount", device, point], check=True)
+    if not has_monitor:
+        monitor = Folder(alpha.folder, "r0").load().guardian
+        monitor.signal(signal.SIGKILL)
+        wait_for(lambda: not monitor.alive)
+    alpha.ctl("umount", str(point), "--force")
+    assert not point.is_mount()

@@ -376,6 +376,7 @@ def test_a_containers_restore_into_an_existing_disk_fails_if_its_files_are_lost(
             subprocess.run(["mount", device, tmp_path], check=True)
             (tmp_path / "file").write_bytes(DATA)
             site.nodes["alpha"].ctl_ok("detach", disk, "--force")
+            subprocess.run(["umount", "-d", tmp_path], check=True)
 
     with pytest.raises(PluginError, match="WRITES_LOST"):
         restore()
@@ -437,6 +438,7 @@ def test_a_containers_clone_ends_if_the_reset_of_its_machine_id_is_lost(site, al
         with cloning_container(site, alpha, tmp_path) as disk:
             (tmp_path / "machine-id").write_text("\n")
             site.nodes["alpha"].ctl_ok("detach", disk, "--force")
+            subprocess.run(["umount", "-d", tmp_path], check=True)
 
     with pytest.raises(TaskEnded, match="WRITES_LOST"):
         clone()

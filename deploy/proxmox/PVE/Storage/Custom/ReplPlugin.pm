@@ -815,7 +815,8 @@ sub require_flushed ($disk, $source) {
 sub require_no_failed_device ($daemon, $disk) {
     my $device = $daemon->post('failed-devices')->{open}{ volume_of($disk) } or return;
     my $why = "this node has lost the disk, and its failed device $device is still open";
-    my $next = "stop the guest, and start it again. To see what has it open:  fuser -v $device";
+    my $next = 'stop the guest, or run pct unmount if you have mounted it, and start it again. '
+        . "To see what has it open:  fuser -v $device";
     return fail('DEVICE_IN_USE', "$disk->{volname} cannot be activated.", $why, $next);
 }
 

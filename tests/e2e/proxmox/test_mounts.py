@@ -1,0 +1,78 @@
+"""A container's disk that Proxmox has mounted on the host, as for `pct mount` or a restore."""
+
+import os
+import signal
+import subprocess
+from dataclasses import replace
+
+import pytest
+
+from repl.attach.registry import Folder
+from tests.e2e.proxmox.scene import end_hold, refusal
+from tests.support.daemon import wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+def mount(alpha, disk, folder):
+    (device,) = replace(alpha, caller="lxc").on_storage("mount", disk, None, os.devnull)
+    subprocess.run(["mount", device, folder], check=True)
+
+
+@pytest.fixture
+def disk(site, alpha, tmp_path):
+    """A disk that is mounted on `tmp_path`, and has the synced file `invoice`."""
+    name = alpha.alloc(site.new_guest(), 32 << 10)
+    subprocess.run(["mkfs.ext4", "-q", alpha.activate(name)], check=True)
+    mount(alpha, name, tmp_path)
+    try:
+        (tmp_path / "invoice").touch()
+        subprocess.run(["sync", "--file-system", tmp_path], check=True)
+        yield name
+    finally:
+        subprocess.run(["umount", "--quiet", tmp_path], check=False)
+
+
+def monitor_of(site, disk):
+    return Folder(site.nodes["alpha"].folder, disk).load().guardian
+
+
+def lose_hold(site, disk):
+    monitor = monitor_of(site, disk)
+    end_hold(site, disk)
+    wait_for(lambda: not monitor.alive)
+
+
+def detach_all(site, disk):
+    site.nodes["alpha"].ctl("detach-all")
+
+
+def clear_killed_monitor(site, disk):
+    monitor = monitor_of(site, disk)
+    monitor.signal(signal.SIGKILL)
+    wait_for(lambda: not monitor.alive)
+    site.storage("alpha").activate(disk)
+
+
+@pytest.mark.parametrize("end_device", [lose_hold, detach_all, clear_killed_monitor])
+def test_a_write_does_not_land_in_the_bare_directory(site, disk, tmp_path, end_device):
+    end_device(site, disk)
+    with pytest.raises(OSError, match=r"Input/output error|Read-only file system"):
+        (tmp_path / "order").touch()
+
+
+def test_a_copy_of_its_files_does_not_succeed_empty(site, disk, tmp_path):
+    lose_hold(site, disk)
+    assert subprocess.run(["tar", "-C", tmp_path, "-c", "."], capture_output=True).returncode
+
+
+def test_a_start_says_that_the_failed_mount_has_to_go(site, alpha, disk):
+    lose_hold(site, disk)
+    assert "pct unmount" in str(refusal(alpha.activate, disk))
+
+
+def test_the_disk_works_again_after_its_unmount(site, alpha, disk, tmp_path):
+    lose_hold(site, disk)
+    subprocess.run(["umount", "-d", tmp_path], check=True)
+    mount(alpha, disk, tmp_path)
+    assert (tmp_path / "invoice").exists()
