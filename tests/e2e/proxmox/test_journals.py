@@ -30,7 +30,7 @@ def disk(site, alpha):
 def running_container(alpha, disk, folder):
     """Mount the disk, sync the new file `invoice`, and yield the open root folder.
 
-    No path leads to the mount, because a monitor unmounts the filesystem of its failed device.
+    As with a real container, no path on the host leads to the mount.
     """
     (device,) = replace(alpha, caller="lxc").on_storage("mount", disk, None, os.devnull)
     subprocess.run(["mount", device, folder], check=True)
