@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
 from repl import __version__
+from repl.api.binding import HEADER, Binding, binding_of
 from repl.api.unix_http import OK, Connection
 from repl.messages import errors
 from repl.messages.steps import Advice, Step
@@ -110,10 +112,11 @@ class Client:
     ) -> dict[str, Any]:
         """Run a command on the volume, or one of the whole node, and return its result."""
         method, path = command.route.replace("NAME", quote(volume)).split()
+        headers = self._headers_for(volume)
         if method == "GET":
-            return self._request(method, path)
+            return self._request(method, path, headers=headers)
         timeout_s = ACTION_TIMEOUT_S if timeout_s is None else timeout_s
-        return self._request(method, path, vars(command), timeout_s)
+        return self._request(method, path, vars(command), timeout_s, headers)
 
     def events(
         self,
@@ -145,6 +148,9 @@ class Client:
         finally:
             connection.close()
 
+    def _headers_for(self, _volume: str) -> list[str]:
+        return []
+
     def _open(self, timeout_s: float) -> Connection:
         try:
             return Connection(self.socket_path, timeout_s)
@@ -157,11 +163,12 @@ class Client:
         path: str,
         arguments: dict[str, Any] | None = None,
         timeout_s: float = READ_TIMEOUT_S,
+        headers: Sequence[str] = (),
     ) -> dict[str, Any]:
         connection = self._open(timeout_s)
         body = "" if arguments is None else json.dumps(arguments)
         try:
-            status = connection.request(method, path, body)
+            status = connection.request(method, path, body, headers)
             data = connection.read_body(RESPONSE_BYTES_MAX)
         except TimeoutError as failure:
             raise self._no_response(method, timeout_s) from failure
@@ -250,3 +257,37 @@ class Client:
                 "compare the versions of both sides:  replctl version",
             ) from failure
         raise error
+
+
+class BoundClient(Client):
+    """The client of one command, for which a name keeps meaning the volume that first answered.
+
+    Only `run` is refused for a later volume of that name, so a watch of the status goes on.
+    """
+
+    @cached_property
+    def _bindings(self) -> dict[str, Binding]:
+        return {}
+
+    def volume(self, name: str, timeout_s: float = READ_TIMEOUT_S) -> dict[str, Any]:
+        status = super().volume(name, timeout_s)
+        self._bind(name, status)
+        return status
+
+    def run(
+        self, command: Command, volume: str = "", timeout_s: float | None = None
+    ) -> dict[str, Any]:
+        reply = super().run(command, volume, timeout_s)
+        if volume:
+            self._bind(volume, reply)
+        elif (entry := reply.get("entry")) and entry.get("name") and entry.get("id"):
+            # This command has created the volume, or has given it new replicas.
+            self._bindings[entry["name"]] = Binding(entry["name"], "entry_id", entry["id"])
+        return reply
+
+    def _bind(self, name: str, reply: dict[str, Any]) -> None:
+        if (binding := binding_of(name, reply)) is not None:
+            self._bindings.setdefault(name, binding)
+
+    def _headers_for(self, volume: str) -> list[str]:
+        return [f"{HEADER}: {self._bindings[volume]}"] if volume in self._bindings else []

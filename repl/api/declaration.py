@@ -76,6 +76,8 @@ class Command(_Fields):
 
     #: The caller, such as "uid 0". The server takes it from the socket's credentials.
     by: str = ""
+    #: The text of a `Binding`, if the caller has sent one.
+    meant: str = ""
 
     def __init_subclass__(
         cls,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 OK: Final = 200
@@ -45,15 +45,17 @@ class Connection:
         self._reader.close()
         self._socket.close()
 
-    def request(self, method: str, target: str, body: str = "") -> int:
+    def request(self, method: str, target: str, body: str = "", headers: Sequence[str] = ()) -> int:
         """Send a request with a JSON body, read the head of the response, and return its status."""
         assert target.isprintable() and " " not in target, "the caller quotes the target"
         data = body.encode()
+        further = "".join(f"{each}\r\n" for each in headers)
         head = (
             f"{method} {target} HTTP/1.1\r\n"
             "Host: localhost\r\n"
             "Accept: application/json\r\n"
             "Content-Type: application/json\r\n"
+            f"{further}"
             f"Content-Length: {len(data)}\r\n\r\n"
         )
         self._socket.sendall(head.encode() + data)

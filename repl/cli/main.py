@@ -16,7 +16,7 @@ from typing import Any
 import click
 
 from repl import __version__
-from repl.api.client import Client
+from repl.api.client import BoundClient, Client
 from repl.cli.output import ReaderGone, Session, report, write_data
 from repl.cli.parameters import refuse_empty_values
 from repl.cli.verbs import LazyCommands, Verbs
@@ -40,7 +40,7 @@ def _client(socket: str) -> Client:
             f"its path must have 1 to {UNIX_PATH_BYTES_MAX} bytes",
             "name the daemon's control socket:  replctl --socket /run/repl/repld.sock status",
         )
-    return Client(socket, explain_absence)
+    return BoundClient(socket, explain_absence)
 
 
 def _on_version(context: click.Context, _option: click.Parameter, is_given: bool) -> None:

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from repl.api import jobs
-from repl.api.client import Client
+from repl.api.client import BoundClient, Client
 from repl.messages.errors import ReplError
 from repl.system.lifetime import enter_background
 
@@ -107,7 +107,7 @@ def main(control: str, kind: str, fields: str, daemon_pid: str = "") -> int:
     if daemon_pid:
         enter_background(int(daemon_pid))
     try:
-        result, exit_status = perform(Client(control), jobs.Job.parse(kind, fields)), 0
+        result, exit_status = perform(BoundClient(control), jobs.Job.parse(kind, fields)), 0
     except ReplError as error:
         result, exit_status = {"error": error.to_json()}, error.exit_status
     except KeyboardInterrupt:

@@ -80,6 +80,7 @@ class SettingsRestore:
         backup = volume.backup
         if backup is None or "settings" not in entry:
             return
+        volume.entry_id = entry.get("id") or ""
         if not backup.position:
             volume.notes.append("its backup is of release 0.3, and carries no settings.")
         volume.has_pvc = bool(entry.get("pvc")) or self._give_pvc(volume, backup.pvc)
@@ -122,6 +123,9 @@ class SettingsRestore:
     def _refusal(self, volume: VolumeRestore, words: list[str], **more: str) -> ReplError | None:
         name = volume.name
         arguments = {"name": name, "settings": "\n".join(words), **more}
+        # The other volumes and the prompt can take hours, in which the name may pass on.
+        if volume.entry_id and self._can_mark:
+            arguments["id"] = volume.entry_id
         # A request without a change keeps the mark anyway, and with it would not wait for a trial.
         if self._can_mark and volume.backup is not None and (words or more):
             arguments["settings_from"] = volume.backup.id

@@ -14,6 +14,8 @@ from repl.messages.errors import ReplError
 class VolumeRestore:
     name: str
     backup: Manifest | None = None
+    #: The catalogue's id of the volume that has got the data.
+    entry_id: str = ""
     #: Whether the operator has named that backup by its id.
     is_named: bool = False
     #: The newest backup of each fork that may be the volume's.

@@ -8,6 +8,7 @@ from typing import Any, cast
 import click
 
 from repl.api.blockers import blockers_of
+from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import FailoverPause, FailoverResume, FailoverShow
 from repl.api.placeholders import error_status, unknown_volume
@@ -116,7 +117,8 @@ def _as_a_member_sees_it(
     """Return the status that decides a failover, and its node. A follower asks its primary."""
     if volume.get("replicas") and not takes_part(volume):
         with contextlib.suppress(ReplError):  # the follower's own blockers then stand
-            reply = session.client.run(FailoverShow(), volume["name"])
+            # The session's client would keep a watch on a volume that has given its name up.
+            reply = Client(session.client.socket_path).run(FailoverShow(), volume["name"])
             return reply["volume"], str(reply["node"])
     return volume, node
 

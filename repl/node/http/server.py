@@ -22,6 +22,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 import repl
+from repl.api import binding
 from repl.api.client import require_here
 from repl.api.commands import COMMANDS, JsonObject, caller_gone
 from repl.api.declaration import Command, parse_body
@@ -37,6 +38,7 @@ from repl.messages.errors import (
     TimedOut,
     UsageError,
 )
+from repl.messages.sanitize import escaped
 from repl.node.http.events import EventStreams
 from repl.system import build
 
@@ -186,6 +188,8 @@ class ControlServer:
 
     async def _run(self, kind: type[Command], request: web.Request) -> web.Response:
         arguments = parse_body(kind, await request.read() if request.method == "POST" else b"")
+        if meant := request.headers.get(binding.HEADER):
+            arguments["meant"] = escaped(meant)
         uid = _user_id(request)
         command = kind(**arguments, by="" if uid is None else f"uid {uid}")
         with contextlib.ExitStack() as stack:

@@ -25,8 +25,9 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import repl
+from repl.api.binding import Binding, require_meant
 from repl.api.client import former_volume_refusal, holder_socket_path
-from repl.api.commands import Acquire, VerifyRun
+from repl.api.commands import Acquire, Release, VerifyRun
 from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
@@ -535,6 +536,8 @@ class Supervisor:
             what = f"there is no volume {name} on {self._config.node.name}"
             why = "it still has the replica of an earlier volume of that name"
             raise NoSuchThing(what, why, f"replctl list {name}")
+        if name and command.meant:
+            self._require_meant(command, name)
         call = Call(
             name,
             caller_fd,
@@ -547,6 +550,18 @@ class Supervisor:
             paths=self._paths,
         )
         return await commands.run(call, command)
+
+    def _require_meant(self, command: Command, name: str) -> None:
+        # What ends the use of a former volume is sent under the name of the present one.
+        if self._is_former(name) or isinstance(command, Release):
+            return
+        entry_id = self._volumes[name].settings.entry_id
+        require_meant(
+            Binding.parse(command.meant),
+            name,
+            entry_id=f"{entry_id:016x}",
+            volume_id=self.workers[name].last_volume().get("volume_id", ""),
+        )
 
     def _is_removed(self, node: str) -> bool:
         participant = self._participant

@@ -66,7 +66,7 @@ async def ask_primary(call: Call, command: BackupAskPrimary) -> JsonObject:
     node = await primary.locate(call, call.name)
     if command.request == "status":
         return {"reply": await primary.status_on(call, node, call.name)}
-    deletion = SnapshotDelete(name=command.name, by=command.by)
+    deletion = SnapshotDelete(name=command.name, by=command.by, meant=command.meant)
     for each in (SnapshotList(), deletion, BackupTable(), VerifyShow()):
         if each.verb == command.request:
             return {"reply": await primary.run_at(call, node, call.name, each)}

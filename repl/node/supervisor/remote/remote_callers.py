@@ -130,6 +130,8 @@ class RemoteCallers:
                 return await self._callee.volume_here(volume)
             kind = _command_of(verb, volume)
             arguments = parse_body(kind, json.dumps(request.get("args", {})).encode())
+            if meant := request.get("meant"):
+                arguments["meant"] = escaped(str(meant))
             command = kind(**arguments, by=f"{by[:CALLER_CHARACTERS_MAX] or 'repld'} on {node}")
             caller_fd = connection.raw.fileno() if kind.needs_caller else None
             return await self._callee.run_here(command, volume, caller_fd)

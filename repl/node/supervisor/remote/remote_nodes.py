@@ -88,6 +88,8 @@ class RemoteNodes:
         """
         arguments = _arguments_of(command)
         request = {"verb": command.verb, "volume": volume, "args": arguments, "by": command.by}
+        if command.meant:  # beside the arguments, because release 0.5 refuses an unknown one
+            request["meant"] = command.meant
         calling = self._call(node, request, timeout_s or command.timeout_s + MARGIN_S)
         if caller_fd is None:
             return await calling
@@ -174,7 +176,7 @@ def _arguments_of(command: Command) -> JsonObject:
     return {
         key: value
         for key, value in vars(command).items()
-        if key != "by" and not (hasattr(kind, key) and value == getattr(kind, key))
+        if key not in ("by", "meant") and not (hasattr(kind, key) and value == getattr(kind, key))
     }
 
 

@@ -1,0 +1,57 @@
+"""Keep a command's later requests from reaching another volume that has got the name meanwhile.
+
+A command can be suspended or wait for long between two requests. So it repeats the id from its
+first reply in a header, and the node that runs the request compares it. Release 0.5 ignores the
+header.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from repl.messages.errors import NoSuchThing
+
+HEADER: Final = "Repl-Volume"
+
+
+class Binding(NamedTuple):
+    """The volume that a caller means by a name."""
+
+    name: str
+    #: The field of the status that has the id.
+    field: str
+    id: str
+
+    def __str__(self) -> str:
+        return " ".join(self)
+
+    @classmethod
+    def parse(cls, text: str) -> Binding:
+        name, _, rest = text.partition(" ")
+        field, _, found_id = rest.partition(" ")
+        return cls(name, field, found_id)
+
+
+def binding_of(name: str, reply: Mapping[str, Any]) -> Binding | None:
+    """Return the volume that has given a status or a result; None if the reply does not tell."""
+    status = reply["volume"] if isinstance(reply.get("volume"), dict) else reply
+    for field in ("entry_id", "volume_id"):
+        found = status.get(field)
+        if isinstance(found, str) and found.strip("0"):
+            return Binding(name, field, found)
+    return None
+
+
+def require_meant(meant: Binding, name: str, *, entry_id: str, volume_id: str) -> None:
+    """Raise NoSuchThing unless the volume with this name and these ids is the one that is meant."""
+    if meant.name != name:  # the daemon has passed the request on to a further volume
+        return
+    # A blank replica has no `volume_id` yet, and no data to lose.
+    present = entry_id if meant.field == "entry_id" else volume_id or meant.id
+    if present != meant.id:
+        raise NoSuchThing(
+            f"{name} was deleted or renamed meanwhile.",
+            "another volume has that name now, and the command has left it alone",
+            f"replctl status {name}",
+        )
