@@ -507,7 +507,8 @@ class SnapshotRollback(
     """Roll back to a snapshot. While `done` is false, the caller sends `ticket` as `name`.
 
     Such a request only waits. Release 0.5 returns no ticket, and needs the first request repeated.
-    That still works, but begins another rollback if it comes more than 10 s after the end.
+    That still works. It is refused once if it comes more than 10 s after the end, but begins
+    another rollback if the primary has changed or restarted.
     A dry run fails with `ROLLBACK_CLIENTS` only if it has found no other obstacle.
     """
 

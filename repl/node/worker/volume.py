@@ -159,6 +159,8 @@ class ServedVolume:
         self.jobs: dict[Hashable, LongAction] = {}
         #: The latest rollbacks that have given a ticket out, also after their end.
         self.rollbacks: deque[LongAction] = deque(maxlen=ROLLBACKS_KEPT)
+        #: The keys of those whose callers have used no ticket, and so may repeat their requests.
+        self.unclaimed_rollbacks: set[Hashable] = set()
         #: Counts demote commands. A waiting promotion is abandoned when this changes.
         self.demotions = 0
         self._tally = ClientTally(lambda text, fields: self.emit("CLIENTS_CHANGED", text, **fields))

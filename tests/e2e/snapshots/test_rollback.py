@@ -112,6 +112,27 @@ def test_the_end_of_an_unattended_rollback_does_not_pass_for_a_later_one(slow):
     assert read(pair.alpha, "r0") == good
 
 
+@pytest.mark.slow
+def test_a_late_repetition_by_name_does_not_roll_back_a_second_time(slow):
+    pair, disk, _good, _bad = slow
+    disk.slow_down("write", 0.3)
+    assert not steps.run(pair.alpha, SnapshotRollback(name="good"))["done"]
+    later = write_after_the_rollback(pair.alpha, disk)
+    time.sleep(KEPT_S + 1)
+    assert steps.code_of(pair.alpha, SnapshotRollback(name="good")) == "SNAPSHOT_FAILED"
+    assert read(pair.alpha, "r0") == later
+
+
+@pytest.mark.slow
+def test_a_rollback_whose_ticket_was_used_hinders_no_later_one(slow):
+    pair, disk, good, _bad = slow
+    assert not steps.run(pair.alpha, begin_slowly(pair.alpha, disk))["done"]
+    write_after_the_rollback(pair.alpha, disk)
+    time.sleep(KEPT_S + 1)
+    steps.roll_back(pair.alpha, "good")
+    assert read(pair.alpha, "r0") == good
+
+
 def begin_slowly(node, disk):
     """Begin a rollback to `good`, and return the request that waits for it."""
     disk.slow_down("write", 0.3)

@@ -208,9 +208,20 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
         require_no_clients(call, what)
         return result
     if command.only_waits:
-        return await _follow_rollback(call, _rollback_of(call, command.name), what)
+        job = _rollback_of(call, command.name)
+        served.unclaimed_rollbacks.discard(job.key)
+        return await _follow_rollback(call, job, what)
+    is_unclaimed = action in served.unclaimed_rollbacks
     if action not in served.jobs:
         require_no_clients(call, what)
+    served.unclaimed_rollbacks.discard(action)
+    if is_unclaimed and action not in served.jobs:
+        raise Refused(
+            f"{what}.",
+            "the same rollback has ended earlier, and its caller may still be waiting for it",
+            "repeat the command only if you want to undo the writes since then too",
+            code="SNAPSHOT_FAILED",
+        )
     job = call.begin(action, action)
     # This may be a new request, for which the earlier success is no longer true.
     is_outdated = call.is_outdated(job)
@@ -222,6 +233,8 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
             "repeat the command only if you want to undo those writes too",
             code="SNAPSHOT_FAILED",
         )
+    if not result["done"]:
+        served.unclaimed_rollbacks.add(action)
     return result
 
 
