@@ -111,7 +111,7 @@ def test_a_restore_of_all_gives_the_next_volume_no_settings(nodes, monkeypatch, 
     node = make(nodes, "offered")
     ctl(node, "set", "offered", "snapshot_before=/usr/bin/true")
     ctl(node, "backup", "init", store, *key)
-    ctl(node, "backup", "create", "offered", store, *key)
+    backup = ctl(node, "backup", "create", "offered", store, *key)
     ctl(node, "delete", "offered", "--purge", "--confirm=offered")
 
     def agree(*_arguments):
@@ -119,6 +119,6 @@ def test_a_restore_of_all_gives_the_next_volume_no_settings(nodes, monkeypatch, 
         return bool(pass_name_on(nodes, "offered"))
 
     monkeypatch.setattr("repl.cli.commands.restore_all._agrees", agree)
-    main(["--socket", str(node.control), "backup", "restore", store, "--all", *key])
+    main(["--socket", str(node.control), "backup", "restore", store, "--all", backup["id"], *key])
     wait_listed(node, "offered-old", bool)
     assert "snapshot_before" not in wait_listed(node, "offered", bool)["settings"]
