@@ -137,7 +137,8 @@ TEMPLATES: dict[str, Template | str] = {
     "restore-begun": "The data from before the restore is kept as snapshot {undo}.",
     "snapshot-on-one-node": "{lacking} does not hold {name}, and fetches it when it can: {why}",
     "rolled-back": "The data from before the rollback is kept as snapshot {undo}.",
-    "deleted-later": "{peer} deletes it when it is connected again.",
+    "deleted-later": "{peer} deletes it when it is connected again. Until then it may still serve "
+    "it under that name, so give your next snapshot another name.",
     "promoted-to-image": "{evidence}. The replica goes back to its last whole image, from before "
     "its resync, and is then served",
     "image-before-resync": "the replica as it was before its resync",

@@ -31,6 +31,7 @@ from repl.api.commands import Acquire, Release, VerifyRun
 from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
+from repl.api.status import is_connected
 from repl.cluster.catalogue.model.entries import NodeState, Trouble
 from repl.cluster.etcd import moved_votes
 from repl.cluster.setup import separation
@@ -270,7 +271,12 @@ class Supervisor:
         self._open_arbiter(voters)
         proxy_lost, on_client = partial(self._emit, "TLS_PROXY_ENDED"), self._certificates.on_client
         self._nbd_listener = NbdListener(
-            self._config, self.workers, proxy_lost, on_client, self._is_former
+            self._config,
+            self.workers,
+            proxy_lost,
+            on_client,
+            self._is_former,
+            self._confirm_snapshot,
         )
         self.reloader.follow(self._nbd_listener.reconfigure)
         # The stack unwinds in reverse, so the TLS proxies stop after the workers. The workers' last
@@ -478,6 +484,13 @@ class Supervisor:
         """Return whether this node runs an earlier volume of the name. A client can keep it so."""
         participant = self._participant
         return participant is not None and name in self.workers and participant.is_superseded(name)
+
+    async def _confirm_snapshot(self, volume: str, name: str, snapshot_id: str) -> None:
+        """Raise Refused if this replica has missed that a later snapshot has got the name."""
+        status = self._worker(volume).last_volume()
+        hears_primary = any(is_connected(p) and p["role"] == "primary" for p in status["peers"])
+        if self._participant is not None and status["role"] != "primary" and not hears_primary:
+            await self._participant.require_current_snapshot(volume, name, snapshot_id)
 
     def _may_be_former(self, name: str) -> bool:
         """Like `_is_former`, but also true while this node could have missed a deletion."""

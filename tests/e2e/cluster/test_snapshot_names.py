@@ -5,18 +5,21 @@ import contextlib
 import pytest
 
 from tests.e2e.cluster.test_wastebasket import create
+from tests.e2e.holder.scene import attaching_nodes
 from tests.e2e.snapshots import steps
+from tests.support import libnbd
+from tests.support.attached import mount_point
 from tests.support.daemon import MIB, wait_for
-from tests.support.listing import code_of, ctl
+from tests.support.listing import code_of, ctl, wait_all_up
 from tests.support.three_replicas import running_nodes
 
 pytestmark = pytest.mark.slow
 
 
 @contextlib.contextmanager
-def cut_off():
+def cut_off(cluster=running_nodes):
     """Yield the primary, the replica that has missed the new `db@again`, and the earlier data."""
-    with running_nodes(3) as nodes:
+    with cluster(3) as nodes:
         primary = nodes[create(nodes["alpha"])["primary"]]
         other = nodes["beta" if primary.name == "alpha" else "alpha"]
         earlier = steps.write(primary, (0, MIB), volume="db")
@@ -44,6 +47,34 @@ def test_the_earlier_snapshot_is_not_exported(scene, tmp_path):
 def test_the_earlier_snapshot_is_not_cloned(scene):
     _primary, other, _earlier = scene
     assert code_of(other, "clone", "db@again", "copy") == "SNAPSHOT_NOT_HELD"
+
+
+def test_the_earlier_snapshot_is_not_served_to_an_nbd_client(scene):
+    _primary, other, _earlier = scene
+    with pytest.raises(libnbd.load().Error):
+        steps.read(other, "db@again")
+
+
+def test_a_snapshot_that_has_kept_its_name_is_served_to_an_nbd_client(scene):
+    _primary, other, earlier = scene
+    assert steps.read(other, "db@once") == earlier
+
+
+@contextlib.contextmanager
+def running_attaching_nodes(count):
+    with attaching_nodes(count, tls=False) as nodes:
+        nodes.start()
+        wait_all_up(nodes.all)
+        yield nodes
+
+
+@pytest.mark.parametrize("command", ["attach db@again", "snapshot mount db again {directory}"])
+def test_a_device_warns_if_no_primary_can_confirm_the_name(command):
+    with cut_off(running_attaching_nodes) as (primary, other, _earlier):
+        primary.kill()
+        done = other.ctl(*command.format(directory=mount_point(other)).split())
+        other.ctl("detach", "db@again")
+        assert "This db@again was taken on" in done.stderr
 
 
 def test_a_snapshot_that_has_kept_its_name_is_exported(scene, tmp_path):

@@ -114,10 +114,12 @@ class Inquiry:
             return encoding.decode(Inventory, reply["found"])
         return None
 
-    async def snapshots(self, volume: VolumeEntry, node: str) -> JsonObject | None:
+    async def snapshots(
+        self, volume: VolumeEntry, node: str, timeout_s: float = LISTING_TIMEOUT_S
+    ) -> JsonObject | None:
         """Return a node's list of the volume's snapshots; None if it does not give one."""
         with contextlib.suppress(ReplError):
-            listing = await self.run(node, SnapshotList(), volume.name, LISTING_TIMEOUT_S)
+            listing = await self.run(node, SnapshotList(), volume.name, timeout_s)
             if int(listing["volume_id"], 16) in (0, volume.volume_id) or not volume.volume_id:
                 return listing
         return None

@@ -12,6 +12,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
+from repl.api.snapshots import require_not_replaced
 from repl.cluster.catalogue.model.entries import Trouble, VolumeEntry
 from repl.cluster.catalogue.model.reports import (
     ClusterView,
@@ -30,7 +31,7 @@ from repl.node.supervisor.catalogue.advisor import Advisor
 from repl.node.supervisor.catalogue.copy import REFRESH_TIMEOUT_S, Copy
 from repl.node.supervisor.catalogue.duties import Duties
 from repl.node.supervisor.catalogue.host import Host
-from repl.node.supervisor.catalogue.inquiry import Inquiry
+from repl.node.supervisor.catalogue.inquiry import ANSWER_TIMEOUT_S, Inquiry
 from repl.node.supervisor.catalogue.pace import Pace
 from repl.node.supervisor.catalogue.publisher import Publisher
 from repl.node.supervisor.catalogue.rebuilder import Rebuilder
@@ -260,6 +261,17 @@ class Participant:
             return node != recent, not is_reported, node not in entry.nodes or report is None
 
         return tuple(sorted((r.node for r in entry.placed if r.node != self.node), key=rank))
+
+    async def require_current_snapshot(self, volume: str, name: str, snapshot_id: str) -> None:
+        """Raise Refused if a primary on another node has given that name to a later snapshot."""
+        view = self.copy.view()
+        if (entry := view.catalogue.named(volume)) is None:
+            return
+        for node in view.primaries_of(entry):
+            if node == self.node or not view.is_up(node):
+                continue
+            if listing := await self.inquiry.snapshots(entry, node, ANSWER_TIMEOUT_S):
+                require_not_replaced(volume, {"name": name, "id": snapshot_id}, listing)
 
     def recent_primary(self, name: str) -> str:
         """Return another node that has just answered as the volume's primary, or ""."""

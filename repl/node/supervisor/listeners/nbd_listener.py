@@ -22,7 +22,7 @@ worker has decided, or is disconnected so that it reconnects.
 | is a standby | granted read-only, on either node: the snapshot of the backup that it holds |
 
 For a block device (`DEVICE_SIGNATURE`), the row for `export = "any"` does not apply. A snapshot,
-`VOLUME@NAME`, is granted if this node holds it.
+`VOLUME@NAME`, is granted if this node holds it, unless the primary has another of that name.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ import contextlib
 import dataclasses
 import socket
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, cast
 
@@ -70,6 +70,9 @@ LEFTOVER_BYTES_MAX: Final = 64 << 10
 #: processes outlive an upgrade, so they cannot be asked to announce themselves in a new way.
 DEVICE_SIGNATURE: Final = Signature((Option.GO,), frozenset({Info.BLOCK_SIZE}))
 
+#: Takes a volume, and a snapshot's name and id. Raises ReplError if the name has passed on.
+ConfirmSnapshot = Callable[[str, str, str], Awaitable[None]]
+
 
 def _tls_files(config: Config) -> TlsServerFiles | None:
     """Return the files for TLS with NBD clients, or None if that is off."""
@@ -106,6 +109,7 @@ class NbdListener:
         proxy_lost: Callable[[str], None] | None = None,
         on_client: Callable[[Credentials], None] = lambda _client: None,
         is_former: Callable[[str], bool] = lambda _name: False,
+        confirm_snapshot: ConfirmSnapshot | None = None,
     ) -> None:
         """Set up the listener without accepting clients yet.
 
@@ -115,6 +119,7 @@ class NbdListener:
         """
         self._on_client = on_client
         self._is_former = is_former
+        self._confirm_snapshot = confirm_snapshot
         self._config = config
         self._node_name = config.node.name
         self._workers = workers
@@ -201,7 +206,7 @@ class NbdListener:
             why = f"{self._node_name} has only the snapshots of an earlier {worker.name}"
             return Refusal(Reply.ERR_UNKNOWN, why)
         if at:
-            return await _snapshot_export(worker, snapshot)
+            return await _snapshot_export(worker, snapshot, self._confirm_snapshot)
         if self._config.volumes[worker.name].is_copying:
             return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being copied or restored")
         begins = option in (Option.GO, Option.EXPORT_NAME)
@@ -375,7 +380,11 @@ def client_message(agreed: Agreed, client: str) -> Message:
 
 
 async def _snapshot_export(
-    worker: WorkerProcess, name: str, *, is_named: bool = True
+    worker: WorkerProcess,
+    name: str,
+    confirm: ConfirmSnapshot | None = None,
+    *,
+    is_named: bool = True,
 ) -> ExportInfo | Refusal:
     """Describe `VOLUME@name`, whatever this node's role.
 
@@ -383,6 +392,8 @@ async def _snapshot_export(
     """
     try:
         found = await worker.run(SnapshotExport(name=name))
+        if confirm is not None and found["id"] is not None:
+            await confirm(worker.name, name, found["id"])
     except ReplError as error:
         return Refusal(Reply.ERR_UNKNOWN, f"{error.what.rstrip('.')}: {error.why}"[:1000])
     if found["id"] is None:  # the writer of a restore
