@@ -100,3 +100,28 @@ def test_an_outdated_list_of_the_old_node_does_not_pass_after_a_loss_of_etcd(bla
     assert test_outdated_mount.outcome_on(new) == "waiting"
     assert "bare" not in blank.take_starts()
     test_outdated_mount.follow_the_advice(blank, new)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_an_upgraded_node_heeds_a_lost_list_of_a_node_without_etcd(blank):
+    new, old = blank.alpha, blank.beta
+    install(old, released_tree(RELEASE_0_5))
+    blank.create(blank.app)
+    blank.restart(old, has_etcd=False)
+    blank.change(blank.mount, blank.app)
+    wait_for(lambda: is_in_sync(new.volume()), 90)
+    old.stop()
+    test_outdated_mount.lose_and_overtake(blank)
+    old.stop()
+    old.root = ROOT
+    blank.nodes.start(old)
+    blank.restart(new, has_etcd=False)
+    wait_for(lambda: is_in_sync(old.volume()), 90)
+    new.stop()
+    blank.take_starts()
+    wait_for(
+        lambda: old.volume()["serving"] or ctl(old, "promote", "r0", "--peer-dead", "alpha"), 90
+    )
+    assert (test_outdated_mount.outcome_on(old), blank.take_starts()) == ("waiting", [])
+    test_outdated_mount.follow_the_advice(blank, old)

@@ -195,6 +195,16 @@ def _ahead_of(entry: VolumeEntry, last: Lineup) -> Lineup:
     return last
 
 
+def as_heard(view: ClusterView, leader: VolumeEntry, told: Lineup) -> Lineup:
+    """Return another replica's lineup so that guessed counters pass it only if etcd has had it."""
+    replica = leader.replica_on(told.node)
+    report = None if replica is None else view.last_report_of(leader.name, replica)
+    is_reported = report is not None and report.counter >= told.services_counter
+    if is_reported or not is_entry_current(leader, told):
+        return told
+    return _ahead_of(leader, told)
+
+
 def unreported_lists(view: ClusterView, node: str) -> set[int]:
     """Return the ids of the node's volumes whose `start` list is later than its report.
 

@@ -159,7 +159,7 @@ class Group:
         last = self._lineups.get(self._key)
         is_news = is_in_use or last is None or group_start.is_as_new(lineup, last)
         if self._entry_id() and is_news:
-            self._review(lineup)
+            self._review(group_start.as_heard(self._cluster().view(), self._leader(), lineup))
 
     def outdated_list(self) -> Hindrance | None:
         """Return why this node must not start its list, even one that mounts no other volume."""

@@ -59,7 +59,8 @@ class Node:
 
     def __init__(self, name, entry):
         self.name, self.catalogue, self.lineups = name, Catalogue(), Lineups()
-        cluster = Cluster(lambda: ClusterView(self.catalogue, {}, {}), None, None, None)
+        self.reports = {}
+        cluster = Cluster(lambda: ClusterView(self.catalogue, self.reports, {}), None, None, None)
         self.group = Group(name, self, lambda: cluster, lambda: entry.id, self.lineups)
         self.primary = "a"
         self.take(entry)
@@ -166,6 +167,23 @@ def test_an_upgrade_does_not_make_an_outdated_list_current():
             node.take(upgraded, has_etcd_gone_back=True)
             node.take(written(upgraded, history[0]))
             assert node.waits, history
+
+
+def test_an_upgraded_node_heeds_a_list_that_etcd_has_lost():
+    for history in filter(would_miss_writes, HISTORIES):
+        first, primary, _missing = after(history)
+        upgraded = Node("b", by_older_release(overtaken(first, history[0])))
+        primary.tell(upgraded)
+        assert upgraded.waits, history
+
+
+def test_an_upgraded_node_does_not_wait_for_a_reported_list_that_it_has_changed():
+    for words in LISTS:
+        known = written(BLANK, "db app")
+        returning, upgraded = Node("a", known), Node("b", by_older_release(written(known, words)))
+        upgraded.reports["a"] = NodeReport(replicas={"db": ReplicaReport("db", 1, known.counter)})
+        returning.tell(upgraded)
+        assert not upgraded.waits, words
 
 
 def test_an_edit_after_an_upgrade_does_not_make_up_for_a_lost_mount():
