@@ -6,6 +6,7 @@ A file is `STATE_DIR/lineups.ENTRY_ID.PEER.json`.
 
 from __future__ import annotations
 
+import contextlib
 import json
 from pathlib import Path
 from typing import Any, Final
@@ -33,16 +34,28 @@ class HeardLineups:
         self._stored: dict[str, dict[str, Any]] = {}
 
     def keep(self, entry_id: int, peer: str, notice: str, own_notice: str) -> None:
-        """Store the lineup of a notice, if it has another list than this node. Raises OSError."""
+        """Store the lineup of a notice, if it has another list than this node.
+
+        Raises OSError. This node must then not take the data that follows the notice.
+        """
         theirs = _lineup_in(notice)
         if not theirs or theirs == self._stored.get(peer):
             return
         ours = _lineup_in(own_notice)
         is_same = all(theirs.get(key) == ours.get(key) for key in ("mounts", "lists"))
         path = Path(self._state_dir, f"lineups.{entry_id:016x}.{peer}.json")
-        if not is_same or path.exists():
-            replace_file(path, json.dumps({"format": FORMAT, "lineup": theirs}).encode(), 0o600)
-            self._stored[peer] = theirs
+        # A lineup that the supervisor passes on may be only in its memory.
+        if not is_same or ours.get("is_passed_on"):
+            self._store(path, peer, theirs)
+            return
+        with contextlib.suppress(OSError):  # a stale file can only cause a wait
+            if path.exists():
+                self._store(path, peer, theirs)
+
+    def _store(self, path: Path, peer: str, lineup: dict[str, Any]) -> None:
+        fields = {key: value for key, value in lineup.items() if key != "is_passed_on"}
+        replace_file(path, json.dumps({"format": FORMAT, "lineup": fields}).encode(), 0o600)
+        self._stored[peer] = lineup
 
 
 def files_in(state_dir: str) -> list[tuple[Path, str, str]]:

@@ -39,6 +39,7 @@ class StoredTable(Generic[Row]):
         self._path: Path | None = None
         self._rows: dict[str, Row] = {}
         self._is_stored = True
+        self._has_warned = False
         self._storing = Tasks()
 
     def __bool__(self) -> bool:
@@ -101,5 +102,8 @@ class StoredTable(Generic[Row]):
                 await file_work.run(replace_file, path, content, 0o600)
             except OSError as error:
                 self._is_stored = False
-                self._log.warning(f"Cannot store {path}: {error.strerror}.")
+                if not self._has_warned:
+                    self._log.warning(f"Cannot store {path}: {error.strerror}.")
+                self._has_warned = True
                 return
+            self._has_warned = False

@@ -514,8 +514,12 @@ class ServedVolume:
         pass_on(message)
         if isinstance(message, Notice) and (entry_id := self.settings.entry_id):
             # This blocks, so that the lineup is durable before the data that follows it.
-            with contextlib.suppress(OSError):  # the supervisor reports that, and tries again
+            try:
                 self._heard.keep(entry_id, message.peer, message.text, self._standing_notice)
+            except OSError as error:
+                assert self._engine is not None
+                why = f"its `start` list cannot be noted in {self.settings.state_dir}"
+                self._engine.peers.drop(message.peer, f"{why}: {error.strerror}")
 
     def take_rest(self, message: dict[str, Any]) -> None:
         """Take the supervisor's leave to rest, or its hint to wake."""

@@ -14,7 +14,16 @@ import pytest
 
 from tests.support.daemon import PORTS, wait_for
 from tests.support.immutable import make_removable
-from tests.support.listing import code_of, ctl, error_of, kept_by, listed, wait_all_up, wait_healthy
+from tests.support.listing import (
+    code_of,
+    ctl,
+    error_of,
+    files_on,
+    kept_by,
+    listed,
+    wait_all_up,
+    wait_healthy,
+)
 from tests.support.nodes import ClusterNode, Nodes
 from tests.support.pair import is_in_sync
 from tests.support.services import wait_services
@@ -293,3 +302,27 @@ def test_a_lineup_outlasts_a_crash_before_the_supervisor_has_heard_it(blank):
     blank.nodes.start(blank.beta)
     wait_for(lambda: ctl(blank.beta, "promote", "r0", "--peer-dead", "alpha"), DEADLINE_S)
     assert (outcome_on(blank.beta), blank.take_starts()) == ("waiting", [])
+
+
+@pytest.fixture
+def small_state_dir(blank: Scene) -> Iterator[Path]:
+    folder = blank.beta.state_dir
+    folder.mkdir(exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-osize=32M,mode=700", "state", folder], check=True)
+    yield folder
+    subprocess.run(["umount", "--lazy", folder], check=True)
+
+
+def test_a_node_takes_no_data_until_it_can_store_the_lineup(blank, small_state_dir):
+    blank.create(blank.app)
+    blank.restart(blank.beta, has_etcd=False)
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+    (backing,) = files_on(blank.beta, blank.alpha)
+    before = backing.read_bytes()
+    filler = small_state_dir / "filler"
+    subprocess.run(["dd", "if=/dev/zero", f"of={filler}", "bs=4k"], capture_output=True)
+    blank.change(blank.mount, blank.app)
+    assert backing.read_bytes() == before
+    wait_for(lambda: "No space left" in blank.beta.ctl("status").stdout, DEADLINE_S)
+    filler.unlink()
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)

@@ -147,7 +147,7 @@ class Group:
         self.outdated_list()  # drops a lineup that this node has caught up with
         if last := self._lineups.get(self._key):
             # A new replica may have got the same outdated list.
-            return _told(last, is_in_use=False)
+            return _told(last, is_in_use=False) | {"is_passed_on": True}
         own = group_start.lineup_of(self._node, self._leader(), self.mounts, self.start)
         return _told(own, is_in_use=self._worker.last_volume()["role"] == "primary")
 

@@ -61,6 +61,17 @@ def test_a_worker_writes_nothing_for_its_own_list(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+def test_a_worker_does_not_rely_on_a_lineup_that_the_supervisor_passes_on(tmp_path):
+    told = asdict(LINEUP) | {"is_in_use": False}
+    ours = notice_of(told | {"is_passed_on": True})
+    HeardLineups(str(tmp_path)).keep(7, "alpha", notice_of(told), ours)
+    assert loaded(tmp_path).get(KEY) == LINEUP
+
+
+def test_a_worker_needs_no_state_directory_for_its_own_list(tmp_path):
+    hear(tmp_path / "absent", OWN)
+
+
 def test_what_a_worker_has_heard_replaces_no_later_lineup(tmp_path):
     hear(tmp_path, LINEUP)
     loaded(tmp_path)
