@@ -230,19 +230,22 @@ class Coverage:
         if bare := [part for span in left_out for part in spans_in(self.uncovered, *span, True)]:
             self.condemned.add_for_change(bare)
 
-    def condemn_listed(self, spans: list[Span]) -> bool:
-        """Condemn the `uncondemned_damage` of ranges that lose their digests. True if there is any.
+    def condemn_listed(self, spans: list[Span]) -> None:
+        """Condemn the `uncondemned_damage` of ranges that lose their digests.
 
         That includes the good blocks of a joined range, which another replica's digests release.
         """
-        before = self.condemned.ranges
         damaged = [part for span in spans for part in self.uncondemned_damage(*span)]
         self.condemned.add_all([part for span in damaged for part in self._unexcused(*span)])
-        return self.condemned.ranges != before
 
     def condemn_for_change(self, spans: list[Span]) -> None:
         """Condemn these listed blocks, except those on which all replicas may agree."""
         self.condemned.add_for_change([part for span in spans for part in self._unexcused(*span)])
+
+    def condemn_beside(self, offset: int, length: int) -> None:
+        """Condemn the listed damage that is about to lose its digest together with a range."""
+        if damaged := self.damage_beside(offset, length):
+            self.condemn_for_change(damaged)
 
     def condemn_before_resize(self, block_shift: int) -> None:
         """Condemn the listed damage that may come to share its bit with an uncovered block."""
@@ -354,6 +357,7 @@ class Coverage:
 
         Its condemned blocks stay so, until the caller has made the change durable.
         """
+        self.condemn_beside(offset, length)
         self.on_change(offset, length)
         self.condemned.cancel_release(offset, length)
         if self._outgoing is not None:
@@ -435,6 +439,7 @@ class Coverage:
 
     def uncover(self, offset: int, length: int) -> None:
         """Drop the digests of a range that does not change."""
+        self.condemn_beside(offset, length)
         self._count(offset, length, self.uncovered.mark(offset, length))
 
     def _count(self, offset: int, length: int, blocks: int) -> None:

@@ -308,9 +308,12 @@ class Digests:
         condemned &= ~released
         untouched = (untouched | condemned) & ~released
         missing = spans_of(offset, length, cover.covered & ~found.valid & untouched)
-        has_lost_proof = bool(missing) and self._coverage.condemn_listed(missing)
+        self._coverage.condemn_listed(missing)
         for span in missing:
             self._coverage.uncover(*span)
+        # Another read, or a change beside the range, may have condemned a block meanwhile.
+        condemned_now = mask_of(offset, self._coverage.condemned.within(offset, length))
+        has_lost_proof = condemned_now & ~condemned & ~(found.valid & untouched)
         if has_lost_proof and is_valid():
             # This read has taken the listed damage for data.
             self._coverage.release(watch)

@@ -55,8 +55,9 @@ class PartialWrites:
             lost = (
                 _within(self._state.damaged, rests) if healed.is_interrupted else healed.unreadable
             )
-            if self._is_rolling_back:
+            if lost and self._is_rolling_back:
                 # A rollback cannot end without each of its writes.
+                self._volume.coverage.condemn_beside(offset, length)
                 lost = [each for each in lost if _shares_a_block(each, offset, offset + length)]
             if lost:
                 then(Verdict.REJECT)
