@@ -103,7 +103,11 @@ def _only_good_copies(found: dict[str, Any]) -> Iterator[str]:
 
 def _copies(found: dict[str, Any]) -> Iterator[str]:
     """Yield where the lost ranges can be had."""
-    contents = {True: "their current content", False: "an older content", None: "them"}
+    contents = {
+        True: "their current content",
+        False: "an older content",
+        None: "a content that may be older",
+    }
     for each in found["copies"][:LISTED_RANGES]:
         made = time.strftime("%Y-%m-%d %H:%M", time.localtime(each["made_at_s"]))
         place = f"snapshot {each['snapshot']}" if each["snapshot"] else f"backup {each['backup']}"
@@ -161,10 +165,29 @@ def _next_steps(found: dict[str, Any]) -> Iterator[Step | str]:
     elif found["damaged_snapshots"]:
         yield f"delete these snapshots, or take the peer's:  replctl verify {name} --heal"
     if found["lost_bytes"]:
-        yield "write the lost ranges again, from a snapshot or a backup, then verify again"
+        yield from _against_loss(found)
     for node, damage in sorted(found["damage"].items()):
         if damage["is_repeated"]:
             yield f"replace the disk of {one_line(node)}: it has damaged data repeatedly"
+
+
+def _against_loss(found: dict[str, Any]) -> Iterator[Step | str]:
+    """Yield the steps for lost data. Only a copy that matches its digest is safe to write back.
+
+    A joined range has good blocks, and a block without a digest can be condemned although intact.
+    """
+    current_bytes = sum(each["length"] for each in found["copies"] if each["is_current"])
+    if current_bytes >= found["lost_bytes"]:
+        yield "get the lost data back with the commands above, then verify again"
+        return
+    yield (
+        "save the lost ranges from each node's backing: they can include INTACT blocks that are "
+        "newer than any snapshot or backup"
+    )
+    yield Step(
+        "then restore their files from a snapshot or a backup, and verify again",
+        loses="what is still intact there",
+    )
 
 
 def repair_warnings(found: dict[str, Any], source: str) -> Iterator[str]:
@@ -182,14 +205,13 @@ def repair_warnings(found: dict[str, Any], source: str) -> Iterator[str]:
         )
     if found["lost_bytes"]:
         yield (
-            f"WARNING: {format_size(found['lost_bytes'])} is damaged on every replica. This repair "
-            f"brings nothing back: it accepts the present content on {source} as right."
+            f"WARNING: {format_size(found['lost_bytes'])} is listed as lost. This repair undoes "
+            f"no damage: it accepts the present content on {source} as right."
         )
     if found["lost_bytes"] and len(found["damage"]) > 1:
         yield (
-            "WARNING: if a crash has interrupted a write to damaged data, another replica may "
-            "still have a good copy that no digest proves. This repair overwrites it, so look at "
-            "the listed ranges on each node first."
+            "WARNING: another replica may still have a good copy that no digest proves. This "
+            "repair overwrites it, so look at the listed ranges on each node first."
         )
 
 

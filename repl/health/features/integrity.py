@@ -74,8 +74,8 @@ def _against_damage(volume: VolumeStatus) -> Iterator[str]:
             when = "" if are_all_in_sync(volume) else "once the replicas are in sync, "
             yield f"{when}heal it from the good replica:  replctl verify {name} --heal"
     if _describe_loss(volume):
-        yield f"see the lost ranges:  replctl verify {name} --show"
-        yield f"write them again from a snapshot or a backup, then:  replctl verify {name}"
+        # Only that command knows whether a copy is safe to write back.
+        yield f"see the lost ranges, and how to get them back:  replctl verify {name} --show"
 
 
 def describe_differences(volume: VolumeStatus) -> str:

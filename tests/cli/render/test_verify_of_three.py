@@ -1,5 +1,7 @@
 """What `replctl verify` says about a volume with three replicas."""
 
+import pytest
+
 from repl.cli.render.verify import repair_warnings, result
 
 NODES = ("alpha", "beta", "gamma")
@@ -54,6 +56,22 @@ def test_no_repair_is_advised_while_a_replica_is_not_compared():
 
 def test_a_lost_block_is_damaged_on_all_three():
     assert "all three (lost)" in result(found(BLOCK | {"lost": True}))
+
+
+def lost_with_a_copy(*, is_current):
+    copy = {"offset": 0, "length": 4096, "made_at_s": 1, "snapshot": None, "backup": "b"}
+    copies = [copy | {"is_current": is_current, "command": "COMMAND"}]
+    return found(BLOCK | {"lost": True}) | {"copies": copies}
+
+
+@pytest.mark.parametrize("is_current", [False, None])
+def test_a_lost_range_is_to_be_saved_before_an_unverified_copy_replaces_it(is_current):
+    steps = result(lost_with_a_copy(is_current=is_current)).split("\nNext  ")[1:]
+    assert steps[0].startswith("save the lost ranges") and "this loses" in steps[1]
+
+
+def test_a_copy_with_the_current_content_needs_no_such_step():
+    assert "save the lost ranges" not in result(lost_with_a_copy(is_current=True))
 
 
 def test_a_repair_from_either_damaged_replica_gets_a_warning():

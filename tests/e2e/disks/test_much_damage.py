@@ -6,6 +6,7 @@ import contextlib
 
 import pytest
 
+from repl.api.commands import LostShow
 from repl.core.model.differences import RANGES_MAX
 from tests.e2e.disks.test_damage_in_images import go_back_to_the_image
 from tests.e2e.disks.test_listed_damage import (
@@ -14,7 +15,7 @@ from tests.e2e.disks.test_listed_damage import (
     restart_alpha_alone_after,
     restart_in_sync,
 )
-from tests.e2e.disks.test_lost_blocks import BLOCK, WITH_DIGESTS, WITHOUT_DIGESTS
+from tests.e2e.disks.test_lost_blocks import BLOCK, WITH_DIGESTS, WITHOUT_DIGESTS, remove_digests
 from tests.e2e.snapshots import steps
 from tests.e2e.verify.test_damage import (
     DATA,
@@ -167,3 +168,29 @@ def test_no_agreement_excuses_a_lost_block_that_a_full_set_has_left_out() -> Non
     with Pair.make((WITH_DIGESTS,)) as pair:
         lose_many_writes(pair)
         assert not wrong_blocks_of(pair.alpha)
+
+
+def lose_much_on_both(pair: Pair) -> None:
+    start_covered(pair)
+    for node in pair.nodes:
+        with node.backing().open("r+b") as file:
+            for offset in DAMAGED:
+                file.seek(offset)
+                file.write(node.name.encode())
+    verify(pair.alpha, exit_status=10)
+
+
+def test_no_copy_is_sought_for_a_good_block_in_a_joined_lost_range() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        lose_much_on_both(pair)
+        sought = {each["offset"] for each in steps.run(pair.alpha, LostShow())["blocks"]}
+        assert sought and sought <= set(DAMAGED)
+
+
+def test_the_advice_for_lost_data_keeps_the_good_blocks_in_closed_gaps() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        lose_much_on_both(pair)
+        remove_digests(pair)
+        pair.alpha.promote()
+        assert "Next  save the lost ranges" in pair.alpha.ctl("verify", "r0").stdout
+        assert all(block_of(pair.alpha, at + BLOCK) == block_at(at + BLOCK) for at in DAMAGED)

@@ -10,7 +10,7 @@ from typing import Final
 
 from repl.api.commands import JsonObject, LostShow
 from repl.core import queries
-from repl.core.model.coverage import Cover
+from repl.core.model.coverage import LOSS_MARK, Cover
 from repl.core.model.differences import BLOCK_BYTES
 from repl.disk.replica.digests import stored_digests_of
 from repl.disk.replica.snapshots import reading
@@ -42,7 +42,13 @@ async def show(call: Call, _command: LostShow) -> JsonObject:
         lambda: [_describe(engine, area, each) for each in covers], done=partial(take_result, read)
     )
     await asyncio.wait([read], timeout=READ_S)
-    return {"blocks": (read.done() and read.result()) or []}
+    blocks = (read.done() and read.result()) or []
+    return {"blocks": [each for each in blocks if not _is_intact(each)]}
+
+
+def _is_intact(block: JsonObject) -> bool:
+    """Return whether a block matches its digest, as the good ones in a joined range do."""
+    return bool(block["written"]) and block["written"] == block["found"]
 
 
 def _describe(engine: DataPath, area: Area | None, cover: Cover) -> JsonObject:
@@ -51,10 +57,11 @@ def _describe(engine: DataPath, area: Area | None, cover: Cover) -> JsonObject:
     with contextlib.suppress(OSError):
         found = stored_digests_of(engine.verify_host.read(cover.offset, cover.length))
     saved = None if area is None else reading.saved_block(area, cover.offset // BLOCK_BYTES)
+    has_digest = expected.valid and expected.digests != LOSS_MARK
     return {
         "offset": cover.offset,
         "length": cover.length,
-        "written": expected.digests.hex() if expected.valid else "",
+        "written": expected.digests.hex() if has_digest else "",
         "found": found.hex(),
         "snapshot": saved
         and {
