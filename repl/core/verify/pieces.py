@@ -12,7 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from repl.core.model.coverage import spans_of
+from repl.core.model.condemned import spans_within
+from repl.core.model.coverage import mask_of, spans_of
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
@@ -484,9 +485,9 @@ class _Check(Check):
         if self._is_in_sync:
             damaged_there |= proof.unreadable_there & damaged_here
         else:
-            # The target's other blocks are only old, and the resync brings them.
-            damaged_there &= damaged_here
-            unequal &= damaged_here
+            # The resync brings the target's old blocks, but it may never reach its listed damage.
+            damaged_there &= damaged_here | self._listed_there()
+            unequal &= damaged_here | damaged_there
         seen = Seen(self._offset, self._offset + self._length, node_ids, self._spans(unequal))
         for node_id, damaged, healed in zip(
             node_ids, (damaged_here, damaged_there), self._healed, strict=False
@@ -494,6 +495,12 @@ class _Check(Check):
             seen.damaged[node_id] = self._spans(damaged)
             seen.healed[node_id] = self._spans(healed & ~damaged)
         return seen
+
+    def _listed_there(self) -> int:
+        """Return the blocks that are listed as damaged on the peer."""
+        assert self._peer is not None
+        listed = self._replicas.replica.results().damage_of(self._peer.node_id).ranges
+        return mask_of(self._offset, spans_within(listed, self._offset, self._length))
 
     def _fetch(self, proof: UnitProof) -> None:
         """Read from the peer what is damaged here, or differs and is not proven to be good here."""

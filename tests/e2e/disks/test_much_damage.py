@@ -19,6 +19,7 @@ from tests.e2e.disks.test_lost_blocks import BLOCK, WITH_DIGESTS, WITHOUT_DIGEST
 from tests.e2e.snapshots import steps
 from tests.e2e.verify.test_damage import (
     DATA,
+    assert_unreadable,
     block_at,
     block_of,
     read,
@@ -194,3 +195,23 @@ def test_the_advice_for_lost_data_keeps_the_good_blocks_in_closed_gaps() -> None
         pair.alpha.promote()
         assert "Next  save the lost ranges" in pair.alpha.ctl("verify", "r0").stdout
         assert all(block_of(pair.alpha, at + BLOCK) == block_at(at + BLOCK) for at in DAMAGED)
+
+
+def test_a_read_in_a_joined_range_takes_no_damage_of_a_resync_target_off_the_list() -> None:
+    at = DAMAGED[1] + BLOCK
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        list_much_damage(pair, pair.alpha)
+        damage(pair.beta, at)
+        verify(pair.alpha, exit_status=10)
+        pair.beta.stop()
+        write(pair.alpha, len(DATA), NEW)
+        pair.alpha.ctl_ok("resync", "r0", "pause")
+        pair.beta.start()
+        pair.beta.wait_volume(lambda v: v["peers"][0]["resync"], "is a target")
+        read(pair.alpha, at)
+        pair.alpha.ctl_ok("resync", "r0", "resume")
+        pair.wait_in_sync()
+        switch(pair, pair.beta)
+        pair.alpha.stop()
+        assert block_of(pair.beta, at) != block_at(at)
+        assert_unreadable(pair.beta, at)
