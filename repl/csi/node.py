@@ -127,6 +127,7 @@ class NodeService:
             self._unbind(staging)
         # A pod that sees kubelet's directory may have a copy of the mount. An rmdir drops it.
         if self._mount_at(staging) is None:
+            immutable.unprotect(staging)
             with contextlib.suppress(OSError):
                 os.rmdir(staging)
                 os.mkdir(staging, 0o750)

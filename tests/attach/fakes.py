@@ -117,6 +117,12 @@ class FakeHost(Host):
     def shut_down(self, mount, root=""):
         """Do nothing: the mounts are fake, and a real filesystem must not be shut down."""
 
+    def protect_points(self, mounted):
+        """Do nothing: a real directory must not be changed."""
+
+    def unprotect_point(self, point):
+        """Do nothing, like `protect_points`."""
+
     def swap_areas(self):
         return list(self.swaps)
 

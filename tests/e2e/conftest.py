@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.daemon import DEFAULT_SIZE_BYTES, VolumeSpec
+from tests.support.immutable import make_removable
 from tests.support.lab import Lab
 from tests.support.lab_pacemaker import PacemakerLab
 from tests.support.ledger import Ledger
@@ -47,6 +48,15 @@ def small_pair() -> Iterator[Pair]:
 def small_ledger() -> Ledger:
     """The book of `small_pair`'s r0."""
     return Ledger(SMALL_BYTES // BLOCK_BYTES, seed=21, block_bytes=BLOCK_BYTES)
+
+
+@pytest.fixture(autouse=True)
+def _removable_tmp_path(request: pytest.FixtureRequest) -> Iterator[None]:
+    """A force-detach leaves its mount point immutable, also in another fixture's teardown."""
+    folder = request.getfixturevalue("tmp_path") if "tmp_path" in request.fixturenames else None
+    yield
+    if folder is not None:
+        make_removable(folder)
 
 
 @pytest.fixture

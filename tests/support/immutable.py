@@ -1,4 +1,4 @@
-"""Undo the immutable attribute that a `mount:` service sets on its directory."""
+"""Undo the immutable attribute that repl sets on a mount point."""
 
 import shutil
 import subprocess

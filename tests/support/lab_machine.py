@@ -112,6 +112,7 @@ class LabMachine(Machine):
             holder, self._holder = self._holder, None
             holder.communicate(timeout=STOP_DEADLINE_S)
         make_removable(self.folder / "srv")
+        make_removable(self.folder / "var/lib")
 
     def freeze(self):
         """Stop every process. The kernel still accepts connections and acknowledges packets."""

@@ -20,6 +20,7 @@ from repl.config import disk_marks
 from tests.support.certificates import make_certificates
 from tests.support.daemon import Node, VolumeSpec
 from tests.support.etcd import Voters
+from tests.support.immutable import make_removable
 
 NAMES = ("alpha", "beta", "gamma", "delta", "epsilon", "zeta")
 
@@ -141,6 +142,7 @@ class Nodes:
                 raise
             finally:
                 survivors = [pid for node in made for pid in node.clean_up()]
+                make_removable(folder)
                 assert not survivors, f"processes that no SIGKILL ends: {survivors}"
 
     def __iter__(self) -> Iterator[ClusterNode]:

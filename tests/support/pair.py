@@ -21,6 +21,7 @@ from pathlib import Path
 from repl.api.client import Client
 from repl.api.commands import Promote
 from tests.support.daemon import PORTS, STATE_DEADLINE_S, Json, Node, Place, VolumeSpec
+from tests.support.immutable import make_removable
 from tests.support.wire import CountingProxy
 
 
@@ -96,6 +97,7 @@ class Pair:
         finally:
             survivors = self.alpha.clean_up() + self.beta.clean_up()
             self.mounts.close()
+            make_removable(self.folder)
             shutil.rmtree(self.folder, ignore_errors=True)
             assert not survivors, f"processes that no SIGKILL ends: {survivors}"
 

@@ -1,8 +1,9 @@
 """Force-detach a device, without waiting for the daemon or for the device's users.
 
 All its requests fail. Every filesystem on it, on its partitions or on a device stacked on it is
-shut down and unmounted lazily. The device goes when its last user closes it. Unwritten data is
-lost, so this is done only to a dead device or on an operator's command.
+shut down and unmounted lazily, and its mount point is made immutable. The device goes when its last
+user closes it. Unwritten data is lost, so this is done only to a dead device or on an operator's
+command.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ def force_detach(driver: Driver, host: Host, device: Path, *, keeps_mounts: bool
     raids = [layer for layer in layers if layer.removal[:1] == ("mdadm",)]
     _remove(host, [layer for layer in layers if layer not in raids])
     if not keeps_mounts:
+        host.protect_points(mounted)
         for mount in reversed(mounted):
             unmount_lazily(host, mount)
     # A bound node keeps no device open, so it would lead to the next device with that number.

@@ -16,9 +16,10 @@ import struct
 import subprocess
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
-from repl.attach.host import kernel_log, stack, zeroes
+from repl.attach.host import immutable, kernel_log, stack, zeroes
 from repl.attach.host.bounded import bounded
 from repl.attach.host.mounts import Mount, parse_mounts, parse_swaps
 from repl.attach.host.zeroes import Extents, Progress
@@ -201,6 +202,18 @@ class Host:
         if mount.kind in _CAN_SHUT_DOWN:
             path = root + mount.point
             bounded(lambda: _shut_down(path, mount.device), late=None, key=f"shut down {path}")
+
+    def protect_points(self, mounted: Sequence[Mount]) -> None:
+        """Make the empty directories under a device's mounts refuse writes once they are bare."""
+        # A mount point inside one of these filesystems is part of the volume's data.
+        spared = {mount.device for mount in mounted}
+        for point in dict.fromkeys(mount.point for mount in mounted):
+            protect = partial(immutable.protect_covered, point, spared)
+            bounded(protect, late=None, key=f"protect {point}")
+
+    def unprotect_point(self, point: str) -> None:
+        """Undo `protect_points` for one directory."""
+        bounded(partial(immutable.unprotect_if_marked, point), late=None, key=f"protect {point}")
 
     def is_claimed(self, device: str) -> bool:
         """Whether a mount, swap or a stacked device uses a block device or a partition of it."""

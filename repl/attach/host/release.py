@@ -115,6 +115,8 @@ class Release:
 
     def _unmount(self) -> str:
         """Unmount what can be unmounted; return what still uses the device, or ""."""
+        if not self._keeps_mounts:
+            self._host.protect_points(stack.mounts_of(self._host.mounts(), self._device))
         for point in self._points():
             if self._keeps_mounts or self._abandoned.is_set():
                 break

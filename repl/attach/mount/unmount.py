@@ -90,6 +90,7 @@ class Unmounting:
                     self._await_unclaimed(attachment.device)
                 keep = not demote and (is_shared or attachment.made_by != "mount")
                 detached, lost = self._detach_unless_kept(volume, keep)
+            self._host.unprotect_point(directory)
             if demote:
                 self._demote(volume, directory)
         return Unmounted(volume, directory, detached, demote, lost)
@@ -142,10 +143,14 @@ class Unmounting:
                 dead = Attachment(volume, found.source, "", "mount")
                 self._check_demotion(given, dead)
             if left.works and not force:
+                # repl-mount@.service runs this when the monitor dies, under running programs.
+                self._host.protect_points([found])
                 self._unmount(volume, directory, found.source, demote)
                 self._await_unclaimed(found.source)
             self._attachments.clear_leftovers(volume, force=force)
             self._remove_kept([found])
+            if force:
+                self._host.unprotect_point(directory)
             if demote:
                 self._demote(volume, directory)
         lost = "" if left.works and not force else "the monitor of its device was dead"
