@@ -14,7 +14,7 @@ from typing import Final
 
 from repl.attach.drivers.driver import Driver
 from repl.attach.host import partitions, stack
-from repl.attach.host.host import Host
+from repl.attach.host.host import CAN_SHUT_DOWN, Host
 from repl.attach.host.mounts import Mount
 from repl.messages.sanitize import one_line
 
@@ -26,7 +26,7 @@ _log = logging.getLogger("repl.attach")
 def force_detach(driver: Driver, host: Host, device: Path, *, keeps_mounts: bool = False) -> None:
     """Fail all requests of a device, remove what is on it, and log who still holds it.
 
-    keeps_mounts: shut its filesystems down, but leave them mounted.
+    keeps_mounts: leave those filesystems mounted that can be shut down.
     """
     table = host.mounts()
     layers = stack.layers(str(device), table)
@@ -43,10 +43,11 @@ def force_detach(driver: Driver, host: Host, device: Path, *, keeps_mounts: bool
     # theirs. A RAID has no deferred removal.
     raids = [layer for layer in layers if layer.removal[:1] == ("mdadm",)]
     _remove(host, [layer for layer in layers if layer not in raids])
-    if not keeps_mounts:
-        host.protect_points(mounted)
-        for mount in reversed(mounted):
-            unmount_lazily(host, mount)
+    # A filesystem that was not shut down would go on serving its cache.
+    removed = [mount for mount in mounted if not (keeps_mounts and mount.kind in CAN_SHUT_DOWN)]
+    host.protect_points(removed)
+    for mount in reversed(removed):
+        unmount_lazily(host, mount)
     # A bound node keeps no device open, so it would lead to the next device with that number.
     for mount in bound:
         unmount_lazily(host, mount)

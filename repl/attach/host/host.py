@@ -38,7 +38,7 @@ KILLED_TIMEOUT_S = 30.0
 KILL_WAIT_S = 1.0
 MOUNT_TABLE = "/proc/self/mountinfo"
 #: Filesystems that take the ioctl XFS_IOC_GOINGDOWN, each under a name of its own.
-_CAN_SHUT_DOWN = ("ext2", "ext3", "ext4", "xfs", "f2fs")
+CAN_SHUT_DOWN = ("ext2", "ext3", "ext4", "xfs", "f2fs")
 _SHUT_DOWN = 0x8004587D
 #: FITHAW. It fails with EINVAL on a filesystem that is not frozen.
 _THAW = 0xC0045878
@@ -199,7 +199,7 @@ class Host:
 
         Writes nothing out. Does nothing if the filesystem cannot do that, or another one hides it.
         """
-        if mount.kind in _CAN_SHUT_DOWN:
+        if mount.kind in CAN_SHUT_DOWN:
             path = root + mount.point
             bounded(lambda: _shut_down(path, mount.device), late=None, key=f"shut down {path}")
 
