@@ -404,6 +404,22 @@ class Attachments:
             return ""
         return reason or folder.why_lost(record.guardian)
 
+    @contextlib.contextmanager
+    def freeing_points(self, volumes: list[str]) -> Iterator[None]:
+        """Make the volumes' present mount points mutable again after the block has unmounted them.
+
+        A program that asks for an unmount may remove the directory next, as after `umount`.
+        """
+        records = [self.folder(volume).load() for volume in volumes]
+        devices = [record.device for record in records if record is not None and record.device]
+        mounted = [each for path in devices for each in stack.mounts_of(self._host.mounts(), path)]
+        try:
+            yield
+        finally:
+            for mount in mounted:
+                if mount not in self._host.mounts():
+                    self._host.unprotect_point(mount.point)
+
     def sync_filesystems(self) -> None:
         """Sync all mounted volumes, so that no data is lost if the daemon fails to restart."""
         for attachment in self.all():

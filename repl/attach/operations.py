@@ -179,9 +179,10 @@ def detach(
     ends_hold = not keep_hold and not is_snapshot(volume)
     result: dict[str, Any] = {"volume": volume, "detached": True}
     if release and not force and volume in here.recorded():
-        _release_all(here, [volume])
+        with here.freeing_points([volume]):
+            _release_all(here, [volume])
     else:
-        with here.locked(volume, force=force):
+        with here.locked(volume, force=force), here.freeing_points([volume] if force else []):
             record = here.folder(volume).load()
             try:
                 _remove_device(client, volume, force=force, ends_hold=ends_hold)
@@ -262,7 +263,9 @@ def detach_all(client: Client, unit: str | None, tell: Tell) -> list[str] | None
     if unit is not None:
         systemd.stop_attachments_of(unit)
     volumes = here.recorded()
-    _release_all(here, volumes)
+    # Whoever stops the daemon's unit has not asked for an unmount, and may not know of it.
+    with here.freeing_points(volumes if unit is None else []):
+        _release_all(here, volumes)
     return volumes
 
 

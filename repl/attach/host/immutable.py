@@ -78,6 +78,8 @@ def _change(directory: str, *, is_immutable: bool) -> bool:
         is_covered = os.fstat(descriptor).st_dev != os.stat("..", dir_fd=descriptor).st_dev
         if is_covered or os.listdir(descriptor):
             return False
+        if _MARK in os.listxattr(descriptor):
+            _clear(descriptor)  # the caller takes it over, so an unmount must no longer clear it
         flags = _flags_of(descriptor)
         if is_immutable and not flags & _IMMUTABLE:
             _set_flags(descriptor, flags | _IMMUTABLE)

@@ -56,6 +56,10 @@ def force(pair):
     pair.alpha.ctl_ok("detach", "r0", "--force")
 
 
+def release(pair):
+    pair.alpha.ctl_ok("detach", "r0", "--release")
+
+
 def detach_all(pair):
     pair.alpha.ctl_ok("detach-all")
 
@@ -73,9 +77,8 @@ def clear_killed_monitor(pair):
     [
         (by_replctl, switch),
         (by_replctl, clear_killed_monitor),
-        (by_hand, force),
-        (by_hand, detach_all),
-        (bound, force),
+        (by_hand, switch),
+        (bound, switch),
     ],
 )
 def test_a_write_fails(pair, make_mount, end_device):
@@ -85,9 +88,16 @@ def test_a_write_fails(pair, make_mount, end_device):
         (point / "order").touch()
 
 
+@pytest.mark.parametrize("end_device", [force, release, detach_all])
+def test_a_script_can_remove_the_directory_that_it_had_unmounted(pair, end_device):
+    point = by_replctl(pair.alpha)
+    end_device(pair)
+    point.rmdir()
+
+
 def test_the_next_umount_frees_the_directory(pair):
     point = by_replctl(pair.alpha)
-    force(pair)
+    clear_killed_monitor(pair)
     mount(pair.alpha)
     pair.alpha.ctl_ok("umount", str(point))
     point.rmdir()
@@ -107,7 +117,17 @@ def test_an_umount_keeps_the_operators_own_attribute(pair):
         point.rmdir()
 
 
+def test_an_umount_keeps_an_attribute_that_a_service_has_taken_over(pair):
+    point = by_replctl(pair.alpha)
+    clear_killed_monitor(pair)
+    protect_if_bare(str(point))
+    mount(pair.alpha)
+    force(pair)
+    with pytest.raises(PermissionError):
+        point.rmdir()
+
+
 def test_kubelet_can_remove_its_mount_point(pair):
     point = bound(pair.alpha, "pods/1/volume-subpaths/data/web/0")
-    force(pair)
+    switch(pair)
     point.rmdir()
