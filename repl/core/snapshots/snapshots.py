@@ -354,15 +354,19 @@ class Snapshots(Feature):
         is_stored = snapshot.id in keeper.index.deleted
         if (holders or (keeper.has_area and not is_stored)) and volume.now < until_s:
             return False
+        lagging = set(holders)
+        if exchange.peer is not None and not exchange.is_current:
+            lagging.add(exchange.peer.name)
+        # Without an area, a restart forgets the deletion before the peer has heard of it.
+        may_be_forgotten = bool(lagging) and not is_stored
+        if volume.third is not None and exchange.of_extra is None:
+            lagging.add(volume.third.name)
         if volume.node in holders:
             verdict = refused("SNAPSHOT_FAILED", keeper.why_stuck)
-        elif holders or (exchange.peer is not None and not exchange.is_current):
-            # Without an area, a restart forgets the deletion before the peer has heard of it.
-            verdict = (
-                granted(volume.reason("deleted-later"))
-                if is_stored
-                else refused("SNAPSHOT_FAILED", volume.reason("deletion-not-stored"))
-            )
+        elif may_be_forgotten:
+            verdict = refused("SNAPSHOT_FAILED", volume.reason("deletion-not-stored"))
+        elif lagging:
+            verdict = granted(volume.reason("deleted-later", peer=", ".join(sorted(lagging))))
         else:
             verdict = granted()
         volume.answer(number, verdict)

@@ -11,7 +11,7 @@ from tests.support import libnbd
 from tests.support.attached import mount_point
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import code_of, ctl, wait_all_up
-from tests.support.three_replicas import running_nodes
+from tests.support.three_replicas import create_three, running_nodes
 
 pytestmark = pytest.mark.slow
 
@@ -100,3 +100,14 @@ def test_an_export_warns_if_no_primary_can_confirm_the_name(tmp_path):
 def test_an_export_does_not_warn_of_a_name_that_the_primary_confirms(scene, tmp_path):
     _primary, other, _earlier = scene
     assert "Warning" not in other.ctl("export", "db@once", str(tmp_path / "db.raw")).stderr
+
+
+def test_a_deletion_names_a_follower_that_may_still_serve_the_snapshot():
+    with running_nodes(3) as nodes:
+        roles = create_three(nodes, "db")
+        ctl(roles.primary, "snapshot", "create", "db", "again")
+        wait_for(lambda: "again" in steps.holders(roles.follower, "db"))
+        roles.follower.kill()
+        wait_for(lambda: len(roles.primary.volume("db")["replicas"]["in_sync"]) == 2)
+        reason = ctl(roles.primary, "snapshot", "delete", "db", "again")["reason"]
+        assert reason.startswith(f"{roles.follower.name} deletes it when")
