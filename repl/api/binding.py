@@ -7,12 +7,14 @@ header.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from repl.messages.errors import NoSuchThing
 
 HEADER: Final = "Repl-Volume"
+#: In place of an id: the catalogue had no volume of that name.
+NO_ENTRY: Final = "none"
 
 
 class Binding(NamedTuple):
@@ -41,6 +43,48 @@ def binding_of(name: str, reply: Mapping[str, Any]) -> Binding | None:
         if isinstance(found, str) and found.strip("0"):
             return Binding(name, field, found)
     return None
+
+
+class Bindings:
+    """What the replies to one command have told of the volumes that it means."""
+
+    def __init__(self) -> None:
+        self._answered: dict[str, Binding] = {}
+        #: The ids under each name in the first listing of the catalogue.
+        self._listed: dict[str, list[str]] | None = None
+
+    def note_volume(self, name: str, reply: Mapping[str, Any]) -> None:
+        if (binding := binding_of(name, reply)) is not None:
+            self._answered.setdefault(name, binding)
+
+    def note_listing(self, volumes: Iterable[Mapping[str, Any]]) -> None:
+        if self._listed is not None:
+            return
+        self._listed = {}
+        for each in volumes:
+            if each.get("id"):
+                self._listed.setdefault(each["name"], []).append(each["id"])
+
+    def note_entry(self, name: str, entry_id: str) -> None:
+        """Take the volume that the command itself has created, named or changed."""
+        self._answered[name] = Binding(name, "entry_id", entry_id)
+        if self._listed is not None:
+            self._listed[name] = [entry_id]
+
+    def for_volume(self, name: str) -> Binding | None:
+        """Return what a request to a replica means.
+
+        A listing does not count here, because during an import a replica lacks the listed id.
+        """
+        return self._answered.get(name)
+
+    def for_catalogue(self, name: str) -> Binding | None:
+        """Return what a change of the catalogue means."""
+        if self._listed is None or not name:
+            return self._answered.get(name)
+        first, *others = self._listed.get(name, [NO_ENTRY])
+        # The daemon refuses a shared name, unless the request has an id.
+        return None if others else Binding(name, "entry_id", first)
 
 
 def require_meant(meant: Binding, name: str, *, entry_id: str, volume_id: str) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
 from repl import __version__
-from repl.api.binding import HEADER, Binding, binding_of
+from repl.api.binding import HEADER, Bindings
 from repl.api.unix_http import OK, Connection
 from repl.messages import errors
 from repl.messages.steps import Advice, Step
@@ -112,7 +112,7 @@ class Client:
     ) -> dict[str, Any]:
         """Run a command on the volume, or one of the whole node, and return its result."""
         method, path = command.route.replace("NAME", quote(volume)).split()
-        headers = self._headers_for(volume)
+        headers = self._headers_for(command, volume)
         if method == "GET":
             return self._request(method, path, headers=headers)
         timeout_s = ACTION_TIMEOUT_S if timeout_s is None else timeout_s
@@ -148,7 +148,7 @@ class Client:
         finally:
             connection.close()
 
-    def _headers_for(self, _volume: str) -> list[str]:
+    def _headers_for(self, _command: Command, _volume: str) -> list[str]:
         return []
 
     def _open(self, timeout_s: float) -> Connection:
@@ -266,12 +266,12 @@ class BoundClient(Client):
     """
 
     @cached_property
-    def _bindings(self) -> dict[str, Binding]:
-        return {}
+    def _bindings(self) -> Bindings:
+        return Bindings()
 
     def volume(self, name: str, timeout_s: float = READ_TIMEOUT_S) -> dict[str, Any]:
         status = super().volume(name, timeout_s)
-        self._bind(name, status)
+        self._bindings.note_volume(name, status)
         return status
 
     def run(
@@ -279,15 +279,16 @@ class BoundClient(Client):
     ) -> dict[str, Any]:
         reply = super().run(command, volume, timeout_s)
         if volume:
-            self._bind(volume, reply)
+            self._bindings.note_volume(volume, reply)
+        elif command.verb == "list":
+            self._bindings.note_listing(reply["volumes"])
         elif (entry := reply.get("entry")) and entry.get("name") and entry.get("id"):
-            # This command has created the volume, or has given it new replicas.
-            self._bindings[entry["name"]] = Binding(entry["name"], "entry_id", entry["id"])
+            self._bindings.note_entry(entry["name"], entry["id"])
         return reply
 
-    def _bind(self, name: str, reply: dict[str, Any]) -> None:
-        if (binding := binding_of(name, reply)) is not None:
-            self._bindings.setdefault(name, binding)
-
-    def _headers_for(self, volume: str) -> list[str]:
-        return [f"{HEADER}: {self._bindings[volume]}"] if volume in self._bindings else []
+    def _headers_for(self, command: Command, volume: str) -> list[str]:
+        if volume:
+            meant = self._bindings.for_volume(volume)
+        else:
+            meant = self._bindings.for_catalogue(quote(getattr(command, "name", "")))
+        return [] if meant is None else [f"{HEADER}: {meant}"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.api.binding import Binding, binding_of, require_meant
+from repl.api.binding import NO_ENTRY, Binding, Bindings, binding_of, require_meant
 from repl.messages.errors import NoSuchThing
 
 
@@ -33,3 +33,31 @@ def test_a_blank_replica_is_accepted():
 def test_another_volume_is_refused(meant):
     with pytest.raises(NoSuchThing):
         require_meant(Binding.parse(meant), "db", entry_id="e1", volume_id="a1")
+
+
+def after_listings(*listings):
+    bindings = Bindings()
+    for ids in listings:
+        bindings.note_listing([{"name": "db", "id": each} for each in ids])
+    return bindings
+
+
+@pytest.mark.parametrize(
+    ("first", "expected"), [(["e1"], "e1"), ([], NO_ENTRY), ([None], NO_ENTRY)]
+)
+def test_a_change_of_the_catalogue_means_the_volume_of_the_first_listing(first, expected):
+    assert after_listings(first, ["e2"]).for_catalogue("db") == Binding("db", "entry_id", expected)
+
+
+def test_a_shared_name_means_neither_volume():
+    assert after_listings(["e1", "e2"]).for_catalogue("db") is None
+
+
+def test_a_listing_does_not_bind_the_requests_to_a_replica():
+    assert after_listings(["e1"]).for_volume("db") is None
+
+
+def test_a_volume_that_the_command_has_made_replaces_the_listed_one():
+    bindings = after_listings(["e1"])
+    bindings.note_entry("db", "e2")
+    assert bindings.for_catalogue("db") == Binding("db", "entry_id", "e2")

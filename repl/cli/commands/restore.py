@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 from dataclasses import asdict
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from repl.api.cluster_commands import ClusterRestoreBegin
+from repl.api.cluster_commands import ClusterList, ClusterRestoreBegin
 from repl.api.commands import RestoreBegin, SnapshotList
 from repl.api.orders import request
 from repl.api.standby import is_leftover
@@ -105,6 +106,8 @@ def restore(
         )
     context = click.get_current_context()
     file = None if is_all or volume else parameters.PATH.convert(words[1], None, context)
+    if volume:
+        _keep_to(session, volume, is_lost=if_lost)
     store = stores.resolve(session, **where).open()
     store = Salvaging(store) if salvage else store
     if is_all:
@@ -149,6 +152,15 @@ def restore(
         session.say(sentence)
     show_lost(session, manifest.volume, ranges)
     return SALVAGED_EXIT_STATUS if ranges else 0
+
+
+def _keep_to(session: Session, volume: str, *, is_lost: bool) -> None:
+    """Have the client learn which volume has the name, before a slow store is read."""
+    with contextlib.suppress(ReplError):  # a later request fails with better advice
+        if is_lost:
+            session.client.run(ClusterList())
+        else:
+            session.client.volume(volume)
 
 
 def _usage(why: str) -> ReplError:

@@ -3,13 +3,16 @@
 import pytest
 
 from repl.api.unix_http import Connection
+from repl.backup.history import choosing
+from repl.backup.restoring import lost_volume, restore_settings
 from repl.cli.main import main
 from repl.messages.errors import NoSuchThing, Refused
+from tests.e2e.cluster.test_lost_disks import lose_both
 from tests.e2e.cluster.test_wastebasket import create
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB
-from tests.support.listing import ctl, wait_listed
-from tests.support.three_replicas import running_nodes
+from tests.support.listing import ctl, listed, wait_listed
+from tests.support.three_replicas import create_three, running_nodes
 
 pytestmark = pytest.mark.slow
 
@@ -122,3 +125,103 @@ def test_a_restore_of_all_gives_the_next_volume_no_settings(nodes, monkeypatch, 
     main(["--socket", str(node.control), "backup", "restore", store, "--all", backup["id"], *key])
     wait_listed(node, "offered-old", bool)
     assert "snapshot_before" not in wait_listed(node, "offered", bool)["settings"]
+
+
+def back_up(node, name, tmp_path):
+    """Make a store with a backup of the volume. Return the words that name the store."""
+    store = [str(tmp_path / "store"), "--key-file", str(tmp_path / "key")]
+    ctl(node, "backup", "init", *store)
+    ctl(node, "backup", "create", name, *store)
+    return store
+
+
+def test_a_restore_stays_with_the_volume_for_which_it_reads_the_store(nodes, monkeypatch, tmp_path):
+    first = make(nodes, "slow")
+    store = back_up(first, "slow", tmp_path)
+    choose, written = choosing.named, []
+
+    def choose_slowly(*arguments):
+        backup = choose(*arguments)
+        ctl(first, "delete", "slow", "--confirm=slow")
+        if make(nodes, "slow") is not first:
+            ctl(first, "switch", "slow")
+        written.append(steps.write(first, (0, MIB), volume="slow"))
+        return backup
+
+    monkeypatch.setattr(choosing, "named", choose_slowly)
+    words = ["backup", "restore", *store, "latest", "--volume=slow", "--confirm=slow"]
+    main(["--socket", str(first.control), *words])
+    assert [steps.read(first, "slow")] == written
+
+
+def test_a_restore_of_all_takes_no_later_volume_for_the_restored_one(nodes, monkeypatch, tmp_path):
+    node = make(nodes, "settled")
+    ctl(node, "set", "settled", "snapshots.daily=1")
+    store = back_up(node, "settled", tmp_path)
+    ctl(node, "delete", "settled", "--purge", "--confirm=settled")
+    (backup,) = ctl(node, "backup", "list", *store)["backups"]
+    begin = restore_settings.SettingsRestore.begin
+
+    def begin_late(*arguments):
+        wait_listed(node, "settled", lambda volume: volume["level"] == "ok")
+        if pass_name_on(nodes, "settled") is not node:
+            ctl(node, "switch", "settled")
+        begin(*arguments)
+
+    monkeypatch.setattr(restore_settings.SettingsRestore, "begin", begin_late)
+    main(["--socket", str(node.control), "backup", "restore", *store, "--all", backup["id"]])
+    assert not listed(node, "settled")["settings"]
+
+
+def test_the_purge_of_a_deleted_volume_leaves_the_next_volume_alone(nodes, run_delayed):
+    make(nodes, "purged")
+    ctl(nodes["alpha"], "delete", "purged", "--confirm=purged")
+    words = ["delete", "purged", "--purge", "--confirm=purged"]
+    run_delayed(nodes["alpha"], words, "delete", lambda: make(nodes, "purged"))
+    assert listed(nodes["alpha"], "purged")
+
+
+def test_a_rename_leaves_the_next_volume_alone(nodes, run_delayed):
+    make(nodes, "moved")
+    words = ["rename", "moved", "elsewhere"]
+    run_delayed(nodes["alpha"], words, "rename", lambda: pass_name_on(nodes, "moved"))
+    assert listed(nodes["alpha"], "elsewhere") is None
+
+
+def test_a_follower_passes_on_which_volume_is_meant(nodes, run_delayed):
+    def make_three():
+        roles = create_three(nodes, "three")
+        ctl(roles.primary, "snapshot", "create", "three", "good")
+        return roles
+
+    written = {}
+
+    def meanwhile():
+        ctl(nodes["alpha"], "delete", "three", "--confirm=three")
+        primary = make_three().primary
+        written[primary.name] = steps.write(primary, (0, MIB), volume="three")
+
+    words = ["snapshot", "rollback", "three", "good", "--confirm=three"]
+    run_delayed(make_three().follower, words, "snapshot-rollback", meanwhile)
+    assert [steps.read(nodes[node], "three") for node in written] == [*written.values()]
+
+
+def test_the_next_lost_volume_gets_no_backup_of_the_earlier_one(monkeypatch, tmp_path):
+    with running_nodes(3) as nodes:
+        alpha, restore = nodes["alpha"], lost_volume.restore
+
+        def lose():
+            lose_both(nodes)
+            wait_listed(alpha, "db", lambda it: (it["recovery"] or {}).get("state") == "no-copy")
+
+        def restore_late(*arguments):
+            ctl(alpha, "delete", "db", "--background", "--confirm=db")
+            make(nodes, "db")
+            lose()
+            return restore(*arguments)
+
+        store = back_up(make(nodes, "db"), "db", tmp_path)
+        lose()
+        words = ["backup", "restore", *store, "latest", "--volume=db", "--if-lost"]
+        monkeypatch.setattr(lost_volume, "restore", restore_late)
+        assert main(["--socket", str(alpha.control), *words]) == NoSuchThing.exit_status

@@ -44,6 +44,8 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
         why = "dry_run and only_wait exclude each other"
         raise UsageError(f"{command.name} is not deleted.", why, "replctl delete --help")
     view = await participant.copy.settled()
+    if not entry_id and (named := view.catalogue.named(command.name)) is not None:
+        ordering.require_meant(command, named)
     if (copy := kept_copies.with_id(view, command.name, entry_id)) is not None:
         return await _erase_copy(participant, view, command, *copy)
     if command.former_on:

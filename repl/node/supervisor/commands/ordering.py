@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
 
+from repl.api import binding
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject
 from repl.cluster.catalogue.model.entries import NodeEntry, Trouble, VolumeEntry
@@ -70,7 +71,17 @@ async def target_of(participant: Participant, command: commands.VolumeOrder) -> 
     entry_id = id_in(command)
     view = await participant.copy.settled()
     orders.require_unshared(view, command.name, entry_id)
-    return orders.find(view, command.name, entry_id)
+    entry = orders.find(view, command.name, entry_id)
+    require_meant(command, entry)
+    return entry
+
+
+def require_meant(command: commands.VolumeOrder, entry: VolumeEntry) -> None:
+    """Raise NoSuchThing if the caller has found another volume under that name, or none."""
+    meant = binding.Binding.parse(command.meant)
+    # A volume's `volume_id` changes when it is restored, so only the entry's id is compared.
+    if meant.field == "entry_id":
+        binding.require_meant(meant, command.name, entry_id=f"{entry.id:016x}", volume_id="")
 
 
 async def change(

@@ -43,6 +43,7 @@ async def rename(call: Call, command: ClusterRename) -> JsonObject:
         if command.only_wait:
             what = f"{entry.name} is not renamed to {request.new_name}."
             raise NoSuchThing(what, "no such request is recorded", "replctl list")
+        ordering.require_meant(command, entry)
         answers = await _await_renamable(participant, entry, request.new_name)
         primary = next(iter(live.serving(answers)), "")
         if primary not in ("", participant.node) and not command.here:
