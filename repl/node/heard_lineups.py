@@ -1,19 +1,26 @@
 """The files in which a worker leaves a peer's lineup for the next start of the daemon.
 
 The supervisor stores a lineup too, but the worker does not wait for that before it takes the data.
-A file is `STATE_DIR/lineups.ENTRY_ID.PEER.json`.
+A file is `STATE_DIR/lineups.ENTRY_ID.PEER.json`. The supervisor removes it when it has done so.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 from repl.system.files import replace_file
 
 FORMAT: Final = 1
+#: Follows the id in the name of a file that the supervisor is about to remove.
+_ASIDE: Final = "-aside"
+
+
+def _path_of(state_dir: str, key: str, peer: str) -> Path:
+    return Path(state_dir, f"lineups.{key}.{peer}.json")
 
 
 def _lineup_in(notice: str) -> dict[str, Any]:
@@ -43,7 +50,7 @@ class HeardLineups:
             return
         ours = _lineup_in(own_notice)
         is_same = all(theirs.get(key) == ours.get(key) for key in ("mounts", "lists"))
-        path = Path(self._state_dir, f"lineups.{entry_id:016x}.{peer}.json")
+        path = _path_of(self._state_dir, f"{entry_id:016x}", peer)
         # A lineup that the supervisor passes on may be only in its memory.
         if not is_same or ours.get("is_passed_on"):
             self._store(path, peer, theirs)
@@ -63,5 +70,14 @@ def files_in(state_dir: str) -> list[tuple[Path, str, str]]:
     found = []
     for path in sorted(Path(state_dir).glob("lineups.*.*.json")):
         _, key, peer = path.stem.split(".", 2)
-        found.append((path, key, peer))
+        found.append((path, key.removesuffix(_ASIDE), peer))
     return found
+
+
+def remove(state_dir: str, key: str, peer: str, is_known: Callable[[str], bool]) -> None:
+    """Remove a peer's file, if `is_known` accepts its content. Raises OSError and ValueError."""
+    aside = _path_of(state_dir, key + _ASIDE, peer)
+    # The worker may replace the file between a read and a removal.
+    _path_of(state_dir, key, peer).replace(aside)
+    if is_known(aside.read_text()):
+        aside.unlink()

@@ -1,5 +1,8 @@
 """Services beside a node of release 0.5, which knows no group and no lineup."""
 
+import os
+import signal
+
 import pytest
 
 from tests.compat.test_rolling_upgrade import install
@@ -104,7 +107,8 @@ def test_an_outdated_list_of_the_old_node_does_not_pass_after_a_loss_of_etcd(bla
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_an_upgraded_node_heeds_a_lost_list_of_a_node_without_etcd(blank):
+@pytest.mark.parametrize("crashes", [False, True])
+def test_an_upgraded_node_heeds_a_lost_list_of_a_node_without_etcd(blank, crashes):
     new, old = blank.alpha, blank.beta
     install(old, released_tree(RELEASE_0_5))
     blank.create(blank.app)
@@ -116,10 +120,19 @@ def test_an_upgraded_node_heeds_a_lost_list_of_a_node_without_etcd(blank):
     old.stop()
     old.root = ROOT
     blank.nodes.start(old)
-    blank.restart(new, has_etcd=False)
-    wait_for(lambda: is_in_sync(old.volume()), 90)
+    if crashes:
+        wait_for(lambda: old.volume()["role"] == "secondary", 90)
+        os.kill(old.process.pid, signal.SIGSTOP)
+    try:
+        blank.restart(new, has_etcd=False)
+        wait_for(lambda: is_in_sync((new if crashes else old).volume()), 90)
+    finally:
+        if crashes:
+            old.kill()
     new.stop()
     blank.take_starts()
+    if crashes:
+        blank.nodes.start(old)
     wait_for(
         lambda: old.volume()["serving"] or ctl(old, "promote", "r0", "--peer-dead", "alpha"), 90
     )

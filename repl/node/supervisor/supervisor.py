@@ -253,7 +253,8 @@ class Supervisor:
         if self._participant is not None:
             await self._participant.load()
         await self._peer_listener.recognition.load()
-        await self._volumes.lineups.load(node.state_dir)
+        view = self._participant.copy.view() if self._participant else None
+        await self._volumes.lineups.load(node.state_dir, view)
         await self._volumes.free_names()
         voters = await file_work.run(moved_votes.load, node.state_dir, self._config.failover)
         await self.reloader.remember_files()

@@ -511,7 +511,6 @@ class ServedVolume:
     def _on_core_message(
         self, pass_on: Callable[[FailoverMessage], None], message: FailoverMessage
     ) -> None:
-        pass_on(message)
         if isinstance(message, Notice) and (entry_id := self.settings.entry_id):
             # This blocks, so that the lineup is durable before the data that follows it.
             try:
@@ -520,6 +519,7 @@ class ServedVolume:
                 assert self._engine is not None
                 why = f"its `start` list cannot be noted in {self.settings.state_dir}"
                 self._engine.peers.drop(message.peer, f"{why}: {error.strerror}")
+        pass_on(message)  # last, so that the supervisor finds the file to remove
 
     def take_rest(self, message: dict[str, Any]) -> None:
         """Take the supervisor's leave to rest, or its hint to wake."""

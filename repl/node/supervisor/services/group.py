@@ -156,10 +156,12 @@ class Group:
 
         is_in_use: it is the primary's own list, which replaces even a later one.
         """
+        if not self._entry_id():
+            return
         last = self._lineups.get(self._key)
-        is_news = is_in_use or last is None or group_start.is_as_new(lineup, last)
-        if self._entry_id() and is_news:
+        if is_in_use or last is None or group_start.is_as_new(lineup, last):
             self._review(group_start.as_heard(self._cluster().view(), self._leader(), lineup))
+        self._lineups.relieve_worker(self._key, lineup)
 
     def outdated_list(self) -> Hindrance | None:
         """Return why this node must not start its list, even one that mounts no other volume."""

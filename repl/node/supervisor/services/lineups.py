@@ -6,6 +6,7 @@ this node has caught up with it.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shlex
 from pathlib import Path
@@ -13,8 +14,10 @@ from typing import Any, Final
 
 from repl.api.commands import JsonObject
 from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests.group_start import (
     Lineup,
+    as_heard,
     is_as_new,
     lost_lineup,
     without_outdated_list,
@@ -23,7 +26,8 @@ from repl.messages.errors import ReplError
 from repl.messages.steps import Advice, Step
 from repl.node import heard_lineups
 from repl.node.supervisor import file_work
-from repl.node.supervisor.stored_table import StoredTable
+from repl.node.supervisor.stored_table import CLOSE_TIMEOUT_S, StoredTable
+from repl.node.tasks import Tasks
 
 FILE_NAME: Final = "lineups.json"
 
@@ -62,6 +66,13 @@ class Lineups(StoredTable[Lineup]):
 
     def __init__(self) -> None:
         super().__init__("leaders", Lineup, part="services")
+        self._state_dir = ""
+        self._removals = Tasks()
+
+    async def close(self) -> None:
+        await super().close()
+        await self._removals.wait(CLOSE_TIMEOUT_S)
+        self._removals.cancel()
 
     def _upgraded(self, row: Any) -> Any:
         """Format 1 does not say which list it was, so only one that is as new may follow it."""
@@ -91,23 +102,49 @@ class Lineups(StoredTable[Lineup]):
         last = self.get(f"{entry.id:016x}")
         return entry if last is None else without_outdated_list(entry, last)
 
-    def _take_heard(self, key: str, peer: str, text: str) -> None:
+    def relieve_worker(self, key: str, told: Lineup) -> None:
+        """Remove the worker's file of a lineup that has been judged, once the result is stored.
+
+        The next start would judge it again, and without the reports in etcd.
+        """
+
+        def is_known(text: str) -> bool:
+            return read_notice(told.node, text) == (told, False)
+
+        async def remove() -> None:
+            if await self.flush():
+                with contextlib.suppress(OSError, ValueError):  # most lineups have no file
+                    await file_work.run(
+                        heard_lineups.remove, self._state_dir, key, told.node, is_known
+                    )
+
+        if self._state_dir:
+            self._removals.start(remove(), f"remove the lineup of {told.node}")
+
+    def _take_heard(self, key: str, peer: str, text: str, view: ClusterView | None) -> None:
         """Take the content of a worker's file. Raises ValueError."""
         told = read_notice(peer, text)
         if told is None or json.loads(text).get("format") != heard_lineups.FORMAT:
             raise ValueError(f"it does not have the format {heard_lineups.FORMAT}")
-        last = self.get(key)
-        if last is None or is_as_new(told[0], last):
-            self.put(key, told[0])
+        lineup, last = told[0], self.get(key)
+        if last is not None and not is_as_new(lineup, last):
+            return
+        if view is not None and (leader := view.catalogue.volumes.get(int(key, 16))):
+            lineup = as_heard(view, leader, lineup)
+        self.put(key, lineup)
 
-    async def load(self, state_dir: str) -> None:
-        """Read the files. Raises ReplError, because without them an outdated list could start."""
+    async def load(self, state_dir: str, view: ClusterView | None) -> None:
+        """Read the files. Raises ReplError, because without them an outdated list could start.
+
+        view: that of the stored catalogue, if the node has one.
+        """
+        self._state_dir = state_dir
         path = Path(state_dir, FILE_NAME)
         try:
             await self._load(path)
             heard = await file_work.run(heard_lineups.files_in, state_dir)
             for path, key, peer in heard:  # an error names this `path`
-                self._take_heard(key, peer, (await file_work.read_bytes(path)).decode())
+                self._take_heard(key, peer, (await file_work.read_bytes(path)).decode(), view)
             if await self.flush():
                 for path, _key, _peer in heard:
                     await file_work.run(path.unlink)

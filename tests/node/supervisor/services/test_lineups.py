@@ -6,7 +6,9 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from repl.cluster.catalogue.requests.group_start import Lineup
+from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.requests.group_start import Lineup, is_entry_current
 from repl.messages.errors import ReplError
 from repl.node.heard_lineups import HeardLineups
 from repl.node.supervisor.services.lineups import FILE_NAME, Lineups, notice_of
@@ -15,9 +17,9 @@ LINEUP = Lineup("alpha", "mounts", "own", ("list",), 2, 3)
 LEADERS = {"07": asdict(LINEUP)}
 
 
-def loaded(folder):
+def loaded(folder, view=None):
     lineups = Lineups()
-    asyncio.run(lineups.load(str(folder)))
+    asyncio.run(lineups.load(str(folder), view))
     return lineups
 
 
@@ -77,3 +79,23 @@ def test_what_a_worker_has_heard_replaces_no_later_lineup(tmp_path):
     loaded(tmp_path)
     hear(tmp_path, replace(OWN, lists=("first",), services_counter=1))
     assert loaded(tmp_path).get(KEY) == LINEUP
+
+
+def test_guessed_counters_do_not_pass_what_only_a_worker_has_heard(tmp_path):
+    entry = VolumeEntry(7, "db", 9, (), settings={"start": ["unit:app"]})
+    hear(tmp_path, LINEUP)
+    lineups = loaded(tmp_path, ClusterView(Catalogue().merged([entry]), {}, {}))
+    assert not is_entry_current(entry, lineups.get(KEY))
+
+
+@pytest.mark.parametrize(("judged", "left"), [(LINEUP, None), (OWN, LINEUP)])
+def test_a_start_takes_only_the_lineups_that_the_supervisor_has_not_judged(tmp_path, judged, left):
+    async def run():
+        lineups = Lineups()
+        await lineups.load(str(tmp_path), None)
+        hear(tmp_path, LINEUP)
+        lineups.relieve_worker(KEY, judged)
+        await lineups._removals.wait()
+
+    asyncio.run(run())
+    assert loaded(tmp_path).get(KEY) == left
