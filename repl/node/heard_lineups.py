@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from repl.config.services import stand_ins
 from repl.system.files import replace_file
 
 FORMAT: Final = 1
@@ -33,6 +34,15 @@ def _lineup_in(notice: str) -> dict[str, Any]:
         return {}
 
 
+def _is_news(theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
+    """Return whether a lineup has another list, or the same services from a later change."""
+    if any(theirs.get(key) != ours.get(key) for key in ("mounts", "lists")):
+        return True
+    counter = theirs.get("services_counter")
+    is_later = isinstance(counter, int) and counter > ours.get("services_counter", 0)
+    return is_later and theirs.get("lists") != list(stand_ins(()))
+
+
 class HeardLineups:
     """The files of one volume of the catalogue."""
 
@@ -41,7 +51,7 @@ class HeardLineups:
         self._stored: dict[str, dict[str, Any]] = {}
 
     def keep(self, entry_id: int, peer: str, notice: str, own_notice: str) -> None:
-        """Store the lineup of a notice, if it has another list than this node.
+        """Store the lineup of a notice, if it has another or a later list than this node.
 
         Raises OSError. This node must then not take the data that follows the notice.
         """
@@ -49,10 +59,9 @@ class HeardLineups:
         if not theirs or theirs == self._stored.get(peer):
             return
         ours = _lineup_in(own_notice)
-        is_same = all(theirs.get(key) == ours.get(key) for key in ("mounts", "lists"))
         path = _path_of(self._state_dir, f"{entry_id:016x}", peer)
         # A lineup that the supervisor passes on may be only in its memory.
-        if not is_same or ours.get("is_passed_on"):
+        if _is_news(theirs, ours) or ours.get("is_passed_on"):
             self._store(path, peer, theirs)
             return
         with contextlib.suppress(OSError):  # a stale file can only cause a wait

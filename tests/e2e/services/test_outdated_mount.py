@@ -326,3 +326,23 @@ def test_a_node_takes_no_data_until_it_can_store_the_lineup(blank, small_state_d
     wait_for(lambda: "No space left" in blank.beta.ctl("status").stdout, DEADLINE_S)
     filler.unlink()
     wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+
+
+def test_a_restored_etcd_does_not_bring_back_a_list_that_was_undone(blank):
+    blank.create(blank.mount, blank.app)
+    blank.beta.stop()
+    blank.change(blank.app)
+    snapshot = blank.nodes.folder / "etcd.db"
+    blank.nodes.voters.etcdctl("snapshot", "save", snapshot)
+    blank.change(blank.mount, blank.app)
+    blank.restart(blank.beta, has_etcd=False)
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+    blank.alpha.kill()
+    blank.beta.stop()
+    blank.nodes.voters.wipe(snapshot)
+    blank.restart(blank.beta, has_etcd=True)
+    wait_for(lambda: len(blank.beta.volume()["services"]["entries"]) == 1, DEADLINE_S)
+    blank.take_starts()
+    wait_for(lambda: ctl(blank.beta, "promote", "r0", "--peer-dead", "alpha"), DEADLINE_S)
+    assert (outcome_on(blank.beta), blank.take_starts()) == ("waiting", [])
+    follow_the_advice(blank, blank.beta)

@@ -176,10 +176,13 @@ def lost_lineup(
     """
     if new.is_deleted:
         return None
-    if stored is not None and not is_entry_current(old, stored):
+    if stored is not None and not has_reached(old, stored):
         awaited = _ahead_of(new, stored)
         if not is_entry_current(new, awaited):
             return awaited
+        if not is_entry_current(old, stored) and not has_reached(new, stored):
+            # The lost list is set again, so the counters of the lost history no longer count.
+            return replace(_listed(new), node=stored.node)
     if _has_same_entries(old, new) or not has_had_services(old):
         return None
     last = _ahead_of(new, _listed(old)) if has_etcd_gone_back else _listed(old)
@@ -200,7 +203,8 @@ def as_heard(view: ClusterView, leader: VolumeEntry, told: Lineup) -> Lineup:
     replica = leader.replica_on(told.node)
     report = None if replica is None else view.last_report_of(leader.name, replica)
     is_reported = report is not None and report.counter >= told.services_counter
-    if is_reported or not is_entry_current(leader, told):
+    listed = _listed(leader)
+    if is_reported or _has_same_list(listed, told) or not is_as_new(listed, told):
         return told
     return _ahead_of(leader, told)
 
@@ -224,6 +228,18 @@ def is_entry_current(leader: VolumeEntry, last: Lineup) -> bool:
     """Return whether the entry has the last primary's list, or a later one."""
     listed = _listed(leader)
     return _has_same_list(listed, last) or is_as_new(listed, last)
+
+
+def has_reached(leader: VolumeEntry, last: Lineup) -> bool:
+    """Return whether the entry is so new that its lineup can take the place of the last one.
+
+    The same list is not enough. It may have been changed and changed back, and a restored etcd
+    can bring the list in between.
+    """
+    listed = _listed(leader)
+    # The counter of a volume without services rises with each write of its entry.
+    is_plain = _has_same_list(listed, last) and last.lists == stand_ins(())
+    return is_plain or is_as_new(listed, last)
 
 
 def without_outdated_list(leader: VolumeEntry, last: Lineup) -> VolumeEntry:

@@ -172,7 +172,7 @@ class Group:
         leader = self._leader()
         found = group_start.judge_lineup(self._node, leader, self.mounts, self.start, last)
         # An outdated entry can arrive while the list of the lost one is still in effect.
-        has_caught_up = not found and group_start.is_entry_current(leader, last)
+        has_caught_up = not found and group_start.has_reached(leader, last)
         self._lineups.put(self._key, None if has_caught_up else last)
         return found
 

@@ -265,3 +265,21 @@ def test_setting_the_lost_list_again_ends_the_wait():
             node.take(outdated)
             node.take(written(outdated, history[-1]))
             assert not node.waits, history
+
+
+@pytest.mark.parametrize("is_guessed", [False, True])
+def test_a_restored_etcd_does_not_bring_back_a_list_that_was_undone(is_guessed):
+    for words, between in itertools.product(filter(None, LISTS), LISTS):
+        first, _primary, missing = after([words, between, words])
+        restored = written(first, between)
+        missing.take(by_older_release(overtaken(restored, between)) if is_guessed else restored)
+        assert missing.waits or not would_miss_writes([between, words]), (words, between)
+
+
+def test_a_change_passes_after_the_lost_list_was_set_again():
+    first, _primary, missing = after(["app", "old app", "app", "old app", "db app"])
+    again = written(first, "db app")
+    missing.take(again)
+    assert not missing.waits
+    missing.take(written(again, "db other app"))
+    assert not missing.waits

@@ -9,6 +9,7 @@ import pytest
 from repl.cluster.catalogue.model.entries import Catalogue, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests.group_start import Lineup, is_entry_current
+from repl.config.services import stand_ins
 from repl.messages.errors import ReplError
 from repl.node.heard_lineups import HeardLineups
 from repl.node.supervisor.services.lineups import FILE_NAME, Lineups, notice_of
@@ -99,3 +100,16 @@ def test_a_start_takes_only_the_lineups_that_the_supervisor_has_not_judged(tmp_p
 
     asyncio.run(run())
     assert loaded(tmp_path).get(KEY) == left
+
+
+def test_a_worker_stores_its_own_list_from_a_later_change(tmp_path):
+    later = replace(OWN, services_counter=4)
+    hear(tmp_path, later)
+    assert loaded(tmp_path).get(KEY) == later
+
+
+def test_a_worker_writes_nothing_for_a_volume_without_services(tmp_path):
+    plain = asdict(OWN) | {"lists": stand_ins(())}
+    theirs = notice_of(plain | {"services_counter": 4})
+    HeardLineups(str(tmp_path)).keep(7, "alpha", theirs, notice_of(plain))
+    assert not list(tmp_path.iterdir())
