@@ -1,14 +1,15 @@
 """The files in which a worker leaves a peer's lineup for the next start of the daemon.
 
 The supervisor stores a lineup too, but the worker does not wait for that before it takes the data.
-A file is `STATE_DIR/lineups.ENTRY_ID.PEER.json`. The supervisor removes it when it has done so.
+A file is `STATE_DIR/lineups.ENTRY_ID-DIGEST.PEER.json`.
+The supervisor removes it when it has judged that lineup.
 """
 
 from __future__ import annotations
 
-import contextlib
+import hashlib
 import json
-from collections.abc import Callable
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,12 +17,14 @@ from repl.config.services import stand_ins
 from repl.system.files import replace_file
 
 FORMAT: Final = 1
-#: Follows the id in the name of a file that the supervisor is about to remove.
-_ASIDE: Final = "-aside"
+_FIELDS: Final = ("mounts", "own", "lists", "mounts_counter", "services_counter")
 
 
-def _path_of(state_dir: str, key: str, peer: str) -> Path:
-    return Path(state_dir, f"lineups.{key}.{peer}.json")
+def path_of(state_dir: str, key: str, peer: str, lineup: Mapping[str, Any]) -> Path:
+    """Return the file of a lineup. `key` is the entry's id in hex."""
+    # Each has its own, because a worker cannot tell which of two lineups counts.
+    digest = hashlib.sha256(json.dumps([lineup.get(each) for each in _FIELDS]).encode()).hexdigest()
+    return Path(state_dir, f"lineups.{key}-{digest[:16]}.{peer}.json")
 
 
 def _lineup_in(notice: str) -> dict[str, Any]:
@@ -59,19 +62,12 @@ class HeardLineups:
         if not theirs or theirs == self._stored.get(peer):
             return
         ours = _lineup_in(own_notice)
-        path = _path_of(self._state_dir, f"{entry_id:016x}", peer)
         # A lineup that the supervisor passes on may be only in its memory.
         if _is_news(theirs, ours) or ours.get("is_passed_on"):
-            self._store(path, peer, theirs)
-            return
-        with contextlib.suppress(OSError):  # a stale file can only cause a wait
-            if path.exists():
-                self._store(path, peer, theirs)
-
-    def _store(self, path: Path, peer: str, lineup: dict[str, Any]) -> None:
-        fields = {key: value for key, value in lineup.items() if key != "is_passed_on"}
-        replace_file(path, json.dumps({"format": FORMAT, "lineup": fields}).encode(), 0o600)
-        self._stored[peer] = lineup
+            path = path_of(self._state_dir, f"{entry_id:016x}", peer, theirs)
+            fields = {key: value for key, value in theirs.items() if key != "is_passed_on"}
+            replace_file(path, json.dumps({"format": FORMAT, "lineup": fields}).encode(), 0o600)
+            self._stored[peer] = theirs
 
 
 def files_in(state_dir: str) -> list[tuple[Path, str, str]]:
@@ -79,14 +75,5 @@ def files_in(state_dir: str) -> list[tuple[Path, str, str]]:
     found = []
     for path in sorted(Path(state_dir).glob("lineups.*.*.json")):
         _, key, peer = path.stem.split(".", 2)
-        found.append((path, key.removesuffix(_ASIDE), peer))
+        found.append((path, key.partition("-")[0], peer))
     return found
-
-
-def remove(state_dir: str, key: str, peer: str, is_known: Callable[[str], bool]) -> None:
-    """Remove a peer's file, if `is_known` accepts its content. Raises OSError and ValueError."""
-    aside = _path_of(state_dir, key + _ASIDE, peer)
-    # The worker may replace the file between a read and a removal.
-    _path_of(state_dir, key, peer).replace(aside)
-    if is_known(aside.read_text()):
-        aside.unlink()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import shlex
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
@@ -59,6 +60,14 @@ def read_notice(peer: str, text: str) -> tuple[Lineup, bool] | None:
     return None
 
 
+def _read_heard(peer: str, text: str) -> Lineup:
+    """Return the content of a worker's file. Raises ValueError."""
+    told = read_notice(peer, text)
+    if told is None or json.loads(text).get("format") != heard_lineups.FORMAT:
+        raise ValueError(f"it does not have the format {heard_lineups.FORMAT}")
+    return told[0]
+
+
 class Lineups(StoredTable[Lineup]):
     """The lineups by the ids of their leaders' entries, in hex."""
 
@@ -107,31 +116,22 @@ class Lineups(StoredTable[Lineup]):
 
         The next start would judge it again, and without the reports in etcd.
         """
-
-        def is_known(text: str) -> bool:
-            return read_notice(told.node, text) == (told, False)
+        path = heard_lineups.path_of(self._state_dir, key, told.node, asdict(told))
 
         async def remove() -> None:
             if await self.flush():
-                with contextlib.suppress(OSError, ValueError):  # most lineups have no file
-                    await file_work.run(
-                        heard_lineups.remove, self._state_dir, key, told.node, is_known
-                    )
+                with contextlib.suppress(OSError):  # most lineups have no file
+                    await file_work.run(path.unlink)
 
         if self._state_dir:
             self._removals.start(remove(), f"remove the lineup of {told.node}")
 
-    def _take_heard(self, key: str, peer: str, text: str, view: ClusterView | None) -> None:
-        """Take the content of a worker's file. Raises ValueError."""
-        told = read_notice(peer, text)
-        if told is None or json.loads(text).get("format") != heard_lineups.FORMAT:
-            raise ValueError(f"it does not have the format {heard_lineups.FORMAT}")
-        lineup, last = told[0], self.get(key)
-        if last is not None and not is_as_new(lineup, last):
-            return
+    def _take_heard(self, key: str, lineup: Lineup, view: ClusterView | None) -> None:
         if view is not None and (leader := view.catalogue.volumes.get(int(key, 16))):
             lineup = as_heard(view, leader, lineup)
-        self.put(key, lineup)
+        last = self.get(key)
+        if last is None or is_as_new(lineup, last):
+            self.put(key, lineup)
 
     async def load(self, state_dir: str, view: ClusterView | None) -> None:
         """Read the files. Raises ReplError, because without them an outdated list could start.
@@ -143,8 +143,11 @@ class Lineups(StoredTable[Lineup]):
         try:
             await self._load(path)
             heard = await file_work.run(heard_lineups.files_in, state_dir)
+            found = []
             for path, key, peer in heard:  # an error names this `path`
-                self._take_heard(key, peer, (await file_work.read_bytes(path)).decode(), view)
+                found.append((key, _read_heard(peer, (await file_work.read_bytes(path)).decode())))
+            for key, lineup in sorted(found, key=lambda each: each[1].services_counter):
+                self._take_heard(key, lineup, view)
             if await self.flush():
                 for path, _key, _peer in heard:
                     await file_work.run(path.unlink)

@@ -113,3 +113,9 @@ def test_a_worker_writes_nothing_for_a_volume_without_services(tmp_path):
     theirs = notice_of(plain | {"services_counter": 4})
     HeardLineups(str(tmp_path)).keep(7, "alpha", theirs, notice_of(plain))
     assert not list(tmp_path.iterdir())
+
+
+def test_a_worker_keeps_a_lineup_after_the_peer_has_passed_back_its_own(tmp_path):
+    hear(tmp_path, LINEUP)
+    hear(tmp_path, OWN)
+    assert loaded(tmp_path).get(KEY) == LINEUP
