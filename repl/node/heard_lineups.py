@@ -27,14 +27,24 @@ def path_of(state_dir: str, key: str, peer: str, lineup: Mapping[str, Any]) -> P
     return Path(state_dir, f"lineups.{key}-{digest[:16]}.{peer}.json")
 
 
-def _lineup_in(notice: str) -> dict[str, Any]:
-    """Return the lineup of a notice, or {}. Once it is stored, it no longer counts as in use."""
+def lineups_in(notice: object) -> list[dict[str, Any]]:
+    """Return the lineups of a parsed notice. The sender's own precedes one that it passes on."""
+    match notice:
+        case {"lineup": {"beside": dict(own), **passed_on}}:
+            return [own, passed_on]
+        case {"lineup": dict(own)}:
+            return [own]
+    return []
+
+
+def _parsed(notice: str) -> list[dict[str, Any]]:
+    """Return the lineups of a notice. Once one is stored, it no longer counts as in use."""
     if not notice.startswith('{"lineup": '):
-        return {}
+        return []
     try:
-        return {**json.loads(notice)["lineup"], "is_in_use": False}
-    except (ValueError, TypeError, RecursionError):
-        return {}
+        return [each | {"is_in_use": False} for each in lineups_in(json.loads(notice))]
+    except (ValueError, RecursionError):
+        return []
 
 
 def _is_news(theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
@@ -51,23 +61,24 @@ class HeardLineups:
 
     def __init__(self, state_dir: str) -> None:
         self._state_dir = state_dir
-        self._stored: dict[str, dict[str, Any]] = {}
+        self._stored: dict[str, list[dict[str, Any]]] = {}
 
     def keep(self, entry_id: int, peer: str, notice: str, own_notice: str) -> None:
-        """Store the lineup of a notice, if it has another or a later list than this node.
+        """Store each lineup of a notice that has another or a later list than this node.
 
         Raises OSError. This node must then not take the data that follows the notice.
         """
-        theirs = _lineup_in(notice)
-        if not theirs or theirs == self._stored.get(peer):
+        told = _parsed(notice)
+        if not told or told == self._stored.get(peer):
             return
-        ours = _lineup_in(own_notice)
+        *_, ours = _parsed(own_notice) or [{}]
         # A lineup that the supervisor passes on may be only in its memory.
-        if _is_news(theirs, ours) or ours.get("is_passed_on"):
+        due = [each for each in told if _is_news(each, ours) or ours.get("is_passed_on")]
+        for theirs in due:
             path = path_of(self._state_dir, f"{entry_id:016x}", peer, theirs)
             fields = {key: value for key, value in theirs.items() if key != "is_passed_on"}
             replace_file(path, json.dumps({"format": FORMAT, "lineup": fields}).encode(), 0o600)
-            self._stored[peer] = theirs
+        self._stored[peer] = due
 
 
 def files_in(state_dir: str) -> list[tuple[Path, str, str]]:

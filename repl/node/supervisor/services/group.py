@@ -145,10 +145,12 @@ class Group:
         if not self._entry_id():
             return None
         self.outdated_list()  # drops a lineup that this node has caught up with
+        own = group_start.lineup_of(self._node, self._leader(), self.mounts, self.start)
         if last := self._lineups.get(self._key):
             # A new replica may have got the same outdated list.
-            return _told(last, is_in_use=False) | {"is_passed_on": True}
-        own = group_start.lineup_of(self._node, self._leader(), self.mounts, self.start)
+            passed_on = _told(last, is_in_use=False) | {"is_passed_on": True}
+            # `last` may only seem newer, because an older release has written its entry.
+            return passed_on | {"beside": _told(own, is_in_use=False)}
         return _told(own, is_in_use=self._worker.last_volume()["role"] == "primary")
 
     def hear(self, lineup: Lineup, *, is_in_use: bool) -> None:

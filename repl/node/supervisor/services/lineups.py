@@ -38,22 +38,25 @@ def notice_of(told: JsonObject | None) -> str:
     return json.dumps({"lineup": told}) if told else ""
 
 
-def read_notice(peer: str, text: str) -> tuple[Lineup, bool] | None:
-    """Return the lineup in a peer's notice, if it has one, and whether that list is in use."""
+def read_notice(peer: str, text: str) -> list[tuple[Lineup, bool]]:
+    """Return each lineup in a peer's notice, and whether that list is in use."""
     try:
         notice = json.loads(text)
     except (ValueError, RecursionError):
-        return None
-    match notice:
+        return []
+    found = (_read_lineup(peer, each) for each in heard_lineups.lineups_in(notice))
+    return list(filter(None, found))
+
+
+def _read_lineup(peer: str, fields: JsonObject) -> tuple[Lineup, bool] | None:
+    match fields:
         case {
-            "lineup": {
-                "mounts": str(mounts),
-                "own": str(own),
-                "lists": [*lists],
-                "mounts_counter": int(mounts_counter),
-                "services_counter": int(services_counter),
-                "is_in_use": bool(is_in_use),
-            }
+            "mounts": str(mounts),
+            "own": str(own),
+            "lists": [*lists],
+            "mounts_counter": int(mounts_counter),
+            "services_counter": int(services_counter),
+            "is_in_use": bool(is_in_use),
         } if lists:
             digests = tuple(map(str, lists))
             return Lineup(peer, mounts, own, digests, mounts_counter, services_counter), is_in_use
@@ -63,9 +66,10 @@ def read_notice(peer: str, text: str) -> tuple[Lineup, bool] | None:
 def _read_heard(peer: str, text: str) -> Lineup:
     """Return the content of a worker's file. Raises ValueError."""
     told = read_notice(peer, text)
-    if told is None or json.loads(text).get("format") != heard_lineups.FORMAT:
+    if not told or json.loads(text).get("format") != heard_lineups.FORMAT:
         raise ValueError(f"it does not have the format {heard_lineups.FORMAT}")
-    return told[0]
+    lineup, _is_in_use = told[0]
+    return lineup
 
 
 class Lineups(StoredTable[Lineup]):

@@ -425,8 +425,7 @@ class VolumeServices:
         self._worker.instructions.set_standing_notice(notice_of(self.group.lineup()))
 
     def _hear_lineup(self, peer: str, text: str) -> None:
-        if (told := read_notice(peer, text)) is not None:
-            lineup, is_in_use = told
+        for lineup, is_in_use in read_notice(peer, text):
             self.group.hear(lineup, is_in_use=is_in_use)
 
     def _on_report(self, fields: Message) -> None:

@@ -159,6 +159,7 @@ def test_a_new_replica_learns_that_the_list_of_its_primary_is_outdated(scene, ou
     told = outdated.lineup()
     is_in_use = told.pop("is_in_use")
     assert told.pop("is_passed_on")
+    del told["beside"]
     newcomer.hear(Lineup("a", **told), is_in_use=is_in_use)
     assert newcomer.outdated_list() is not None
 

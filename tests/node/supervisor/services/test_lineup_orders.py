@@ -77,8 +77,8 @@ class Node:
         self.group.start, self.group.mounts = keys.parsed(entry).start, mounts_of(entry)
 
     def tell(self, other):
-        lineup, is_in_use = read_notice(self.name, notice_of(self.group.lineup()))
-        other.group.hear(lineup, is_in_use=is_in_use)
+        for lineup, is_in_use in read_notice(self.name, notice_of(self.group.lineup())):
+            other.group.hear(lineup, is_in_use=is_in_use)
 
     @property
     def waits(self):
@@ -283,3 +283,14 @@ def test_a_change_passes_after_the_lost_list_was_set_again():
     assert not missing.waits
     missing.take(written(again, "db other app"))
     assert not missing.waits
+
+
+def test_a_node_that_passes_a_guessed_list_on_still_tells_its_own():
+    for history in filter(would_miss_writes, HISTORIES):
+        first, source, _missing = after(history)
+        outdated = by_older_release(overtaken(first, history[0]))
+        upgraded, third = Node("b", outdated), Node("c", outdated)
+        source.primary = None
+        upgraded.tell(source)
+        source.tell(third)
+        assert third.waits, history

@@ -119,3 +119,9 @@ def test_a_worker_keeps_a_lineup_after_the_peer_has_passed_back_its_own(tmp_path
     hear(tmp_path, LINEUP)
     hear(tmp_path, OWN)
     assert loaded(tmp_path).get(KEY) == LINEUP
+
+
+def test_a_worker_stores_the_senders_lineup_beside_one_that_is_passed_on(tmp_path):
+    theirs = notice_of(asdict(OWN) | {"is_passed_on": True, "beside": asdict(LINEUP)})
+    HeardLineups(str(tmp_path)).keep(7, "alpha", theirs, notice_of(asdict(OWN)))
+    assert loaded(tmp_path).get(KEY) == LINEUP
