@@ -21,7 +21,8 @@ from pathlib import Path
 
 from repl.attach.host import immutable, kernel_log, stack, zeroes
 from repl.attach.host.bounded import bounded
-from repl.attach.host.mounts import Mount, parse_mounts, parse_swaps
+from repl.attach.host.mounts import Mount, covers_of, parse_mounts, parse_swaps
+from repl.attach.host.uncovering import hide_from_this_thread
 from repl.attach.host.zeroes import Extents, Progress
 from repl.messages.errors import Refused, ReplError
 from repl.messages.sanitize import one_line
@@ -197,11 +198,15 @@ class Host:
     def shut_down(self, mount: Mount, root: str = "") -> None:
         """Make every operation on a filesystem fail from now on, reads of cached files included.
 
-        Writes nothing out. Does nothing if the filesystem cannot do that, or another one hides it.
+        Writes nothing out. Does nothing if the filesystem cannot do that, or if another one hides
+        it in another namespace.
         """
-        if mount.kind in CAN_SHUT_DOWN:
-            path = root + mount.point
-            bounded(lambda: _shut_down(path, mount.device), late=None, key=f"shut down {path}")
+        if mount.kind not in CAN_SHUT_DOWN:
+            return
+        path = root + mount.point
+        bounded(lambda: _shut_down(path, mount.device), late=None, key=f"shut down {path}")
+        if not root and (covers := covers_of(self.mounts(), mount)):
+            bounded(lambda: _shut_down_under(covers, mount), late=None, key=f"uncover {path}")
 
     def protect_points(self, mounted: Sequence[Mount]) -> None:
         """Make the empty directories under a device's mounts refuse writes once they are bare."""
@@ -257,6 +262,12 @@ def _shut_down(path: str, number: str) -> None:
             fcntl.ioctl(descriptor, _SHUT_DOWN, _WITHOUT_FLUSH)
             # After `fsfreeze`, it would keep its writers and its device even when unmounted.
             fcntl.ioctl(descriptor, _THAW)
+
+
+def _shut_down_under(covers: Sequence[Mount], mount: Mount) -> None:
+    """Shut down a filesystem that these mounts hide. It needs a thread of its own."""
+    if hide_from_this_thread(covers):
+        _shut_down(mount.point, mount.device)
 
 
 def _mounts_elsewhere(layers: Sequence[stack.Layer]) -> Iterator[tuple[Path, Mount]]:

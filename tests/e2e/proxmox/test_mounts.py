@@ -76,3 +76,19 @@ def test_the_disk_works_again_after_its_unmount(site, alpha, disk, tmp_path):
     subprocess.run(["umount", "-d", tmp_path], check=True)
     mount(alpha, disk, tmp_path)
     assert (tmp_path / "invoice").exists()
+
+
+@pytest.fixture
+def uncovered(site, disk, tmp_path):
+    """The folder of a disk that has failed under another mount, which is gone again."""
+    subprocess.run(["mount", "-t", "tmpfs", "none", tmp_path], check=True)
+    try:
+        lose_hold(site, disk)
+    finally:
+        subprocess.run(["umount", tmp_path], check=True)
+    return tmp_path
+
+
+def test_a_disk_that_has_failed_under_another_mount_serves_no_cached_file(uncovered):
+    with pytest.raises(OSError, match="Input/output error"):
+        (uncovered / "invoice").read_bytes()
