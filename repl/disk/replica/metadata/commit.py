@@ -18,7 +18,8 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Protocol
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.condemned import joined_to
+from repl.core.model.condemned import RANGES_MAX, joined_to
+from repl.core.model.differences import Differences, union
 from repl.core.model.guards import ranges_of
 from repl.core.model.outbox import Commit, MapName
 from repl.core.model.record import Bitmaps, VolumeRecord
@@ -106,6 +107,8 @@ class Prepared(NamedTuple):
     #: it.
     early: tuple[PageWrite, ...]
     late: tuple[PageWrite, ...]
+    #: A record that must be durable before the `early` pages, or empty.
+    condemning_record: bytes = b""
 
 
 @dataclass(slots=True)
@@ -271,7 +274,8 @@ class Metadata:
             stamp = replace(body.stamp, size_bytes=volume_record.size_bytes)
             body = replace(body, layout=layout, stamp=stamp)
         has_record = commit.record is not None or bool(emptied) or samples != state.body.samples
-        serial = state.serial + has_record
+        condemning_record = self._condemning_record(commit)
+        serial = state.serial + bool(condemning_record) + has_record
         record = _encode_record(Superblock(serial, body)) if has_record else b""
 
         bits = {
@@ -294,7 +298,26 @@ class Metadata:
             repairs=repairs,
             early=tuple(early),
             late=tuple(late),
+            condemning_record=condemning_record,
         )
+
+    def _condemning_record(self, commit: Commit) -> bytes:
+        """Return the stored record with the blocks that a commit condemns, if it drops digests.
+
+        Pages precede their record. A crash between them would leave such a block with neither.
+        """
+        state = self._state
+        old = state.body.facts
+        new = commit.record
+        if new is None or old.clean or not old.digests_id or new.size_bytes != old.size_bytes:
+            return b""
+        if not any(page.map is MapName.UNCOVERED for page in commit.pages):
+            return b""
+        both = union(ranges_of(old.condemned), ranges_of(new.condemned))
+        if both == ranges_of(old.condemned):
+            return b""
+        facts = old.with_condemned(_edges_of(joined_to(both, RANGES_MAX)))
+        return _encode_record(Superblock(state.serial + 1, replace(state.body, facts=facts)))
 
     def _changes_only_intents(self, commit: Commit, samples: Samples | None) -> bool:
         state = self._state
@@ -327,6 +350,8 @@ class Metadata:
         self._begin(prepared)
         if prepared.repairs or prepared.record:
             self._repair(prepared)
+        if prepared.condemning_record:
+            self._write_record(prepared.condemning_record)
         reopen = bool(prepared.record) and self._marker_closed
         if reopen:
             # Use the previous serial, which both slots still hold.
@@ -337,12 +362,12 @@ class Metadata:
             self._write_pages(prepared.early)
             self._file.sync()
         if prepared.record:
-            self._write_record(prepared)
+            self._write_record(prepared.record)
         if prepared.late:
             self._write_pages(prepared.late)
             self._file.sync()
         if prepared.clean:
-            self._write_record(prepared)
+            self._write_record(prepared.record)
             self._file.pwrite(MARKER_OFFSET, encode_marker(Marker(True, prepared.serial)))
             self._file.sync()
             self._marker_closed = True
@@ -397,9 +422,9 @@ class Metadata:
             if repairs or (clear_slot and not is_last):
                 self._file.sync()
 
-    def _write_record(self, prepared: Prepared) -> None:
+    def _write_record(self, record: bytes) -> None:
         slot = 1 - self._newest_slot
-        self._file.pwrite(superblock_offset(slot), prepared.record)
+        self._file.pwrite(superblock_offset(slot), record)
         self._file.sync()
         self._newest_slot = slot
 
@@ -452,6 +477,10 @@ def _choose(file: MetadataFile, name: str, path: str) -> Choice:
         raise errors.corrupt_metadata(name, path, str(error)) from error
 
 
+def _edges_of(ranges: Differences) -> tuple[int, ...]:
+    return tuple([at for each in ranges for at in each[:2]])
+
+
 def _encode_record(superblock: Superblock) -> bytes:
     """Encode the record. If it is too long, drop the permit texts of older generations.
 
@@ -467,8 +496,7 @@ def _encode_record(superblock: Superblock) -> bytes:
     with contextlib.suppress(FormatError):
         return encode_superblock(replace(superblock, body=body))
     joined = joined_to(ranges_of(record.condemned), _CONDEMNED_RANGES_KEPT)
-    condemned = tuple([at for each in joined for at in each[:2]])
-    body = replace(body, facts=body.facts.with_condemned(condemned))
+    body = replace(body, facts=body.facts.with_condemned(_edges_of(joined)))
     try:
         return encode_superblock(replace(superblock, body=body))
     except FormatError as error:

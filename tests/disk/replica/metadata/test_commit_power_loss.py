@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.core.model.outbox import Commit, MapName
+from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.disk.replica.metadata.commit import Metadata
 from repl.disk.replica.metadata.format import SECTOR_BYTES, Layout, superblock_offset
@@ -107,6 +107,20 @@ def test_commits_after_crash_upon_crash_are_exact_again(seed: int) -> None:
             volume = Volume(loaded.record, loaded.maps)
         else:
             assert_exactly(Metadata.load(disk, NAME), *after)
+
+
+def test_no_cut_leaves_a_block_without_its_digest_and_without_its_condemnation() -> None:
+    disk, metadata = new_disk()
+    record = replace(FACTS, clean=False).with_digests(7, 0).with_condemned((8192, 12288))
+    metadata.carry_out(metadata.prepare(Commit(0, record)))
+    uncovered = Bitmaps.empty(SIZE_BYTES, ()).uncovered
+    uncovered.mark(0, 4096)
+    pages = [MapPage(MapName.UNCOVERED, "", 0, uncovered.page(0))]
+    disk.start_recording()
+    metadata.carry_out(metadata.prepare(Commit(1, record.with_condemned((0, 4096)), pages)))
+    for operations in range(len(disk.log) + 1):
+        loaded = Metadata.load(disk.cut_after(operations, random.Random(operations)), NAME)
+        assert loaded.record.condemned[:2] == (0, 4096) or not loaded.maps.uncovered.count
 
 
 def test_a_new_file_is_on_the_disk_when_it_is_made() -> None:
