@@ -28,6 +28,14 @@ def ranges_of(stored: tuple[int, ...]) -> Differences:
     return tuple([Difference(start, end, end - start) for start, end in pairs])
 
 
+def covers(damaged: Differences, guarded: Differences) -> bool:
+    """Return whether a list of damage calls for at least these guarded ranges."""
+    wanted = ranges_of(stored_form(damaged))
+    return all(
+        any(it.start <= each.start and each.end <= it.end for it in wanted) for each in guarded
+    )
+
+
 class Guards:
     """The guarded ranges of one replica, and which of their blocks may change at once."""
 

@@ -113,15 +113,27 @@ class Results:
         """The ranges that differ or are damaged."""
         return union(self.differences, *(each.ranges for each in self.damage))
 
+    @property
+    def damaged(self) -> Differences:
+        """The ranges that are damaged on any replica."""
+        return union(*(each.ranges for each in self.damage))
+
     def damage_of(self, node_id: int) -> Damage:
         """Return the damage of a node's replica."""
         return next((each for each in self.damage if each.node_id == node_id), Damage(node_id))
+
+    def has_read_all_of(self, node_id: int) -> bool:
+        """Return whether the latest run is a finished verify of that whole replica."""
+        run = self.run
+        if run is None or run.state is not RunState.FINISHED or run.source_id or run.left_out:
+            return False
+        return run.is_whole and run.alone_id in (0, node_id)
 
     def casts_doubt_on(self, node_id: int) -> bool:
         """Return whether a replica is listed as damaged, or differs where no other one is."""
         if self.damage_of(node_id).ranges:
             return True
-        elsewhere = union(*(each.ranges for each in self.damage))
+        elsewhere = self.damaged
         return not all(
             any(it.start <= each.start and each.end <= it.end for it in elsewhere)
             for each in self.differences
@@ -302,12 +314,15 @@ def merge(one: Results, other: Results, replica_count: int = PAIR) -> Results:
     """Return the results that both nodes keep. The order of the arguments does not matter."""
     older, newer = sorted((one, other), key=_age)
     damage = {each.node_id: each for each in newer.damage}
+    # A copy that has never counted a finding cannot know that it was healed.
+    missed = [e for e in older.damage if e.found_bytes > newer.damage_of(e.node_id).found_bytes]
     for each in older.damage:
         both = newer.damage_of(each.node_id).with_counts_of(each)
-        ranges = union(both.ranges, each.ranges) if older.has_news else both.ranges
+        is_news = older.has_news or each in missed
+        ranges = union(both.ranges, each.ranges) if is_news else both.ranges
         damage[each.node_id] = replace(both, ranges=ranges)
     newer = replace(newer, has_news=False)
-    lost = union(newer.lost, older.lost) if older.has_news else newer.lost
+    lost = union(newer.lost, older.lost) if older.has_news or missed else newer.lost
     count_max = max(replica_count, len(one.damage), len(other.damage))
     if (kept := _kept(list(damage.values()), count_max)) != newer.damage or lost != newer.lost:
         newer = replace(newer, damage=kept, lost=lost, revision=newer.revision + 1)

@@ -16,6 +16,7 @@ from typing import Any
 
 from repl.core.handshake.decision import Action
 from repl.core.handshake.hello import Hello
+from repl.core.model import guards
 from repl.core.model import verify_results as stored_form
 from repl.core.model.coverage import ChangeWatch, Cover
 from repl.core.model.damage import Seen
@@ -136,6 +137,9 @@ class Verification(Feature):
         """Offer comparisons to the peer, and continue with the results of the last process."""
         self.state.verifies = True
         self.results = self._kept = self._told = results
+        guarded = guards.ranges_of(self._volume.record.guarded)
+        if not guards.covers(results.damaged, guarded):
+            self.state.forgotten = guarded
         self._list(results)
         self._on_new_run()
         maps = self._volume.maps
@@ -596,6 +600,8 @@ class Verification(Feature):
         if new is old:
             return
         self._list(new)
+        if self.state.forgotten:
+            self._end_forgotten(old, new)
         if _is_same_run(old, new):
             assert old.run is not None and new.run is not None
             gained = report.done_bytes(new.run) - report.done_bytes(old.run)
@@ -626,7 +632,7 @@ class Verification(Feature):
         volume = self._volume
         self._note_own_damage()
         if (results.differences, results.damage) != self._listed or not results.damage:
-            self.digests.guard(union(*(each.ranges for each in results.damage)))
+            self.digests.guard(union(results.damaged, self.state.forgotten))
         if (results.differences, results.damage) != self._listed:
             volume.listed, self._listed = results.ranges, (results.differences, results.damage)
             for start, end, _ in volume.listed:
@@ -635,6 +641,14 @@ class Verification(Feature):
             self.checked_reads.on_listed()
             if volume.listed:
                 volume.commits.request()
+
+    def _end_forgotten(self, old: Results, new: Results) -> None:
+        """Rely on the list again once it has the forgotten ranges, or a run has read them all."""
+        node_id = self._volume.record.node_id
+        has_read_all = new.run != old.run and new.has_read_all_of(node_id)
+        if has_read_all or guards.covers(new.damaged, self.state.forgotten):
+            self.state.forgotten = ()
+            self.digests.guard(new.damaged)
 
     def _note_own_damage(self) -> None:
         """No merge of the results takes a condemned block off this replica's damage."""

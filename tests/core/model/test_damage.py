@@ -55,6 +55,7 @@ HEALED = LISTED.begin(RUN).record(seen(healed=[3]), BLOCK, NOW_S)
         pytest.param(ALONE[ALPHA], ALONE[BETA], [1], [2], id="news of both"),
         pytest.param(ALONE[ALPHA], LISTED, [1, 3], [], id="news, and a later run"),
         pytest.param(LISTED, HEALED, [], [], id="an old list, and a heal"),
+        pytest.param(LISTED, FINISHED.begin(RUN).begin(RUN), [3], [], id="a finding not counted"),
         pytest.param(merge(ALONE[ALPHA], FINISHED), HEALED, [], [], id="news that was told"),
     ],
 )

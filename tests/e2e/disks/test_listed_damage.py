@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import random
+import shutil
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -35,26 +36,36 @@ NEW = random.Random(1).randbytes(BLOCK)
 
 
 @contextlib.contextmanager
+def failing_disk_of(node: Node) -> Iterator[FailingDisk]:
+    """Put the backings of a node that has not started on a disk that can fail."""
+    with FailingDisk.make(node.folder / "disk") as disk, contextlib.ExitStack() as stack:
+        stack.callback(node.clean_up)
+        stack.callback(disk.release)
+        node.disk_folder = disk.mount
+        node.write_config()
+        yield disk
+
+
+@contextlib.contextmanager
 def damaged_on_alpha() -> Iterator[tuple[Pair, FailingDisk]]:
     """Yield a pair that lists the primary's block at `AT` as damaged, and that node's disk."""
-    with Pair.make((WITH_DIGESTS,)) as pair, contextlib.ExitStack() as stack:
-        disk = stack.enter_context(FailingDisk.make(pair.alpha.folder / "disk"))
-        stack.callback(pair.alpha.clean_up)
-        stack.callback(disk.release)
-        pair.alpha.disk_folder = disk.mount
-        pair.alpha.write_config()
+    with Pair.make((WITH_DIGESTS,)) as pair, failing_disk_of(pair.alpha) as disk:
         start_covered(pair)
         damage(pair.alpha, AT)
         verify(pair.alpha, exit_status=10)
         yield pair, disk
 
 
-def kill_before_the_write(node: Node, disk: FailingDisk, damaged: bytes) -> None:
-    """Kill a node whose disk holds a write at `AT`, and take that write back."""
-    disk.wait_held("write")
+def kill_while_held(node: Node, disk: FailingDisk) -> None:
     group = node.begin_kill()
     disk.release()
     wait_for(lambda: not process_group_members(group), what="the worker is dead")
+
+
+def kill_before_the_write(node: Node, disk: FailingDisk, damaged: bytes) -> None:
+    """Kill a node whose disk holds a write at `AT`, and take that write back."""
+    disk.wait_held("write")
+    kill_while_held(node, disk)
     wait_for(lambda: block_of(node, AT) != damaged, what="the held write has ended")
     damage(node, AT, damaged)
 
@@ -108,9 +119,7 @@ def test_a_crash_after_a_repair_that_the_disk_has_dropped_does_not_turn_damage_i
         disk.pass_held("sync")
         disk.wait_held("read")
         pair.alpha.ctl("status", "r0")  # a release is stored meanwhile
-        group = pair.alpha.begin_kill()
-        disk.release()
-        wait_for(lambda: not process_group_members(group), what="the worker is dead")
+        kill_while_held(pair.alpha, disk)
         assert block_on_alpha_alone(pair) is None
 
 
@@ -350,3 +359,67 @@ def test_an_undo_image_names_the_listed_damage_that_it_has(tmp_path: Path) -> No
         written = json.loads(pair.beta.ctl_ok("--json", "undo", "image", "r0", f"{tmp_path}/a"))
         assert written["damaged"] == [{"offset": AT, "length": BLOCK}]
         assert "DAMAGED" in pair.beta.ctl("undo", "image", "r0", f"{tmp_path}/b").stderr
+
+
+def has_stored_damage(node: Node) -> bool:
+    (path,) = (node.state_dir / "verify").glob("*.json")
+    return bool(json.loads(path.read_text())["damage"])
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_the_self_check_of_a_crashed_peer_does_not_turn_damage_into_data(is_stored: bool) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, "--rate", "256K", "--background")
+        pair.beta.wait_volume(lambda v: v["verify"]["differing_bytes"], "lists the damage")
+        pair.beta.kill()  # it stores the progress of a run only every few seconds
+        if is_stored:
+            wait_for(lambda: has_stored_damage(pair.alpha), what="alpha has stored its list")
+        pair.alpha.stop()
+        pair.beta.start()
+        pair.beta.wait_open()
+        pair.beta.ctl("verify", "r0", "--stop")
+        pair.beta.ctl("verify", "r0", "--alone")
+        pair.alpha.start()
+        pair.wait_in_sync()
+        pair.alpha.promote()
+        pair.alpha.wait_volume(lambda v: v["verify"]["run"]["alone_on"], "has the later run")
+        pair.beta.stop()
+        assert block_on(pair.alpha) is None
+
+
+def remove_the_list(node: Node) -> None:
+    shutil.rmtree(node.state_dir / "verify", ignore_errors=True)
+
+
+def test_damage_is_not_served_when_its_list_is_gone() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        restart_alpha_alone_after(pair, remove_the_list)
+        pair.alpha.stop()
+        pair.alpha.start()
+        pair.alpha.promote()
+        assert block_on(pair.alpha) is None
+
+
+def test_a_good_block_is_served_when_the_list_of_the_peers_damage_is_gone() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.beta, AT)
+        verify(pair.alpha, exit_status=10)
+        restart_alpha_alone_after(pair, remove_the_list)
+        assert block_on(pair.alpha) == block_at(AT)
+
+
+def test_a_verify_ends_the_guard_of_ranges_whose_list_is_gone() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.beta, AT)
+        verify(pair.alpha, exit_status=10)
+        restart_alpha_alone_after(pair, remove_the_list)
+        verify(pair.alpha, "--alone")
+        damage(pair.alpha, AT)
+        assert block_on(pair.alpha) == block_of(pair.alpha, AT)  # as `read_check = heal` says
