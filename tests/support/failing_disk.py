@@ -116,8 +116,12 @@ class FailingDisk:
         (self._faults / f"held-{kind}").unlink(missing_ok=True)  # of an earlier hold
         (self._faults / f"hold-{kind}").touch()
 
+    def is_holding(self, kind: str) -> bool:
+        """Return whether a call of this kind has been held since `hold`."""
+        return (self._faults / f"held-{kind}").exists()
+
     def wait_held(self, kind: str) -> None:
-        wait_for((self._faults / f"held-{kind}").exists, what=f"a {kind} is held")
+        wait_for(lambda: self.is_holding(kind), what=f"a {kind} is held")
 
     def pass_held(self, kind: str) -> None:
         """Carry out the calls of this kind that are held now, and hold the later ones."""

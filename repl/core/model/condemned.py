@@ -42,6 +42,8 @@ class Condemned:
         self.recorded = ranges
         #: They include those of the stored record, and of each record that may become that.
         self.maybe_stored = ranges
+        #: The ranges that are about to lose their digests. A full set omits none of their blocks.
+        self._kept: Differences = ()
         #: Puts `recorded` and `has_overflowed` into the volume record.
         self.on_changed: Callable[[], None] = lambda: None
         #: Returns whether each block of a range (offset, length) is listed, and has a digest.
@@ -72,6 +74,14 @@ class Condemned:
         """Condemn all these blocks, which lack their digests or lose them in a change."""
         added = _exact(spans)
         self._set_fitted(_merged(self.ranges, added), _merged(self.recorded, added), spans)
+
+    def keep_for_change(self, spans: list[Span]) -> None:
+        """Omit no block of these ranges any more. Their digests go after the next commit."""
+        left = [span for each in self._kept for span in self._recorded_in(each)]
+        self._kept = _merged(_exact(left), _exact(spans))
+
+    def _recorded_in(self, part: Difference) -> list[Span]:
+        return spans_within(self.recorded, part.start, part.end - part.start)
 
     def release(self, offset: int, length: int, size_bytes: int) -> None:
         """Release the whole blocks of a range. The volume's last block may be short."""
@@ -134,6 +144,7 @@ class Condemned:
             for each in sorted(recorded, key=lambda each: each.differing_bytes)
             if self.has_digests(each.start, each.differing_bytes)
             if not any(spans_within((each,), *span) for span in changing)
+            if not overlapping(self._kept, each.start, each.end)
         )
         for spare in islice(protected, excess):
             self._set_overflowed(True)

@@ -242,6 +242,14 @@ class Coverage:
         """Condemn these listed blocks, except those on which all replicas may agree."""
         self.condemned.add_for_change([part for span in spans for part in self._unexcused(*span)])
 
+    def condemn_before_change(self, offset: int, length: int) -> bool:
+        """Record the listed damage that a write replaces. True if a commit must store that."""
+        self.condemned.keep_for_change([(offset, length)])
+        damaged = self.uncondemned_damage(offset, length)
+        if damaged:
+            self.condemned.add_released(damaged)
+        return bool(damaged)
+
     def condemn_beside(self, offset: int, length: int) -> None:
         """Condemn the listed damage that is about to lose its digest together with a range."""
         if damaged := self.damage_beside(offset, length):
@@ -438,8 +446,10 @@ class Coverage:
         return offset, min(EXTENT_BYTES, self.uncovered.size_bytes - offset)
 
     def uncover(self, offset: int, length: int) -> None:
-        """Drop the digests of a range that does not change."""
-        self.condemn_beside(offset, length)
+        """Drop the digests of a range that does not change, and condemn its listed damage."""
+        if damaged := self.uncondemned_damage(offset, length) + self.damage_beside(offset, length):
+            self.condemned.keep_for_change([(offset, length)])
+            self.condemn_for_change(damaged)
         self._count(offset, length, self.uncovered.mark(offset, length))
 
     def _count(self, offset: int, length: int, blocks: int) -> None:

@@ -491,11 +491,11 @@ class Receiver:
                 self.hold()
                 volume.gate.after(self._save_numbers[seq], self.release)
                 return True
-        damaged = volume.coverage.uncondemned_damage(offset, length)
-        if not damaged or self._releases_early(kind) or seq == self._condemned_seq:
+        if self._releases_early(kind) or seq == self._condemned_seq:
+            return False
+        if not volume.coverage.condemn_before_change(offset, length):
             return False
         self._condemned_seq = seq
-        volume.coverage.condemned.add_released(damaged)
         self.hold()
         volume.commits.request(self.release)
         return True

@@ -317,8 +317,9 @@ class ClientWrites:
         epoch = self._epoch
 
         def on_saved() -> None:
-            if epoch == self._epoch and damaged:
-                volume.coverage.condemned.add_released(damaged)
+            if epoch != self._epoch:
+                return
+            if volume.coverage.condemn_before_change(write.offset, write.length):
                 volume.commits.request(uncover)
             else:
                 uncover()

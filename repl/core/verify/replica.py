@@ -264,6 +264,7 @@ class LocalReplica:
                 then(DECLINED)
 
         if damaged and coverage.is_on:
+            coverage.condemned.keep_for_change(request.spans)
             coverage.condemned.add_for_change(damaged)
             self._volume.commits.request(on_stored)
         else:

@@ -8,7 +8,7 @@ import pytest
 from repl.core.model import retirement
 from repl.core.model.condemned import RANGES_MAX, Condemned, spans_within
 from repl.core.model.coverage import Coverage
-from repl.core.model.differences import BLOCK_BYTES, blocks_of, revise
+from repl.core.model.differences import BLOCK_BYTES, Difference, blocks_of, revise
 from repl.core.model.record import Bitmaps, VolumeRecord
 
 SIZE_BYTES = 1 << 30
@@ -247,3 +247,33 @@ def test_a_block_stays_condemned_while_its_repair_is_not_durable() -> None:
     coverage = under_a_snapshot()
     coverage.on_repair(0, BLOCK_BYTES)
     assert blocks_in(coverage.condemned) == {0}
+
+
+def full_and_listed() -> Coverage:
+    """Return a full set, and two further listed blocks behind it. All have their digests."""
+    maps = Bitmaps.empty(SIZE_BYTES, ())
+    coverage = Coverage(maps.uncovered, maps.tabled, 7)
+    spans = [(2 * each * BLOCK_BYTES, BLOCK_BYTES) for each in range(RANGES_MAX + 2)]
+    coverage.damaged = tuple(Difference(at, at + length, length) for at, length in spans)
+    coverage.condemn(spans)
+    return coverage
+
+
+def test_a_full_set_omits_no_block_of_the_write_for_which_it_makes_room() -> None:
+    coverage = full_and_listed()
+    coverage.condemn_before_change(0, SIZE_BYTES)
+    assert not coverage.uncondemned_damage(0, SIZE_BYTES)
+
+
+def test_a_full_set_omits_no_block_of_a_write_that_waits_for_its_commit() -> None:
+    coverage = full_and_listed()
+    coverage.condemn_before_change(0, BLOCK_BYTES)
+    coverage.condemn_before_change(2 * RANGES_MAX * BLOCK_BYTES, BLOCK_BYTES)
+    assert not coverage.uncondemned_damage(0, BLOCK_BYTES)
+
+
+def test_a_full_set_takes_listed_damage_whose_digest_is_dropped() -> None:
+    coverage = full_and_listed()
+    span = 2 * RANGES_MAX * BLOCK_BYTES, BLOCK_BYTES
+    coverage.uncover(*span)
+    assert coverage.condemned.within(*span) == [span]

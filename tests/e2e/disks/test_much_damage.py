@@ -11,6 +11,8 @@ from repl.core.model.differences import RANGES_MAX
 from tests.e2e.disks.test_damage_in_images import go_back_to_the_image
 from tests.e2e.disks.test_listed_damage import (
     NEW,
+    failing_disk_of,
+    kill_while_held,
     remove_digest_file,
     restart_alpha_alone_after,
     restart_in_sync,
@@ -215,3 +217,21 @@ def test_a_read_in_a_joined_range_takes_no_damage_of_a_resync_target_off_the_lis
         pair.alpha.stop()
         assert block_of(pair.beta, at) != block_at(at)
         assert_unreadable(pair.beta, at)
+
+
+def test_a_crash_in_a_long_write_over_a_full_set_turns_no_damage_into_data() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair, failing_disk_of(pair.alpha) as disk:
+        lose_much_on_both(pair)
+        pair.beta.stop()
+        before = pair.alpha.backing().read_bytes()[: len(DATA)]
+        with steps.connected(pair.alpha) as handle:
+            disk.hold("write")
+            handle.aio_pwrite(DATA, 0)
+            while not disk.is_holding("write"):
+                handle.poll(100)
+            kill_while_held(pair.alpha, disk)
+        damage(pair.alpha, 0, before)  # the write never reached the disk
+        pair.alpha.start()
+        pair.alpha.wait_open()
+        pair.alpha.promote("r0", "--peer-dead", "beta")
+        assert not wrong_blocks_of(pair.alpha)
