@@ -120,9 +120,10 @@ def test_each_volume_that_needs_a_decision_gets_one_and_the_others_come_back(tmp
         fill(nodes, "twice")
         assert ctl(alpha, "backup", "prune", "far", "--keep-last", "1")["deleted"] == []
     with cluster(tmp_path, {"url": tmp_path / "store"}) as (alpha, nodes):
-        ctl(alpha, "create", "taken", "4MiB")
+        # The write and the restore below need the primary on alpha.
+        ctl(alpha, "create", "taken", "4MiB", "--nodes=alpha,beta")
         other = steps.write(alpha, (3 * MIB, 4096), volume="taken")
-        ctl(alpha, "create", "back", "4MiB")
+        ctl(alpha, "create", "back", "4MiB", "--nodes=alpha,beta")
         for name in ("back", "taken"):  # as a schedule would
             ctl(alpha, "backup", "create", name, "far")
         found = by_name(ctl(alpha, "backup", "restore", "--all", "far", exit_status=5))
