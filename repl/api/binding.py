@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from repl.messages.errors import NoSuchThing
 
 HEADER: Final = "Repl-Volume"
-#: In place of an id: the catalogue had no volume of that name.
+#: In place of an id: the catalogue had no volume of that name, or its replica had no id.
 NO_ENTRY: Final = "none"
 
 
@@ -50,8 +50,15 @@ class Bindings:
 
     def __init__(self) -> None:
         self._answered: dict[str, Binding] = {}
+        #: The names whose first status had no id, as that of a blank replica in the files.
+        self._without_id: set[str] = set()
         #: The ids under each name in the first listing of the catalogue.
         self._listed: dict[str, list[str]] | None = None
+
+    def note_status(self, name: str, status: Mapping[str, Any]) -> None:
+        self.note_volume(name, status)
+        if name not in self._answered:
+            self._without_id.add(name)
 
     def note_volume(self, name: str, reply: Mapping[str, Any]) -> None:
         if (binding := binding_of(name, reply)) is not None:
@@ -77,6 +84,17 @@ class Bindings:
         A listing does not count here, because during an import a replica lacks the listed id.
         """
         return self._answered.get(name)
+
+    def for_erasure(self, name: str) -> Binding | None:
+        """Return what the removal or the adoption of a replica means."""
+        if name in self._without_id:
+            return Binding(name, "volume_id", NO_ENTRY)
+        return self._answered.get(name)
+
+    def for_source(self, name: str) -> Binding | None:
+        """Return the volume that a new one is to be a copy of."""
+        listed = self.for_catalogue(name)
+        return listed if listed and listed.id != NO_ENTRY else self._answered.get(name)
 
     def for_catalogue(self, name: str) -> Binding | None:
         """Return what a change of the catalogue means."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
 from repl import __version__
-from repl.api.binding import HEADER, Bindings
+from repl.api.binding import HEADER, Binding, Bindings
 from repl.api.unix_http import OK, Connection
 from repl.messages import errors
 from repl.messages.steps import Advice, Step
@@ -271,7 +271,7 @@ class BoundClient(Client):
 
     def volume(self, name: str, timeout_s: float = READ_TIMEOUT_S) -> dict[str, Any]:
         status = super().volume(name, timeout_s)
-        self._bindings.note_volume(name, status)
+        self._bindings.note_status(name, status)
         return status
 
     def run(
@@ -287,8 +287,17 @@ class BoundClient(Client):
         return reply
 
     def _headers_for(self, command: Command, volume: str) -> list[str]:
-        if volume:
-            meant = self._bindings.for_volume(volume)
-        else:
-            meant = self._bindings.for_catalogue(quote(getattr(command, "name", "")))
+        meant = self._meant_by(command, volume)
         return [] if meant is None else [f"{HEADER}: {meant}"]
+
+    def _meant_by(self, command: Command, volume: str) -> Binding | None:
+        given = vars(command)
+        if command.verb == "adopt":
+            return self._bindings.for_erasure(volume)
+        if volume:
+            return self._bindings.for_volume(volume)
+        if given.get("remove"):
+            return self._bindings.for_erasure(given["remove"])
+        if given.get("source"):
+            return self._bindings.for_source(given["source"].partition("@")[0])
+        return self._bindings.for_catalogue(quote(given.get("name", "")))

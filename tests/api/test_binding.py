@@ -61,3 +61,20 @@ def test_a_volume_that_the_command_has_made_replaces_the_listed_one():
     bindings = after_listings(["e1"])
     bindings.note_entry("db", "e2")
     assert bindings.for_catalogue("db") == Binding("db", "entry_id", "e2")
+
+
+def test_a_replica_that_had_no_id_is_not_erased_once_it_has_one():
+    bindings = Bindings()
+    for volume_id in ("", "a1"):
+        bindings.note_status("db", {"entry_id": "", "volume_id": volume_id})
+    with pytest.raises(NoSuchThing):
+        require_meant(bindings.for_erasure("db"), "db", entry_id="", volume_id="a1")
+
+
+@pytest.mark.parametrize(
+    ("listed", "expected"), [("e1", "db entry_id e1"), (None, "db volume_id a1")]
+)
+def test_the_source_of_a_copy_is_the_listed_volume_or_else_the_one_that_answered(listed, expected):
+    bindings = after_listings([listed])
+    bindings.note_volume("db", {"volume_id": "a1"})
+    assert str(bindings.for_source("db")) == expected

@@ -25,9 +25,9 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import repl
-from repl.api.binding import Binding, require_meant
+from repl.api.binding import NO_ENTRY, Binding, require_meant
 from repl.api.client import former_volume_refusal, holder_socket_path
-from repl.api.commands import Acquire, Release, VerifyRun
+from repl.api.commands import Acquire, Adopt, Release, Reload, VerifyRun
 from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
@@ -550,8 +550,9 @@ class Supervisor:
             what = f"there is no volume {name} on {self._config.node.name}"
             why = "it still has the replica of an earlier volume of that name"
             raise NoSuchThing(what, why, f"replctl list {name}")
-        if name and command.meant:
-            self._require_meant(command, name)
+        subject = command.remove if isinstance(command, Reload) else name
+        if command.meant and subject in self.workers:
+            self._require_meant(command, subject)
         call = Call(
             name,
             caller_fd,
@@ -570,12 +571,12 @@ class Supervisor:
         if self._is_former(name) or isinstance(command, Release):
             return
         entry_id = self._volumes[name].settings.entry_id
-        require_meant(
-            Binding.parse(command.meant),
-            name,
-            entry_id=f"{entry_id:016x}",
-            volume_id=self.workers[name].last_volume().get("volume_id", ""),
-        )
+        volume_id = self.workers[name].last_volume().get("volume_id", "")
+        # A backing without an id can have data too, such as one that waits for its adoption.
+        if not volume_id and isinstance(command, Adopt | Reload):
+            volume_id = NO_ENTRY
+        meant = Binding.parse(command.meant)
+        require_meant(meant, name, entry_id=f"{entry_id:016x}", volume_id=volume_id)
 
     def _is_removed(self, node: str) -> bool:
         participant = self._participant

@@ -2,7 +2,10 @@
 
 import pytest
 
+from repl.api import config_edits
+from repl.api.commands import SplitBrainResolve
 from repl.api.unix_http import Connection
+from repl.backup.access import StoreAccess
 from repl.backup.history import choosing
 from repl.backup.restoring import lost_volume, restore_settings
 from repl.cli.main import main
@@ -10,7 +13,7 @@ from repl.messages.errors import NoSuchThing, Refused
 from tests.e2e.cluster.test_lost_disks import lose_both
 from tests.e2e.cluster.test_wastebasket import create
 from tests.e2e.snapshots import steps
-from tests.support.daemon import MIB
+from tests.support.daemon import MIB, wait_for
 from tests.support.listing import ctl, listed, wait_listed
 from tests.support.three_replicas import create_three, running_nodes
 
@@ -225,3 +228,66 @@ def test_the_next_lost_volume_gets_no_backup_of_the_earlier_one(monkeypatch, tmp
         words = ["backup", "restore", *store, "latest", "--volume=db", "--if-lost"]
         monkeypatch.setattr(lost_volume, "restore", restore_late)
         assert main(["--socket", str(alpha.control), *words]) == NoSuchThing.exit_status
+
+
+def test_a_clone_copies_no_snapshot_of_the_next_volume(nodes, run_delayed):
+    make(nodes, "original")
+    words = ["clone", "original@good", "copy"]
+    run_delayed(nodes["gamma"], words, "create", lambda: pass_name_on(nodes, "original"))
+    assert listed(nodes["alpha"], "copy") is None
+
+
+def test_the_next_volume_becomes_no_standby(nodes, monkeypatch, tmp_path):
+    store = back_up(make(nodes, "home"), "home", tmp_path)
+    first = make(nodes, "far")
+    open_store, written = StoreAccess.open, []
+
+    def open_slowly(*arguments):
+        if pass_name_on(nodes, "far") is not first:
+            ctl(first, "switch", "far")
+        written.append(steps.write(first, (0, MIB), volume="far"))
+        return open_store(*arguments)
+
+    monkeypatch.setattr(StoreAccess, "open", open_slowly)
+    words = ["backup", "follow", *store, "home", "far", "--confirm=far"]
+    main(["--socket", str(first.control), *words])
+    assert [steps.read(first, "far")] == written
+
+
+def add_to_files(node, name, backing):
+    ctl(node, "volume", "create", name, "--size=4MiB", "--no-peer", f"--backing={backing}")
+
+
+def write_alone(node, name):
+    wait_for(lambda: ctl(node, "promote", name))
+    return steps.write(node, (0, MIB), volume=name)
+
+
+@pytest.mark.parametrize("first", ["blank", "written"])
+def test_a_removal_deletes_no_data_of_the_next_volume(nodes, monkeypatch, tmp_path, first):
+    node, name, editing = nodes["alpha"], f"was-{first}", config_edits.editing
+    add_to_files(node, name, tmp_path / "first")
+    if first == "written":
+        write_alone(node, name)
+        ctl(node, "demote", name)
+    words = ["volume", "remove", name, "--delete-data", f"--confirm={name}"]
+    written = []
+
+    def edit_late(*arguments, **options):
+        ctl(node, *words)
+        add_to_files(node, name, tmp_path / "next")
+        written.append(write_alone(node, name))
+        ctl(node, "demote", name)
+        return editing(*arguments, **options)
+
+    monkeypatch.setattr(config_edits, "editing", edit_late)
+    main(["--socket", str(node.control), *words])
+    assert (tmp_path / "next").read_bytes().startswith(written[0])
+
+
+def test_a_split_brain_is_resolved_only_on_the_volume_that_was_shown(nodes, run_delayed):
+    node = make(nodes, "split")
+    words = ["splitbrain", "resolve", "split", "--keep=alpha", "--confirm=split"]
+    verb = SplitBrainResolve.route.rpartition("/")[2]
+    exit_status = run_delayed(node, words, verb, lambda: pass_name_on(nodes, "split"))
+    assert exit_status == NoSuchThing.exit_status

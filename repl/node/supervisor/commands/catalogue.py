@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final, cast
 
 from repl.api import cluster_commands as commands
+from repl.api.binding import Binding, require_meant
 from repl.api.commands import Grow, JsonObject, SnapshotList
 from repl.api.schema import ClusterStatus, SnapshotEntry
 from repl.api.snapshots import is_only_suspect, require_not_replaced, suspect_refusal
@@ -263,7 +264,13 @@ async def _snapshot(
     if command.only_wait:
         return None
     await participant.copy.refresh(with_reports=True)
-    listed: list[SnapshotEntry] = (await participant.host.run(SnapshotList(), volume))["snapshots"]
+    listing = await participant.host.run(SnapshotList(), volume)
+    # The catalogue tells the entry's id, because a replica lacks it during an import.
+    entry = participant.copy.catalogue.named(volume)
+    entry_id = f"{entry.id:016x}" if entry else ""
+    meant = Binding.parse(command.meant)
+    require_meant(meant, volume, entry_id=entry_id, volume_id=listing["volume_id"])
+    listed: list[SnapshotEntry] = listing["snapshots"]
     for each in listed:
         if each["name"] == name and is_only_suspect(each):
             raise suspect_refusal(what, volume, name, each["nodes"][0])
