@@ -117,6 +117,9 @@ class FakeHost(Host):
     def shut_down(self, mount, root=""):
         """Do nothing: the mounts are fake, and a real filesystem must not be shut down."""
 
+    def open_mounted(self, layers):
+        return []
+
     def protect_points(self, mounted):
         """Do nothing: a real directory must not be changed."""
 

@@ -30,6 +30,7 @@ def force_detach(driver: Driver, host: Host, device: Path, *, keeps_mounts: bool
     """
     table = host.mounts()
     layers = stack.layers(str(device), table)
+    in_use = host.open_mounted(layers)
     mounted = [mount for mount in table if any(layer.carries(mount) for layer in layers)]
     holders = host.holders([str(device), *(mount.point for mount in mounted)])
     # Listed first: once the device is gone, its number may be given to another one.
@@ -39,6 +40,9 @@ def force_detach(driver: Driver, host: Host, device: Path, *, keeps_mounts: bool
     # An unmount does not reach open files or other namespaces, which would read on from the cache.
     for root, mount in [*(("", mount) for mount in reversed(mounted)), *copies]:
         host.shut_down(mount, root)
+    # No path leads to a filesystem that another mount hides, or that was unmounted lazily.
+    for opened in reversed(in_use):
+        host.shut_down_device(opened)
     # Loop and mapper devices are marked for removal while their names are still certain to be
     # theirs. A RAID has no deferred removal.
     raids = [layer for layer in layers if layer.removal[:1] == ("mdadm",)]

@@ -17,12 +17,12 @@ import subprocess
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from io import FileIO
 from pathlib import Path
 
-from repl.attach.host import immutable, kernel_log, stack, zeroes
+from repl.attach.host import immutable, kernel_log, stack, superblocks, zeroes
 from repl.attach.host.bounded import bounded
-from repl.attach.host.mounts import Mount, covers_of, parse_mounts, parse_swaps
-from repl.attach.host.uncovering import hide_from_this_thread
+from repl.attach.host.mounts import Mount, parse_mounts, parse_swaps
 from repl.attach.host.zeroes import Extents, Progress
 from repl.messages.errors import Refused, ReplError
 from repl.messages.sanitize import one_line
@@ -198,15 +198,21 @@ class Host:
     def shut_down(self, mount: Mount, root: str = "") -> None:
         """Make every operation on a filesystem fail from now on, reads of cached files included.
 
-        Writes nothing out. Does nothing if the filesystem cannot do that, or if another one hides
-        it in another namespace.
+        Writes nothing out. Does nothing if the filesystem cannot do that, or another one hides it.
         """
-        if mount.kind not in CAN_SHUT_DOWN:
-            return
-        path = root + mount.point
-        bounded(lambda: _shut_down(path, mount.device), late=None, key=f"shut down {path}")
-        if not root and (covers := covers_of(self.mounts(), mount)):
-            bounded(lambda: _shut_down_under(covers, mount), late=None, key=f"uncover {path}")
+        if mount.kind in CAN_SHUT_DOWN:
+            path = root + mount.point
+            bounded(lambda: _shut_down(path, mount.device), late=None, key=f"shut down {path}")
+
+    def open_mounted(self, layers: Sequence[stack.Layer]) -> list[FileIO]:
+        """Open the layers whose filesystems are in use, so that they keep their numbers."""
+        paths = [layer.path for layer in layers if superblocks.kinds_on(layer.path)]
+        found = [bounded(partial(_open, path), late=None, key=f"open {path}") for path in paths]
+        return [device for device in found if device is not None]
+
+    def shut_down_device(self, device: FileIO) -> None:
+        """Like `shut_down`, wherever a failed device of `open_mounted` is mounted. Close it."""
+        bounded(partial(_shut_down_device, device), late=None, key=f"shut down {device.name}")
 
     def protect_points(self, mounted: Sequence[Mount]) -> None:
         """Make the empty directories under a device's mounts refuse writes once they are bare."""
@@ -264,10 +270,16 @@ def _shut_down(path: str, number: str) -> None:
             fcntl.ioctl(descriptor, _THAW)
 
 
-def _shut_down_under(covers: Sequence[Mount], mount: Mount) -> None:
-    """Shut down a filesystem that these mounts hide. It needs a thread of its own."""
-    if hide_from_this_thread(covers):
-        _shut_down(mount.point, mount.device)
+def _open(device: str) -> FileIO | None:
+    try:
+        return FileIO(device)
+    except OSError:
+        return None
+
+
+def _shut_down_device(device: FileIO) -> None:
+    with device, contextlib.suppress(OSError), superblocks.mounted_again(device.name) as path:
+        _shut_down(path, stack.spelled(os.fstat(device.fileno()).st_rdev))
 
 
 def _mounts_elsewhere(layers: Sequence[stack.Layer]) -> Iterator[tuple[Path, Mount]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 _OCTAL = re.compile(rb"\\([0-7]{3})")
@@ -40,13 +40,6 @@ def at(mounts: Iterable[Mount], point: str) -> Mount | None:
     """Return the topmost mount on exactly this directory, if there is one."""
     found = [mount for mount in mounts if mount.point == point]
     return found[-1] if found else None
-
-
-def covers_of(table: Sequence[Mount], mount: Mount) -> list[Mount]:
-    """Return the later mounts of other filesystems on a mount's directory or on one above it."""
-    later = table[table.index(mount) :] if mount in table else ()
-    others = [each for each in later if each.device != mount.device]
-    return [each for each in others if f"{mount.point}/".startswith(f"{each.point}/")]
 
 
 def with_submounts(table: Iterable[Mount], chosen: list[Mount]) -> list[Mount]:

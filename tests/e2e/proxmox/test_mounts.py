@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -92,3 +93,30 @@ def uncovered(site, disk, tmp_path):
 def test_a_disk_that_has_failed_under_another_mount_serves_no_cached_file(uncovered):
     with pytest.raises(OSError, match="Input/output error"):
         (uncovered / "invoice").read_bytes()
+
+
+@pytest.fixture
+def container(disk, tmp_path):
+    """The working directory of a process that alone has the disk mounted, under another mount."""
+    script = 'mount -t tmpfs none "$PWD" && echo ready && read line'
+    command = ["unshare", "--mount", "sh", "-c", script]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=tmp_path, **pipes) as process:
+        assert process.stdout.readline()
+        subprocess.run(["umount", tmp_path], check=True)
+        yield Path(f"/proc/{process.pid}/cwd")
+
+
+def test_nor_does_one_that_is_hidden_in_another_namespace(site, disk, container):
+    lose_hold(site, disk)
+    with pytest.raises(OSError, match="Input/output error"):
+        (container / "invoice").read_bytes()
+
+
+def test_nor_does_one_that_was_unmounted_lazily(site, disk, tmp_path):
+    with (tmp_path / "order").open("w+b", buffering=0) as file:
+        file.write(b"outdated")
+        subprocess.run(["umount", "--lazy", tmp_path], check=True)
+        lose_hold(site, disk)
+        with pytest.raises(OSError, match="Input/output error"):
+            os.pread(file.fileno(), 8, 0)
