@@ -80,6 +80,26 @@ def test_a_suspended_task_does_not_roll_back_a_second_time(site, alpha):
     assert read(alpha.activate(disk)) == b"later"
 
 
+def test_a_suspended_task_does_not_roll_back_a_new_disk_with_the_same_name(site, alpha):
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    alpha.on_disk("volume_snapshot", disk, "first")
+    fifo = str(alpha.lock_folder / "first.fifo")
+    os.mkfifo(fifo)
+    call = ("volume_snapshot_rollback", alpha.config, alpha.name, disk, "first")
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(alpha.call, *call, pauses_rollback_at=[fifo])
+        with paused_at(fifo):
+            alpha.free(disk)
+            alpha.alloc(guest, name=disk)
+            wait_healthy(site.nodes["alpha"], disk)
+            alpha.on_disk("volume_snapshot", disk, "first")
+            write(alpha.activate(disk), b"later")
+            alpha.deactivate(disk)
+    assert read(alpha.activate(disk)) == b"later"
+    assert task.exception().code == "NO_SUCH_VOLUME"
+
+
 def test_without_etcd_disks_are_listed_and_deactivated_but_not_deleted(site, alpha):
     disk = alpha.alloc(site.new_guest())
     device = alpha.activate(disk)

@@ -89,7 +89,7 @@ sub now_s () {
 }
 
 sub new ($class, $socket_path) {
-    return bless { socket_path => $socket_path }, $class;
+    return bless { socket_path => $socket_path, ids => {} }, $class;
 }
 
 # Return the path that the device of VOL or VOL@SNAPSHOT has while it is attached.
@@ -157,7 +157,26 @@ sub link_path ($self, $name) {
 }
 
 sub get ($self, $route, $timeout_s = undef) {
-    return $self->request("GET /v1/$route", '', $timeout_s || $QUERY_TIMEOUT_S);
+    my $result = $self->request("GET /v1/$route", '', $timeout_s || $QUERY_TIMEOUT_S);
+    $self->note_ids($result) if $route eq 'cluster/owned' && !$result->{stale};
+    return $result;
+}
+
+# While a task is suspended or waits, the name that it has found can pass to another volume.
+sub note_ids ($self, $listing) {
+    my %ids_by_name;
+    push $ids_by_name{ $_->{name} }->@*, $_->{id} for $listing->{volumes}->@*;
+    for my $name (grep { $ids_by_name{$_}->@* == 1 } keys %ids_by_name) {
+        $self->{ids}{$name} //= $ids_by_name{$name}[0];
+    }
+    return;
+}
+
+# Return the header with which a request reaches only the volume that first had its name, or ''.
+sub binding_of ($self, $line) {
+    my ($name) = $line =~ m{ /v1/volumes/([^/]+)/} or return '';
+    my $id = $self->{ids}{$name} or return '';
+    return "Repl-Volume: $name entry_id $id\r\n";
 }
 
 # The primary follows a guest soon after its start, so any command can meet a switch.
@@ -173,7 +192,8 @@ sub request ($self, $line, $body, $timeout_s) {
         or unreachable("No repld responds on $path.", "$!");
 
     # With HTTP/1.0, the response ends when the daemon closes the connection.
-    my $request = "$line HTTP/1.0\r\nContent-Length: " . length($body) . "\r\n\r\n$body";
+    my $headers = $self->binding_of($line) . 'Content-Length: ' . length($body) . "\r\n";
+    my $request = "$line HTTP/1.0\r\n$headers\r\n$body";
     send($socket, $request, MSG_NOSIGNAL);
     my $response = read_all($socket, $timeout_s, "repld on $path");
 
