@@ -33,6 +33,7 @@ _REFUSALS: Final = {
     "DISK_FULL": "LINK_PEER_DISK",
     "DISK_FAILED": "LINK_PEER_DISK",
     "DISK_STUCK": "LINK_PEER_DISK",
+    "STATE_UNWRITABLE": "LINK_PEER_DISK",
 }
 
 _ERRORS: Final[dict[int | None, str]] = {

@@ -16,6 +16,7 @@ from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, Type, encode_body
 
 LEFT_BEHIND: Final = "LEFT_BEHIND"
+STATE_UNWRITABLE: Final = "STATE_UNWRITABLE"
 _REASON_CHARACTERS_MAX: Final = 400
 
 
@@ -58,6 +59,8 @@ def _why(state: FitnessState, peer: Peer) -> dict[str, Any]:
         return _said(DISK_FULL, peer.reason("goodbye-full", error=volume.full).why)
     if state.is_shunned(peer):
         return _said(LEFT_BEHIND, peer.reason("goodbye-slow").why)
+    if error := state.why_unstored(peer):
+        return _said(STATE_UNWRITABLE, peer.reason("goodbye-unstored", error=error).why)
     # Release 0.2.0 knows no other code under which a living node gives up the volume.
     why = state.disk_trouble or peer.reason("goodbye-withdrawn").why
     return _said("DISK_FAILED", why) | {"ailment": DISK_STUCK}

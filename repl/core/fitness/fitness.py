@@ -45,6 +45,9 @@ class Fitness(Feature):
 
     def situation(self) -> list[Reason]:
         """Return the worst ailment of either node with its remedy; nothing if both are fit."""
+        for peer in self._volume.peers.values():
+            if error := self.state.why_unstored(peer):
+                return [peer.reason("list-unstored", error=error)]
         return advice.situation(self._volume, self.state, self.giving_way)
 
     # For the data path.
@@ -68,6 +71,13 @@ class Fitness(Feature):
         """Report what the supervisor has found. After the first call, one is due every second."""
         self.examination.on_supervisor(ailments)
 
+    def set_notice_error(self, name: str, error: str) -> None:
+        """Report why a peer's standing notice cannot be stored, or "" once it is stored."""
+        self.state.unstored_notices[name] = error
+        peer = self._volume.peers.get(name)
+        if peer is not None and peer.connected and self.state.why_unstored(peer):
+            dismissal.dismiss(self.state, peer)
+
     # `Feature`, where these methods are described.
 
     def watch(self) -> None:
@@ -90,7 +100,9 @@ class Fitness(Feature):
         volume = self._volume
         peer = next((each for each in volume.others() if each.name == name), None)
         cannot_store = volume.failed or (volume.full and not volume.is_primary)
-        if peer is None or not (cannot_store or self.state.is_shunned(peer)):
+        if peer is None:
+            return False
+        if not (cannot_store or self.state.is_shunned(peer) or self.state.why_unstored(peer)):
             return False
         dismissal.dismiss(self.state, peer)
         return True

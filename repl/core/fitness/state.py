@@ -31,6 +31,8 @@ class FitnessState:
         #: The peer that this primary last left behind for its slow disk, and until when.
         self.shunned: Peer | None = None
         self.shunned_until_s = -math.inf
+        #: By peer: why its standing notice cannot be stored. Its data must wait for that.
+        self.unstored_notices: dict[str, str] = {}
 
     @property
     def disk_wait_s(self) -> float:
@@ -47,6 +49,11 @@ class FitnessState:
     def reports(self) -> list[tuple[str, FitnessReport]]:
         theirs = [(name, self.report_of(peer)) for name, peer in self._volume.peers.items()]
         return [(self._volume.node, self.report), *((name, each) for name, each in theirs if each)]
+
+    def why_unstored(self, peer: Peer) -> str:
+        """Return why this node refuses the peer for its standing notice, or ""."""
+        takes_data = not self._volume.is_primary and self.withdrawal is None
+        return self.unstored_notices.get(peer.name, "") if takes_data else ""
 
     def is_shunned(self, peer: Peer) -> bool:
         """Return whether this primary refuses the peer's connections because of its slow disk."""

@@ -281,6 +281,15 @@ TEMPLATES: dict[str, Template | str] = {
             node="{node}",
         ),
     ),
+    "fix-STATE_UNWRITABLE": Template(
+        "",
+        Step(
+            "free some space in the state_dir of {peer}, or repair it; it comes back by itself",
+            node="{peer}",
+        ),
+    ),
+    "list-unstored": "{node} takes no data from {peer}, because it cannot note a change of `start` "
+    "in {error} → free some space there, or repair it; the nodes reconnect by themselves",
     "fix-DISK_FAILED": Template("", peer_status("see what to do about the disk of {peer}")),
     "compare-configurations": "→ compare the configurations of {node} and {peer}",
     "peer-replaced": Template(
@@ -298,6 +307,7 @@ TEMPLATES: dict[str, Template | str] = {
     "goodbye-failed": "its replica failed: {error}",
     "goodbye-full": "its replica has no space left: {error}",
     "goodbye-slow": "it continues without {peer}, whose disk is slow",
+    "goodbye-unstored": "it cannot note a change of `start` in {error}",
     "goodbye-withdrawn": "it has stepped down because of its disk",
     # Commands that need the peer.
     "not-connected": "{peer} is not connected → " + STATUS,

@@ -132,6 +132,8 @@ class ServedVolume:
         self._engine: DataPath | None = None
         self._standing_notice = ""
         self._heard = HeardLineups(settings.state_dir)
+        #: By peer: the notice whose lineup could not be stored.
+        self._unstored: dict[str, Notice] = {}
         self._exports: SnapshotExports | None = None
         self._seeds: Seeds
         self._lane_report: LaneReport
@@ -511,15 +513,27 @@ class ServedVolume:
     def _on_core_message(
         self, pass_on: Callable[[FailoverMessage], None], message: FailoverMessage
     ) -> None:
-        if isinstance(message, Notice) and (entry_id := self.settings.entry_id):
+        if isinstance(message, Notice) and self.settings.entry_id:
             # This blocks, so that the lineup is durable before the data that follows it.
-            try:
-                self._heard.keep(entry_id, message.peer, message.text, self._standing_notice)
-            except OSError as error:
-                assert self._engine is not None
-                why = f"its `start` list cannot be noted in {self.settings.state_dir}"
-                self._engine.peers.drop(message.peer, f"{why}: {error.strerror}")
+            self._keep_lineup(message)
         pass_on(message)  # last, so that the supervisor finds the file to remove
+
+    def _keep_lineup(self, notice: Notice) -> None:
+        """Store the lineup of a notice, or have the core refuse its sender."""
+        engine = self._engine
+        assert engine is not None
+        report = partial(engine.volume.fitness.set_notice_error, notice.peer)
+        try:
+            self._heard.keep(
+                self.settings.entry_id, notice.peer, notice.text, self._standing_notice
+            )
+        except OSError as error:
+            self._unstored[notice.peer] = notice
+            engine.run_turn(partial(report, f"{self.settings.state_dir}: {error.strerror}"))
+        else:
+            if self._unstored.get(notice.peer) is notice:
+                del self._unstored[notice.peer]
+                engine.run_turn(partial(report, ""))
 
     def take_rest(self, message: dict[str, Any]) -> None:
         """Take the supervisor's leave to rest, or its hint to wake."""
@@ -697,6 +711,8 @@ class ServedVolume:
             self.open()
         if self._engine is not None:
             self._writeback_guard.check(self._engine.volume)
+            for notice in list(self._unstored.values()):
+                self._keep_lineup(notice)
             self._poll_undo(self._engine)
             self._limit_snapshots(self._engine.volume)
             self._poll_shortage(self._engine)

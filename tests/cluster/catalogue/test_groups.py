@@ -306,7 +306,7 @@ def test_a_list_is_outdated_once_its_volume_has_passed_its_name_on(cluster):
     mounts = groups.mounts_of(old)
     swapped = replace(old.mounted[0], id=cluster.catalogue.named("free").id)
     new = replace(old, mounted=(swapped,), counter=old.counter + 2)
-    last = group_start.lineup_of("a", group_start.with_list_counters(old, new), mounts, ())
+    last = group_start.lineup_of("a", group_start.with_list_counters(old, new, 1), mounts, ())
     assert group_start.judge_lineup("b", old, mounts, (), last) is not None
 
 

@@ -48,7 +48,7 @@ class Cluster:
     def write(self, entry):
         new = replace(entry, counter=entry.counter + 1)
         if isinstance(new, VolumeEntry):
-            new = with_list_counters(self.catalogue.volumes.get(new.id), new)
+            new = with_list_counters(self.catalogue.volumes.get(new.id), new, 1)
         self.catalogue = self.catalogue.merged([new])
 
     def change_report(self, node, **fields):

@@ -313,18 +313,37 @@ def small_state_dir(blank: Scene) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", folder], check=True)
 
 
+def fill(folder: Path) -> Path:
+    filler = folder / "filler"
+    subprocess.run(["dd", "if=/dev/zero", f"of={filler}", "bs=4k"], capture_output=True)
+    return filler
+
+
 def test_a_node_takes_no_data_until_it_can_store_the_lineup(blank, small_state_dir):
     blank.create(blank.app)
     blank.restart(blank.beta, has_etcd=False)
     wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
     (backing,) = files_on(blank.beta, blank.alpha)
     before = backing.read_bytes()
-    filler = small_state_dir / "filler"
-    subprocess.run(["dd", "if=/dev/zero", f"of={filler}", "bs=4k"], capture_output=True)
+    filler = fill(small_state_dir)
     blank.change(blank.mount, blank.app)
     assert backing.read_bytes() == before
-    wait_for(lambda: "No space left" in blank.beta.ctl("status").stdout, DEADLINE_S)
+    for node in blank.nodes:
+        wait_for(lambda node=node: "No space left" in node.ctl("status").stdout, DEADLINE_S)
+        assert "free some space" in node.ctl("status").stdout
     filler.unlink()
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+
+
+@pytest.mark.parametrize("has_etcd", [False, True])
+def test_a_full_state_directory_takes_data_after_an_appended_program(
+    blank, small_state_dir, has_etcd
+):
+    blank.create(blank.mount, blank.app)
+    blank.restart(blank.beta, has_etcd=has_etcd)
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+    fill(small_state_dir)
+    blank.change(blank.mount, blank.app, f'{blank.app[:-1]} second"')
     wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
 
 
@@ -345,4 +364,48 @@ def test_a_restored_etcd_does_not_bring_back_a_list_that_was_undone(blank):
     blank.take_starts()
     wait_for(lambda: ctl(blank.beta, "promote", "r0", "--peer-dead", "alpha"), DEADLINE_S)
     assert (outcome_on(blank.beta), blank.take_starts()) == ("waiting", [])
+    follow_the_advice(blank, blank.beta)
+
+
+def restore_on_beta(scene: Scene, snapshot: Path, *entries: str) -> None:
+    """Restore etcd while alpha is down, and wait until beta has the snapshot's list."""
+    scene.beta.stop()
+    scene.nodes.voters.wipe(snapshot)
+    scene.restart(scene.beta, has_etcd=True)
+
+    def listed_entries() -> list[str]:
+        services = scene.beta.volume().get("services") or {"entries": []}
+        return [f'"{each["service"]}"' for each in services["entries"]]
+
+    wait_for(lambda: listed_entries() == list(entries), DEADLINE_S)
+
+
+@pytest.mark.parametrize("restores", [1, 3])
+def test_no_series_of_restores_brings_back_a_list_that_was_undone(blank, restores):
+    """With one restore, the node's own list is empty."""
+    mounted = [blank.mount, blank.app]
+    own = mounted if restores > 1 else []
+    between = [[blank.app], mounted, [blank.app]][:restores]
+    blank.create(*own)
+    blank.beta.stop()
+    snapshots = [blank.nodes.folder / f"etcd-{at}.db" for at in range(restores)]
+    for snapshot, entries in zip(snapshots, between, strict=True):
+        blank.change(*entries)
+        blank.nodes.voters.etcdctl("snapshot", "save", snapshot)
+    blank.change(*mounted)
+    if not own:
+        blank.alpha.ctl("set", "r0", "start=[]")
+        wait_for(
+            lambda: not (blank.alpha.volume().get("services") or {}).get("entries"), DEADLINE_S
+        )
+    blank.restart(blank.beta, has_etcd=False)
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+    blank.alpha.kill()
+    for snapshot, entries in zip(snapshots, between, strict=True):
+        restore_on_beta(blank, snapshot, *entries)
+    blank.take_starts()
+    wait_for(lambda: ctl(blank.beta, "promote", "r0", "--peer-dead", "alpha"), DEADLINE_S)
+    assert (outcome_on(blank.beta), blank.take_starts()) == ("waiting", [])
+    if not own:
+        blank.beta.ctl("set", "r0", "start=[]")  # that is the lost list
     follow_the_advice(blank, blank.beta)

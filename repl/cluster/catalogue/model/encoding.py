@@ -38,6 +38,8 @@ _OMITTED: Final = (
     "mounts_counter",
     "services_counter",
     "guessed_counter",
+    "services_ms",
+    "base_ms",
     "lists",
     "covered",
     "damaged_on",

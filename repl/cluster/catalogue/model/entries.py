@@ -326,6 +326,10 @@ class VolumeEntry:
     services_counter: int = 0
     #: The value that both were given after an older release had dropped them, or 0.
     guessed_counter: int = 0
+    #: The wall time of the last change of `start`, or 0 if that is unknown. Each change raises it.
+    services_ms: int = 0
+    #: The same for the last change that did more than append programs or addresses.
+    base_ms: int = 0
     #: Its last replica was added to a pair, and has not been in sync yet. Only for display.
     is_growing: bool = False
     #: One of its three replicas is to go. The primary chooses which.
@@ -525,6 +529,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         bool(entry.mounts_counter),
         bool(entry.services_counter),
         bool(entry.guessed_counter),
+        bool(entry.services_ms),
         bool(entry.provenance and entry.provenance.covered),
     ]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))

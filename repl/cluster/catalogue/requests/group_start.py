@@ -93,6 +93,9 @@ class Lineup:
     #: The two counters of the leader's entry there.
     mounts_counter: int
     services_counter: int
+    #: The entry's two times, or 0.
+    services_ms: int = 0
+    base_ms: int = 0
 
 
 def lineup_of(
@@ -107,6 +110,8 @@ def lineup_of(
         # An older release drops both fields, and may have changed the list with that write.
         leader.mounts_counter or leader.counter,
         leader.services_counter or leader.counter,
+        leader.services_ms,
+        leader.base_ms,
     )
 
 
@@ -127,11 +132,33 @@ def _has_same_list(one: Lineup, other: Lineup) -> bool:
     return (one.mounts, one.lists) == (other.mounts, other.lists)
 
 
+def _stands_in(one: Lineup, other: Lineup) -> bool:
+    """Return whether the first list is the second one, or a beginning with all its mounts."""
+    return one.mounts == other.mounts and one.lists[-1] in other.lists
+
+
+def _was_set_later(one: Lineup, other: Lineup) -> bool:
+    """Return whether the times show that. Counters do not, if etcd has lost writes in between."""
+    return 0 < other.services_ms < one.services_ms
+
+
+def _knows_mounts(one: Lineup, other: Lineup) -> bool:
+    # If etcd has lost a mount, an edit of the outdated list's programs does not make up for that.
+    return _has_same_mounts(one, other) or one.mounts_counter >= other.mounts_counter
+
+
 def is_as_new(one: Lineup, other: Lineup) -> bool:
     """Return whether the first lineup's list was set with the knowledge of the second one's."""
-    # If etcd has lost a mount, an edit of the outdated list's programs does not make up for that.
-    knows_mounts = _has_same_mounts(one, other) or one.mounts_counter >= other.mounts_counter
-    return knows_mounts and one.services_counter >= other.services_counter
+    if _was_set_later(other, one):
+        return False
+    if _was_set_later(one, other) and _has_same_list(one, other):
+        return True  # a lost list is set again, so the counters of the lost history no longer count
+    return _knows_mounts(one, other) and one.services_counter >= other.services_counter
+
+
+def supersedes(told: Lineup, last: Lineup) -> bool:
+    """Return whether a lineup that is told takes the place of the stored one."""
+    return is_as_new(told, last) or (_was_set_later(told, last) and _knows_mounts(told, last))
 
 
 def _digest(value: object) -> str:
@@ -151,17 +178,24 @@ def has_had_services(volume: VolumeEntry) -> bool:
     return bool(keys.services_of(volume) or volume.services_counter)
 
 
-def with_list_counters(known: VolumeEntry | None, new: VolumeEntry) -> VolumeEntry:
-    """Return the entry that is to follow `known`, with the counters of its `start` list."""
+def with_list_counters(known: VolumeEntry | None, new: VolumeEntry, now_ms: int) -> VolumeEntry:
+    """Return the entry that is to follow `known`, with the counters and times of `start`."""
     if known is None or not has_had_services(known):
         first = new.counter if keys.services_of(new) else 0
+        first_ms = now_ms if first else 0
+        new = replace(new, services_ms=first_ms, base_ms=first_ms)
         return replace(new, mounts_counter=first, services_counter=first, guessed_counter=0)
     before = _listed(known)
     after = before if _has_same_entries(known, new) else _listed(new)
+    is_same = _has_same_list(before, after)
+    changed_ms = max(now_ms, before.services_ms + 1)  # this node's clock may be behind
+    keeps_base = is_same or (before.base_ms and _stands_in(before, after))
     return replace(
         new,
+        services_ms=before.services_ms if is_same else changed_ms,
+        base_ms=before.base_ms if keeps_base else changed_ms,
         mounts_counter=before.mounts_counter if _has_same_mounts(before, after) else new.counter,
-        services_counter=before.services_counter if _has_same_list(before, after) else new.counter,
+        services_counter=before.services_counter if is_same else new.counter,
         guessed_counter=known.guessed_counter if known.services_counter else known.counter,
     )
 
@@ -180,9 +214,12 @@ def lost_lineup(
         awaited = _ahead_of(new, stored)
         if not is_entry_current(new, awaited):
             return awaited
-        if not is_entry_current(old, stored) and not has_reached(new, stored):
-            # The lost list is set again, so the counters of the lost history no longer count.
+        is_untimed = not (stored.services_ms and new.services_ms)
+        if is_untimed and not is_entry_current(old, stored) and not has_reached(new, stored):
+            # An older release has dropped the times, which would show that the list is set again.
             return replace(_listed(new), node=stored.node)
+    if _was_set_later(_listed(old), _listed(new)):
+        return _listed(old)
     if _has_same_entries(old, new) or not has_had_services(old):
         return None
     last = _ahead_of(new, _listed(old)) if has_etcd_gone_back else _listed(old)
@@ -237,9 +274,12 @@ def has_reached(leader: VolumeEntry, last: Lineup) -> bool:
     can bring the list in between.
     """
     listed = _listed(leader)
-    # The counter of a volume without services rises with each write of its entry.
-    is_plain = _has_same_list(listed, last) and last.lists == stand_ins(())
-    return is_plain or is_as_new(listed, last)
+    # The counter of a volume that never had services rises with each write of its entry.
+    is_plain = last.lists == stand_ins(()) and not last.services_ms
+    if is_plain and _has_same_list(listed, last):
+        return True
+    lacks_time = bool(last.services_ms) and not has_had_services(leader)
+    return is_as_new(listed, last) and not lacks_time
 
 
 def without_outdated_list(leader: VolumeEntry, last: Lineup) -> VolumeEntry:

@@ -185,7 +185,8 @@ class Copy:
     def _stamped(self, entry: _Entry) -> _Entry:
         if type(entry) is not VolumeEntry:
             return entry
-        return with_list_counters(self.catalogue.volumes.get(entry.id), entry)
+        now_ms = int(time.time() * 1000)
+        return with_list_counters(self.catalogue.volumes.get(entry.id), entry, now_ms)
 
     async def _write(self, entry: _Entry) -> _Entry | None:
         known = self.etcd.entries.get(entry.key)

@@ -117,6 +117,7 @@ class Reconciler:
             self._stored, self.is_informed = found, True
             self.state_id = found.state_id or self.state_id
             self.copy.catalogue = Catalogue().merged([found.horizon, *found.nodes, *found.volumes])
+            self._volumes.lineups.stored_entries = self.copy.catalogue.volumes
             self.held = {each.name: each for each in found.held}
             self._file_names = dict(found.file_names)
         wanted = await self._wanted({})
@@ -276,6 +277,7 @@ class Reconciler:
                 self.troubles[_OF_NODE] = Trouble("NODE_LAGS", why, _FREE_SPACE)
                 return False
             self._stored = new
+            self._volumes.lineups.stored_entries = catalogue.volumes
         if catalogue is not self._followed:
             self.stored_digest = forgetting.digest_of(catalogue)
         self.is_informed |= self.copy.is_fresh

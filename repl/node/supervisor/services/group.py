@@ -145,13 +145,17 @@ class Group:
         if not self._entry_id():
             return None
         self.outdated_list()  # drops a lineup that this node has caught up with
-        own = group_start.lineup_of(self._node, self._leader(), self.mounts, self.start)
+        leader = self._leader()
+        own = group_start.lineup_of(self._node, leader, self.mounts, self.start)
+        # The worker must not rely on a change that a restart would forget.
+        is_stored = self._lineups.as_stored(leader).base_ms == leader.base_ms
+        mark = {} if is_stored else {"is_unstored": True}
         if last := self._lineups.get(self._key):
             # A new replica may have got the same outdated list.
             passed_on = _told(last, is_in_use=False) | {"is_passed_on": True}
             # `last` may only seem newer, because an older release has written its entry.
-            return passed_on | {"beside": _told(own, is_in_use=False)}
-        return _told(own, is_in_use=self._worker.last_volume()["role"] == "primary")
+            return passed_on | {"beside": _told(own, is_in_use=False) | mark}
+        return _told(own, is_in_use=self._worker.last_volume()["role"] == "primary") | mark
 
     def hear(self, lineup: Lineup, *, is_in_use: bool) -> None:
         """Keep what another replica has told, until this node has caught up with it.
@@ -161,7 +165,7 @@ class Group:
         if not self._entry_id():
             return
         last = self._lineups.get(self._key)
-        if is_in_use or last is None or group_start.is_as_new(lineup, last):
+        if is_in_use or last is None or group_start.supersedes(lineup, last):
             self._review(group_start.as_heard(self._cluster().view(), self._leader(), lineup))
         self._lineups.relieve_worker(self._key, lineup)
 
@@ -174,7 +178,8 @@ class Group:
         leader = self._leader()
         found = group_start.judge_lineup(self._node, leader, self.mounts, self.start, last)
         # An outdated entry can arrive while the list of the lost one is still in effect.
-        has_caught_up = not found and group_start.has_reached(leader, last)
+        entries = leader, self._lineups.as_stored(leader)
+        has_caught_up = not found and all(group_start.has_reached(each, last) for each in entries)
         self._lineups.put(self._key, None if has_caught_up else last)
         return found
 

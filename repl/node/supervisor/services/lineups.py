@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import json
 import shlex
-from dataclasses import asdict
+from collections.abc import Mapping
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,8 +20,8 @@ from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.requests.group_start import (
     Lineup,
     as_heard,
-    is_as_new,
     lost_lineup,
+    supersedes,
     without_outdated_list,
 )
 from repl.messages.errors import ReplError
@@ -59,14 +60,22 @@ def _read_lineup(peer: str, fields: JsonObject) -> tuple[Lineup, bool] | None:
             "is_in_use": bool(is_in_use),
         } if lists:
             digests = tuple(map(str, lists))
-            return Lineup(peer, mounts, own, digests, mounts_counter, services_counter), is_in_use
+            lineup = Lineup(peer, mounts, own, digests, mounts_counter, services_counter)
+            return _with_times(lineup, fields), is_in_use
     return None
+
+
+def _with_times(lineup: Lineup, fields: JsonObject) -> Lineup:
+    match fields:
+        case {"services_ms": int(services_ms), "base_ms": int(base_ms)}:
+            return replace(lineup, services_ms=services_ms, base_ms=base_ms)
+    return lineup
 
 
 def _read_heard(peer: str, text: str) -> Lineup:
     """Return the content of a worker's file. Raises ValueError."""
     told = read_notice(peer, text)
-    if not told or json.loads(text).get("format") != heard_lineups.FORMAT:
+    if not told or json.loads(text).get("format") not in range(1, heard_lineups.FORMAT + 1):
         raise ValueError(f"it does not have the format {heard_lineups.FORMAT}")
     lineup, _is_in_use = told[0]
     return lineup
@@ -75,10 +84,12 @@ def _read_heard(peer: str, text: str) -> Lineup:
 class Lineups(StoredTable[Lineup]):
     """The lineups by the ids of their leaders' entries, in hex."""
 
-    FORMAT = 2
+    FORMAT = 3
 
     def __init__(self) -> None:
         super().__init__("leaders", Lineup, part="services")
+        #: The entries that a restart would find, by their ids. None: no catalogue is stored.
+        self.stored_entries: Mapping[int, VolumeEntry] | None = None
         self._state_dir = ""
         self._removals = Tasks()
 
@@ -110,6 +121,10 @@ class Lineups(StoredTable[Lineup]):
             ):
                 self.put(key, last)
 
+    def as_stored(self, entry: VolumeEntry) -> VolumeEntry:
+        """Return the entry as a restart would find it."""
+        return entry if self.stored_entries is None else self.stored_entries.get(entry.id, entry)
+
     def to_keep(self, entry: VolumeEntry) -> VolumeEntry:
         """Return the entry for a kept replica. An undelete gives it an id that has no lineup."""
         last = self.get(f"{entry.id:016x}")
@@ -130,12 +145,14 @@ class Lineups(StoredTable[Lineup]):
         if self._state_dir:
             self._removals.start(remove(), f"remove the lineup of {told.node}")
 
-    def _take_heard(self, key: str, lineup: Lineup, view: ClusterView | None) -> None:
-        if view is not None and (leader := view.catalogue.volumes.get(int(key, 16))):
-            lineup = as_heard(view, leader, lineup)
-        last = self.get(key)
-        if last is None or is_as_new(lineup, last):
-            self.put(key, lineup)
+    def take_heard(self, found: list[tuple[str, Lineup]], view: ClusterView | None) -> None:
+        """Take the lineups that workers have left, each with its key."""
+        for key, lineup in sorted(found, key=lambda each: each[1].services_counter):
+            leader = view.catalogue.volumes.get(int(key, 16)) if view else None
+            heard = as_heard(view, leader, lineup) if view and leader else lineup
+            last = self.get(key)
+            if last is None or supersedes(heard, last):
+                self.put(key, heard)
 
     async def load(self, state_dir: str, view: ClusterView | None) -> None:
         """Read the files. Raises ReplError, because without them an outdated list could start.
@@ -150,8 +167,7 @@ class Lineups(StoredTable[Lineup]):
             found = []
             for path, key, peer in heard:  # an error names this `path`
                 found.append((key, _read_heard(peer, (await file_work.read_bytes(path)).decode())))
-            for key, lineup in sorted(found, key=lambda each: each[1].services_counter):
-                self._take_heard(key, lineup, view)
+            self.take_heard(found, view)
             if await self.flush():
                 for path, _key, _peer in heard:
                     await file_work.run(path.unlink)

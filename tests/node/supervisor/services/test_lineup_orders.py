@@ -32,6 +32,7 @@ MOUNTS = {"db", "old", "wal", "subvol"}
 LISTS = ["", "app", "db", "db app", "old app", "app db other", "db wal app", "db app other"]
 LISTS += ["subvol app", "db other app", "ip", "db ip"]
 HISTORIES = list(itertools.product(LISTS, ["app", "db wal app"], LISTS))
+CLOCK = itertools.count(1)
 BLANK = VolumeEntry(1, "db", 1, (PlacedReplica("a", 1, "/a"), PlacedReplica("b", 2, "/b")))
 
 
@@ -40,11 +41,13 @@ def written(known, words):
     new = keys.with_services(known, [ENTRIES[each] for each in words.split()])
     mounted = (MountedVolume("wal", 2),) if "wal" in words else ()
     new = replace(new, counter=known.counter + 1, mounted=mounted)
-    return group_start.with_list_counters(known, new)
+    return group_start.with_list_counters(known, new, next(CLOCK))
 
 
 def by_older_release(entry):
-    return replace(entry, mounts_counter=0, services_counter=0, guessed_counter=0)
+    return replace(
+        entry, mounts_counter=0, services_counter=0, guessed_counter=0, services_ms=0, base_ms=0
+    )
 
 
 def would_miss_writes(history):
@@ -269,11 +272,31 @@ def test_setting_the_lost_list_again_ends_the_wait():
 
 @pytest.mark.parametrize("is_guessed", [False, True])
 def test_a_restored_etcd_does_not_bring_back_a_list_that_was_undone(is_guessed):
-    for words, between in itertools.product(filter(None, LISTS), LISTS):
-        first, _primary, missing = after([words, between, words])
+    for words, between in itertools.product(LISTS, LISTS):
+        first = written(BLANK, words)
         restored = written(first, between)
+        missing = Node("b", first)
+        Node("a", written(restored, words)).tell(missing)
         missing.take(by_older_release(overtaken(restored, between)) if is_guessed else restored)
         assert missing.waits or not would_miss_writes([between, words]), (words, between)
+
+
+def test_two_restores_of_etcd_do_not_bring_back_a_list_that_was_undone():
+    history = ["db app", "old app", "db app", "app", "db app"]
+    entries = list(itertools.accumulate(history, written, initial=BLANK))[1:]
+    missing = Node("b", entries[0])
+    Node("a", entries[-1]).tell(missing)
+    for restored in entries[1:4]:
+        missing.take(restored)
+    assert missing.waits
+
+
+def test_a_lost_change_does_not_replace_a_list_that_was_set_after_the_loss():
+    first = written(BLANK, "old app")
+    lost = overtaken(written(overtaken(first, "old app"), "app"), "app")
+    node = Node("a", written(first, "db app"))
+    node.take(lost)
+    assert node.waits
 
 
 def test_a_change_passes_after_the_lost_list_was_set_again():

@@ -35,7 +35,7 @@ def test_a_lineup_of_format_1_lets_no_older_list_stand_in(tmp_path):
     assert loaded(tmp_path).get("07") == Lineup("alpha", "digest", "", ("unknown",), 2, 2)
 
 
-@pytest.mark.parametrize("content", [None, "", json.dumps({"format": 3, "leaders": LEADERS})])
+@pytest.mark.parametrize("content", [None, "", json.dumps({"format": 4, "leaders": LEADERS})])
 def test_a_file_that_cannot_be_used_does_not_count_as_empty(tmp_path, content):
     if content is None:
         (tmp_path / FILE_NAME).mkdir()
@@ -57,6 +57,14 @@ def hear(folder, lineup):
 def test_what_a_worker_has_heard_outlasts_two_starts(tmp_path):
     hear(tmp_path, LINEUP)
     assert [loaded(tmp_path).get(KEY) for _ in range(2)] == [LINEUP, LINEUP]
+
+
+@pytest.mark.parametrize("name", [KEY, f"{KEY}-aside"])
+def test_a_workers_file_of_format_1_is_read(tmp_path, name):
+    fields = {key: value for key, value in asdict(LINEUP).items() if not key.endswith("_ms")}
+    content = {"format": 1, "lineup": fields | {"is_in_use": False}}
+    (tmp_path / f"lineups.{name}.alpha.json").write_text(json.dumps(content))
+    assert loaded(tmp_path).get(KEY) == LINEUP
 
 
 def test_a_worker_writes_nothing_for_its_own_list(tmp_path):
