@@ -3,6 +3,9 @@
 A command can be suspended or wait for long between two requests. So it repeats the id from its
 first reply in a header, and the node that runs the request compares it. Release 0.5 ignores the
 header.
+
+The name of a snapshot, the number of an undo version and a name in the wastebasket can pass on too.
+Those are called parts here, and the header has their ids after the volume's.
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ from repl.messages.errors import NoSuchThing
 HEADER: Final = "Repl-Volume"
 #: In place of an id: the catalogue had no volume of that name, or its replica had no id.
 NO_ENTRY: Final = "none"
+#: How many deleted volumes of one name a header lists. A command without an id means the last one.
+DELETED_MAX: Final = 100
 
 
 class Binding(NamedTuple):
@@ -24,15 +29,18 @@ class Binding(NamedTuple):
     #: The field of the status that has the id.
     field: str
     id: str
+    #: The ids of the parts that the request may mean. Without any, it may mean each.
+    parts: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return " ".join(self)
+        return " ".join((self.name, self.field, self.id, *self.parts))
 
     @classmethod
     def parse(cls, text: str) -> Binding:
         name, _, rest = text.partition(" ")
-        field, _, found_id = rest.partition(" ")
-        return cls(name, field, found_id)
+        field, _, rest = rest.partition(" ")
+        found_id, _, parts = rest.partition(" ")
+        return cls(name, field, found_id, tuple(parts.split()))
 
 
 def binding_of(name: str, reply: Mapping[str, Any]) -> Binding | None:
@@ -54,6 +62,10 @@ class Bindings:
         self._without_id: set[str] = set()
         #: The ids under each name in the first listing of the catalogue.
         self._listed: dict[str, list[str]] | None = None
+        #: The copies in the wastebaskets in that listing, the newest first.
+        self._deleted: list[Mapping[str, Any]] = []
+        #: By volume, and by a snapshot's name or an undo version's number: the first id.
+        self._parts: dict[tuple[str, str | int], str] = {}
 
     def note_status(self, name: str, status: Mapping[str, Any]) -> None:
         self.note_volume(name, status)
@@ -64,9 +76,22 @@ class Bindings:
         if (binding := binding_of(name, reply)) is not None:
             self._answered.setdefault(name, binding)
 
-    def note_listing(self, volumes: Iterable[Mapping[str, Any]]) -> None:
+    def note_snapshots(self, name: str, snapshots: Iterable[Mapping[str, Any]]) -> None:
+        for each in snapshots:
+            if each.get("id"):
+                self._parts.setdefault((name, each["name"]), each["id"])
+
+    def note_undo_versions(self, name: str, versions: Iterable[Mapping[str, Any]]) -> None:
+        for each in versions:
+            if each["made_at_s"] is not None:
+                self._parts.setdefault((name, each["number"]), str(each["made_at_s"]))
+
+    def note_listing(
+        self, volumes: Iterable[Mapping[str, Any]], deleted: Iterable[Mapping[str, Any]] = ()
+    ) -> None:
         if self._listed is not None:
             return
+        self._deleted = sorted(deleted, key=lambda each: -each["since_s"])
         self._listed = {}
         for each in volumes:
             if each.get("id"):
@@ -103,6 +128,36 @@ class Bindings:
         first, *others = self._listed.get(name, [NO_ENTRY])
         # The daemon refuses a shared name, unless the request has an id.
         return None if others else Binding(name, "entry_id", first)
+
+    def for_wastebasket(self, name: str) -> Binding | None:
+        """Return what an undelete, or the erasure of a deleted volume, means."""
+        meant = self.for_catalogue(name)
+        if meant is None or self._listed is None:
+            return meant
+        ids = dict.fromkeys(each["id"] for each in self._deleted if each["name"] == name)
+        return meant._replace(parts=(meant.id, *list(ids)[:DELETED_MAX]))
+
+    def with_part(self, meant: Binding | None, part: str | int) -> Binding | None:
+        """Add the id of a snapshot or of an undo version, if a reply has told it."""
+        if meant is None or (meant.name, part) not in self._parts:
+            return meant
+        return meant._replace(parts=(self._parts[meant.name, part],))
+
+
+def require_meant_part(meant: str, part_id: str, subject: str, listing: str) -> None:
+    """Raise `replaced_part` if the text of a binding names parts, but not this one."""
+    parts = Binding.parse(meant).parts
+    if parts and part_id not in parts:
+        raise replaced_part(subject, listing)
+
+
+def replaced_part(subject: str, listing: str) -> NoSuchThing:
+    """Return the error for a part. `listing` is the command that lists such parts."""
+    return NoSuchThing(
+        f"{subject} is not the one that the command found at its start.",
+        "another one has taken its place meanwhile, and the command has changed nothing",
+        listing,
+    )
 
 
 def require_meant(meant: Binding, name: str, *, entry_id: str, volume_id: str) -> None:

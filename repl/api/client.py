@@ -148,6 +148,10 @@ class Client:
         finally:
             connection.close()
 
+    def meaning_of(self, _volume: str) -> str:
+        """Return the text of a name's binding, for another process; "" if it has none."""
+        return ""
+
     def _headers_for(self, _command: Command, _volume: str) -> list[str]:
         return []
 
@@ -280,11 +284,18 @@ class BoundClient(Client):
         reply = super().run(command, volume, timeout_s)
         if volume:
             self._bindings.note_volume(volume, reply)
+            if command.verb == "snapshots":
+                self._bindings.note_snapshots(volume, reply.get("snapshots", ()))
+            elif command.verb == "undo":
+                self._bindings.note_undo_versions(volume, reply.get("versions", ()))
         elif command.verb == "list":
-            self._bindings.note_listing(reply["volumes"])
+            self._bindings.note_listing(reply["volumes"], reply.get("deleted", ()))
         elif (entry := reply.get("entry")) and entry.get("name") and entry.get("id"):
             self._bindings.note_entry(entry["name"], entry["id"])
         return reply
+
+    def meaning_of(self, volume: str) -> str:
+        return str(self._bindings.for_volume(volume) or "")
 
     def _headers_for(self, command: Command, volume: str) -> list[str]:
         meant = self._meant_by(command, volume)
@@ -294,10 +305,29 @@ class BoundClient(Client):
         given = vars(command)
         if command.verb == "adopt":
             return self._bindings.for_erasure(volume)
+        if command.verb in ("snapshot-rollback", "undo-delete"):
+            part = given.get("number") or given.get("name", "")
+            return self._bindings.with_part(self._bindings.for_volume(volume), part)
         if volume:
             return self._bindings.for_volume(volume)
         if given.get("remove"):
             return self._bindings.for_erasure(given["remove"])
         if given.get("source"):
-            return self._bindings.for_source(given["source"].partition("@")[0])
-        return self._bindings.for_catalogue(quote(given.get("name", "")))
+            source, _, snapshot = given["source"].partition("@")
+            return self._bindings.with_part(self._bindings.for_source(source), snapshot)
+        name = quote(given.get("name", ""))
+        if command.verb in ("delete", "undelete"):
+            return self._bindings.for_wastebasket(name)
+        return self._bindings.for_catalogue(name)
+
+
+class DelegatedClient(Client):
+    """The client of a process that acts for a command, and so means that command's volume."""
+
+    def __init__(self, socket_path: str, meant: str) -> None:
+        """`meant` is a result of `meaning_of`."""
+        super().__init__(socket_path)
+        self._meant = meant
+
+    def _headers_for(self, _command: Command, _volume: str) -> list[str]:
+        return [f"{HEADER}: {self._meant}"] if self._meant else []

@@ -108,12 +108,14 @@ class Command(_Fields):
         They include the defaults, because release 0.3 reads a missing text as "None".
         """
         names = arguments_of(type(self))
-        return {self.peer_keys.get(name, name): getattr(self, name) for name in names}
+        arguments = {self.peer_keys.get(name, name): getattr(self, name) for name in names}
+        return arguments | {"meant": self.meant} if self.meant else arguments
 
     @classmethod
     def from_peer(cls, args: dict[str, Any]) -> Self:
         """Invert `to_peer` of any release. An unknown or unusable argument is ignored."""
         types = {name: argument.kind for name, argument in arguments_of(cls).items()}
+        types["meant"] = str
         given = {
             name: args[key] for name in types if (key := cls.peer_keys.get(name, name)) in args
         }

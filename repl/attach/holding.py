@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from repl.api.client import Client, former_volume_refusal, holder_socket_path
+from repl.api.client import Client, DelegatedClient, former_volume_refusal, holder_socket_path
 from repl.api.commands import Acquire, Release, Route
 from repl.api.schema import HolderStatus
 from repl.api.status import holders_of, is_in_sync, read_node, read_volume
@@ -108,6 +108,8 @@ class AnyVolumes(DaemonVolumes):
             raise UsageError(f"{me} has no replica of {volume}.", why, "leave out --promote")
         stale = 0 if own is None else own["number"]
         hold: dict[str, Any] = {"node": me, "force": self._take_over, "stale": stale}
+        if meant := self._client.meaning_of(volume):
+            hold["meant"] = meant
         if self._keep:
             hold["keep"] = True
         if self._beside:
@@ -302,9 +304,12 @@ class Hold:
         stale: int,
         keep: bool = False,
         beside: str = "",
+        meant: str = "",
     ) -> None:
+        """`meant` is the binding of the command that has started the monitor."""
         self._keep = keep
         self._client = client
+        self._acquirer = DelegatedClient(client.socket_path, meant) if meant else client
         self._volume = volume
         self._node = node
         self._force = force
@@ -329,7 +334,7 @@ class Hold:
             command = Acquire(node=self._node, stale=stale, beside=self._beside)
         else:
             command = Acquire(node=self._node, stale=stale, force=self._force)
-        found = _at_the_primary(lambda: self._client.run(command, self._volume))
+        found = _at_the_primary(lambda: self._acquirer.run(command, self._volume))
         self._volume_id = volume_id_in(found["ticket"])
         return found["number"], found["ticket"]
 

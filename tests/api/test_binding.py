@@ -2,7 +2,15 @@
 
 import pytest
 
-from repl.api.binding import NO_ENTRY, Binding, Bindings, binding_of, require_meant
+from repl.api.binding import (
+    DELETED_MAX,
+    NO_ENTRY,
+    Binding,
+    Bindings,
+    binding_of,
+    require_meant,
+    require_meant_part,
+)
 from repl.messages.errors import NoSuchThing
 
 
@@ -78,3 +86,33 @@ def test_the_source_of_a_copy_is_the_listed_volume_or_else_the_one_that_answered
     bindings = after_listings([listed])
     bindings.note_volume("db", {"volume_id": "a1"})
     assert str(bindings.for_source("db")) == expected
+
+
+def test_a_binding_keeps_its_parts_in_the_header():
+    meant = Binding("db", "entry_id", "e1", ("s1", "s2"))
+    assert Binding.parse(str(meant)) == meant
+
+
+def test_a_name_means_the_first_snapshot_that_had_it():
+    bindings = Bindings()
+    for snapshot_id in ("s1", "s2"):
+        bindings.note_snapshots("db", [{"name": "good", "id": snapshot_id}])
+    assert bindings.with_part(Binding("db", "entry_id", "e1"), "good").parts == ("s1",)
+
+
+@pytest.mark.parametrize("meant", ["", "db entry_id e1", "db entry_id e1 s0 s1"])
+def test_a_part_is_accepted_unless_only_others_are_meant(meant):
+    require_meant_part(meant, "s1", "Snapshot good", "replctl snapshot list db")
+
+
+def test_another_part_is_refused():
+    with pytest.raises(NoSuchThing):
+        require_meant_part("db entry_id e1 s0", "s1", "Snapshot good", "replctl snapshot list db")
+
+
+def test_of_many_deleted_volumes_the_last_ones_are_meant():
+    bindings = Bindings()
+    deleted = [{"name": "db", "id": f"e{at}", "since_s": at} for at in range(1000)]
+    bindings.note_listing([], deleted)
+    parts = bindings.for_wastebasket("db").parts
+    assert set(parts) == {NO_ENTRY, *(each["id"] for each in deleted[-DELETED_MAX:])}

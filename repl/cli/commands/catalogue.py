@@ -465,6 +465,8 @@ def move(
     if cancel:
         reply = orders.cancel_move(session.client, name, send)
     else:
+        if confirm:  # the refusal that the confirmation answers does not tell the volume's id
+            _entry_id(session, name)
         reply = _with_confirmation(send, "volume", name, confirm, partial(_entry_id, session, name))
     finish(session, reply, f"{name} is {where(reply['entry'])}.")
 

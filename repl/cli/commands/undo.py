@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 import click
 
+from repl.api.binding import replaced_part
 from repl.api.commands import UndoDelete, UndoList
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
@@ -252,7 +253,11 @@ def _open(
             code="UNDO_PARTIAL",
         )
     with _explained(volume, f"Cannot read undo version {chosen['number']} of {volume}."):
-        return chosen, Version(chosen["path"], found["backing"] if chosen["whole"] else None)
+        version = Version(chosen["path"], found["backing"] if chosen["whole"] else None)
+    # The path has only the volume's name and the number, and both can have passed on by now.
+    if _choose(_listing(session, volume), chosen["number"])["made_at_s"] != chosen["made_at_s"]:
+        raise replaced_part(f"Undo version {chosen['number']}", f"replctl undo list {volume}")
+    return chosen, version
 
 
 @contextlib.contextmanager

@@ -27,7 +27,7 @@ from typing import Any, Final, TypeVar
 import repl
 from repl.api.binding import NO_ENTRY, Binding, require_meant
 from repl.api.client import former_volume_refusal, holder_socket_path
-from repl.api.commands import Acquire, Adopt, Release, Reload, VerifyRun
+from repl.api.commands import Acquire, Adopt, Reload, VerifyRun
 from repl.api.declaration import Command
 from repl.api.problems import problem_status
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
@@ -568,7 +568,7 @@ class Supervisor:
 
     def _require_meant(self, command: Command, name: str) -> None:
         # What ends the use of a former volume is sent under the name of the present one.
-        if self._is_former(name) or isinstance(command, Release):
+        if self._is_former(name):
             return
         entry_id = self._volumes[name].settings.entry_id
         volume_id = self.workers[name].last_volume().get("volume_id", "")

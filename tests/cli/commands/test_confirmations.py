@@ -36,7 +36,8 @@ def test_a_request_that_loses_no_snapshot_asks_nothing(daemon, replctl, verb, wo
     daemon.on("POST", f"/v1/cluster/{verb}", DONE)
     assert replctl(*words).exit_status == replctl(*words, f"--confirm={name}").exit_status == 0
     # An older daemon would refuse either argument.
-    assert not any({"confirm", "dry_run"} & set(body) for _method, _path, body in daemon.requests)
+    posted = [body for method, _path, body in daemon.requests if method == "POST"]
+    assert not any({"confirm", "dry_run"} & set(body) for body in posted)
 
 
 @each_request

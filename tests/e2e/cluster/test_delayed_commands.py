@@ -1,15 +1,21 @@
 """A volume's name passes to another one between two requests of a command."""
 
+import os
+import time
+
 import pytest
 
-from repl.api import config_edits
-from repl.api.commands import SplitBrainResolve
+from repl.api import config_edits, orders
+from repl.api.client import Client
+from repl.api.commands import Acquire, Adopt, Release, SplitBrainResolve, UndoDelete, VerifyRepair
 from repl.api.unix_http import Connection
+from repl.attach.holding import AnyVolumes
 from repl.backup.access import StoreAccess
 from repl.backup.history import choosing
 from repl.backup.restoring import lost_volume, restore_settings
 from repl.cli.main import main
-from repl.messages.errors import NoSuchThing, Refused
+from repl.disk.undo.version import Version
+from repl.messages.errors import NoSuchThing, NotConfirmed, Refused
 from tests.e2e.cluster.test_lost_disks import lose_both
 from tests.e2e.cluster.test_wastebasket import create
 from tests.e2e.snapshots import steps
@@ -290,4 +296,152 @@ def test_a_split_brain_is_resolved_only_on_the_volume_that_was_shown(nodes, run_
     words = ["splitbrain", "resolve", "split", "--keep=alpha", "--confirm=split"]
     verb = SplitBrainResolve.route.rpartition("/")[2]
     exit_status = run_delayed(node, words, verb, lambda: pass_name_on(nodes, "split"))
+    assert exit_status == NoSuchThing.exit_status
+
+
+def copy_ids(node, name):
+    return {each["copy_id"] for each in ctl(node, "list")["deleted"] if each["name"] == name}
+
+
+@pytest.mark.parametrize("option", ["--purge", "--former-on=beta"])
+def test_an_erasure_leaves_the_next_deleted_volume_alone(nodes, run_delayed, option):
+    alpha, name, kept = nodes["alpha"], f"late{option.partition('=')[0]}", set()
+
+    def meanwhile():
+        make(nodes, name)
+        ctl(alpha, "delete", name, f"--confirm={name}")
+        kept.update(copy_ids(alpha, name))
+
+    run_delayed(alpha, ["delete", name, option, f"--confirm={name}"], "delete", meanwhile)
+    assert len(kept & copy_ids(alpha, name)) == 2
+
+
+def test_an_undelete_does_not_take_the_next_deleted_volume(nodes, run_delayed):
+    def make_and_delete():
+        make(nodes, "back")
+        ctl(nodes["alpha"], "delete", "back", "--confirm=back")
+
+    make_and_delete()
+    run_delayed(nodes["alpha"], ["undelete", "back"], "undelete", make_and_delete)
+    assert listed(nodes["alpha"], "back") is None
+
+
+def take_anew(primary, name):
+    """Give the name `good` to a snapshot of other data."""
+    ctl(primary, "snapshot", "delete", name, "good")
+    steps.write(primary, (0, MIB), volume=name)
+    ctl(primary, "snapshot", "create", name, "good")
+
+
+@pytest.mark.parametrize("asked", ["alpha", "beta", "gamma"])
+def test_a_rollback_does_not_go_to_the_next_snapshot(nodes, run_delayed, asked):
+    name, written = f"anew-{asked}", []
+    primary = make(nodes, name)
+
+    def meanwhile():
+        take_anew(primary, name)
+        written.append(steps.write(primary, (0, MIB), volume=name))
+
+    words = ["snapshot", "rollback", name, "good", f"--confirm={name}"]
+    run_delayed(nodes[asked], words, "snapshot-rollback", meanwhile)
+    assert [steps.read(primary, name)] == written
+
+
+def test_a_clone_does_not_copy_the_next_snapshot(nodes, run_delayed):
+    primary = make(nodes, "retaken")
+    words = ["clone", "retaken@good", "second"]
+    run_delayed(nodes["gamma"], words, "create", lambda: take_anew(primary, "retaken"))
+    assert listed(nodes["alpha"], "second") is None
+
+
+def keep_a_version(node, name):
+    """Give a secondary an undo version, and return it."""
+    primary = wait_listed(node, name, lambda volume: volume["level"] == "ok")["primary"]
+    wait_for(lambda: ctl(node, "resync", name, "--full", f"--from={primary}"))
+    return wait_for(lambda: ctl(node, "undo", "list", name)["versions"])[0]
+
+
+def make_with_version(nodes, name):
+    """Return a node with undo version 1, and what gives that number to a later version."""
+    node = nodes["beta" if make(nodes, name).name == "alpha" else "alpha"]
+    first = keep_a_version(node, name)
+
+    def pass_number_on():
+        ctl(node, "undo", "delete", name, "1", f"--confirm={name}")
+        wait_for(lambda: time.time() > first["made_at_s"] + 1)
+        keep_a_version(node, name)
+
+    return node, pass_number_on
+
+
+def test_the_next_undo_version_is_not_deleted(nodes, run_delayed):
+    node, pass_number_on = make_with_version(nodes, "undone")
+    words = ["undo", "delete", "undone", "1", "--confirm=undone"]
+    run_delayed(node, words, UndoDelete.verb, pass_number_on)
+    assert ctl(node, "undo", "list", "undone")["versions"]
+
+
+def test_the_next_undo_version_is_not_delivered(nodes, monkeypatch, tmp_path):
+    node, pass_number_on = make_with_version(nodes, "imaged")
+
+    def open_late(*arguments):
+        pass_number_on()
+        return Version(*arguments)
+
+    monkeypatch.setattr("repl.disk.undo.version.Version", open_late)
+    main(["--socket", str(node.control), "undo", "image", "imaged", str(tmp_path / "image")])
+    assert not (tmp_path / "image").exists()
+
+
+def test_a_confirmation_does_not_move_the_next_volume(nodes, monkeypatch):
+    make(nodes, "asked")
+    order = orders.order
+
+    def refuse_first(*_arguments, **_options):
+        monkeypatch.setattr(orders, "order", order)
+        pass_name_on(nodes, "asked")
+        raise NotConfirmed("The only copy of a snapshot would be lost.", "it is on beta")
+
+    monkeypatch.setattr(orders, "order", refuse_first)
+    words = ["move", "asked", "--from=beta", "--to=gamma", "--confirm=asked"]
+    main(["--socket", str(nodes["alpha"].control), *words])
+    assert "beta" in listed(nodes["alpha"], "asked")["nodes"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may attach")
+@pytest.mark.parametrize("asked", ["primary", "secondary"])
+def test_a_take_over_ends_no_hold_of_the_next_volume(nodes, monkeypatch, asked):
+    name, gamma, address = f"held-{asked}", nodes["gamma"], AnyVolumes.address
+    primary = make(nodes, name)
+    secondary = nodes["beta" if primary.name == "alpha" else "alpha"]
+    client = Client(str(gamma.control))
+    number = client.run(Acquire(node="gamma"), name)["number"]
+
+    def address_late(*arguments):
+        client.run(Release(node="gamma", number=number), name)
+        pass_name_on(nodes, name)
+        client.run(Acquire(node="gamma"), name)
+        return address(*arguments)
+
+    monkeypatch.setattr(AnyVolumes, "address", address_late)
+    node = primary if asked == "primary" else secondary
+    try:
+        main(["--socket", str(node.control), "attach", name, "--take-over", f"--confirm={name}"])
+        assert client.volume(name)["holder"]["node"] == "gamma"
+    finally:
+        main(["--socket", str(node.control), "detach", name])
+
+
+@pytest.mark.parametrize(
+    ("words", "verb"),
+    [
+        (["volume", "adopt", "VOL", "--discard"], Adopt.verb),
+        (["verify", "VOL", "--repair", "--from=alpha"], VerifyRepair.verb),
+    ],
+)
+def test_no_replica_of_the_next_volume_is_overwritten(nodes, run_delayed, words, verb):
+    name = f"{verb}-late"
+    make(nodes, name)
+    words = [*(name if each == "VOL" else each for each in words), f"--confirm={name}"]
+    exit_status = run_delayed(nodes["beta"], words, verb, lambda: pass_name_on(nodes, name))
     assert exit_status == NoSuchThing.exit_status

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, cast
 
 from repl.api import cluster_commands as commands
-from repl.api.binding import Binding, require_meant
+from repl.api.binding import Binding, require_meant, require_meant_part
 from repl.api.commands import Grow, JsonObject, SnapshotList
 from repl.api.schema import ClusterStatus, SnapshotEntry
 from repl.api.snapshots import is_only_suspect, require_not_replaced, suspect_refusal
@@ -275,6 +275,10 @@ async def _snapshot(
         if each["name"] == name and is_only_suspect(each):
             raise suspect_refusal(what, volume, name, each["nodes"][0])
         if each["name"] == name:
+            subject = f"Snapshot {name}"
+            require_meant_part(
+                command.meant, each["id"], subject, f"replctl snapshot list {volume}"
+            )
             await _require_current(participant, volume, each)
             return each
     why, advice = f"{volume} has no snapshot {name}", f"replctl snapshot list {volume}"

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from repl.api import cluster_commands as commands
+from repl.api.binding import require_meant_part
 from repl.api.commands import JsonObject, ServicesStart, ServicesStop, caller_gone
 from repl.cluster.catalogue.model import encoding
 from repl.cluster.catalogue.model.entries import Deletion, VolumeEntry
@@ -52,6 +53,8 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
         return await _erase_former(participant, view, command, entry_id)
     is_final = command.purge and not command.only_wait
     entry = orders.to_delete(view, command.name, entry_id, must_be_unique=is_final)
+    if is_final:
+        _require_listed(view, command, entry.id)
     # A node that passes a deletion on to the primary has made this check, and always adds the id.
     if is_final and entry_id and not (command.is_live or command.here):
         orders.require_purgeable(view, entry)
@@ -87,6 +90,14 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
     is_last_reply = all(map(ordering.is_stuck, lags))
     notes = await participant.deletion_marker.notes_on(entry) if is_last_reply else []
     return ordering.progress(lags, is_changed) | {"id": f"{entry.id:016x}", "notes": notes}
+
+
+def _require_listed(view: ClusterView, command: commands.VolumeOrder, entry_id: int) -> None:
+    """Refuse a volume whose copies have come into the wastebasket since the caller's listing."""
+    # No listing shows a deleted volume before a node reports a copy of it.
+    if not command.id and any(kept.entry_id == entry_id for _node, kept in view.kept()):
+        subject, listing = f"The deleted {command.name}", f"replctl list {command.name} --deleted"
+        require_meant_part(command.meant, f"{entry_id:016x}", subject, listing)
 
 
 def _require_unneeded(view: ClusterView, entry: VolumeEntry) -> None:
@@ -256,6 +267,7 @@ async def _erase_former(
     node, is_changed, note = command.former_on, False, ""
     placement.require_node(view, node)
     entry_id = orders.former_id(view, command.name, entry_id, node)
+    _require_listed(view, command, entry_id)
 
     def given_up(view: ClusterView) -> VolumeEntry:
         assert named is not None
@@ -314,6 +326,7 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
         choice = undeleting.choose(
             view, order, await participant.inquiry.inventories(view, order.name)
         )
+        _require_listed(view, command, choice.chosen.kept.entry_id)
         reservation = commands.KeptReserve(kept_id=choice.chosen.kept.id)
         reserved = await participant.inquiry.run(choice.chosen.node, reservation)
         kept = encoding.decode(Kept, reserved["kept"])

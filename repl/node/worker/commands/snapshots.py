@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from repl.api import standby
+from repl.api.binding import require_meant_part
 from repl.api.commands import (
     ROLLBACK_TICKET,
     JsonObject,
@@ -201,6 +202,9 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     served, what = call.served, f"Cannot roll {call.served.name} back"
     undo_name = time.strftime("before-rollback-%Y%m%d-%H%M%S", time.gmtime())
     action = actions.RollBack(command.name, command.abandon, undo_name)
+    if command.meant and (target := call.volume.snapshots.find(command.name)) is not None:
+        subject, listing = f"Snapshot {command.name}", f"replctl snapshot list {served.name}"
+        require_meant_part(command.meant, f"{target.id:016x}", subject, listing)
     if command.dry_run:
         rehearsal = actions.RehearseRollBack(action)
         result = require_granted(what, await retry(lambda: call.ask(rehearsal)))

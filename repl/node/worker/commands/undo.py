@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from repl.api.binding import require_meant_part
 from repl.api.commands import JsonObject, UndoDelete, UndoList
 from repl.core import queries
 from repl.core.model.undo import Room
@@ -37,6 +38,10 @@ async def delete(call: Call, command: UndoDelete) -> JsonObject:
     area, number, by = call.served.require_open().files.undo, command.number, command.by
     what = f"Cannot delete undo version {number} of {call.here}."
     listing = f"replctl undo list {call.served.name}"
+    for each in await asyncio.to_thread(area.describe):
+        if each["number"] == number:
+            made_at = str(each["made_at_s"])
+            require_meant_part(command.meant, made_at, f"Undo version {number}", listing)
     try:
         existed = await asyncio.to_thread(area.delete, number)
     except OSError as error:
