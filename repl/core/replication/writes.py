@@ -34,6 +34,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
+from repl.core.model.differences import BLOCK_BYTES, overlapping
 from repl.core.model.lane import Journal
 from repl.core.model.outbox import DiskJob, Op, WriteKind
 from repl.core.model.states import Phase
@@ -800,7 +801,12 @@ def _send_pieces(peer: Peer, write: Write, flags: int) -> int:
     op = write.op
     offset = write.offset
     end = offset + write.length
+    # A cut inside a damaged block would make two partial writes, and neither replaces it.
+    coverage = peer.volume.coverage
+    known = (coverage.damaged, coverage.condemned.recorded)
+    meets_damage = any(overlapping(ranges, offset, end) for ranges in known)
     while end - offset > PAYLOAD_BYTES_MAX:
-        peer.send_numbered(_WRITE_FRAME, offset, PAYLOAD_BYTES_MAX, 0, op)
-        offset += PAYLOAD_BYTES_MAX
+        count = PAYLOAD_BYTES_MAX - (offset % BLOCK_BYTES if meets_damage else 0)
+        peer.send_numbered(_WRITE_FRAME, offset, count, 0, op)
+        offset += count
     return peer.send_numbered(_WRITE_FRAME, offset, end - offset, flags, op)

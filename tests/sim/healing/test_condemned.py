@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from repl.core import wire
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import VerifyOrder
@@ -96,6 +97,21 @@ def test_a_target_that_has_lost_its_digest_file_does_not_serve_its_older_block()
         uncover_both(pair)
         leave_the_target_alone(pair)
         assert pair.fetch().lost == LOST
+
+
+def test_a_long_unaligned_write_replaces_a_lost_block_where_a_frame_would_end() -> None:
+    with paired() as pair:
+        at = wire.PAYLOAD_BYTES_MAX
+        pair.write(at)
+        run_order(pair.scenario, [pair.primary], VerifyOrder())
+        pair.until(lambda: pair.checker.stored(pair.secondary, at))
+        pair.checker.plant(pair.primary, at, 1)
+        pair.checker.plant(pair.secondary, at, 2)
+        assert run_order(pair.scenario, [pair.primary], VerifyOrder()).lost
+        (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, 512, 2 * at)], 30.0)
+        assert op.acked
+        for node in (pair.primary, pair.secondary):
+            assert not node.core.coverage.condemned.ranges
 
 
 def test_a_block_that_a_verify_finds_lost_stays_so_without_a_digest() -> None:
