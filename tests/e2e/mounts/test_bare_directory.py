@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from repl.attach.host.immutable import protect_if_bare
+from repl.attach.host.systemd import RELEASE_SIGNAL
 from tests.support.attached import BY_FUSE, attaching_pair, mount_point, shell, traces_of
 from tests.support.daemon import wait_for
 from tests.support.probes import no_immutable_attribute
@@ -64,6 +65,13 @@ def detach_all(pair):
     pair.alpha.ctl_ok("detach-all")
 
 
+def stop_scope(pair):
+    """Send the monitor the signal that systemd sends when it stops the daemon."""
+    monitor = traces_of(pair.alpha).record.guardian
+    monitor.signal(RELEASE_SIGNAL)
+    wait_for(lambda: not monitor.alive)
+
+
 def clear_killed_monitor(pair):
     """Do what repl-mount@.service does by itself when its monitor dies."""
     monitor = traces_of(pair.alpha).record.guardian
@@ -78,6 +86,7 @@ def clear_killed_monitor(pair):
         (by_replctl, switch),
         (by_replctl, clear_killed_monitor),
         (by_hand, switch),
+        (by_hand, stop_scope),
         (bound, switch),
     ],
 )
