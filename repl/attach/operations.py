@@ -263,7 +263,7 @@ def detach_all(client: Client, unit: str | None, tell: Tell) -> list[str] | None
     if unit is not None:
         systemd.stop_attachments_of(unit)
     volumes = here.recorded()
-    # Whoever stops the daemon's unit has not asked for an unmount, and may not know of it.
+    # When systemd stops the daemon, applications may keep writing, so the points stay immutable.
     with here.freeing_points(volumes if unit is None else []):
         _release_all(here, volumes)
     return volumes
