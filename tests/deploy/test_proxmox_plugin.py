@@ -127,6 +127,18 @@ def test_a_rename_that_stays_unconfirmed_says_how_to_get_the_old_name_back(stora
         rename_with(storage, error_answer("ORDER_UNCERTAIN"), error_answer("CATALOGUE_UNAVAILABLE"))
 
 
+@pytest.mark.parametrize("is_creating", [True, False])
+def test_a_creation_whose_answer_is_lost_deletes_only_an_unfinished_disk(storage, is_creating):
+    disk = {"name": "a", "id": "1", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}
+    listings = [(200, {"volumes": each}) for each in ([], [disk | {"is_creating": is_creating}])]
+    with FakeDaemon(storage.control.parent) as daemon:
+        daemon.on("GET", "/v1/cluster", *listings)
+        daemon.on("POST", "/v1/cluster/create", b"")
+        daemon.on("POST", "/v1/cluster/delete", (200, {}))
+        code_of(storage.alloc, 100, 4096, "vm-100-disk-0")
+    assert any(path == "/v1/cluster/delete" for _, path, _ in daemon.requests) == is_creating
+
+
 LISTING = (200, {"volume_id": "0123456789abcdef", "snapshots": []})
 
 

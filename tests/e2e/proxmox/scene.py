@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import IO
 
 import pytest
 
@@ -18,7 +19,8 @@ from repl.api.client import Client
 from repl.api.commands import Release
 from tests.e2e.holder.scene import attaching_nodes
 from tests.support.cluster import install_programs
-from tests.support.listing import ctl, wait_all_up, wait_listed
+from tests.support.daemon import wait_for
+from tests.support.listing import cluster_of, ctl, wait_all_up, wait_listed
 from tests.support.nodes import Nodes
 from tests.support.proxmox import PluginError, ProxmoxCluster, Storage
 
@@ -73,6 +75,22 @@ def running_site(count: int) -> Iterator[Site]:
 def end_hold(site: Site, disk: str) -> None:
     """End alpha's hold under its guest, as the power loss of a degraded primary does."""
     Client(str(site.nodes["alpha"].control)).run(Release(node="alpha"), disk)
+
+
+def lose_etcd(site: Site) -> None:
+    site.nodes.voters.kill()
+    wait_for(lambda: cluster_of(site.nodes["alpha"])["stale"])
+
+
+def paused_at(fifo: str | Path) -> IO[str]:
+    """Wait until a task waits at this FIFO. It goes on when the returned file is closed."""
+
+    def writer() -> int | None:
+        with contextlib.suppress(OSError):
+            return os.open(fifo, os.O_WRONLY | os.O_NONBLOCK)
+        return None
+
+    return os.fdopen(wait_for(writer, what="the task pauses"), "w")
 
 
 def refusal(action: Callable[..., object], *arguments: object, **options: object) -> PluginError:

@@ -11,7 +11,7 @@ import pytest
 
 from repl.attach.registry import Folder
 from repl.node.worker.commands.call import KEPT_S
-from tests.e2e.proxmox.scene import opened, read, refusal, running_site, write
+from tests.e2e.proxmox.scene import lose_etcd, opened, paused_at, read, refusal, running_site, write
 from tests.support.daemon import wait_for
 from tests.support.listing import cluster_of, wait_healthy, wait_listed
 from tests.support.nodes import Nodes
@@ -45,17 +45,6 @@ def test_a_pair_creates_and_deletes_disks_while_one_node_is_down(site, alpha):
     assert alpha.sizes() == {}
 
 
-def paused_at(fifo):
-    """Wait until a task waits at this FIFO. It goes on when the returned file is closed."""
-
-    def writer():
-        with contextlib.suppress(OSError):
-            return os.open(fifo, os.O_WRONLY | os.O_NONBLOCK)
-        return None
-
-    return os.fdopen(wait_for(writer, what="the task pauses"), "w")
-
-
 def test_a_suspended_task_does_not_roll_back_a_second_time(site, alpha):
     primary = site.nodes["alpha"]
     disk = alpha.alloc(site.new_guest())
@@ -66,7 +55,7 @@ def test_a_suspended_task_does_not_roll_back_a_second_time(site, alpha):
         os.mkfifo(fifo)
     call = ("volume_snapshot_rollback", alpha.config, alpha.name, disk, "first")
     with ThreadPoolExecutor(1) as thread:
-        task = thread.submit(alpha.call, *call, pauses_rollback_at=fifos)
+        task = thread.submit(alpha.call, *call, pauses_before="snapshot-rollback", pauses_at=fifos)
         with paused_at(fifos[0]):
             # The rollback waits for this worker, and so outlasts its first request.
             worker = site.nodes["beta"].signal_worker(signal.SIGSTOP, disk)
@@ -80,26 +69,6 @@ def test_a_suspended_task_does_not_roll_back_a_second_time(site, alpha):
     assert read(alpha.activate(disk)) == b"later"
 
 
-def test_a_suspended_task_does_not_roll_back_a_new_disk_with_the_same_name(site, alpha):
-    guest = site.new_guest()
-    disk = alpha.alloc(guest)
-    alpha.on_disk("volume_snapshot", disk, "first")
-    fifo = str(alpha.lock_folder / "first.fifo")
-    os.mkfifo(fifo)
-    call = ("volume_snapshot_rollback", alpha.config, alpha.name, disk, "first")
-    with ThreadPoolExecutor(1) as thread:
-        task = thread.submit(alpha.call, *call, pauses_rollback_at=[fifo])
-        with paused_at(fifo):
-            alpha.free(disk)
-            alpha.alloc(guest, name=disk)
-            wait_healthy(site.nodes["alpha"], disk)
-            alpha.on_disk("volume_snapshot", disk, "first")
-            write(alpha.activate(disk), b"later")
-            alpha.deactivate(disk)
-    assert read(alpha.activate(disk)) == b"later"
-    assert task.exception().code == "NO_SUCH_VOLUME"
-
-
 def test_without_etcd_disks_are_listed_and_deactivated_but_not_deleted(site, alpha):
     disk = alpha.alloc(site.new_guest())
     device = alpha.activate(disk)
@@ -108,11 +77,6 @@ def test_without_etcd_disks_are_listed_and_deactivated_but_not_deleted(site, alp
     assert list(alpha.sizes()) == [disk]
     alpha.deactivate(disk)
     assert not device.exists()
-
-
-def lose_etcd(site):
-    site.nodes.voters.kill()
-    wait_for(lambda: cluster_of(site.nodes["alpha"])["stale"])
 
 
 def test_without_etcd_a_running_guest_can_be_backed_up(site, alpha):

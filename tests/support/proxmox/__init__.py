@@ -82,7 +82,9 @@ class Storage:
         asks_path_first: bool = False,
         overtaken_by: str = "",
         overtakes_snapshot: bool = False,
-        pauses_rollback_at: Sequence[str] = (),
+        pauses_before: str = "",
+        pauses_at: Sequence[str] = (),
+        times_out_after: str = "",
         repetitions: int = 1,
         then: Sequence[Sequence[Any]] = (),
     ) -> dict[str, Any]:
@@ -97,7 +99,9 @@ class Storage:
         overtaken_by: the task resolves the path from `map_volume` to a device's number, which is
             the result. Another task then calls this method for the disk, without a snapshot.
         overtakes_snapshot: that task calls it for the same snapshot instead.
-        pauses_rollback_at: the FIFOs to wait at, one before each of a rollback's first requests.
+        pauses_before: the end of a request's route, or a command of `replctl`.
+        pauses_at: the FIFOs to wait at, one before each of the first such requests.
+        times_out_after: the route whose answer is missed, because the storage's lock times out.
         then: the task's further steps. Each is a method with its arguments, or a FIFO to wait at.
             With "return", the function of Proxmox that has made the calls returns.
         """
@@ -122,7 +126,9 @@ class Storage:
             "path": f"{self.programs}:/usr/sbin:/usr/bin:/sbin:/bin",
             "api_version": self.api_version,
             "aborts_wait": int(aborts_wait),
-            "pauses_rollback_at": pauses_rollback_at,
+            "pauses_before": pauses_before,
+            "pauses_at": pauses_at,
+            "times_out_after": times_out_after,
             "repetitions": repetitions,
             "then": then,
             "process": self.process,

@@ -77,10 +77,22 @@ my @locked;
     *PVE::Storage::Custom::Repl::Daemon::post = sub ($daemon, $route, %arguments) {
         kill 'INT', $$ if $arguments{only_wait} && $request->{aborts_wait};
         push @locked, { route => $route, %arguments } if $PVE::Storage::Plugin::IS_LOCKED;
-        my $fifo = $route =~ /snapshot-rollback\z/ && shift $request->{pauses_rollback_at}->@*;
-        take_step($fifo) if $fifo;
-        return $post->($daemon, $route, %arguments);
+        pause_before($route);
+        my $result = $post->($daemon, $route, %arguments);
+        kill 'ALRM', $$ if $route eq $request->{times_out_after};
+        return $result;
     };
+    my $run = \&PVE::Storage::Custom::Repl::Daemon::run;
+    *PVE::Storage::Custom::Repl::Daemon::run = sub ($daemon, $command, @words) {
+        pause_before($words[0]);
+        return $run->($daemon, $command, @words);
+    };
+}
+
+sub pause_before ($action) {
+    return if $action !~ /\Q$request->{pauses_before}\E\z/;
+    my $fifo = shift $request->{pauses_at}->@* or return;
+    return take_step($fifo);
 }
 
 # PVE::Storage calls these methods under the storage's lock, which it takes through the plugin.

@@ -21,7 +21,7 @@ use List::Util qw(any first max min uniq);
 
 use PVE::INotify;
 use PVE::Storage::Custom::Repl::Copies qw(
-    check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy
+    check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy is_task
     refuse_lost_rewrite sync_rewrite watch_copy
 );
 use PVE::Storage::Custom::Repl::Daemon qw(
@@ -220,6 +220,16 @@ sub is_template ($volname, $snapname) {
     return is_base($volname) && !$snapname;
 }
 
+# By task and label: the id of the volume to which that task has given the label.
+my %labelled_volume;
+
+# A task can stall until its new disk has been replaced, and its cleanup would delete the other one.
+# For pvedaemon itself, each request may mean another disk.
+sub keep_label_with ($label, $id) {
+    $labelled_volume{$$}{$label} = $id if is_task();
+    return;
+}
+
 # By process and disk: the volume whose path Proxmox has got while the labels could not be read.
 my %assumed_volume;
 
@@ -237,7 +247,8 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
         if $listing->{stale} && is_called_by(qr/\APVE::CLI::pvesm::/);
     my $is_for_copy = $disk && !$snapname && ($copier_of{ $disk->{volid} } // 0) == $$;
     attach($storeid, $scfg, $name, undef) if $is_for_copy;
-    my $volume = $disk ? volume_of($disk) : free_volume_name($daemon->get('cluster'), $name);
+    my $volume =
+        $disk ? volume_of($disk) : free_volume_name($daemon->get('cluster'), $storeid, $name);
     $assumed_volume{$$}{"$storeid:$name"} //= $volume if $listing->{stale};
     my $path =
           is_template($name, $snapname)
@@ -309,7 +320,8 @@ sub rename_volume ($class, $scfg, $storeid, $volname, $new_vmid, $new_volname = 
 sub relabel ($daemon, $disk, $label) {
     my @unanswered = (@UNSETTLED, 'ORDER_UNCERTAIN');
     my $request = sub { $daemon->post('cluster/set', identity($disk), owner => $label) };
-    return if eval { patiently($SETTLE_WAIT_S, \@unanswered, $request); 1 };
+    my $is_changed = eval { patiently($SETTLE_WAIT_S, \@unanswered, $request); 1 };
+    return keep_label_with($label, $disk->{id}) if $is_changed;
     die $@ if !has_code($@, \@unanswered);
     my $what = "$disk->{volid} may have the label $label now, under which its guest lacks it.";
     my $next = "before you repeat the task, run:  replctl set $disk->{name} --owner $disk->{owner}";
@@ -344,7 +356,7 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $volname, $size_kib, @
     $volname ||= $class->find_free_diskname($storeid, $scfg, $vmid);
     my $name = $class->name_for_guest($volname, $vmid);
     require_no_lost_disk(daemon($scfg), $vmid) if $name =~ /\Avm-$VMID-state-/;
-    create_disk($storeid, $scfg, $name, size_bytes => $size_bytes);
+    create_disk(daemon($scfg), $storeid, $scfg, $name, size_bytes => $size_bytes);
     return $name;
 }
 
@@ -374,13 +386,12 @@ sub is_about_to_fail ($daemon, $disk) {
 }
 
 # Create a disk with this `size_bytes`, or as a copy of this `source`.
-sub create_disk ($storeid, $scfg, $name, %content) {
-    my $daemon = daemon($scfg);
+sub create_disk ($daemon, $storeid, $scfg, $name, %content) {
     my $cluster = current($daemon, 'cluster');
     refuse_taken($cluster, $storeid, $name);
     my %request = (
         %content,
-        name => free_volume_name($cluster, $name),
+        name => free_volume_name($cluster, $storeid, $name),
         owner => label($storeid, $name),
         settings => $scfg->{'repl-replicas'} ? 'replicas=' . number($scfg->{'repl-replicas'}) : '',
         allow_degraded => JSON::true,
@@ -392,11 +403,21 @@ sub create_disk ($storeid, $scfg, $name, %content) {
     if (!$entry) {
         my $error = $@;
         die $error if has_code($error, ['VOLUME_EXISTS']);
-        undo_and_die($error, sub { delete_disk($daemon, $storeid, $name) });
+        undo_and_die($error, sub { cancel_creation($daemon, $storeid, $name) });
     }
     $creator_of{ $entry->{id} } = $$;
+    keep_label_with($request{owner}, $entry->{id});
     my $undo = sub { unless_code(['NO_SUCH_VOLUME'], sub { delete_volume($daemon, $entry) }) };
     unlocked(sub { eval { await_creation($daemon, $entry); 1 } or undo_and_die($@, $undo) });
+    return;
+}
+
+# Without an answer, the volume's id is unknown, and the storage's lock may have expired. So a disk
+# with this name may be another task's, and is deleted only while it cannot have been written to.
+sub cancel_creation ($daemon, $storeid, $name) {
+    my $disk = disks_in(current($daemon, 'cluster'), $storeid)->{$name} or return;
+    return delete_volume($daemon, $disk) if $disk->{is_creating};
+    warn "repl: $disk->{volid} exists. Unless another task has created it, it is left over.\n";
     return;
 }
 
@@ -538,7 +559,7 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @)
     my $name = $class->name_for_guest($class->find_free_diskname($storeid, $scfg, $vmid), $vmid);
     my $snapshot = $snapname || take_temporary($daemon, $volume, 'clone');
     my $source = with_snapshot($volume, $snapshot);
-    my $create = sub { create_disk($storeid, $scfg, $name, source => $source) };
+    my $create = sub { create_disk($daemon, $storeid, $scfg, $name, source => $source) };
     $snapname ? $create->() : once_listed($create);
     return $name if $snapname;
 
@@ -628,6 +649,7 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
         my $name = with_snapshot(volume_of($disk), $snapname);
         pin($daemon, volume_of($disk), $name) if $options{is_pinned};
         $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
+        $daemon->require_same_volume(volume_of($disk));
         $daemon->keep_device($name) if $options{is_pinned} && !$snapname && is_for_container();
         watch_writes($scfg, $disk, $options{is_pinned}) if !$snapname;
         return $daemon->device_path($name);
@@ -1232,8 +1254,13 @@ sub disks_in ($listing, $storeid) {
 }
 
 sub disk_in ($listing, $storeid, $volname) {
-    return disks_in($listing, $storeid)->{$volname}
-        // fail('NO_SUCH_VOLUME', "$storeid has no disk $volname.", '', "pvesm list $storeid");
+    my $next = "pvesm list $storeid";
+    my $disk = disks_in($listing, $storeid)->{$volname}
+        // fail('NO_SUCH_VOLUME', "$storeid has no disk $volname.", '', $next);
+    my $meant_id = $labelled_volume{$$}{ $disk->{owner} };
+    return $disk if !$meant_id || $meant_id eq $disk->{id};
+    my $what = "The disk $volname that this task has made is gone.";
+    return fail('NO_SUCH_VOLUME', $what, 'another disk has that name now', $next);
 }
 
 # Return a disk for a request that changes something. An outdated label may be another guest's now.
@@ -1247,8 +1274,10 @@ sub current_or_open_disk ($daemon, $storeid, $volname) {
     my $listing = patiently($LISTING_WAIT_S, \@UNSETTLED, sub { $daemon->get('cluster/owned') });
     return disk_in($listing, $storeid, $volname) if !$listing->{stale};
     my $disk = disks_in($listing, $storeid)->{$volname};
-    return $disk if $disk && !detach_if_unused($daemon, volume_of($disk));
-    return current_disk($daemon, $storeid, $volname);
+    my $is_open = $disk && !detach_if_unused($daemon, volume_of($disk));
+    return current_disk($daemon, $storeid, $volname) if !$is_open;
+    $daemon->note_ids($disk);
+    return disk_in($listing, $storeid, $volname);
 }
 
 # Return a listing that the daemon has just read from etcd. Outwait a slow etcd or a restart.
@@ -1277,8 +1306,11 @@ sub identity ($disk) {
 }
 
 # A volume keeps its name when its disk is renamed, so the name of a new disk may be taken.
-sub free_volume_name ($cluster, $volname) {
-    my %is_taken = map { $_->{name} => 1 } $cluster->{volumes}->@*;
+# A task may also still have the path of a deleted disk, which must not lead to another guest's.
+sub free_volume_name ($cluster, $storeid, $volname) {
+    my %is_own = map { label($storeid, $_) => 1 } $volname, $volname =~ s/\Avm-/base-/r;
+    my @deleted = grep { $_->{owner} && !$is_own{ $_->{owner} } } ($cluster->{deleted} // [])->@*;
+    my %is_taken = map { $_->{name} => 1 } $cluster->{volumes}->@*, @deleted;
     my $stem = substr $volname, 0, $VOLUME_STEM_MAX;
     my $name = $stem;
     my $suffix = 0;

@@ -20,7 +20,7 @@ use PVE::Storage::Custom::Repl::Daemon qw(fail open_device);
 use PVE::Storage::Custom::Repl::Guests qw(lock_of unsafe_source_of);
 
 our @EXPORT_OK = qw(
-    check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy
+    check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy is_task
     refuse_lost_rewrite sync_rewrite watch_copy
 );
 

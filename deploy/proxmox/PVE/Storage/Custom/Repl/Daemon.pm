@@ -157,15 +157,16 @@ sub link_path ($self, $name) {
 }
 
 sub get ($self, $route, $timeout_s = undef) {
-    my $result = $self->request("GET /v1/$route", '', $timeout_s || $QUERY_TIMEOUT_S);
-    $self->note_ids($result) if $route eq 'cluster/owned' && !$result->{stale};
+    my $binding = $self->binding_of($route);
+    my $result = $self->request("GET /v1/$route", $binding, '', $timeout_s || $QUERY_TIMEOUT_S);
+    $self->note_ids($result->{volumes}->@*) if $route eq 'cluster/owned' && !$result->{stale};
     return $result;
 }
 
 # While a task is suspended or waits, the name that it has found can pass to another volume.
-sub note_ids ($self, $listing) {
+sub note_ids ($self, @volumes) {
     my %ids_by_name;
-    push $ids_by_name{ $_->{name} }->@*, $_->{id} for $listing->{volumes}->@*;
+    push $ids_by_name{ $_->{name} }->@*, $_->{id} for @volumes;
     for my $name (grep { $ids_by_name{$_}->@* == 1 } keys %ids_by_name) {
         $self->{ids}{$name} //= $ids_by_name{$name}[0];
     }
@@ -173,26 +174,37 @@ sub note_ids ($self, $listing) {
 }
 
 # Return the header with which a request reaches only the volume that first had its name, or ''.
-sub binding_of ($self, $line) {
-    my ($name) = $line =~ m{ /v1/volumes/([^/]+)/} or return '';
+# A creation is about its source.
+sub binding_of ($self, $route, $source = undef) {
+    my ($name) = $source ? $source =~ /\A([^@]+)/ : $route =~ m{\Avolumes/([^/]+)/};
+    return '' if !$name;
     my $id = $self->{ids}{$name} or return '';
     return "Repl-Volume: $name entry_id $id\r\n";
+}
+
+# Die if the name has passed to another volume. `replctl` goes by the name alone.
+sub require_same_volume ($self, $name) {
+    my $id = $self->get("volumes/$name")->{entry_id};
+    return if !$id || $id eq ($self->{ids}{$name} // $id);
+    my $why = 'another volume has that name now';
+    return fail('NO_SUCH_VOLUME', "$name was deleted meanwhile.", $why, 'repeat the task');
 }
 
 # The primary follows a guest soon after its start, so any command can meet a switch.
 sub post ($self, $route, %arguments) {
     my $body = encode_json(\%arguments);
-    my $request = sub { $self->request("POST /v1/$route", $body, $COMMAND_TIMEOUT_S) };
+    my $binding = $self->binding_of($route, $arguments{source});
+    my $request = sub { $self->request("POST /v1/$route", $binding, $body, $COMMAND_TIMEOUT_S) };
     return patiently($SWITCH_WAIT_S, ['NOT_PRIMARY'], $request);
 }
 
-sub request ($self, $line, $body, $timeout_s) {
+sub request ($self, $line, $binding, $body, $timeout_s) {
     my $path = $self->{socket_path};
     my $socket = IO::Socket::UNIX->new(Type => SOCK_STREAM, Peer => $path, Timeout => $timeout_s)
         or unreachable("No repld responds on $path.", "$!");
 
     # With HTTP/1.0, the response ends when the daemon closes the connection.
-    my $headers = $self->binding_of($line) . 'Content-Length: ' . length($body) . "\r\n";
+    my $headers = $binding . 'Content-Length: ' . length($body) . "\r\n";
     my $request = "$line HTTP/1.0\r\n$headers\r\n$body";
     send($socket, $request, MSG_NOSIGNAL);
     my $response = read_all($socket, $timeout_s, "repld on $path");

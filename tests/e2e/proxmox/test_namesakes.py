@@ -1,0 +1,179 @@
+"""A task that is suspended or stalls while its disk is deleted, and another one gets the name."""
+
+import contextlib
+import os
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+
+from tests.e2e.proxmox.scene import (
+    import_disk,
+    lose_etcd,
+    opened,
+    paused_at,
+    read,
+    refusal,
+    running_site,
+    write,
+)
+from tests.support.daemon import MIB, wait_for
+from tests.support.listing import ctl, wait_healthy
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+@pytest.fixture
+def fifo(tmp_path):
+    os.mkfifo(tmp_path / "fifo")
+    return tmp_path / "fifo"
+
+
+@pytest.fixture
+def guest(site):
+    return site.new_guest()
+
+
+@pytest.fixture
+def suspended(fifo):
+    """Suspend a method before a request for the time of a block. Yield the task's future."""
+
+    @contextlib.contextmanager
+    def suspend(storage, before, *call, **options):
+        options |= {"pauses_before": before, "pauses_at": [str(fifo)]}
+        with ThreadPoolExecutor(1) as thread:
+            task = thread.submit(storage.call, *call, **options)
+            with paused_at(fifo):
+                yield task
+
+    return suspend
+
+
+def new_disk(storage, guest, text):
+    """Create an inactive disk with this text, and its snapshot `first`."""
+    disk = storage.alloc(guest)
+    write(storage.activate(disk), text)
+    storage.deactivate(disk)
+    storage.on_disk("volume_snapshot", disk, "first")
+    return disk
+
+
+def test_a_rollback_leaves_the_new_disk_alone(alpha, guest, suspended):
+    disk = new_disk(alpha, guest, b"former")
+    call = ("volume_snapshot_rollback", alpha.config, alpha.name, disk, "first")
+    with suspended(alpha, "snapshot-rollback", *call) as task:
+        alpha.free(disk)
+        write(alpha.activate(new_disk(alpha, guest, b"new")), b"later")
+        alpha.deactivate(disk)
+    assert read(alpha.activate(disk)) == b"later"
+    assert task.exception().code == "NO_SUCH_VOLUME"
+
+
+def test_so_does_a_snapshots_deletion_that_has_begun_without_etcd(suspended):
+    with running_site(2) as site, contextlib.ExitStack() as qemu:
+        alpha = site.storage("alpha")
+        guest = site.new_guest()
+        disk = new_disk(alpha, guest, b"former")
+        wait_healthy(site.nodes["alpha"], disk)
+        qemu.enter_context(opened(alpha.activate(disk)))
+        lose_etcd(site)
+        call = ("volume_snapshot_delete", alpha.config, alpha.name, disk, "first")
+        with suspended(alpha, "snapshot-delete", *call):
+            qemu.close()
+            site.nodes.voters.start()
+            wait_healthy(site.nodes["alpha"], disk)
+            alpha.free(disk)
+            new_disk(alpha, guest, b"new")
+        assert site.snapshots(disk) == ["first"]
+
+
+def test_an_import_whose_stream_breaks_does_not_delete_its_repetition(site, alpha, guest, fifo):
+    beta = site.storage("beta")
+    site.place(guest, "gamma", lock="migrate")
+    disk = f"vm-{guest}-disk-0"
+    header = MIB.to_bytes(8, "little")
+    whole = fifo.with_name("whole")
+    whole.write_bytes(header + b"imported".ljust(MIB, b"\0"))
+    with ThreadPoolExecutor(1) as thread, fifo.open("r+b", buffering=0) as stalled:
+        task = thread.submit(refusal, import_disk, alpha, fifo, disk)
+        stalled.write(header)
+        wait_for(lambda: alpha.path(disk).exists())
+        site.storage("gamma").free(disk)
+        import_disk(beta, whole, disk)
+    task.result()
+    assert read(beta.activate(disk)) == b"imported"
+
+
+@contextlib.contextmanager
+def cleaning_up_later(storage, guest, fifo):
+    """Have a process create a disk before the block, and delete that name after it."""
+    disk = f"vm-{guest}-disk-0"
+    creation = ("alloc_image", guest, "raw", None, 4096)
+    steps = [str(fifo), ["free_image", storage.name, storage.config, disk]]
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(storage.on_storage, *creation, then=steps)
+        with paused_at(fifo):
+            yield disk
+        task.result()
+
+
+def test_nor_does_the_cleanup_of_any_other_task(alpha, guest, fifo):
+    with cleaning_up_later(alpha, guest, fifo) as disk:
+        alpha.free(disk)
+        alpha.alloc(guest)
+    assert list(alpha.sizes(guest)) == [disk]
+
+
+def test_a_later_request_to_pvedaemon_means_the_new_disk(alpha, guest, fifo):
+    with cleaning_up_later(replace(alpha, process="priv"), guest, fifo) as disk:
+        alpha.free(disk)
+        alpha.alloc(guest)
+    assert not alpha.sizes(guest)
+
+
+def test_a_creation_that_has_outlasted_its_lock_deletes_no_other_disk(
+    alpha, guest, suspended, tmp_path
+):
+    call = ("alloc_image", alpha.name, alpha.config, guest, "raw", None, 4096)
+    with_expired_lock = replace(alpha, lock_folder=tmp_path)
+    with suspended(with_expired_lock, "cluster/create", *call, times_out_after="cluster/create"):
+        disk = new_disk(alpha, guest, b"new")
+    assert read(alpha.activate(disk)) == b"new"
+
+
+def erase(site, volume):
+    ctl(site.nodes["alpha"], "delete", volume, "--purge", "--confirm", volume)
+
+
+def test_a_linked_clone_is_not_made_of_the_new_disk(site, alpha, guest, suspended, tmp_path):
+    disk = new_disk(alpha, guest, b"former")
+    call = ("clone_image", alpha.config, alpha.name, disk, site.new_guest(), "first")
+    with suspended(replace(alpha, lock_folder=tmp_path), "cluster/create", *call) as task:
+        alpha.free(disk)
+        new_disk(alpha, guest, b"new")
+    assert task.exception().code == "NO_SUCH_VOLUME"
+
+
+@pytest.fixture
+def reassigned(site, alpha, guest):
+    """A disk of another guest, whose volume has the name of the guest's next disk."""
+    disk = new_disk(alpha, guest, b"reassigned")
+    (volid,) = alpha.on_disk("rename_volume", disk, site.new_guest(), None)
+    return volid.removeprefix(f"{alpha.name}:")
+
+
+def test_a_task_does_not_get_the_snapshot_of_another_guests_disk(
+    site, alpha, guest, reassigned, suspended
+):
+    call = ("map_volume", alpha.name, alpha.config, reassigned, "first")
+    with suspended(alpha, "attach", *call) as task:
+        erase(site, f"vm-{guest}-disk-0")
+        new_disk(alpha, guest, b"another guest's")
+    assert task.exception().code == "NO_SUCH_VOLUME"
+
+
+def test_a_deleted_disks_path_does_not_lead_to_another_guests_disk(alpha, guest, reassigned):
+    path = alpha.activate(reassigned)
+    alpha.free(reassigned)
+    alpha.activate(alpha.alloc(guest))
+    assert not path.exists()
