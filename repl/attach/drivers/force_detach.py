@@ -29,7 +29,7 @@ def force_detach(driver: Driver, host: Host, device: Path, *, keeps_mounts: bool
     keeps_mounts: leave those filesystems mounted that can be shut down.
     """
     table = host.mounts()
-    layers = stack.layers(str(device), table)
+    layers = stack.layers(str(device), table, anywhere=True)
     in_use = host.open_mounted(layers)
     mounted = [mount for mount in table if any(layer.carries(mount) for layer in layers)]
     holders = host.holders([str(device), *(mount.point for mount in mounted)])

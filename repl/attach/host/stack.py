@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from repl.attach.host import superblocks
 from repl.attach.host.bounded import bounded
 from repl.attach.host.mounts import Mount
 from repl.system.backing_layers import SYSFS_SECTOR_BYTES
@@ -25,6 +26,8 @@ SYSFS = Path("/sys/class/block")
 #: LOOP_GET_STATUS64 of linux/loop.h, and its struct loop_info64, which begins with `lo_device`.
 _LOOP_GET_STATUS64 = 0x4C05
 _LOOP_INFO = struct.Struct("=Q224x")
+#: How the file of each of our own loop devices is shown. It has a filesystem to itself.
+_OWN_FILE_PREFIX = "/repl-"
 #: Fields of a device's `stat`. Reads and writes precede the first, and flushes follow the second.
 _IN_FLIGHT, _DISCARDS = 8, 11
 #: The fields with the sectors that were written, and discarded.
@@ -88,17 +91,19 @@ def written(device: str | Path) -> int:
     return sum(int(fields[at]) for at in _CHANGED_SECTORS if at < len(fields))
 
 
-def layers(device: str, table: Sequence[Mount] = ()) -> list[Layer]:
+def layers(device: str, table: Sequence[Mount] = (), *, anywhere: bool = False) -> list[Layer]:
     """Return the device and all that lives on it alone. Each layer follows those below it.
 
     A device that also has members elsewhere, such as a RAID 1, is left out: it may work on.
     table: the mounts in which to look for the files of loop devices.
+    anywhere: also look in filesystems that were unmounted lazily, or are in another namespace.
     """
     found = {device: bottom(device)}
     # The list grows while it is walked.
     queue = list(found.values())
     for layer in queue:
-        for above in (*_partitions(layer), *_holders(layer), *_loops(layer, table)):
+        loops = _loops(layer, table, anywhere=anywhere)
+        for above in (*_partitions(layer), *_holders(layer), *loops):
             if above.path not in found and all(path in found for path in above.below):
                 found[above.path] = above
                 queue.append(above)
@@ -151,13 +156,17 @@ def _holders(layer: Layer) -> Iterator[Layer]:
         yield Layer(path, _read(name, "dev"), members or (layer.path,), mapper_name, removal)
 
 
-def _loops(layer: Layer, table: Sequence[Mount]) -> Iterator[Layer]:
+def _loops(layer: Layer, table: Sequence[Mount], *, anywhere: bool) -> Iterator[Layer]:
     """Yield the loop devices on a layer, or on a file of its filesystem."""
     mounted = [mount for mount in table if layer.carries(mount)]
+    asks_all = anywhere and bool(superblocks.kinds_on(layer.path))
     for name in _names(SYSFS):
         path = f"/dev/{name}"
         file = _read(name, "loop/backing_file") if name.startswith("loop") else ""
-        if file and (file == layer.path or any(_has_file(on, path, file) for on in mounted)):
+        if not file:
+            continue
+        is_above = file == layer.path or any(_has_file(on, path, file) for on in mounted)
+        if is_above or (asks_all and _has_file_anywhere(layer, path, file)):
             clears_itself = _read(name, "loop/autoclear") == "1"
             removal = () if clears_itself else ("losetup", "--detach", path)
             yield Layer(path, _read(name, "dev"), (layer.path,), removal=removal)
@@ -171,9 +180,7 @@ def _has_file(mount: Mount, loop: str, file: str) -> bool:
     # The path alone proves nothing: it may lead into a mount below, or be of another namespace.
     def is_inside() -> bool:
         try:
-            with opened(loop) as descriptor:
-                info = fcntl.ioctl(descriptor, _LOOP_GET_STATUS64, bytes(_LOOP_INFO.size))
-            number: int = _LOOP_INFO.unpack(info)[0]
+            number = _filesystem_under(loop)
             if mount.kind == "btrfs":
                 return number == os.stat(mount.point).st_dev
             return spelled(number) == mount.device
@@ -182,6 +189,29 @@ def _has_file(mount: Mount, loop: str, file: str) -> bool:
             return error.errno == errno.EIO
 
     return bounded(is_inside, late=False, key=f"file of {loop}")
+
+
+def _has_file_anywhere(layer: Layer, loop: str, file: str) -> bool:
+    """Whether the file of a loop device is in a layer's filesystem, wherever that is mounted."""
+    # Opening the device of another volume could make its detach fail.
+    if file.startswith(_OWN_FILE_PREFIX):
+        return False
+
+    def is_inside() -> bool:
+        try:
+            return spelled(_filesystem_under(loop)) == layer.number
+        except OSError:
+            return False
+
+    return bounded(is_inside, late=False, key=f"file of {loop}")
+
+
+def _filesystem_under(loop: str) -> int:
+    """Return the device number of the filesystem that has a loop device's file. Raises OSError."""
+    with opened(loop) as descriptor:
+        info = fcntl.ioctl(descriptor, _LOOP_GET_STATUS64, bytes(_LOOP_INFO.size))
+    number: int = _LOOP_INFO.unpack(info)[0]
+    return number
 
 
 def _names(folder: Path) -> list[str]:

@@ -1,5 +1,6 @@
 """A container's disk that Proxmox has mounted on the host, as for `pct mount` or a restore."""
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -120,3 +121,34 @@ def test_nor_does_one_that_was_unmounted_lazily(site, disk, tmp_path):
         lose_hold(site, disk)
         with pytest.raises(OSError, match="Input/output error"):
             os.pread(file.fileno(), 8, 0)
+
+
+@contextlib.contextmanager
+def mounted_image(image, folder):
+    """Mount a new image, and yield a descriptor of a cached file in it."""
+    subprocess.run(["mkfs.ext4", "-q", image, "8M"], check=True)
+    subprocess.run(["mount", "-o", "loop", image, folder], check=True)
+    try:
+        with (folder / "order").open("w+b", buffering=0) as file:
+            file.write(b"cached")
+            yield file.fileno()
+    finally:
+        subprocess.run(["umount", "--quiet", folder], check=False)
+
+
+def test_nor_does_an_image_on_such_a_disk(site, disk, tmp_path, tmp_path_factory):
+    with mounted_image(tmp_path / "image", tmp_path_factory.mktemp("inner")) as file:
+        subprocess.run(["umount", "--lazy", tmp_path], check=True)
+        lose_hold(site, disk)
+        with pytest.raises(OSError, match="Input/output error"):
+            os.pread(file, 6, 0)
+
+
+def test_an_image_that_has_got_a_path_of_such_a_disk_is_not_harmed(
+    site, disk, tmp_path, tmp_path_factory
+):
+    with (tmp_path / "invoice").open():
+        subprocess.run(["umount", "--lazy", tmp_path], check=True)
+        with mounted_image(tmp_path / "image", tmp_path_factory.mktemp("inner")) as file:
+            lose_hold(site, disk)
+            assert os.pread(file, 6, 0) == b"cached"
