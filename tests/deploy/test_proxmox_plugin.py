@@ -101,13 +101,14 @@ def error_answer(code):
     return 503, {"error": {"code": code, "what": "It has failed.", "why": "", "next": ""}}
 
 
-def rename_with(storage, *answers):
+def rename_with(storage, *answers, **options):
     """Reassign a disk of guest 100 to guest 200, with these answers to the change of its label."""
     disk = {"name": "a", "id": "1", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}
     with FakeDaemon(storage.control.parent) as daemon:
         daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
         daemon.on("POST", "/v1/cluster/set", *answers)
-        return storage.on_disk("rename_volume", "vm-100-disk-0", 200, None)
+        arguments = (storage.config, storage.name, "vm-100-disk-0", 200, None)
+        return storage.call("rename_volume", *arguments, **options)
 
 
 @pytest.mark.parametrize("lost", [error_answer("ORDER_UNCERTAIN"), b""], ids=["etcd", "repld"])
@@ -125,6 +126,11 @@ def test_a_rename_that_is_refused_is_not_repeated(storage):
 def test_a_rename_that_stays_unconfirmed_says_how_to_get_the_old_name_back(storage):
     with pytest.raises(PluginError, match="replctl set a --owner proxmox/repl/vm-100-disk-0"):
         rename_with(storage, error_answer("ORDER_UNCERTAIN"), error_answer("CATALOGUE_UNAVAILABLE"))
+
+
+def test_so_does_one_that_proxmox_aborts(storage):
+    with pytest.raises(PluginError, match="replctl set a --owner proxmox/repl/vm-100-disk-0"):
+        rename_with(storage, (200, {}), times_out_after="cluster/set")
 
 
 @pytest.mark.parametrize("is_creating", [True, False])

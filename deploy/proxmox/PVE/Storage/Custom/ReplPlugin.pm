@@ -25,7 +25,7 @@ use PVE::Storage::Custom::Repl::Copies qw(
     refuse_lost_rewrite sync_rewrite watch_copy
 );
 use PVE::Storage::Custom::Repl::Daemon qw(
-    checked fail has_code number open_device patiently unless_code
+    checked fail has_code is_interruption number open_device patiently unless_code
 );
 use PVE::Storage::Custom::Repl::Files qw(
     guarded_task_link random_hex record_undos recorded_undos replace_link targets_of_tasks task_link
@@ -322,7 +322,7 @@ sub relabel ($daemon, $disk, $label) {
     my $request = sub { $daemon->post('cluster/set', identity($disk), owner => $label) };
     my $is_changed = eval { patiently($SETTLE_WAIT_S, \@unanswered, $request); 1 };
     return keep_label_with($label, $disk->{id}) if $is_changed;
-    die $@ if !has_code($@, \@unanswered);
+    die $@ if !has_code($@, \@unanswered) && !is_interruption($@);
     my $what = "$disk->{volid} may have the label $label now, under which its guest lacks it.";
     my $next = "before you repeat the task, run:  replctl set $disk->{name} --owner $disk->{owner}";
     return fail('ORDER_UNCERTAIN', $what, 'repld or etcd has not confirmed the change', $next);

@@ -17,7 +17,9 @@ use List::Util qw(any);
 use Socket qw(MSG_NOSIGNAL SOCK_STREAM);
 use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
 
-our @EXPORT_OK = qw(checked fail has_code number open_device patiently printable unless_code);
+our @EXPORT_OK = qw(
+    checked fail has_code is_interruption number open_device patiently printable unless_code
+);
 
 # Where the Debian package and pip install replctl.
 our $PROGRAM_PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin';
@@ -53,6 +55,10 @@ sub unreachable ($what, $why = '') {
 sub has_code ($error, $codes) {
     my ($code) = $error =~ /\[([A-Z_]+)\]\n\z/ or return 0;
     return any { $_ eq $code } $codes->@*;
+}
+
+sub is_interruption ($error) {
+    return $error !~ /\[[A-Z_]+\]\n\z/;
 }
 
 # Return the result of `$action`, or nothing if it fails with one of these codes.
