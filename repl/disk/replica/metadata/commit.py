@@ -60,6 +60,8 @@ WRITE_BYTES_MAX = 1 << 20
 OPENING_COMMIT = -1
 #: A record that is too long for its slot keeps so many condemned ranges.
 _CONDEMNED_RANGES_KEPT = 128
+#: A damaged page of these maps takes digests away.
+_DIGEST_MAPS = (UNCOVERED_ID, TABLED_ID)
 
 #: The id of each bitmap that belongs to no peer, and its title in a report.
 _MAPS = {
@@ -107,7 +109,7 @@ class Prepared(NamedTuple):
     #: it.
     early: tuple[PageWrite, ...]
     late: tuple[PageWrite, ...]
-    #: A record that must be durable before the `early` pages, or empty.
+    #: A record that must be durable before the repairs and the `early` pages, or empty.
     condemning_record: bytes = b""
 
 
@@ -189,7 +191,7 @@ class Metadata:
             if bitmap is not None:
                 reports += _page_reports(_map_title(body.slot_names, map_id), scan)
                 bitmap.take_changed()
-            if map_id in (UNCOVERED_ID, TABLED_ID) and scan.damaged:
+            if map_id in _DIGEST_MAPS and scan.damaged:
                 _keep_intact_uncovered(maps, scan.damaged if map_id == UNCOVERED_ID else set())
             if map_id == TABLED_ID and scan.damaged:
                 # A table that was never in force may be stale. The repair makes this durable.
@@ -274,7 +276,11 @@ class Metadata:
             stamp = replace(body.stamp, size_bytes=volume_record.size_bytes)
             body = replace(body, layout=layout, stamp=stamp)
         has_record = commit.record is not None or bool(emptied) or samples != state.body.samples
-        condemning_record = self._condemning_record(commit)
+        # Only the core knows which damage is listed. Its first commit condemns what these uncover.
+        is_opening = commit.number == OPENING_COMMIT
+        postponed = {key for key in state.damaged if is_opening and key.map_id in _DIGEST_MAPS}
+        repaired = state.damaged - postponed
+        condemning_record = self._condemning_record(commit, repaired)
         serial = state.serial + bool(condemning_record) + has_record
         record = _encode_record(Superblock(serial, body)) if has_record else b""
 
@@ -282,8 +288,8 @@ class Metadata:
             PageKey(_map_id(slot_names, page.map, page.peer), page.page_no): page.bits
             for page in commit.pages
         }
-        repairs = tuple((key, state.body.epochs[key.map_id]) for key in state.damaged)
-        state.damaged = set()
+        repairs = tuple((key, state.body.epochs[key.map_id]) for key in repaired)
+        state.damaged = postponed
         state.body, state.serial, state.number = body, serial, commit.number
         early: list[PageWrite] = []
         late: list[PageWrite] = []
@@ -301,7 +307,7 @@ class Metadata:
             condemning_record=condemning_record,
         )
 
-    def _condemning_record(self, commit: Commit) -> bytes:
+    def _condemning_record(self, commit: Commit, repaired: set[PageKey]) -> bytes:
         """Return the stored record with the blocks that a commit condemns, if it drops digests.
 
         Pages precede their record. A crash between them would leave such a block with neither.
@@ -309,9 +315,10 @@ class Metadata:
         state = self._state
         old = state.body.facts
         new = commit.record
-        if new is None or old.clean or not old.digests_id or new.size_bytes != old.size_bytes:
+        if new is None or not old.digests_id or new.size_bytes != old.size_bytes:
             return b""
-        if not any(page.map is MapName.UNCOVERED for page in commit.pages):
+        has_pages = any(page.map is MapName.UNCOVERED for page in commit.pages)
+        if not (has_pages or any(key.map_id in _DIGEST_MAPS for key in repaired)):
             return b""
         both = union(ranges_of(old.condemned), ranges_of(new.condemned))
         if both == ranges_of(old.condemned):
@@ -322,7 +329,7 @@ class Metadata:
     def _changes_only_intents(self, commit: Commit, samples: Samples | None) -> bool:
         state = self._state
         is_first = state.number < OPENING_COMMIT  # it may have to repair pages or give out slots
-        if is_first or commit.record is not None or commit.emptied:
+        if is_first or state.damaged or commit.record is not None or commit.emptied:
             return False
         if samples not in (None, state.body.samples):
             return False
@@ -348,10 +355,10 @@ class Metadata:
         every later call fails too.
         """
         self._begin(prepared)
+        if prepared.condemning_record:
+            self._condemn(prepared)
         if prepared.repairs or prepared.record:
             self._repair(prepared)
-        if prepared.condemning_record:
-            self._write_record(prepared.condemning_record)
         reopen = bool(prepared.record) and self._marker_closed
         if reopen:
             # Use the previous serial, which both slots still hold.
@@ -396,6 +403,16 @@ class Metadata:
             raise OSError(errno.EIO, "an earlier metadata write failed; no other follows")
         assert prepared.number > self._carried_number, "commits are carried out in order"
         self._usable = False
+
+    def _condemn(self, prepared: Prepared) -> None:
+        """Write the `condemning_record`, before any page changes."""
+        self._repair(prepared._replace(repairs=()))
+        if self._marker_closed:
+            # Use the previous serial, which both slots still hold.
+            self._file.pwrite(MARKER_OFFSET, encode_marker(Marker(False, prepared.serial - 2)))
+            self._file.sync()
+            self._marker_closed = False
+        self._write_record(prepared.condemning_record)
 
     def _repair(self, prepared: Prepared) -> None:
         """Invalidate the pages and the slot that `load` found damaged, before they are rewritten.

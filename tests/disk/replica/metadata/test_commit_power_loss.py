@@ -5,13 +5,20 @@ from __future__ import annotations
 import errno
 import random
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import Bitmaps, VolumeRecord
-from repl.disk.replica.metadata.commit import Metadata
-from repl.disk.replica.metadata.format import SECTOR_BYTES, Layout, superblock_offset
+from repl.disk.replica.metadata.commit import OPENING_COMMIT, Metadata
+from repl.disk.replica.metadata.format import (
+    SECTOR_BYTES,
+    TABLED_ID,
+    UNCOVERED_ID,
+    Layout,
+    superblock_offset,
+)
 from repl.messages.errors import Refused
 from tests.disk.replica.metadata_model import (
     FACTS,
@@ -121,6 +128,25 @@ def test_no_cut_leaves_a_block_without_its_digest_and_without_its_condemnation()
     for operations in range(len(disk.log) + 1):
         loaded = Metadata.load(disk.cut_after(operations, random.Random(operations)), NAME)
         assert loaded.record.condemned[:2] == (0, 4096) or not loaded.maps.uncovered.count
+
+
+@pytest.mark.parametrize("is_clean", [True, False])
+@pytest.mark.parametrize("map_id", [UNCOVERED_ID, TABLED_ID])
+def test_no_cut_leaves_a_damaged_page_repaired_before_the_condemnation(
+    map_id: int, is_clean: bool
+) -> None:
+    disk, metadata = new_disk()
+    record = replace(FACTS, clean=is_clean).with_digests(7, 0)
+    metadata.carry_out(metadata.prepare(Commit(0, record)))
+    disk.pwrite(Layout.for_volume(SIZE_BYTES).region(map_id).offset, b"torn" * 128)
+    metadata = Metadata.load(disk, NAME).metadata
+    disk.start_recording()
+    metadata.carry_out(metadata.prepare(Commit(OPENING_COMMIT, record)))
+    condemning = replace(record, clean=False).with_condemned((0, 4096))
+    metadata.carry_out(metadata.prepare(Commit(1, condemning)))
+    for operations, seed in product(range(len(disk.log) + 1), range(8)):
+        loaded = Metadata.load(disk.cut_after(operations, random.Random(seed)), NAME)
+        assert loaded.record.condemned or loaded.maps.intact_uncovered is not None
 
 
 def test_a_new_file_is_on_the_disk_when_it_is_made() -> None:
