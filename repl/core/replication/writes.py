@@ -803,7 +803,7 @@ def _send_pieces(peer: Peer, write: Write, flags: int) -> int:
     end = offset + write.length
     # A cut inside a damaged block would make two partial writes, and neither replaces it.
     coverage = peer.volume.coverage
-    known = (coverage.damaged, coverage.condemned.recorded)
+    known = (peer.volume.listed, coverage.condemned.recorded)
     meets_damage = any(overlapping(ranges, offset, end) for ranges in known)
     while end - offset > PAYLOAD_BYTES_MAX:
         count = PAYLOAD_BYTES_MAX - (offset % BLOCK_BYTES if meets_damage else 0)

@@ -114,6 +114,22 @@ def test_a_long_unaligned_write_replaces_a_lost_block_where_a_frame_would_end() 
             assert not node.core.coverage.condemned.ranges
 
 
+def test_a_long_unaligned_write_replaces_a_block_that_only_the_secondary_condemns() -> None:
+    with paired() as pair:
+        at = wire.PAYLOAD_BYTES_MAX
+        coverage = pair.secondary.core.coverage
+        pair.write(at)
+        run_order(pair.scenario, [pair.primary], VerifyOrder())
+        pair.until(lambda: pair.checker.stored(pair.secondary, at))
+        pair.checker.plant(pair.secondary, at, 2)
+        run_order(pair.scenario, [pair.primary], VerifyOrder())
+        pair.checker.on_file_fault(pair.secondary)
+        pair.secondary.turn(lambda: coverage.uncover(at, BLOCK_BYTES))
+        (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, 512, 2 * at)], 30.0)
+        assert op.acked
+        assert not coverage.condemned.ranges
+
+
 def test_a_block_that_a_verify_finds_lost_stays_so_without_a_digest() -> None:
     with paired() as pair:
         pair.checker.plant(pair.primary, AT, 1)
