@@ -122,13 +122,6 @@ class Results:
         """Return the damage of a node's replica."""
         return next((each for each in self.damage if each.node_id == node_id), Damage(node_id))
 
-    def has_read_all_of(self, node_id: int) -> bool:
-        """Return whether the latest run is a finished verify of that whole replica."""
-        run = self.run
-        if run is None or run.state is not RunState.FINISHED or run.source_id or run.left_out:
-            return False
-        return run.is_whole and run.alone_id in (0, node_id)
-
     def casts_doubt_on(self, node_id: int) -> bool:
         """Return whether a replica is listed as damaged, or differs where no other one is."""
         if self.damage_of(node_id).ranges:
@@ -305,9 +298,14 @@ def _kept(damage: list[Damage], count_max: int) -> tuple[Damage, ...]:
     """Return the records that say something, of the nodes with the latest damage."""
     latest = sorted(damage, key=lambda each: (-each.found_s, each.node_id))
     filled = [each for each in latest if each.found_bytes or each.ranges]
-    if count_max > PAIR:
-        filled.sort(key=lambda each: not each.ranges)  # a former replica makes way first
-    return tuple(sorted(filled[:count_max], key=lambda each: each.node_id))
+    filled.sort(key=lambda each: not each.ranges)  # a former replica makes way first
+    # Release 0.5 goes by the time alone, and would bring back each record that is dropped here.
+    after_s = max([each.found_s + 1 for each in filled[count_max:] if not each.ranges], default=0)
+    kept = [
+        replace(each, found_s=max(each.found_s, after_s)) if each.ranges else each
+        for each in filled[:count_max]
+    ]
+    return tuple(sorted(kept, key=lambda each: each.node_id))
 
 
 def merge(one: Results, other: Results, replica_count: int = PAIR) -> Results:

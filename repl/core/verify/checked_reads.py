@@ -110,8 +110,6 @@ class CheckedReads:
             return Answer.SERVE
         if past.attempts == ATTEMPTS_MAX or doubted.items() <= past.unhealed.items():
             self._remember(doubted, {})
-            if any(overlapping(self._state.forgotten, at, at + 1) for at in doubted):
-                return Answer.FAIL  # it may have been listed
             return Answer.FAIL if self._state.read_check is ReadCheck.STRICT else Answer.SERVE
         _add(self._reads, {read: past})
         self._check_for(past, self._pieces_around(doubted), again)

@@ -21,7 +21,7 @@ from repl.core.model.verify_jobs import Fail, VerifyResult
 from repl.core.replication.range_locks import Reservation
 from repl.core.replication.writes import ClientWrites
 from repl.core.verify import suspicion
-from repl.core.verify.proof import UnitProof, beyond_doubt, judge, stored_form
+from repl.core.verify.proof import UnitProof, beyond_doubt, judge, stored_form, unrefuted
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.requests import (
     PIECE_BYTES_MAX,
@@ -187,6 +187,24 @@ class Check:
         will_be_healed = good if aim.heals and not was_healed else 0
         return proven & ~will_be_healed & ~digested_in(answer)
 
+    def _listed_on(self, node_id: int) -> int:
+        """Return the blocks that count as damaged on a replica before this check."""
+        replica = self._replicas.replica
+        is_local = node_id == self._replicas.volume.record.node_id
+        listed = replica.state.damaged if is_local else replica.results().damage_of(node_id).ranges
+        return mask_of(self._offset, spans_within(listed, self._offset, self._length))
+
+    def _still_listed(
+        self, answers: list[VerifyResult], unequal: int, good: list[int]
+    ) -> list[int]:
+        """Keep the listing rule: return, for each replica, the listed blocks that must stay so."""
+        return [
+            listed & unrefuted(answer, unequal=unequal, good=its_good) if listed else 0
+            for listed, answer, its_good in zip(
+                map(self._listed_on, self._replicas.node_ids), answers, good, strict=False
+            )
+        ]
+
     def _may_copy(self, step: VerifyStep) -> bool:
         return step is VerifyStep.HEAL or self._aim.on_concluded is None
 
@@ -249,6 +267,8 @@ class _Check(Check):
         self._marked = 0
         #: `beyond_doubt` of the last comparison.
         self._beyond_doubt = 0
+        #: `_still_listed` of the last comparison. The first is this replica's.
+        self._kept_listed = [0]
 
     def _compare(self) -> None:
         if not self.is_over:
@@ -263,6 +283,8 @@ class _Check(Check):
             return
         proof = judge(here, there, is_in_sync=self._is_in_sync)
         self._beyond_doubt = beyond_doubt([here, there], proof.unequal)
+        good = [proof.good_here, proof.good_there]
+        self._kept_listed = self._still_listed([here, there], proof.unequal, good)
         self._condemn(proof, here, there)
         if self.is_over:
             return
@@ -300,7 +322,7 @@ class _Check(Check):
         if self._peer is not None and can_condemn(self._peer):
             recorded &= condemned_in(there)
         lost = (proof.damaged_here & ~proof.good_there | unsupplied) & ~recorded
-        self._note_lost(proof, proof.damaged_here | unsupplied)
+        self._note_lost(proof, proof.damaged_here | unsupplied | self._kept_listed[0])
         if self._aim.heals:
             self._note_unrecorded(lost)
         if lost and self._aim.heals and not self._is_in_sync:
@@ -486,27 +508,24 @@ class _Check(Check):
             damaged_there |= proof.unreadable_there & damaged_here
         else:
             # The resync brings the target's old blocks, but it may never reach its listed damage.
-            damaged_there &= damaged_here | self._listed_there()
+            damaged_there &= damaged_here | self._listed_on(node_ids[-1])
             unequal &= damaged_here | damaged_there
         seen = Seen(self._offset, self._offset + self._length, node_ids, self._spans(unequal))
-        for node_id, damaged, healed in zip(
-            node_ids, (damaged_here, damaged_there), self._healed, strict=False
+        for node_id, damaged, kept, healed in zip(
+            node_ids, (damaged_here, damaged_there), self._kept_listed, self._healed, strict=False
         ):
-            seen.damaged[node_id] = self._spans(damaged)
-            seen.healed[node_id] = self._spans(healed & ~damaged)
+            seen.damaged[node_id] = self._spans(damaged | kept)
+            seen.healed[node_id] = self._spans(healed & ~(damaged | kept))
         return seen
-
-    def _listed_there(self) -> int:
-        """Return the blocks that are listed as damaged on the peer."""
-        assert self._peer is not None
-        listed = self._replicas.replica.results().damage_of(self._peer.node_id).ranges
-        return mask_of(self._offset, spans_within(listed, self._offset, self._length))
 
     def _fetch(self, proof: UnitProof) -> None:
         """Read from the peer what is damaged here, or differs and is not proven to be good here."""
         doubted = proof.differing & ~(proof.good_here | proof.damaged_here | proof.damaged_there)
+        unsupplied = self._unsupplied(proof)
         mask = proof.damaged_here & proof.good_there | self._current_there(doubted)
-        self._note_lost(proof, proof.damaged_here & ~mask | self._unsupplied(proof))
+        # The read that follows may succeed, and return the damage.
+        mask |= proof.unreadable_here & ~unsupplied
+        self._note_lost(proof, proof.damaged_here & ~mask | unsupplied)
 
         def on_read(result: VerifyResult) -> None:
             if self._goes_on(result):

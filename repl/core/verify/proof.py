@@ -206,6 +206,19 @@ def beyond_doubt(answers: list[VerifyResult], unequal: int) -> int:
     return reduce(int.__or__, map(condemned_in, answers), unequal | blank_in(answers[0]))
 
 
+def unrefuted(answer: VerifyResult, *, unequal: int, good: int) -> int:
+    """Return the blocks whose listed damage a comparison does not refute, even without a verdict.
+
+    The replica cannot read them, or they contradict its digest while another digest differs too.
+    """
+    found = stored_form(answer.data)
+    contradicted = sum(
+        (stored_of(answer, block) not in (b"", found[at : at + STORED_BYTES])) << block
+        for block, at in enumerate(range(0, len(found), STORED_BYTES))
+    )
+    return compare(answer.data, answer.data).unreadable_here | contradicted & unequal & ~good
+
+
 def matching(answer: VerifyResult, digests: bytes) -> int:
     """Return the examined blocks whose content has these digests, which are in the stored form."""
     found = stored_form(answer.data)

@@ -17,8 +17,6 @@ class VerifyState:
         self.knows_digests = False
         #: The ranges in which this replica is known to be damaged. No read trusts it there.
         self.damaged: Differences = ()
-        #: The ranges that the record guarded at the start, if the stored list lacked any of them.
-        self.forgotten: Differences = ()
         self.sectors = sectors
         self.read_check = ReadCheck.OFF
         self.reads = ReadCounts()

@@ -70,7 +70,8 @@ class TrioCheck(Check):
             if blocks and self._may_copy(copy.step):
                 self._begin_copy(copy._replace(blocks=blocks))
                 return
-        self._note_lost(proof, proof.damaged[HERE])
+        kept = self._still_listed(answers, proof.unequal, proof.good)
+        self._note_lost(proof, proof.damaged[HERE] | kept[HERE])
         if self._aim.on_concluded is not None:
             self._conclude(self._seen(proof), answers[HERE], proof.good_anywhere)
             return
@@ -174,7 +175,9 @@ class TrioCheck(Check):
         for place in PLACES:
             unproven = proof.differing(HERE, place) & ~proof.judged
             doubted |= unproven
-            if blocks := (proof.damaged[HERE] & proof.good[place] | unproven) & ~supplied:
+            # The read that follows may succeed, and return the damage.
+            unread = proof.unreadable[HERE] & ~proof.unusable(place)
+            if blocks := (proof.damaged[HERE] & proof.good[place] | unproven | unread) & ~supplied:
                 reads.append((place, blocks))
                 supplied |= blocks
         self._note_lost(proof, proof.damaged[HERE] & ~supplied)
@@ -223,8 +226,9 @@ class TrioCheck(Check):
     def _seen(self, proof: TrioProof) -> Seen:
         node_ids = self._trio.node_ids
         seen = Seen(self._offset, self._offset + self._length, node_ids, self._spans(proof.unequal))
+        kept = self._still_listed(proof.answers, proof.unequal, proof.good)
         for place, node_id in enumerate(node_ids):
-            damaged = proof.damaged[place] | proof.unsupplied(place)
+            damaged = proof.damaged[place] | proof.unsupplied(place) | kept[place]
             seen.damaged[node_id] = self._spans(damaged)
             seen.healed[node_id] = self._spans(self._healed[place] & ~damaged)
         return seen

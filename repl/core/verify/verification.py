@@ -19,8 +19,8 @@ from repl.core.handshake.hello import Hello
 from repl.core.model import guards
 from repl.core.model import verify_results as stored_form
 from repl.core.model.coverage import ChangeWatch, Cover
-from repl.core.model.damage import Seen
-from repl.core.model.differences import Span, blocks_of, overlapping, union
+from repl.core.model.damage import Damage, Seen
+from repl.core.model.differences import Differences, Span, blocks_of, overlapping, union
 from repl.core.model.outbox import Op
 from repl.core.model.progress import Progress
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
@@ -36,6 +36,7 @@ from repl.core.verify import first_verify, orders, overtaking, report
 from repl.core.verify.background import Background
 from repl.core.verify.checked_reads import CheckedReads
 from repl.core.verify.failed_reads import FailedReads
+from repl.core.verify.forgotten import Forgotten
 from repl.core.verify.links import Link, Links
 from repl.core.verify.losses import share_digests
 from repl.core.verify.pair import Pair
@@ -88,7 +89,10 @@ class Verification(Feature):
         self._has_new_peer = False
         #: The results whose damage was last told in events, and when.
         self._told, self._told_s = self.results, -KEEP_INTERVAL_S
-        self._listed = self.results.differences, self.results.damage
+        #: The differences, the damage and the forgotten ranges that `VolumeState.listed` has.
+        self._listed: tuple[Differences, tuple[Damage, ...], Differences] = ((), (), ())
+        #: The listed and the condemned damage of this replica.
+        self._proven: Differences = ()
         self.replica = LocalReplica(volume, self.state)
         self.replica.on_seen = self._note
         self.replica.results = lambda: self.results
@@ -105,6 +109,9 @@ class Verification(Feature):
         self.checked_reads = CheckedReads(volume, self.state, self.urgent, self._note)
         writes.heals.healer = PartialWrites(volume, self.state, lambda: self.results, self.urgent)
         self._background = Background(volume, self.count_client_requests, self._note)
+        self._forgotten = Forgotten(
+            self._alone, self.count_client_requests, self._on_forgotten_checked
+        )
 
     @property
     def is_active(self) -> bool:
@@ -137,9 +144,7 @@ class Verification(Feature):
         """Offer comparisons to the peer, and continue with the results of the last process."""
         self.state.verifies = True
         self.results = self._kept = self._told = results
-        guarded = guards.ranges_of(self._volume.record.guarded)
-        if not guards.covers(results.damaged, guarded):
-            self.state.forgotten = guarded
+        self._forgotten.on_opened(results.damaged, guards.ranges_of(self._volume.record.guarded))
         self._list(results)
         self._on_new_run()
         maps = self._volume.maps
@@ -393,6 +398,7 @@ class Verification(Feature):
         overtaking.begin_checks(self._volume, self._writes, self._links.checks, self._alone)
         is_checking = any(checks or checks.replicas.is_busy for checks in self._all_checks)
         # A background pass rests nearly always, and a poll would then only slow the clients.
+        is_checking |= self._forgotten.is_checking
         self.is_active = is_checking or bool(self._sweep) or self.rescue.is_running
 
     def tick(self) -> None:
@@ -406,6 +412,8 @@ class Verification(Feature):
         if self._has_new_peer:
             self._examine_zeroes()
         self.digests.tick()
+        self._forgotten.work()
+        self.is_active |= self._forgotten.is_checking
         self._forget_former_replicas()
         if volume.now - self._told_s >= KEEP_INTERVAL_S:
             self._tell_damage()
@@ -566,6 +574,8 @@ class Verification(Feature):
             self._end_sweep()
         if self._background.checks is checks:
             self._background.stop()
+        if checks is self._alone:
+            self._forgotten.stop()
         checks.abort()
 
     # `sweep.Listener`, where these methods are described.
@@ -600,8 +610,6 @@ class Verification(Feature):
         if new is old:
             return
         self._list(new)
-        if self.state.forgotten:
-            self._end_forgotten(old, new)
         if _is_same_run(old, new):
             assert old.run is not None and new.run is not None
             gained = report.done_bytes(new.run) - report.done_bytes(old.run)
@@ -630,11 +638,14 @@ class Verification(Feature):
     def _list(self, results: Results) -> None:
         """Guard the differences against resyncs. Known damage must not refute the backing."""
         volume = self._volume
+        forgotten = self._forgotten.ranges
+        listed = (results.differences, results.damage, forgotten)
         self._note_own_damage()
-        if (results.differences, results.damage) != self._listed or not results.damage:
-            self.digests.guard(union(results.damaged, self.state.forgotten))
-        if (results.differences, results.damage) != self._listed:
-            volume.listed, self._listed = results.ranges, (results.differences, results.damage)
+        if listed != self._listed or not results.damage:
+            self.digests.guard(union(results.damaged, forgotten))
+        if listed != self._listed:
+            self._listed = listed
+            volume.listed = union(results.ranges, forgotten)
             for start, end, _ in volume.listed:
                 volume.commits.pins.admits(start, end - start, None)
             self.replica.exempt()
@@ -642,26 +653,26 @@ class Verification(Feature):
             if volume.listed:
                 volume.commits.request()
 
-    def _end_forgotten(self, old: Results, new: Results) -> None:
-        """Rely on the list again once it has the forgotten ranges, or a run has read them all."""
-        node_id = self._volume.record.node_id
-        has_read_all = new.run != old.run and new.has_read_all_of(node_id)
-        if has_read_all or guards.covers(new.damaged, self.state.forgotten):
-            self.state.forgotten = ()
-            self.digests.guard(new.damaged)
+    def _on_forgotten_checked(self, seen: Seen) -> None:
+        self._note(seen)
+        self._forgotten.settle(seen)
+        self._list(self.results)
 
     def _note_own_damage(self) -> None:
         """No merge of the results takes a condemned block off this replica's damage."""
+        coverage = self._volume.coverage
         listed = self.results.damage_of(self._volume.record.node_id).ranges
-        self._volume.coverage.listed = listed
-        self._volume.coverage.damaged = listed
-        self._volume.coverage.lost = self.results.lost
+        coverage.listed = union(listed, self._forgotten.ranges)
+        coverage.damaged = coverage.listed
+        coverage.lost = self.results.lost
+        proven = union(listed, coverage.condemned.ranges)
+        if proven != self._proven:
+            name_damage(self._volume, tuple(sorted(set(proven) - set(self._proven))))
+            self._proven = proven
         before = self.state.damaged
-        self.state.damaged = union(listed, self._volume.coverage.condemned.ranges)
-        if self.state.damaged != before:
-            name_damage(self._volume, tuple(sorted(set(self.state.damaged) - set(before))))
+        self.state.damaged = union(proven, self._forgotten.ranges)
         if before and not self.state.damaged:
-            self._volume.coverage.condemned.on_no_damage_left()
+            coverage.condemned.on_no_damage_left()
 
     def _on_new_run(self) -> None:
         run = self.results.running
@@ -739,4 +750,9 @@ def _is_same_run(old: Results, new: Results) -> bool:
 
 
 def _is_due(last: Results, now: Results, is_interval_over: bool) -> bool:
-    return now != last and (is_interval_over or not _is_same_run(last, now))
+    is_progress = _is_same_run(last, now) and _found_bytes(last) == _found_bytes(now)
+    return now != last and (is_interval_over or not is_progress)
+
+
+def _found_bytes(results: Results) -> int:
+    return sum(each.found_bytes for each in results.damage)

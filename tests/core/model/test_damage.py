@@ -1,5 +1,6 @@
 """The damage of a replica: its counts, its episodes, and what a merge keeps of it."""
 
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -103,3 +104,18 @@ def test_one_incident_is_one_episode_until_a_whole_verify_has_ended():
     resumed = run(run(Results(), [0]).stop(NOW_S, "its time is up"), [0, 2])
     again = run(resumed.advance(RUN.end, 0).finish(NOW_S), [0, 2, 4])
     assert [each.damage_of(ALPHA).episodes for each in (resumed, again)] == [1, 2]
+
+
+#: Alpha's damage is listed. A replica that has left the volume had damage later.
+WITH_FORMER = replace(LISTED, damage=(*LISTED.damage, Damage(3, (), BLOCK, BLOCK, 1, NOW_S + 1)))
+
+
+def test_the_counts_of_a_former_replica_do_not_displace_listed_damage():
+    both = Seen(8 * BLOCK, 9 * BLOCK, (ALPHA, BETA), damaged={BETA: [(8 * BLOCK, BLOCK)]})
+    merged = merge(WITH_FORMER, WITH_FORMER.begin(RUN).record(both, 0, NOW_S + 2))
+    assert [blocks(merged.damage_of(each)) for each in (ALPHA, BETA)] == [[3], [8]]
+
+
+def test_listed_damage_is_dated_after_a_record_that_it_displaces():
+    noted = WITH_FORMER.note(seen([5], node_ids=(BETA,)), NOW_S + 2)
+    assert noted.damage_of(ALPHA).found_s > WITH_FORMER.damage_of(3).found_s

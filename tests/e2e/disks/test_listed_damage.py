@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import random
 import shutil
@@ -12,7 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from repl.core.model.record import VolumeRecord
+from repl.disk.replica.metadata.commit import read_body
+from repl.disk.replica.metadata.file import open_for_reading, open_locked
 from repl.disk.replica.metadata.format import TABLED_ID, UNCOVERED_ID, Layout
+from repl.disk.replica.renaming import store_name
 from tests.e2e.disks.test_lost_blocks import AT, BLOCK, WITH_DIGESTS, WITHOUT_DIGESTS, block_on
 from tests.e2e.snapshots import steps
 from tests.e2e.verify.test_damage import (
@@ -26,6 +31,7 @@ from tests.e2e.verify.test_damage import (
     write,
 )
 from tests.e2e.verify.test_verify import damage, verify
+from tests.support import libnbd
 from tests.support.daemon import MIB, Node, VolumeSpec, process_group_members, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
@@ -33,6 +39,7 @@ from tests.support.pair import Pair
 pytestmark = pytest.mark.slow
 
 NEW = random.Random(1).randbytes(BLOCK)
+UNCHECKED = VolumeSpec("r0", WITH_DIGESTS.size_bytes, ('read_check = "off"',))
 
 
 @contextlib.contextmanager
@@ -362,8 +369,8 @@ def test_an_undo_image_names_the_listed_damage_that_it_has(tmp_path: Path) -> No
 
 
 def has_stored_damage(node: Node) -> bool:
-    (path,) = (node.state_dir / "verify").glob("*.json")
-    return bool(json.loads(path.read_text())["damage"])
+    paths = (node.state_dir / "verify").glob("*.json")
+    return any(json.loads(path.read_text())["damage"] for path in paths)
 
 
 @pytest.mark.parametrize("is_stored", [True, False])
@@ -387,6 +394,11 @@ def test_the_self_check_of_a_crashed_peer_does_not_turn_damage_into_data(is_stor
         pair.alpha.wait_volume(lambda v: v["verify"]["run"]["alone_on"], "has the later run")
         pair.beta.stop()
         assert block_on(pair.alpha) is None
+
+
+def stored_record(node: Node) -> VolumeRecord:
+    with contextlib.closing(open_for_reading(str(node.state_dir / "volumes/r0.meta"))) as file:
+        return read_body(file, "r0").facts
 
 
 def remove_the_list(node: Node) -> None:
@@ -414,12 +426,99 @@ def test_a_good_block_is_served_when_the_list_of_the_peers_damage_is_gone() -> N
         assert block_on(pair.alpha) == block_at(AT)
 
 
-def test_a_verify_ends_the_guard_of_ranges_whose_list_is_gone() -> None:
+def test_a_node_ends_the_guard_of_ranges_whose_list_is_gone() -> None:
     with Pair.make((WITH_DIGESTS,)) as pair:
         start_covered(pair)
         damage(pair.beta, AT)
         verify(pair.alpha, exit_status=10)
         restart_alpha_alone_after(pair, remove_the_list)
-        verify(pair.alpha, "--alone")
+        wait_for(lambda: not stored_record(pair.alpha).guarded, what="alpha guards nothing")
+
+
+def test_damage_is_not_served_unchecked_when_its_list_is_gone() -> None:
+    with Pair.make((UNCHECKED,)) as pair:
+        start_covered(pair)
         damage(pair.alpha, AT)
-        assert block_on(pair.alpha) == block_of(pair.alpha, AT)  # as `read_check = heal` says
+        verify(pair.alpha, exit_status=10)
+        restart_alpha_alone_after(pair, remove_the_list)
+        assert block_on(pair.alpha) is None
+
+
+def test_a_partial_write_does_not_hide_damage_whose_list_is_gone() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        restart_alpha_alone_after(pair, remove_the_list)
+        with contextlib.suppress(libnbd.load().Error):
+            write(pair.alpha, AT + 1024, NEW[:512])
+        assert block_on(pair.alpha) is None
+
+
+def test_damage_is_not_served_when_its_list_and_its_digest_are_gone() -> None:
+    def remove_both(node: Node) -> None:
+        remove_the_list(node)
+        remove_digest_file(node)
+
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        restart_alpha_alone_after(pair, remove_both)
+        assert block_on(pair.alpha) is None
+
+
+def test_a_node_lists_its_damage_again_when_its_list_is_gone() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        restart_alpha_alone_after(pair, remove_the_list)
+        wait_for(lambda: has_stored_damage(pair.alpha), what="alpha has stored its list")
+
+
+def test_listed_damage_is_not_served_after_one_failed_read_of_it() -> None:
+    with Pair.make((UNCHECKED,)) as pair, failing_disk_of(pair.alpha) as disk:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        disk.fail_once("read", errno.EIO, range(AT, AT + BLOCK))
+        assert block_on(pair.alpha) == block_at(AT)
+        assert not disk.will_fail_once("read")
+        pair.beta.stop()
+        assert block_on(pair.alpha) is None
+
+
+def test_listed_damage_outlives_another_digest_on_the_peer() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        pair.beta.stop()
+        damage(pair.alpha, AT)
+        verify(pair.alpha, "--alone", exit_status=10)
+        pair.alpha.stop()
+        pair.beta.start()
+        pair.beta.wait_open()
+        damage(pair.beta, AT, b"accepted")
+        verify(pair.beta, "--alone", exit_status=10)
+        verify(pair.beta, "--repair", "--alone", "--from", "beta", "--confirm", "r0")
+        pair.alpha.start()
+        pair.wait_in_sync()
+        pair.alpha.promote()
+        verify(pair.alpha, exit_status=10)
+        pair.beta.stop()
+        assert block_on(pair.alpha) in (None, block_of(pair.beta, AT))
+
+
+def test_listed_damage_outlives_a_torn_page_and_a_rename() -> None:
+    def tear_and_rename(node: Node) -> None:
+        tear_the_first_page(UNCOVERED_ID, node)
+        path = str(node.state_dir / "volumes/r0.meta")
+        with contextlib.closing(open_locked(path, "r0")) as file:
+            store_name(file, "r0", "r0")
+
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        restart_alpha_alone_after(pair, tear_and_rename)
+        assert block_on(pair.alpha) is None

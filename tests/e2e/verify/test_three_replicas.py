@@ -5,6 +5,7 @@ The tests share one cluster. Each has a volume of its own.
 
 import os
 import random
+import time
 
 import pytest
 
@@ -128,3 +129,23 @@ def test_a_verify_without_the_follower_does_not_pass_for_a_full_one(nodes):
     assert not found["complete"] and found["verified_s"] is None
     wait_three(nodes, "partial")
     assert ctl(primary, "verify", "partial")["verified_s"]
+
+
+def test_the_past_damage_of_a_former_replica_does_not_displace_listed_damage():
+    with running_nodes() as cluster:
+        nodes = cluster.all
+        primary, secondary, follower = create_with_digests(nodes, "db")
+        rot(nodes, "db", primary, FIRST)
+        ctl(primary, "verify", "db", exit_status=10)
+        found_s = int(time.time())
+        wait_for(lambda: time.time() > found_s + 1, what="the next damage is dated later")
+        rot(nodes, "db", follower, SECOND)
+        only_second = (f"--offset={SECOND}", f"--length={BLOCK_BYTES}")
+        primary.ctl("verify", "db", "--heal", *only_second, deadline_s=DEADLINE_S)
+        rot(nodes, "db", secondary, SECOND)
+        follower.kill()
+        assert follower.name not in ctl(primary, "set", "db", "replicas=2")["entry"]["nodes"]
+        primary.ctl("verify", "db", *only_second, deadline_s=DEADLINE_S)
+        for node in (secondary, primary):
+            ranges = ctl(node, "verify", "db", "--show", exit_status=10)["ranges"]
+            assert [each["damaged_on"] for each in ranges] == [primary.name, secondary.name]

@@ -92,6 +92,8 @@ class Checker:
         self._looked: dict[str, tuple[int, ...]] = {}
         #: By node: the flaws that it listed when it last had no commit to make.
         self._proven: dict[str, dict[int, Flaw]] = {}
+        #: Each node's incarnation and `listed_flaws` after its last turn.
+        self._listed: dict[str, tuple[int, dict[int, Flaw]]] = {}
         #: By node: the size of its map's blocks, and the flaws near a block without a digest.
         self._near_uncovered: dict[str, tuple[int, set[int]]] = {}
         self._phases: dict[tuple[str, str], Phase] = {}
@@ -602,6 +604,7 @@ class Checker:
                 flaw.is_exposed = True
                 self._check_uncovered(node, place)
                 self._check_partial(node, place)
+        self._check_still_listed(node)
         if core.state.commits.idle:
             # A block that is only condemned has no guard, because it needs no digest.
             flaws = self.listed_flaws(node).items()
@@ -623,6 +626,16 @@ class Checker:
         if results is not self._results.get(node.name):
             self._results[node.name] = results
             self._check_results(node, results)
+
+    def _check_still_listed(self, node: Node) -> None:
+        """The listing rule: a flaw that a digest proves stays listed for as long as it is there."""
+        incarnation, before = self._listed.get(node.name, (0, {}))
+        listed = self.listed_flaws(node)
+        self._listed[node.name] = node.incarnation, listed
+        for place, flaw in before.items() if incarnation == node.incarnation else ():
+            is_proven = disk_of(node).flaws.get(place) is flaw and not flaw.is_exposed
+            if is_proven and place not in listed and not self._may_release(node, block_of(place)):
+                raise Violation(Rule.READ_DAMAGE, f"{node.name} unlists the damage at {place}")
 
     def _may_release(self, node: Node, block: int) -> bool:
         """Whether a wrong block may cease to be condemned, although no write has changed it."""
