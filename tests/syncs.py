@@ -106,6 +106,10 @@ PROOFS = {
     "repl/disk/replica/metadata/commit.py::Metadata.carry_out_in": _GROWS,
     "repl/disk/replica/metadata/file.py::DiskMetadataFile.hand_over": _GROWS,
     "repl/disk/replica/growth.py::prepare": _GROWS,
+    "repl/disk/replica/metadata/commit.py::Metadata._condemn": (
+        "disk/replica/metadata/test_commit_power_loss.py"
+        "::test_no_cut_leaves_a_damaged_page_repaired_before_the_condemnation"
+    ),
     "repl/disk/replica/metadata/commit.py::Metadata._repair": (
         "disk/replica/metadata/test_commit.py::test_a_torn_record_cannot_be_completed_by_a_later_torn_one"
     ),

@@ -380,7 +380,7 @@ def test_the_self_check_of_a_crashed_peer_does_not_turn_damage_into_data(is_stor
         damage(pair.alpha, AT)
         verify(pair.alpha, "--rate", "256K", "--background")
         pair.beta.wait_volume(lambda v: v["verify"]["differing_bytes"], "lists the damage")
-        pair.beta.kill()  # it stores the progress of a run only every few seconds
+        pair.beta.kill()  # it may not have stored the finding yet
         if is_stored:
             wait_for(lambda: has_stored_damage(pair.alpha), what="alpha has stored its list")
         pair.alpha.stop()
