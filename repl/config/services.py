@@ -174,14 +174,6 @@ def stand_ins(services: Sequence[ServiceSettings]) -> tuple[str, ...]:
     return tuple(list_digest(services[:length]) for length in lengths)
 
 
-def layout_digest(services: Sequence[ServiceSettings]) -> str:
-    """Return a digest of where a list puts its own volume and after which programs; or ""."""
-    if not (place := _place(services)):
-        return ""
-    without, _others = _split_at_own_volume(services)
-    return hashlib.sha256(json.dumps([place, sorted(without)]).encode()).hexdigest()
-
-
 def _own_place(services: Sequence[ServiceSettings]) -> str:
     """Return where programs find the list's own volume, or "" if none do."""
     return _place(services) if _split_at_own_volume(services)[1] else ""

@@ -16,16 +16,8 @@ from typing import Any, Final
 from repl.config.services import stand_ins
 from repl.system.files import replace_file
 
-FORMAT: Final = 2
-_FIELDS: Final = (
-    "mounts",
-    "own",
-    "lists",
-    "mounts_counter",
-    "services_counter",
-    "services_ms",
-    "base_ms",
-)
+FORMAT: Final = 3
+_FIELDS: Final = ("mounts", "lists", "changes")
 
 
 def path_of(state_dir: str, key: str, peer: str, lineup: Mapping[str, Any]) -> Path:
@@ -35,60 +27,50 @@ def path_of(state_dir: str, key: str, peer: str, lineup: Mapping[str, Any]) -> P
     return Path(state_dir, f"lineups.{key}-{digest[:16]}.{peer}.json")
 
 
-def lineups_in(notice: object) -> list[dict[str, Any]]:
-    """Return the lineups of a parsed notice. The sender's own precedes one that it passes on."""
-    match notice:
-        case {"lineup": {"beside": dict(own), **passed_on}}:
-            return [own, passed_on]
-        case {"lineup": dict(own)}:
-            return [own]
-    return []
-
-
-def _parsed(notice: str) -> list[dict[str, Any]]:
-    """Return the lineups of a notice. Once one is stored, it no longer counts as in use."""
+def lineups_in(notice: str) -> list[dict[str, Any]]:
+    """Return the sender's own lineup, and then those that it passes on; [] for another notice."""
     if not notice.startswith('{"lineup": '):
         return []
     try:
-        return [each | {"is_in_use": False} for each in lineups_in(json.loads(notice))]
+        fields = json.loads(notice)
     except (ValueError, RecursionError):
         return []
+    match fields:
+        case {"lineup": own, "awaited": [*awaited]}:
+            return [each for each in (own, *awaited) if is_lineup(each)]
+    return []
 
 
-def _number(lineup: dict[str, Any], key: str) -> int:
-    value = lineup.get(key)
-    return value if isinstance(value, int) else 0
+def is_lineup(fields: object) -> bool:
+    """Return whether this is the JSON of a lineup."""
+    match fields:
+        case {"mounts": str(), "lists": [_, *_] as lists, "changes": [_, *_] as changes}:
+            return all(isinstance(each, str) for each in (*lists, *changes))
+    return False
 
 
-def _is_news(theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
-    """Return whether a lineup has another list, or the same services from a later change."""
-    if any(theirs.get(key) != ours.get(key) for key in ("mounts", "lists")):
-        return True
-    if _number(theirs, "services_ms") > _number(ours, "services_ms"):
-        return True
-    is_later = _number(theirs, "services_counter") > _number(ours, "services_counter")
-    return is_later and theirs.get("lists") != list(stand_ins(()))
-
-
-def _is_harmless(theirs: dict[str, Any], own: dict[str, Any]) -> bool:
-    """Return whether a lineup is older than this node's own, or has only appended entries to it."""
-    if own.get("is_unstored") or not _number(theirs, "base_ms") or not _number(own, "base_ms"):
+def _is_news(theirs: dict[str, Any], own: dict[str, Any]) -> bool:
+    """Return whether this node's stored entry lacks the change of a lineup."""
+    # An older release gives a volume without services a new change with each write.
+    is_plain = len(theirs["changes"]) == 1 and theirs["lists"] == list(stand_ins(()))
+    if is_plain and theirs["lists"] == own.get("lists"):
         return False
-    if all(_number(theirs, key) < _number(own, key) for key in ("services_ms", "services_counter")):
-        return _number(theirs, "mounts_counter") <= _number(own, "mounts_counter")
-    lists = theirs.get("lists")
-    has_same_base = all(theirs.get(key) == own.get(key) for key in ("base_ms", "mounts"))
-    return has_same_base and isinstance(lists, list) and own["lists"][-1] in lists
+    return theirs["changes"][-1] not in own.get("changes", ())
+
+
+def _has_only_appended(theirs: dict[str, Any], own: dict[str, Any]) -> bool:
+    """Return whether each change that this node has missed has only appended to its list."""
+    appends = theirs.get("appends")
+    if not own or not isinstance(appends, int):
+        return False
+    return own["changes"][-1] in theirs["changes"][-appends - 1 :]
 
 
 def to_store(notice: str, own_notice: str) -> list[tuple[dict[str, Any], bool]]:
     """Return each lineup of a notice that is to be stored, and whether data must wait for that."""
-    ours = _parsed(own_notice) or [{}]
-    own = ours[0]
-    # A lineup that the supervisor passes on may be only in its memory.
-    is_unsure = ours[-1].get("is_passed_on") or own.get("is_unstored")
-    due = [each for each in _parsed(notice) if is_unsure or _is_news(each, own)]
-    return [(each, not _is_harmless(each, own)) for each in due]
+    own = next(iter(lineups_in(own_notice)), {})
+    due = [each for each in lineups_in(notice) if _is_news(each, own)]
+    return [(each, not _has_only_appended(each, own)) for each in due]
 
 
 class HeardLineups:
@@ -99,7 +81,7 @@ class HeardLineups:
         self._stored: dict[str, list[dict[str, Any]]] = {}
 
     def keep(self, entry_id: int, peer: str, notice: str, own_notice: str) -> None:
-        """Store each lineup of a notice that has another or a later list than this node.
+        """Store each lineup of a notice whose change this node's entry lacks.
 
         Raises OSError. This node must then not take the data that follows the notice.
         """
@@ -119,12 +101,12 @@ class HeardLineups:
 
     def _store(self, entry_id: int, peer: str, lineup: dict[str, Any]) -> None:
         path = path_of(self._state_dir, f"{entry_id:016x}", peer, lineup)
-        fields = {key: lineup[key] for key in (*_FIELDS, "is_in_use") if key in lineup}
+        fields = {key: lineup[key] for key in _FIELDS}
         replace_file(path, json.dumps({"format": FORMAT, "lineup": fields}).encode(), 0o600)
 
 
 def files_in(state_dir: str) -> list[tuple[Path, str, str]]:
-    """Return each file, with its entry's id in hex and its peer. Its content reads as a notice."""
+    """Return each file, with its entry's id in hex and its peer."""
     found = []
     for path in sorted(Path(state_dir).glob("lineups.*.*.json")):
         _, key, peer = path.stem.split(".", 2)

@@ -183,6 +183,7 @@ class Supervisor:
         inquiry = Inquiry(self._config.node.name, self, self.remote_nodes)
         participant = Participant(self.reloader, self._volumes, inquiry, host)
         copy = participant.copy
+        copy.awaited = self._volumes.lineups.awaited
         copy.before_change = partial(self._volumes.lineups.keep_lost, self._config.node.name)
         self.locate = participant.locate
         self._volumes.cluster = Cluster(copy.view, inquiry.answers, inquiry.run, copy.change)
@@ -253,8 +254,7 @@ class Supervisor:
         if self._participant is not None:
             await self._participant.load()
         await self._peer_listener.recognition.load()
-        view = self._participant.copy.view() if self._participant else None
-        await self._volumes.lineups.load(node.state_dir, view)
+        await self._volumes.lineups.load(node.state_dir)
         await self._volumes.free_names()
         voters = await file_work.run(moved_votes.load, node.state_dir, self._config.failover)
         await self.reloader.remember_files()

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue.model import encoding, groups
+from repl.cluster.catalogue.model import encoding, groups, keys
 from repl.cluster.catalogue.model.entries import Creation, Deletion, Standby, Trouble
 from repl.cluster.catalogue.model.reports import RENAME_LEVEL, FileVolume, ReplicaReport
 from repl.cluster.catalogue.placement import placement, rebuilding
-from repl.cluster.catalogue.requests import group_requests, group_start, orders
+from repl.cluster.catalogue.requests import group_requests, group_start, list_history, orders
 from repl.cluster.catalogue.requests.answers import Answer
 from repl.cluster.catalogue.requests.group_start import Cause
 from repl.config.redaction import without_secrets
@@ -303,11 +303,10 @@ def test_a_failed_list_that_runs_later_frees_the_former_volume(cluster):
 
 def test_a_list_is_outdated_once_its_volume_has_passed_its_name_on(cluster):
     old = cluster.volume
-    mounts = groups.mounts_of(old)
     swapped = replace(old.mounted[0], id=cluster.catalogue.named("free").id)
     new = replace(old, mounted=(swapped,), counter=old.counter + 2)
-    last = group_start.lineup_of("a", group_start.with_list_counters(old, new, 1), mounts, ())
-    assert group_start.judge_lineup("b", old, mounts, (), last) is not None
+    last = list_history.lineup_of(list_history.with_changes(old, new))
+    assert not list_history.may_run(old, keys.parsed(old).start, last)
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])

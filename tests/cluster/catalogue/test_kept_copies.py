@@ -447,7 +447,8 @@ def test_a_schedule_stays_off_while_the_mounts_of_other_volumes_do(mounts):
 def test_nothing_of_a_list_is_enabled_that_has_missed_a_change(start):
     node, facts = copy("a", "ab", worth=Worth.CURRENT)
     outdated = {"start": ["unit:app"], "backup": {"store": "nas", "every": "1h"}}
-    leader = replace(TOMBSTONE, is_deleted=False, settings={"start": start}, services_counter=2)
+    leader = replace(TOMBSTONE, is_deleted=False, settings={"start": start})
+    leader = replace(leader, list_changes=("1", "2"))
     view, inventories = cluster([(node, facts)], entries=[orders.tombstone(leader, Deletion())])
     reports = {name: replace(each, stores=("nas",)) for name, each in view.reports.items()}
     view = replace(view, reports=reports)

@@ -12,7 +12,7 @@ from repl.cluster.catalogue.model.reports import (
     NodeReport,
 )
 from repl.cluster.catalogue.requests import orders
-from repl.cluster.catalogue.requests.group_start import with_list_counters
+from repl.cluster.catalogue.requests.list_history import with_changes
 from tests.support.replica_reports import changed_report, report_with
 
 GIB = 1 << 30
@@ -48,7 +48,7 @@ class Cluster:
     def write(self, entry):
         new = replace(entry, counter=entry.counter + 1)
         if isinstance(new, VolumeEntry):
-            new = with_list_counters(self.catalogue.volumes.get(new.id), new, 1)
+            new = with_changes(self.catalogue.volumes.get(new.id), new)
         self.catalogue = self.catalogue.merged([new])
 
     def change_report(self, node, **fields):

@@ -46,10 +46,12 @@ class Scene:
         self.mount = f'"mount:{nodes.folder}/db"'
         self.absent = f'"command:{nodes.folder}/commands/absent"'
         self.app = f'"command:{nodes.folder}/commands/app"'
+        self.successor = f'"command:{nodes.folder}/commands/successor"'
         program = nodes.folder / "commands/app"
         program.parent.mkdir()
         program.write_text(PROGRAM.format(folder=nodes.folder))
         program.chmod(0o755)
+        shutil.copy(program, program.with_name("successor"))
         (nodes.folder / "db").mkdir()
         for node in nodes:
             node.cluster, node.hides_mounts = (f'commands = "{program.parent}"',), True
@@ -409,3 +411,45 @@ def test_no_series_of_restores_brings_back_a_list_that_was_undone(blank, restore
     if not own:
         blank.beta.ctl("set", "r0", "start=[]")  # that is the lost list
     follow_the_advice(blank, blank.beta)
+
+
+@pytest.fixture
+def replaced(blank: Scene) -> Scene:
+    """Return beta as the primary, after etcd has lost the replacement of the program."""
+    blank.create(blank.mount, blank.app)
+    blank.restart(blank.beta, has_etcd=False)
+    blank.change(blank.mount, blank.successor)
+    wait_for(lambda: is_in_sync(blank.alpha.volume()), DEADLINE_S)
+    lose_and_overtake(blank)
+    wait_for(lambda: ctl(blank.beta, "promote", "r0", "--peer-dead", "alpha"), DEADLINE_S)
+    assert outcome_on(blank.beta) == "waiting"
+    blank.take_starts()
+    return blank
+
+
+def test_an_edit_of_the_outdated_list_does_not_start_the_replaced_program(replaced):
+    replaced.beta.ctl("set", "r0", f"start+={replaced.absent}")
+    wait_for(lambda: len(replaced.beta.volume()["services"]["entries"]) > 1, DEADLINE_S)
+    assert (outcome_on(replaced.beta), replaced.take_starts()) == ("waiting", [])
+
+
+def test_a_failure_of_the_list_that_is_set_again_does_not_start_the_replaced_program(replaced):
+    (replaced.nodes.folder / "commands/successor").write_text('#!/bin/sh\ntest "$1" != start\n')
+    entries = f"start=[{replaced.mount}, {replaced.successor}]"
+    replaced.beta.ctl("set", "r0", entries)
+    wait_for(lambda: replaced.beta.events("SERVICE_FAILED"), DEADLINE_S)
+    assert not replaced.beta.events("SERVICE_REJECTED")
+
+
+def test_a_change_passes_after_a_node_without_a_lineup_has_set_the_lost_list_again(blank):
+    blank.create(blank.app)
+    blank.beta.stop()
+    blank.change(blank.mount, blank.app)
+    lose_and_overtake(blank)
+    blank.beta.ctl("set", "r0", f"start=[{blank.mount}, {blank.app}]")
+    blank.nodes.start()
+    wait_healthy(blank.alpha, "r0")
+    ctl(blank.alpha, "switch", "r0", "--to", "alpha")
+    blank.change(blank.mount, blank.successor)
+    ctl(blank.alpha, "switch", "r0", "--to", "beta")
+    assert outcome_on(blank.beta) == "running"

@@ -320,16 +320,10 @@ class VolumeEntry:
     standby: Standby | None = None
     #: The entry's counter at the last change of `standby`.
     standby_counter: int = 0
-    #: The entry's counter since which its services have had their mounts, or 0 if that is unknown.
-    mounts_counter: int = 0
-    #: The same for the whole `start` list.
-    services_counter: int = 0
-    #: The value that both were given after an older release had dropped them, or 0.
-    guessed_counter: int = 0
-    #: The wall time of the last change of `start`, or 0 if that is unknown. Each change raises it.
-    services_ms: int = 0
-    #: The same for the last change that did more than append programs or addresses.
-    base_ms: int = 0
+    #: The last changes that have led to its `start` list, oldest first. See `list_history`.
+    list_changes: tuple[str, ...] = ()
+    #: How many of them, from the end, have only appended programs or addresses.
+    list_appends: int = 0
     #: Its last replica was added to a pair, and has not been in sync yet. Only for display.
     is_growing: bool = False
     #: One of its three replicas is to go. The primary chooses which.
@@ -526,10 +520,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
         bool(entry.deletion and entry.deletion.mounted),
         bool(entry.deletion and entry.deletion.lists),
         bool(entry.deletion and entry.deletion.damaged_on),
-        bool(entry.mounts_counter),
-        bool(entry.services_counter),
-        bool(entry.guessed_counter),
-        bool(entry.services_ms),
+        bool(entry.list_changes),
         bool(entry.provenance and entry.provenance.covered),
     ]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))

@@ -28,7 +28,7 @@ from repl.cluster.catalogue.model.reports import ClusterView, ReplicaReport, is_
 from repl.cluster.catalogue.model.wastebasket import order_for
 from repl.cluster.catalogue.placement import clones, degraded, placement, rebuilding, replica_count
 from repl.cluster.catalogue.placement.placement import RandomId
-from repl.cluster.catalogue.requests import group_requests, group_start, leftovers
+from repl.cluster.catalogue.requests import group_requests, leftovers, list_history
 from repl.config.services import stand_ins
 from repl.messages import pvc, units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
@@ -447,7 +447,7 @@ def tombstone(volume: VolumeEntry, deletion: Deletion) -> VolumeEntry:
         purged = replace(volume.deletion or deletion, is_purged=True)
         return replace(volume, deletion=purged) if deletion.is_purged else volume
     mounted = tuple(groups.mounts_of(volume))
-    lists = stand_ins(keys.parsed(volume).start) if group_start.has_had_services(volume) else ()
+    lists = stand_ins(keys.parsed(volume).start) if list_history.has_had_services(volume) else ()
     return replace(
         volume,
         is_deleted=True,

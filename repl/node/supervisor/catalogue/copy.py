@@ -8,14 +8,14 @@ import itertools
 import math
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
 from repl.cluster.catalogue.model import encoding, forgetting
 from repl.cluster.catalogue.model.entries import Catalogue, Horizon, NodeEntry, VolumeEntry, newer
 from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView, NodeReport
-from repl.cluster.catalogue.requests.group_start import unreported_lists, with_list_counters
+from repl.cluster.catalogue.requests.list_history import Lineup, unreported_lists, with_changes
 from repl.cluster.etcd.catalogue import WRITES_MAX, EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
@@ -57,6 +57,8 @@ class Copy:
         self._etcd: EtcdCatalogue | None = None
         self._turn = asyncio.Lock()
         self.own_report = NodeReport()
+        #: Returns the lineups that this node lags behind, for the id of a volume.
+        self.awaited: Callable[[int], Sequence[Lineup]] = lambda _id: ()
         #: When this node last got a request on the catalogue. A wait needs reports from after it.
         self.requested_s = -math.inf
         #: Why the last use of etcd has failed. Empty if it has succeeded.
@@ -185,8 +187,7 @@ class Copy:
     def _stamped(self, entry: _Entry) -> _Entry:
         if type(entry) is not VolumeEntry:
             return entry
-        now_ms = int(time.time() * 1000)
-        return with_list_counters(self.catalogue.volumes.get(entry.id), entry, now_ms)
+        return with_changes(self.catalogue.volumes.get(entry.id), entry, self.awaited(entry.id))
 
     async def _write(self, entry: _Entry) -> _Entry | None:
         known = self.etcd.entries.get(entry.key)

@@ -172,6 +172,13 @@ class Participant:
             await self._rebuilder.advance(view, name)
             await self._publisher.publish()
         await self._upkeep.forget_deleted(view)
+        for _entry in self._volumes.lineups.to_join(self.copy.catalogue):
+            await self.copy.change(self._next_to_join)
+
+    def _next_to_join(self, view: ClusterView) -> VolumeEntry | None:
+        """Return an entry that has a list which was set again. Its write joins both histories."""
+        due = self._volumes.lineups.to_join(view.catalogue)
+        return replace(due[0], nonce=0) if due else None  # an equal entry would not be written
 
     # For the wastebasket.
 

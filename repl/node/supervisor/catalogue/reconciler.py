@@ -28,7 +28,7 @@ from repl.cluster.catalogue.model.entries import (
     VolumeEntry,
 )
 from repl.cluster.catalogue.placement import degraded
-from repl.cluster.catalogue.requests import renaming
+from repl.cluster.catalogue.requests import list_history, renaming
 from repl.config.settings import PeerSettings, VolumeSettings
 from repl.messages.errors import ReplError
 from repl.node.supervisor import file_work
@@ -117,7 +117,7 @@ class Reconciler:
             self._stored, self.is_informed = found, True
             self.state_id = found.state_id or self.state_id
             self.copy.catalogue = Catalogue().merged([found.horizon, *found.nodes, *found.volumes])
-            self._volumes.lineups.stored_entries = self.copy.catalogue.volumes
+            self._volumes.lineups.hold(found.held)
             self.held = {each.name: each for each in found.held}
             self._file_names = dict(found.file_names)
         wanted = await self._wanted({})
@@ -253,7 +253,8 @@ class Reconciler:
         troubles[entry.name] = Trouble("SETTING_REFUSED", why, "correct either", is_final=True)
         kept = {k: v for k, v in (old.settings if old else {}).items() if k in refused}
         settings = {k: v for k, v in entry.settings.items() if k not in refused} | kept
-        return replace(entry, settings=settings)
+        accepted = replace(entry, settings=settings)
+        return list_history.with_list_of(old, accepted) if "start" in refused else accepted
 
     async def _store(
         self, catalogue: Catalogue, held: dict[str, VolumeEntry], file_names: dict[str, str]
@@ -277,7 +278,7 @@ class Reconciler:
                 self.troubles[_OF_NODE] = Trouble("NODE_LAGS", why, _FREE_SPACE)
                 return False
             self._stored = new
-            self._volumes.lineups.stored_entries = catalogue.volumes
+            self._volumes.lineups.hold(new.held)
         if catalogue is not self._followed:
             self.stored_digest = forgetting.digest_of(catalogue)
         self.is_informed |= self.copy.is_fresh

@@ -6,7 +6,7 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from repl.api.commands import GroupMark, JsonObject, Mark, Release
@@ -18,13 +18,14 @@ from repl.cluster.catalogue.model import groups
 from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView
 from repl.cluster.catalogue.placement import handovers
-from repl.cluster.catalogue.requests import group_requests, group_start
+from repl.cluster.catalogue.requests import group_requests, group_start, list_history
 from repl.cluster.catalogue.requests.answers import Answer, Answers
-from repl.cluster.catalogue.requests.group_start import Cause, Hindrance, Lineup, primary_in
+from repl.cluster.catalogue.requests.group_start import Cause, Hindrance, primary_in
+from repl.cluster.catalogue.requests.list_history import Lineup
 from repl.config.services import ServiceSettings
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Steps
-from repl.node.supervisor.services.lineups import Lineups
+from repl.node.supervisor.services.lineups import Lineups, Told
 from repl.node.tasks import Tasks, set_within
 
 WAITING: Final = "SERVICES_WAITING"
@@ -67,12 +68,6 @@ class _Sight:
     since_s: float
 
 
-def _told(lineup: Lineup, *, is_in_use: bool) -> JsonObject:
-    """Return a lineup as it is sent. The receiver knows the node."""
-    fields = {key: value for key, value in asdict(lineup).items() if key != "node"}
-    return fields | {"is_in_use": is_in_use}
-
-
 class Group:
     """The other volumes of one leader. Without any, it asks no node and hinders nothing.
 
@@ -91,6 +86,8 @@ class Group:
         self.start: Sequence[ServiceSettings] = ()
         self.mounts: dict[str, str] = {}
         self._lineups = Lineups() if lineups is None else lineups
+        #: The held entry whose lineup was last needed, and that lineup.
+        self._own: tuple[VolumeEntry, Lineup] | None = None
         self._node = node
         self._worker = worker
         self._cluster = cluster
@@ -140,52 +137,66 @@ class Group:
         """Return the step that undoes a final change of the services."""
         return group_requests.way_back(self._leader())
 
-    def lineup(self) -> JsonObject | None:
+    # Lineups.
+
+    def lineup(self) -> Told | None:
         """Return what this node tells each replica of whose data it may be the source."""
         if not self._entry_id():
             return None
-        self.outdated_list()  # drops a lineup that this node has caught up with
-        leader = self._leader()
-        own = group_start.lineup_of(self._node, leader, self.mounts, self.start)
-        # The worker must not rely on a change that a restart would forget.
-        is_stored = self._lineups.as_stored(leader).base_ms == leader.base_ms
-        mark = {} if is_stored else {"is_unstored": True}
-        if last := self._lineups.get(self._key):
-            # A new replica may have got the same outdated list.
-            passed_on = _told(last, is_in_use=False) | {"is_passed_on": True}
-            # `last` may only seem newer, because an older release has written its entry.
-            return passed_on | {"beside": _told(own, is_in_use=False) | mark}
-        return _told(own, is_in_use=self._worker.last_volume()["role"] == "primary") | mark
+        held = self._lineups.as_held(self._leader())
+        if self._own is None or self._own[0] is not held:
+            self._own = held, list_history.lineup_of(held)
+        return Told(self._own[1], self._awaited(), self._worker.last_volume()["role"] == "primary")
 
-    def hear(self, lineup: Lineup, *, is_in_use: bool) -> None:
-        """Keep what another replica has told, until this node has caught up with it.
-
-        is_in_use: it is the primary's own list, which replaces even a later one.
-        """
-        if not self._entry_id():
+    def hear(self, told: Told) -> None:
+        """Keep what another replica has told, until this node has caught up with it."""
+        if not (entry_id := self._entry_id()):
             return
-        last = self._lineups.get(self._key)
-        if is_in_use or last is None or group_start.supersedes(lineup, last):
-            self._review(group_start.as_heard(self._cluster().view(), self._leader(), lineup))
-        self._lineups.relieve_worker(self._key, lineup)
+        awaited = self._lineups.awaited(entry_id)
+        if told.is_primary:  # it passes on any earlier list of which it has data
+            awaited = tuple(each for each in awaited if not list_history.predates(each, told.own))
+        own = () if self._is_superseded(told.own) else (told.own,)
+        for lineup in (*own, *told.awaited):
+            awaited = list_history.with_lineup(awaited, lineup)
+        self._keep_missed(awaited)
+        for lineup in (told.own, *told.awaited):
+            self._lineups.relieve_worker(entry_id, lineup)
+
+    def _is_superseded(self, theirs: Lineup) -> bool:
+        """Return whether etcd has had a node's list before all changes that this node can name."""
+        leader = self._leader()
+        ours = map(list_history.lineup_of, (leader, self._lineups.as_held(leader)))
+        is_earlier = all(list_history.predates(theirs, each) for each in ours)
+        return is_earlier and list_history.was_in_etcd(self._cluster().view(), leader, theirs)
 
     def outdated_list(self) -> Hindrance | None:
         """Return why this node must not start its list, even one that mounts no other volume."""
-        last = self._lineups.get(self._key) if self._lineups else None
-        return None if last is None else self._review(last)
+        for last in self._awaited():
+            leader = self._leader()
+            if not list_history.may_run(self._lineups.as_held(leader), self.start, last):
+                return group_start.outdated_list(self._node, leader, last.node)
+        return None
 
-    def _review(self, last: Lineup) -> Hindrance | None:
+    def knows_later_list(self) -> bool:
+        """Return whether a list other than the one in effect may have written this node's data."""
+        return bool(self._awaited())
+
+    def _awaited(self) -> tuple[Lineup, ...]:
+        """Drop the lineups that this node has caught up with, and return the others."""
+        if not self._lineups:
+            return ()
+        self._keep_missed(self._lineups.awaited(self._entry_id()))
+        return self._lineups.awaited(self._entry_id())
+
+    def _keep_missed(self, lineups: Sequence[Lineup]) -> None:
+        missed = [each for each in lineups if not self._has_caught_up(each)]
+        self._lineups.replace_awaited(self._entry_id(), missed)
+
+    def _has_caught_up(self, last: Lineup) -> bool:
+        # An outdated entry can arrive while the lost one is still held.
         leader = self._leader()
-        found = group_start.judge_lineup(self._node, leader, self.mounts, self.start, last)
-        # An outdated entry can arrive while the list of the lost one is still in effect.
-        entries = leader, self._lineups.as_stored(leader)
-        has_caught_up = not found and all(group_start.has_reached(each, last) for each in entries)
-        self._lineups.put(self._key, None if has_caught_up else last)
-        return found
-
-    @property
-    def _key(self) -> str:
-        return f"{self._entry_id():016x}"
+        entries = leader, self._lineups.as_held(leader)
+        return all(list_history.has_caught_up(each, self.start, last) for each in entries)
 
     # Asking.
 

@@ -340,11 +340,13 @@ class Runner:
     ) -> None:
         """Take another list, which is on trial unless `former` is None."""
         if (list(settings), former) != (self._ordered, self.former):
-            may_have_run_elsewhere = self.duty is not Duty.RUN or bool(self.outdated_list)
+            # A list that is set again after a loss of etcd has run before, here or elsewhere.
+            is_set_again = self.has_list(settings) or self._group.knows_later_list()
+            may_have_run = self.duty is not Duty.RUN or is_set_again
             self._has_moved_on &= former == self.former
             self._ordered, self.former, self.trial_outcome = list(settings), former, False
             self.change(settings)
-            if may_have_run_elsewhere:
+            if may_have_run:
                 self._note_started(settings)
 
     def _reject_if_on_trial(self, service: Service, error: ReplError) -> bool:

@@ -425,8 +425,8 @@ class VolumeServices:
         self._worker.instructions.set_standing_notice(notice_of(self.group.lineup()))
 
     def _hear_lineup(self, peer: str, text: str) -> None:
-        for lineup, is_in_use in read_notice(peer, text):
-            self.group.hear(lineup, is_in_use=is_in_use)
+        if told := read_notice(peer, text):
+            self.group.hear(told)
 
     def _on_report(self, fields: Message) -> None:
         self._theirs = reports.read_report(fields)

@@ -8,9 +8,10 @@ import pytest
 from repl.cluster.catalogue.model import groups, keys
 from repl.cluster.catalogue.model.reports import ReplicaReport
 from repl.cluster.catalogue.requests.answers import Answer
-from repl.cluster.catalogue.requests.group_start import Lineup
+from repl.cluster.catalogue.requests.list_history import Lineup
 from repl.messages.errors import Refused
 from repl.node.supervisor.services import group
+from repl.node.supervisor.services.lineups import Told
 from tests.cluster.catalogue import test_groups
 from tests.node.supervisor.services.stage import in_loop
 
@@ -142,10 +143,8 @@ async def test_no_fork_is_accepted_while_a_volume_cannot_be_marked(scene):
 def outdated(scene):
     """Return a group that has missed a change, which etcd has then lost and overtaken."""
     opened = scene.open()
-    counter = scene.catalogue.volume.counter + 1
-    opened.hear(
-        Lineup("b", "other mounts", "", ("another list",), counter, counter), is_in_use=True
-    )
+    changes = (*scene.catalogue.volume.list_changes, f"{scene.catalogue.volume.counter + 1}-lost")
+    opened.hear(Told(Lineup("b", "other mounts", ("another list",), changes), is_primary=True))
     scene.catalogue.write(replace(scene.catalogue.volume, size_bytes=2 * test_groups.GIB))
     return opened
 
@@ -156,17 +155,13 @@ def test_an_unrelated_change_does_not_make_an_outdated_list_current(outdated):
 
 def test_a_new_replica_learns_that_the_list_of_its_primary_is_outdated(scene, outdated):
     newcomer = scene.open()
-    told = outdated.lineup()
-    is_in_use = told.pop("is_in_use")
-    assert told.pop("is_passed_on")
-    del told["beside"]
-    newcomer.hear(Lineup("a", **told), is_in_use=is_in_use)
+    newcomer.hear(outdated.lineup())
     assert newcomer.outdated_list() is not None
 
 
-def test_a_later_change_of_the_mounts_ends_the_wait(scene, outdated):
+def test_another_change_of_the_mounts_does_not_make_up_for_the_lost_one(scene, outdated):
     catalogue = scene.catalogue
     catalogue.write(test_groups.planned(catalogue, "db", test_groups.mount("free")))
     outdated.start = keys.parsed(catalogue.volume).start
     outdated.mounts = groups.mounts_of(catalogue.volume)
-    assert outdated.outdated_list() is None
+    assert outdated.outdated_list() is not None

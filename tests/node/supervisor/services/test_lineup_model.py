@@ -1,7 +1,6 @@
 """The lineups of three nodes, under random changes, crashes, full disks and losses of etcd."""
 
 import itertools
-import json
 import random
 from dataclasses import replace
 
@@ -11,6 +10,7 @@ from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import Catalogue, PlacedReplica, newer
 from repl.cluster.catalogue.model.groups import mounts_of
 from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.requests.list_history import with_changes
 from repl.node import heard_lineups
 from repl.node.supervisor.services.group import Cluster, Group
 from repl.node.supervisor.services.lineups import Lineups, notice_of, read_notice
@@ -18,18 +18,17 @@ from tests.node.supervisor.services.test_lineup_orders import BLANK, would_miss_
 
 LISTS = ["", "app", "db app", "db app other", "db other", "old app", "db wal app"]
 NAMES = "abc"
-KEY = f"{BLANK.id:016x}"
 SEEDS = 100
 STEPS = 60
 
 
 class Node:
-    """A supervisor and its worker. `stored`, `stored_lineup` and `files` outlast a crash."""
+    """A supervisor and its worker. `stored`, `stored_lineups` and `files` outlast a crash."""
 
     def __init__(self, name, entry):
         self.name = name
         self.stored = entry
-        self.stored_lineup = None
+        self.stored_lineups = ()
         self.files = []
         self.is_full = False
         #: The entries whose lists have written this node's data, in that order.
@@ -46,14 +45,14 @@ class Node:
         self.is_primary = False
         self.entry = self.stored
         self.lineups = Lineups()
-        self.lineups.put(KEY, self.stored_lineup)
-        self.lineups.take_heard([(KEY, each) for each in self.files], self.view())
+        for lineup in (*self.stored_lineups, *self.files):
+            self.lineups.add(BLANK.id, lineup)
         cluster = Cluster(self.view, None, None, None)
         self.group = Group(self.name, self, lambda: cluster, lambda: BLANK.id, self.lineups)
         self._follow_stored()
 
     def _follow_stored(self):
-        self.lineups.stored_entries = {BLANK.id: self.stored}
+        self.lineups.hold([self.stored])
         self.group.outdated_list()  # the former list is still in effect
         self.group.start = keys.parsed(self.stored).start
         self.group.mounts = mounts_of(self.stored)
@@ -66,7 +65,7 @@ class Node:
 
     def store_lineups(self):
         if not self.is_full:
-            self.stored_lineup = self.lineups.get(KEY)
+            self.stored_lineups = self.lineups.awaited(BLANK.id)
             self.files = []
 
     def store(self):
@@ -80,53 +79,54 @@ class Node:
         notice = notice_of(source.group.lineup())
         due = heard_lineups.to_store(notice, notice_of(self.group.lineup()))
         takes_data = not (self.is_full and any(is_needed for _, is_needed in due))
-        for fields, _ in [] if self.is_full else due:
-            ((lineup, _),) = read_notice(source.name, json.dumps({"lineup": fields}))
-            self.files.append(lineup)
+        told = read_notice(source.name, notice)
+        stored = [] if self.is_full else [tuple(fields["changes"]) for fields, _ in due]
+        self.files += [each for each in (told.own, *told.awaited) if each.changes in stored]
         if crashes:
             self.restart()
             return takes_data
-        for lineup, is_in_use in read_notice(source.name, notice):
-            self.group.hear(lineup, is_in_use=is_in_use)
+        self.group.hear(told)
         return takes_data
 
 
 class World:
-    """The nodes and etcd. An entry's `nonce` is its place in `entries`."""
+    """The nodes and etcd."""
 
     def __init__(self, seed):
         self.random = random.Random(seed)
         self.lists = self.random.sample(LISTS, self.random.choice([2, 3]))
         replicas = tuple(PlacedReplica(name, at, "/") for at, name in enumerate(NAMES, 1))
-        self.entries = [replace(BLANK, replicas=replicas, nonce=0)]
-        #: By entry: its list, and the place of the entry that has set it.
-        self.changes = [("", 0)]
+        self.entries = [with_changes(None, replace(BLANK, replicas=replicas))]
+        #: By the nonce of an entry: its list, and the place of the entry that has set it.
+        self.changes = {BLANK.nonce: ("", 0)}
         self.etcd = self.entries[0]
         self.write(self.random.choice(self.lists))
         self.nodes = [Node(name, self.etcd) for name in NAMES]
-        self.trace = [self.changes[-1]]
+        self.trace = [self.changes[self.etcd.nonce]]
 
-    def write(self, words):
-        place = len(self.entries)
+    def write(self, words, awaited=()):
         former = self.changes[self.etcd.nonce]
-        self.changes.append(former if former[0] == words else (words, place))
-        self.etcd = replace(written(self.etcd, words), nonce=place)
+        self.etcd = written(self.etcd, words, awaited)
+        self.changes[self.etcd.nonce] = former if former[0] == words else (words, len(self.entries))
         self.entries.append(self.etcd)
 
     def meet_etcd(self, node):
         node.take(self.etcd)
         self.etcd = node.entry
+        if node.lineups.to_join(node.view().catalogue) and self.random.random() < 0.8:
+            self.write(self.changes[self.etcd.nonce][0], node.lineups.awaited(BLANK.id))
+            node.take(self.etcd)
         if self.random.random() < 0.8:
             node.store()
         return self.etcd.nonce
 
     def change(self, node):
         self.meet_etcd(node)
-        self.write(self.random.choice(self.lists))
+        self.write(self.random.choice(self.lists), node.lineups.awaited(BLANK.id))
         self.meet_etcd(node)
         if self.random.random() < 0.5:
             self.start(node)
-        return self.changes[-1], self.etcd.counter
+        return self.changes[self.etcd.nonce], self.etcd.counter
 
     def restore_etcd(self, _node):
         """Go to any entry that there has been. The first one stands for an empty etcd."""
@@ -154,7 +154,7 @@ class World:
         change = self.changes[node.stored.nonce]
         last = max((place for _, place in node.data), default=0)
         # The list may stand in for the last one that has run, or for one that was set after that.
-        allowed = [words for words, place in self.changes if place >= last]
+        allowed = [words for words, place in self.changes.values() if place >= last]
         assert not all(would_miss_writes([change[0], each]) for each in allowed), self.trace
         node.data += (change,)
         return change
@@ -197,3 +197,17 @@ def test_no_node_waits_once_it_has_the_entry_of_an_etcd_that_has_lost_nothing():
             node.take(world.etcd)
             node.store()
             assert node.group.outdated_list() is None, world.trace
+
+
+def test_setting_each_awaited_list_again_ends_any_wait():
+    for seed in range(SEEDS):
+        world = World(seed)
+        world.play([*ORDINARY, "restore_etcd"])
+        node = world.nodes[0]
+        node.is_full = False
+        world.meet_etcd(node)
+        for words in [*world.lists, "", "db other app"]:
+            world.write(words, node.lineups.awaited(BLANK.id))
+            node.take(world.etcd)
+            node.store()
+        assert node.group.outdated_list() is None, world.trace

@@ -14,9 +14,10 @@ from repl.cluster.catalogue.model.entries import (
 )
 from repl.cluster.catalogue.model.groups import mounts_of
 from repl.cluster.catalogue.model.reports import ClusterView, NodeReport, ReplicaReport
-from repl.cluster.catalogue.requests import group_start
+from repl.cluster.catalogue.requests import list_history
+from repl.core.model.failover import NOTICE_CHARACTERS_MAX
 from repl.node.supervisor.services.group import Cluster, Group
-from repl.node.supervisor.services.lineups import Lineups, notice_of, read_notice
+from repl.node.supervisor.services.lineups import Lineups, Told, notice_of, read_notice
 
 ENTRIES = {
     "db": "mount:/db",
@@ -32,22 +33,20 @@ MOUNTS = {"db", "old", "wal", "subvol"}
 LISTS = ["", "app", "db", "db app", "old app", "app db other", "db wal app", "db app other"]
 LISTS += ["subvol app", "db other app", "ip", "db ip"]
 HISTORIES = list(itertools.product(LISTS, ["app", "db wal app"], LISTS))
-CLOCK = itertools.count(1)
+NONCES = itertools.count(1)
 BLANK = VolumeEntry(1, "db", 1, (PlacedReplica("a", 1, "/a"), PlacedReplica("b", 2, "/b")))
 
 
-def written(known, words):
-    """Return the entry after a write that gives it this list."""
+def written(known, words, awaited=()):
+    """Return the entry after a write that gives it this list, by a node with these lineups."""
     new = keys.with_services(known, [ENTRIES[each] for each in words.split()])
     mounted = (MountedVolume("wal", 2),) if "wal" in words else ()
-    new = replace(new, counter=known.counter + 1, mounted=mounted)
-    return group_start.with_list_counters(known, new, next(CLOCK))
+    new = replace(new, counter=known.counter + 1, nonce=next(NONCES), mounted=mounted)
+    return list_history.with_changes(known, new, awaited)
 
 
 def by_older_release(entry):
-    return replace(
-        entry, mounts_counter=0, services_counter=0, guessed_counter=0, services_ms=0, base_ms=0
-    )
+    return replace(entry, list_changes=(), list_appends=0)
 
 
 def would_miss_writes(history):
@@ -80,8 +79,12 @@ class Node:
         self.group.start, self.group.mounts = keys.parsed(entry).start, mounts_of(entry)
 
     def tell(self, other):
-        for lineup, is_in_use in read_notice(self.name, notice_of(self.group.lineup())):
-            other.group.hear(lineup, is_in_use=is_in_use)
+        other.group.hear(read_notice(self.name, notice_of(self.group.lineup())))
+
+    def set(self, known, words):
+        """Write the list, and return the entry."""
+        self.take(entry := written(known, words, self.lineups.awaited(known.id)))
+        return entry
 
     @property
     def waits(self):
@@ -207,7 +210,7 @@ def test_only_a_report_of_the_list_shows_that_etcd_has_not_lost_it(reported, in_
     catalogue = Catalogue().merged([overtaken(written(BLANK, "app"), "app")])
     replicas = {"db": ReplicaReport("db", 1, reported)} if reported is not None else {}
     view = ClusterView(catalogue, {"a": NodeReport(replicas=replicas)}, {})
-    assert group_start.unreported_lists(view, "a") == in_doubt
+    assert list_history.unreported_lists(view, "a") == in_doubt
 
 
 def test_an_older_release_can_set_the_lost_list_again():
@@ -301,8 +304,7 @@ def test_a_lost_change_does_not_replace_a_list_that_was_set_after_the_loss():
 
 def test_a_change_passes_after_the_lost_list_was_set_again():
     first, _primary, missing = after(["app", "old app", "app", "old app", "db app"])
-    again = written(first, "db app")
-    missing.take(again)
+    again = missing.set(first, "db app")
     assert not missing.waits
     missing.take(written(again, "db other app"))
     assert not missing.waits
@@ -317,3 +319,55 @@ def test_a_node_that_passes_a_guessed_list_on_still_tells_its_own():
         upgraded.tell(source)
         source.tell(third)
         assert third.waits, history
+
+
+def test_no_edit_of_an_outdated_list_ends_the_wait():
+    first, _primary, missing = after(["db app", "db other"])
+    missing.set(overtaken(first, "db app"), "db app other")
+    assert missing.waits
+
+
+def test_a_lost_change_does_not_replace_the_first_list_of_a_volume():
+    created = list_history.with_changes(None, BLANK)
+    lost = written(overtaken(created, ""), "app")
+    node = Node("a", written(created, "db app"))
+    node.take(lost)
+    assert node.waits
+
+
+def test_a_node_that_has_missed_more_changes_than_an_entry_names_does_not_wait():
+    entry = written(BLANK, "old app")
+    node = Node("a", entry)
+    for words in ["app", "db app"] * list_history.CHANGES_MAX:
+        entry = written(entry, words)
+    node.take(entry)
+    assert not node.waits
+
+
+def test_a_copy_that_an_older_release_has_kept_makes_no_node_wait():
+    known = overtaken(written(BLANK, "db app"), "db app")
+    for words in LISTS:
+        current = Node("b", written(known, words))
+        Node("a", by_older_release(known)).tell(current)
+        assert not current.waits, words
+
+
+def test_a_notice_holds_many_long_lineups():
+    lists = ("0" * 16,) * 33
+    changes = (f"{2**63}-000000-00000000",) * list_history.CHANGES_MAX
+    lineup = list_history.Lineup("a", "0" * 64, lists, changes)
+    assert len(notice_of(Told(lineup, (lineup,) * 20))) <= NOTICE_CHARACTERS_MAX
+
+
+def test_a_list_can_be_set_again_after_many_lost_changes():
+    first, _primary, missing = after(["app", *["old app", "db app"] * list_history.CHANGES_MAX])
+    missing.set(missing.set(first, "db app"), "db other app")
+    assert not missing.waits
+
+
+def test_a_node_that_refuses_the_first_list_makes_no_other_node_wait():
+    entry = overtaken(written(BLANK, "app"), "app")
+    refusing, other = Node("a", entry), Node("b", entry)
+    refusing.lineups.hold([list_history.with_list_of(None, keys.with_services(entry, []))])
+    refusing.tell(other)
+    assert not other.waits
