@@ -211,7 +211,11 @@ def test_refusal_by_the_third_node_is_named_with_the_workers_step():
 
 @pytest.mark.parametrize(
     ("code", "step"),
-    [("LINK_PORT_CLOSED", "start repld on gamma; if it runs, check"), ("LINK_CORRUPT", "check")],
+    [
+        ("LINK_PORT_CLOSED", "start repld on gamma; if it runs, check"),
+        ("LINK_CORRUPT", "check"),
+        ("LINK_RESTARTED", "check"),
+    ],
 )
 def test_cause_of_a_broken_link_to_the_third_node_is_explained(code, step):
     problem = {"code": code, "why": "it is so", "next": "check"}

@@ -126,6 +126,8 @@ def _reconnect(volume: VolumeStatus, peer: PeerStatus) -> Steps:
         "see", f"replctl status {name}", node=node
     )
     kind = KINDS.get(problem["code"]) if problem else None
+    # A node that this one has turned away runs, as one with other [failover] settings does.
+    is_ended_here = problem and problem["code"] == "LINK_RESTARTED"
     if peer["connection_state"] == "refused":
         handshake = peer.get("last_handshake")
         step = (
@@ -133,7 +135,7 @@ def _reconnect(volume: VolumeStatus, peer: PeerStatus) -> Steps:
             if handshake and Advice.from_json(handshake) and not problem
             else step
         )
-    elif kind is None or kind.may_be_down:
+    elif not is_ended_here and (kind is None or kind.may_be_down):
         step = Advice(Step(f"start repld on {node}", node=node), Advice(step).after("if it runs"))
     change = volume.get("replica_change")
     if not change or change["kind"] != "replacing":
