@@ -10,13 +10,14 @@ Those are called parts here, and the header has their ids after the volume's.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from repl.messages.errors import NoSuchThing
 
 HEADER: Final = "Repl-Volume"
-#: In place of an id: the catalogue had no volume of that name, or its replica had no id.
+#: In place of an id: no volume had that name, or none answered.
 NO_ENTRY: Final = "none"
 #: How many deleted volumes of one name a header lists. A command without an id means the last one.
 DELETED_MAX: Final = 100
@@ -46,11 +47,17 @@ class Binding(NamedTuple):
 def binding_of(name: str, reply: Mapping[str, Any]) -> Binding | None:
     """Return the volume that has given a status or a result; None if the reply does not tell."""
     status = reply["volume"] if isinstance(reply.get("volume"), dict) else reply
-    for field in ("entry_id", "volume_id"):
+    for field in ("entry_id", "volume_id", "instance_id"):
         found = status.get(field)
         if isinstance(found, str) and found.strip("0"):
             return Binding(name, field, found)
     return None
+
+
+def instance_id(node: str, token: str, backings: Iterable[str]) -> str:
+    """Return what stands for the id of a replica that has none. Only `node` can compare it."""
+    checksum = zlib.crc32(ascii(list(backings)).encode())
+    return f"{node}:{token}{checksum:08x}"
 
 
 class Bindings:
@@ -58,19 +65,15 @@ class Bindings:
 
     def __init__(self) -> None:
         self._answered: dict[str, Binding] = {}
-        #: The names whose first status had no id, as that of a blank replica in the files.
-        self._without_id: set[str] = set()
         #: The ids under each name in the first listing of the catalogue.
         self._listed: dict[str, list[str]] | None = None
-        #: The copies in the wastebaskets in that listing, the newest first.
+        #: The deleted volumes and the copies in the wastebaskets in that listing, the newest first.
         self._deleted: list[Mapping[str, Any]] = []
         #: By volume, and by a snapshot's name or an undo version's number: the first id.
         self._parts: dict[tuple[str, str | int], str] = {}
 
-    def note_status(self, name: str, status: Mapping[str, Any]) -> None:
-        self.note_volume(name, status)
-        if name not in self._answered:
-            self._without_id.add(name)
+    def note_absence(self, name: str) -> None:
+        self._answered.setdefault(name, Binding(name, "entry_id", NO_ENTRY))
 
     def note_volume(self, name: str, reply: Mapping[str, Any]) -> None:
         if (binding := binding_of(name, reply)) is not None:
@@ -110,12 +113,6 @@ class Bindings:
         """
         return self._answered.get(name)
 
-    def for_erasure(self, name: str) -> Binding | None:
-        """Return what the removal or the adoption of a replica means."""
-        if name in self._without_id:
-            return Binding(name, "volume_id", NO_ENTRY)
-        return self._answered.get(name)
-
     def for_source(self, name: str) -> Binding | None:
         """Return the volume that a new one is to be a copy of."""
         listed = self.for_catalogue(name)
@@ -135,7 +132,9 @@ class Bindings:
         if meant is None or self._listed is None:
             return meant
         ids = dict.fromkeys(each["id"] for each in self._deleted if each["name"] == name)
-        return meant._replace(parts=(meant.id, *list(ids)[:DELETED_MAX]))
+        # A volume that was in service is not meant as a deleted one, even if it had left a replica.
+        ids.pop(meant.id, None)
+        return meant._replace(parts=(NO_ENTRY, *list(ids)[:DELETED_MAX]))
 
     def with_part(self, meant: Binding | None, part: str | int) -> Binding | None:
         """Add the id of a snapshot or of an undo version, if a reply has told it."""
@@ -151,6 +150,12 @@ def require_meant_part(meant: str, part_id: str, subject: str, listing: str) -> 
         raise replaced_part(subject, listing)
 
 
+def require_meant_kept(meant: str, name: str, entry_id: str, *, is_deleted: bool) -> None:
+    """Raise `replaced_part` unless the text of a binding allows this volume's kept replicas."""
+    if is_deleted or Binding.parse(meant).id != entry_id:
+        require_meant_part(meant, entry_id, f"The deleted {name}", f"replctl list {name} --deleted")
+
+
 def replaced_part(subject: str, listing: str) -> NoSuchThing:
     """Return the error for a part. `listing` is the command that lists such parts."""
     return NoSuchThing(
@@ -160,15 +165,40 @@ def replaced_part(subject: str, listing: str) -> NoSuchThing:
     )
 
 
-def require_meant(meant: Binding, name: str, *, entry_id: str, volume_id: str) -> None:
+def require_meant(
+    meant: Binding, name: str, *, entry_id: str, volume_id: str, instance_id: str = ""
+) -> None:
     """Raise NoSuchThing unless the volume with this name and these ids is the one that is meant."""
     if meant.name != name:  # the daemon has passed the request on to a further volume
         return
+    if meant.field == "instance_id":
+        _require_instance(meant, entry_id, instance_id)
+        return
     # A blank replica has no `volume_id` yet, and no data to lose.
     present = entry_id if meant.field == "entry_id" else volume_id or meant.id
+    if meant.id == NO_ENTRY:
+        raise _unknown_at_start(name, "no volume of that name answered then")
     if present != meant.id:
         raise NoSuchThing(
             f"{name} was deleted or renamed meanwhile.",
             "another volume has that name now, and the command has left it alone",
             f"replctl status {name}",
         )
+
+
+def _require_instance(meant: Binding, entry_id: str, instance_id: str) -> None:
+    if meant.id.rpartition(":")[0] == instance_id.rpartition(":")[0]:
+        is_meant = meant.id == instance_id
+    else:
+        # The replica's own node has passed the request on. It was one of the files there.
+        is_meant = not entry_id.strip("0")
+    if not is_meant:
+        raise _unknown_at_start(meant.name, "it was added anew, or the daemon has restarted")
+
+
+def _unknown_at_start(name: str, why: str) -> NoSuchThing:
+    return NoSuchThing(
+        f"{name} may not be the volume that had this name at the command's start.",
+        f"{why}, so the command has left it alone",
+        f"check it, and repeat the command:  replctl status {name}",
+    )

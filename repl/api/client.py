@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
 from repl import __version__
-from repl.api.binding import HEADER, Binding, Bindings
+from repl.api.binding import HEADER, Binding, Bindings, require_meant
 from repl.api.unix_http import OK, Connection
 from repl.messages import errors
 from repl.messages.steps import Advice, Step
@@ -148,6 +148,12 @@ class Client:
         finally:
             connection.close()
 
+    def keep_to(self, _volume: str) -> None:
+        """Learn which volume has the name, before a slow step or a reply that does not tell."""
+
+    def require_same(self, _volume: str) -> None:
+        """Raise NoSuchThing if the name has passed on. It is for a step that sends no request."""
+
     def meaning_of(self, _volume: str) -> str:
         """Return the text of a name's binding, for another process; "" if it has none."""
         return ""
@@ -275,7 +281,7 @@ class BoundClient(Client):
 
     def volume(self, name: str, timeout_s: float = READ_TIMEOUT_S) -> dict[str, Any]:
         status = super().volume(name, timeout_s)
-        self._bindings.note_status(name, status)
+        self._bindings.note_volume(name, status)
         return status
 
     def run(
@@ -289,10 +295,28 @@ class BoundClient(Client):
             elif command.verb == "undo":
                 self._bindings.note_undo_versions(volume, reply.get("versions", ()))
         elif command.verb == "list":
-            self._bindings.note_listing(reply["volumes"], reply.get("deleted", ()))
+            deleted = [*reply.get("deleted", ()), *reply.get("deletions", ())]
+            self._bindings.note_listing(reply["volumes"], deleted)
         elif (entry := reply.get("entry")) and entry.get("name") and entry.get("id"):
             self._bindings.note_entry(entry["name"], entry["id"])
         return reply
+
+    def keep_to(self, volume: str) -> None:
+        try:
+            self.volume(volume)
+        except errors.ReplError as error:  # a later request fails with better advice
+            if error.code == "NO_SUCH_VOLUME" or error.code in NODES_AWAY:
+                self._bindings.note_absence(volume)
+
+    def require_same(self, volume: str) -> None:
+        if (meant := self._bindings.for_volume(volume)) is None:
+            return
+        try:
+            status = self.volume(volume)
+        except errors.ReplError:
+            return  # nothing tells of another volume, and the step needs no daemon
+        ids = {key: status.get(key, "") for key in ("entry_id", "volume_id", "instance_id")}
+        require_meant(meant, volume, **ids)
 
     def meaning_of(self, volume: str) -> str:
         return str(self._bindings.for_volume(volume) or "")
@@ -303,15 +327,13 @@ class BoundClient(Client):
 
     def _meant_by(self, command: Command, volume: str) -> Binding | None:
         given = vars(command)
-        if command.verb == "adopt":
-            return self._bindings.for_erasure(volume)
         if command.verb in ("snapshot-rollback", "undo-delete"):
             part = given.get("number") or given.get("name", "")
             return self._bindings.with_part(self._bindings.for_volume(volume), part)
         if volume:
             return self._bindings.for_volume(volume)
         if given.get("remove"):
-            return self._bindings.for_erasure(given["remove"])
+            return self._bindings.for_volume(given["remove"])
         if given.get("source"):
             source, _, snapshot = given["source"].partition("@")
             return self._bindings.with_part(self._bindings.for_source(source), snapshot)

@@ -44,7 +44,7 @@ class ClusterList(
     Command,
     verb="list",
     route="GET /v1/cluster",
-    result="node stale nodes volumes deleted voters default_replicas findings messages",
+    result="node stale nodes volumes deleted deletions voters default_replicas findings messages",
     runs_in=_SUPERVISOR,
 ):
     """Describe all nodes and volumes. The result is a [ClusterStatus](#clusterstatus)."""

@@ -971,6 +971,9 @@ class VolumeStatus(TypedDict):
     usage: NotRequired[Annotated[UsageStatus | None, "Its space on this node; null if unknown."]]
     in_catalogue: NotRequired[Annotated[bool, "True if the catalogue defines it, not a file."]]
     entry_id: NotRequired[Annotated[str, "Its `id` in the catalogue; empty for one of the files."]]
+    instance_id: NotRequired[
+        Annotated[str, "Only without `entry_id` and `volume_id`: an id until the daemon restarts."]
+    ]
     is_creating: NotRequired[Annotated[bool, "True until its creation admits clients."]]
     group: NotRequired[Annotated[GroupStatus, "Only if it mounts others, or another mounts it."]]
     replica_change: NotRequired[
@@ -1335,6 +1338,14 @@ class ClusterMessage(TypedDict):
     is_in_headline: Annotated[bool, "True if the cluster's verdict already contains `sentence`."]
 
 
+class ListedDeletion(TypedDict):
+    """A deleted volume that the catalogue still records, whether or not a node keeps a copy."""
+
+    name: Annotated[Word, "The volume's last name."]
+    id: Annotated[str, "The volume's id."]
+    since_s: Annotated[int, "When it was deleted, in seconds since the epoch."]
+
+
 class ClusterStatus(TypedDict):
     """The cluster: the result of `GET /v1/cluster`."""
 
@@ -1343,6 +1354,7 @@ class ClusterStatus(TypedDict):
     nodes: Annotated[list[ListedNode], "The nodes, by name."]
     volumes: Annotated[list[ListedVolume], "The volumes, those that need attention first."]
     deleted: NotRequired[Annotated[list[ListedKept], "What the nodes' wastebaskets hold."]]
+    deletions: NotRequired[Annotated[list[ListedDeletion], "The deleted volumes, by name."]]
     strays: NotRequired[Annotated[list[ListedStray], "The stray entries, by name."]]
     voters: NotRequired[Annotated[list[VoterStatus], "The voters, as `node` sees them."]]
     default_replicas: NotRequired[Annotated[int, "The `[cluster] replicas` of `node`."]]

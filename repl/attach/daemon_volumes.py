@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from repl.api.client import ACTION_TIMEOUT_S, NODES_AWAY, Client
+from repl.api.client import ACTION_TIMEOUT_S, NODES_AWAY, Client, DelegatedClient
 from repl.api.commands import Demote, MetadataDump, Promote
 from repl.api.schema import VolumeStatus
 from repl.api.status import clients_that_hold, read_node, read_volume
@@ -22,8 +22,10 @@ DATA_LOST = "data-lost"
 class DaemonVolumes:
     """Implements `repl.attach.mount.daemon.Volumes` and `repl.attach.monitor.reconnect.Daemon`."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, meant: str = "") -> None:
+        """`meant` is the binding of the command that has started this monitor."""
         self._client = client
+        self._lineage_client = DelegatedClient(client.socket_path, meant) if meant else client
 
     def role(self, volume: str) -> str:
         """Return the volume's role. Raises the volume's own error if it could not be opened."""
@@ -94,7 +96,10 @@ class DaemonVolumes:
 
     def lineage(self, volume: str) -> Lineage:
         """Return the volume's lineage on this node. Raises ReplError."""
-        facts = self._client.run(MetadataDump(), volume).get("metadata", {}).get("facts", {})
+        reply = self._lineage_client.run(MetadataDump(), volume)
+        # From now on the lineage tells the volume. A binding might not outlast the daemon.
+        self._lineage_client = self._client
+        facts = reply.get("metadata", {}).get("facts", {})
         try:
             entries = [
                 Generation(

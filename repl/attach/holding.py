@@ -133,6 +133,7 @@ class AnyVolumes(DaemonVolumes):
         if record is None:
             return
         self._refuse_former(volume)
+        self._client.require_same(volume)
         if self._holds_other_volume(record):
             raise self._of_earlier_volume(record)
         if record.holder and not record.volume_id and record.guardian.alive:

@@ -66,7 +66,8 @@ def main() -> int:
             tunnel = Tunnel(settings.volume, folder.tunnel_socket, hold)
             monitor = Monitor(settings, folder, driver, host, hold, _announce, tunnel=tunnel)
         else:
-            daemon, process = DaemonVolumes(client), DaemonProcess(fields["control"])
+            daemon = DaemonVolumes(client, fields.get("meant", ""))
+            process = DaemonProcess(fields["control"])
             monitor = Monitor(settings, folder, driver, host, daemon, _announce, process)
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             return runner.run(monitor.run())

@@ -60,6 +60,7 @@ def attachments(
 
     def start(settings: dict[str, Any]) -> subprocess.Popen[bytes]:
         chosen = {**volumes.settings, "spin": volumes.spin} if volumes else {}
+        chosen["meant"] = client.meaning_of(settings["volume"])
         return start_monitor(control, settings | chosen | (options or {}))
 
     return Attachments(control.parent, Host(), start)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 
 from repl.api.client import Client
 from repl.cli.confirm import has_terminal
-from repl.messages.errors import NotConfirmed, ReplError
+from repl.messages.errors import NotConfirmed
 
 
 @contextlib.contextmanager
@@ -33,21 +33,15 @@ def unchanged(subject: str, given: str | None, identify: Callable[[], object]) -
         )
 
 
-def keep_to(client: Client, volume: str) -> None:
-    """Have the client learn which volume has the name. Not every reply tells that."""
-    with contextlib.suppress(ReplError):  # a later request fails with better advice
-        client.volume(volume)
-
-
 def same_volume(
     client: Client, volume: str, given: str | None
 ) -> contextlib.AbstractContextManager[None]:
     """Enclose a prompt about a volume, as `unchanged` does."""
     if given == volume:
-        keep_to(client, volume)
+        client.keep_to(volume)
 
     def identify() -> object:
         status = client.volume(volume)
-        return status.get("entry_id") or status.get("volume_id")
+        return status.get("entry_id") or status.get("volume_id") or status.get("instance_id")
 
     return unchanged(f"the volume {volume}", given, identify)

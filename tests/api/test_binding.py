@@ -8,6 +8,7 @@ from repl.api.binding import (
     Binding,
     Bindings,
     binding_of,
+    instance_id,
     require_meant,
     require_meant_part,
 )
@@ -71,12 +72,26 @@ def test_a_volume_that_the_command_has_made_replaces_the_listed_one():
     assert bindings.for_catalogue("db") == Binding("db", "entry_id", "e2")
 
 
-def test_a_replica_that_had_no_id_is_not_erased_once_it_has_one():
-    bindings = Bindings()
-    for volume_id in ("", "a1"):
-        bindings.note_status("db", {"entry_id": "", "volume_id": volume_id})
+WITHOUT_ID = Binding("db", "instance_id", instance_id("alpha", "t1", ["/a"]))
+
+
+@pytest.mark.parametrize("node", ["alpha", "beta"])
+def test_a_replica_that_has_got_an_id_meanwhile_is_accepted_and_so_is_its_peer(node):
+    present = instance_id(node, "t1", ["/a"])
+    require_meant(WITHOUT_ID, "db", entry_id="0" * 16, volume_id="a1", instance_id=present)
+
+
+@pytest.mark.parametrize(
+    ("entry_id", "present"),
+    [
+        ("", instance_id("alpha", "t2", ["/a"])),
+        ("", instance_id("alpha", "t1", ["/b"])),
+        ("e1", instance_id("beta", "t1", ["/a"])),
+    ],
+)
+def test_a_replica_without_an_id_is_told_from_another(entry_id, present):
     with pytest.raises(NoSuchThing):
-        require_meant(bindings.for_erasure("db"), "db", entry_id="", volume_id="a1")
+        require_meant(WITHOUT_ID, "db", entry_id=entry_id, volume_id="", instance_id=present)
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,7 @@ def confirm(present_id, id_in_catalogue=""):
         socket_path="/run/repl/repld.sock",
         status=lambda: {"node": "gamma", "volumes": []},
         volume=lambda _name: volume,
+        require_same=lambda _name: None,
         run=lambda _route, timeout_s: {"volume_id": id_in_catalogue},
     )
     AnyVolumes(client, hold=True).confirm_device("r0")

@@ -93,7 +93,7 @@ def replctl(
         (["volume", "adopt", "r0"], ("adopt", {"discard": False, "lose_data": False})),
         (
             ["volume", "adopt", "r0", "--discard", "--confirm", "r0"],
-            ("adopt", {"discard": True, "lose_data": False, "meant": "r0 volume_id none"}),
+            ("adopt", {"discard": True, "lose_data": False}),
         ),
         (["metadata", "dump", "r0"], ("metadata-dump", {})),
         (["splitbrain", "show", "r0"], ("splitbrain", {})),

@@ -19,7 +19,7 @@ from repl.cli.commands import standby
 from repl.cli.commands.grow import size_hint
 from repl.cli.output import Session, pass_session
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
-from repl.cli.targets import keep_to, same_volume
+from repl.cli.targets import same_volume
 from repl.cli.terminal import Terminal
 from repl.cluster.catalogue.requests.preview import Overwritten, Preview
 from repl.messages.errors import ReplError, UsageError
@@ -157,7 +157,7 @@ def restore(
 def _keep_to(session: Session, volume: str, *, is_lost: bool) -> None:
     """Have the client learn which volume has the name, before a slow store is read."""
     if not is_lost:
-        keep_to(session.client, volume)
+        session.client.keep_to(volume)
         return
     with contextlib.suppress(ReplError):  # a later request fails with better advice
         session.client.run(ClusterList())

@@ -16,7 +16,7 @@ from repl.cli import parameters
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session, write_words
-from repl.cli.targets import keep_to, same_volume
+from repl.cli.targets import same_volume
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused
 from repl.messages.sanitize import one_line
@@ -76,7 +76,7 @@ def show(session: Session, volume: str) -> None:
 @pass_session
 def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> None:
     """Keep one replica of VOL and overwrite the blocks that differ on the other."""
-    keep_to(session.client, volume)
+    session.client.keep_to(volume)
     found = session.client.run(SplitBrainShow(), volume)
     _check(volume, keep, found)
     if _text(found, "third") and (keep == found["third"] or found.get("split_brain") is not True):

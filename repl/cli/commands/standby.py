@@ -14,7 +14,7 @@ from repl.api.standby import EVERY_S
 from repl.cli import parameters, stores
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session
-from repl.cli.targets import keep_to, same_volume
+from repl.cli.targets import same_volume
 from repl.cli.terminal import Terminal
 from repl.messages.units import format_size, parse_duration
 
@@ -84,7 +84,7 @@ def follow(
     """
     from repl.backup.restoring import following
 
-    keep_to(session.client, volume)
+    session.client.keep_to(volume)
     manifest, reply = following.follow(
         session.client,
         volume,

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import repl
-from repl.api.binding import NO_ENTRY, Binding, require_meant
+from repl.api.binding import NO_ENTRY, Binding, instance_id, require_meant
 from repl.api.client import former_volume_refusal, holder_socket_path
 from repl.api.commands import Acquire, Adopt, Reload, VerifyRun
 from repl.api.declaration import Command
@@ -575,8 +575,19 @@ class Supervisor:
         # A backing without an id can have data too, such as one that waits for its adoption.
         if not volume_id and isinstance(command, Adopt | Reload):
             volume_id = NO_ENTRY
-        meant = Binding.parse(command.meant)
-        require_meant(meant, name, entry_id=f"{entry_id:016x}", volume_id=volume_id)
+        require_meant(
+            Binding.parse(command.meant),
+            name,
+            entry_id=f"{entry_id:016x}",
+            volume_id=volume_id,
+            instance_id=self._instance_id(name),
+        )
+
+    def _instance_id(self, name: str) -> str:
+        volume = self._volumes[name]
+        # A reload can give the same table another backing, which may wait for the next start.
+        backings = volume.settings.backing, self._config.volumes.get(name, volume.settings).backing
+        return instance_id(self._config.node.name, volume.token, backings)
 
     def _is_removed(self, node: str) -> bool:
         participant = self._participant
@@ -654,6 +665,8 @@ class Supervisor:
                 peer | {"encrypted": self._config.tls is not None} for peer in volume["peers"]
             ],
         }
+        if not (volume["entry_id"] or volume.get("volume_id", "").strip("0")):
+            volume["instance_id"] = self._instance_id(name)
         if (arbiter := self._volumes.arbiter) and (failover := volume.get("failover")):
             found: list[ProblemStatus] = [
                 problem_status(each.code, each.why, each.advice, node)

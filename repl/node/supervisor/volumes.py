@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -58,6 +59,8 @@ class SupervisedVolume:
     worker: WorkerProcess
     lifecycle: Lifecycle
     backups: Backups
+    #: Tells it from a volume that is added under the same name, while neither has an id.
+    token: str = field(default_factory=lambda: secrets.token_hex(8))
 
 
 class SupervisedVolumes:

@@ -1,5 +1,6 @@
 """A volume's name passes to another one between two requests of a command."""
 
+import contextlib
 import os
 import time
 
@@ -9,6 +10,7 @@ from repl.api import config_edits, orders
 from repl.api.client import Client
 from repl.api.commands import Acquire, Adopt, Release, SplitBrainResolve, UndoDelete, VerifyRepair
 from repl.api.unix_http import Connection
+from repl.attach.attachments import Attachments
 from repl.attach.holding import AnyVolumes
 from repl.backup.access import StoreAccess
 from repl.backup.history import choosing
@@ -17,10 +19,10 @@ from repl.cli.main import main
 from repl.disk.undo.version import Version
 from repl.messages.errors import NoSuchThing, NotConfirmed, Refused
 from tests.e2e.cluster.test_lost_disks import lose_both
-from tests.e2e.cluster.test_wastebasket import create
+from tests.e2e.cluster.test_wastebasket import create, wait_down
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB, wait_for
-from tests.support.listing import ctl, listed, wait_listed
+from tests.support.listing import ctl, listed, wait_all_up, wait_listed
 from tests.support.three_replicas import create_three, running_nodes
 
 pytestmark = pytest.mark.slow
@@ -445,3 +447,159 @@ def test_no_replica_of_the_next_volume_is_overwritten(nodes, run_delayed, words,
     words = [*(name if each == "VOL" else each for each in words), f"--confirm={name}"]
     exit_status = run_delayed(nodes["beta"], words, verb, lambda: pass_name_on(nodes, name))
     assert exit_status == NoSuchThing.exit_status
+
+
+def test_a_removal_deletes_no_data_of_the_next_stopped_volume(nodes, monkeypatch, tmp_path):
+    node, name, editing = nodes["alpha"], "stopped", config_edits.editing
+    words = ["volume", "remove", name, "--delete-data", f"--confirm={name}"]
+
+    def add_stopped():
+        add_to_files(node, name, tmp_path / "backing")
+        write_alone(node, name)
+        ctl(node, "volume", "stop", name)
+
+    def edit_late(*arguments, **options):
+        ctl(node, *words)
+        add_stopped()
+        return editing(*arguments, **options)
+
+    add_stopped()
+    monkeypatch.setattr(config_edits, "editing", edit_late)
+    main(["--socket", str(node.control), *words])
+    assert (tmp_path / "backing").exists()
+
+
+def test_the_next_backing_that_waits_for_its_adoption_is_not_discarded(
+    nodes, run_delayed, tmp_path
+):
+    node, name = nodes["alpha"], "foreign"
+
+    def add_foreign(backing):
+        backing.write_bytes(os.urandom(4 * MIB))
+        add_to_files(node, name, backing)
+
+    def meanwhile():
+        ctl(node, "volume", "remove", name, f"--confirm={name}")
+        add_foreign(tmp_path / "next")
+
+    add_foreign(tmp_path / "first")
+    words = ["volume", "adopt", name, "--discard", f"--confirm={name}"]
+    assert run_delayed(node, words, Adopt.verb, meanwhile) == NoSuchThing.exit_status
+
+
+def test_a_restore_leaves_a_volume_alone_that_has_got_a_free_name(nodes, monkeypatch, tmp_path):
+    node = make(nodes, "backed")
+    store = back_up(node, "backed", tmp_path)
+    (backup,) = ctl(node, "backup", "list", *store)["backups"]
+    choose, written = choosing.named, []
+
+    def choose_slowly(*arguments):
+        if make(nodes, "free") is not node:
+            ctl(node, "switch", "free")
+        written.append(steps.write(node, (0, MIB), volume="free"))
+        return choose(*arguments)
+
+    monkeypatch.setattr(choosing, "named", choose_slowly)
+    words = ["backup", "restore", *store, backup["id"], "--volume=free", "--confirm=free"]
+    main(["--socket", str(node.control), *words])
+    assert [steps.read(node, "free")] == written
+
+
+def delete_unreported(nodes, name, stack):
+    """Delete a volume, whose nodes put it into their wastebaskets only once `stack` is closed."""
+    for each in ("alpha", "beta"):
+        nodes[each].freeze()
+        stack.callback(nodes[each].thaw)
+    for each in ("alpha", "beta"):
+        wait_down(nodes["gamma"], each)
+    ctl(nodes["gamma"], "delete", name, "--background", f"--confirm={name}")
+
+
+def test_a_purge_leaves_the_next_deleted_volume_alone_before_it_is_reported(nodes, run_delayed):
+    words = ["delete", "unreported", "--purge", "--background", "--confirm=unreported"]
+    with contextlib.ExitStack() as stack:
+
+        def meanwhile():
+            make(nodes, "unreported")
+            delete_unreported(nodes, "unreported", stack)
+
+        exit_status = run_delayed(nodes["gamma"], words, "delete", meanwhile)
+    wait_all_up(nodes.all)
+    assert exit_status == NoSuchThing.exit_status
+
+
+def test_a_purge_erases_a_deleted_volume_that_is_reported_meanwhile(nodes, run_delayed):
+    make(nodes, "prompt")
+    words = ["delete", "prompt", "--purge", "--confirm=prompt"]
+    with contextlib.ExitStack() as stack:
+
+        def meanwhile():
+            stack.close()
+            wait_for(lambda: copy_ids(nodes["gamma"], "prompt"))
+
+        delete_unreported(nodes, "prompt", stack)
+        exit_status = run_delayed(nodes["gamma"], words, "delete", meanwhile)
+    wait_all_up(nodes.all)
+    assert exit_status == 0
+
+
+def test_an_undelete_does_not_take_the_volume_that_was_in_service(nodes, run_delayed):
+    def delete():
+        ctl(nodes["alpha"], "delete", "twice", "--confirm=twice")
+
+    make(nodes, "twice")
+    delete()
+    make(nodes, "twice")
+    run_delayed(nodes["alpha"], ["undelete", "twice", "--as=earlier"], "undelete", delete)
+    assert listed(nodes["alpha"], "earlier") is None
+
+
+def pass_name_on_at(nodes, name, node):
+    if pass_name_on(nodes, name) is not node:
+        ctl(node, "switch", name)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may attach")
+def test_a_new_local_device_does_not_lead_to_the_next_volume(nodes, monkeypatch):
+    node, address = make(nodes, "local"), AnyVolumes.address
+
+    def address_late(*arguments):
+        pass_name_on_at(nodes, "local", node)
+        return address(*arguments)
+
+    monkeypatch.setattr(AnyVolumes, "address", address_late)
+    try:
+        assert main(["--socket", str(node.control), "attach", "local"]) == NoSuchThing.exit_status
+    finally:
+        main(["--socket", str(node.control), "detach", "local"])
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may attach")
+def test_a_mount_makes_no_filesystem_on_the_next_volume(nodes, monkeypatch, tmp_path):
+    node, address = make(nodes, "blank"), AnyVolumes.address
+
+    def address_late(*arguments):
+        pass_name_on_at(nodes, "blank", node)
+        return address(*arguments)
+
+    monkeypatch.setattr(AnyVolumes, "address", address_late)
+    if main(["--socket", str(node.control), "mount", "blank", str(tmp_path), "--mkfs=ext4"]) == 0:
+        ctl(node, "umount", str(tmp_path))
+    assert not any(steps.read(node, "blank"))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may attach")
+def test_the_device_of_the_next_volume_is_not_delivered(nodes, monkeypatch):
+    node, locked = make(nodes, "shown"), Attachments.locked
+
+    def lock_late(*arguments):
+        monkeypatch.setattr(Attachments, "locked", locked)
+        pass_name_on_at(nodes, "shown", node)
+        ctl(node, "attach", "shown")
+        return locked(*arguments)
+
+    monkeypatch.setattr(Attachments, "locked", lock_late)
+    try:
+        assert main(["--socket", str(node.control), "attach", "shown"]) == NoSuchThing.exit_status
+    finally:
+        main(["--socket", str(node.control), "detach", "shown"])

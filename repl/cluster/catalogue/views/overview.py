@@ -20,7 +20,7 @@ _LEVELS: Final = ("critical", "degraded", "ok")
 
 
 def of_cluster(view: ClusterView) -> dict[str, Any]:
-    """Return `nodes`, `volumes`, `deleted` and `strays`. Volumes that need attention come first."""
+    """Return the nodes, and the volumes of all kinds. Volumes that need attention come first."""
     volumes = [of_volume(view, entry) for entry in view.catalogue.live] + _of_files(view)
     volumes.sort(key=_urgency)
     named = {node for volume in volumes for node in volume["nodes"]}
@@ -31,8 +31,22 @@ def of_cluster(view: ClusterView) -> dict[str, Any]:
         "nodes": nodes,
         "volumes": volumes,
         "deleted": _of_wastebaskets(view),
+        "deletions": _of_deletions(view),
         "strays": list(map(_of_stray, strays)),
     }
+
+
+def _of_deletions(view: ClusterView) -> list[dict[str, Any]]:
+    entries = sorted(view.catalogue.volumes.values(), key=lambda each: (each.name, each.id))
+    return [
+        {"name": each.name, "id": f"{each.id:016x}", "since_s": _deleted_s(each)}
+        for each in entries
+        if each.is_deleted
+    ]
+
+
+def _deleted_s(entry: VolumeEntry) -> int:
+    return entry.deletion.at_s if entry.deletion else 0
 
 
 def _urgency(volume: dict[str, Any]) -> tuple[int, bool, bool, str]:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from repl.api import cluster_commands as commands
-from repl.api.binding import require_meant_part
+from repl.api.binding import require_meant_kept
 from repl.api.commands import JsonObject, ServicesStart, ServicesStop, caller_gone
 from repl.cluster.catalogue.model import encoding
 from repl.cluster.catalogue.model.entries import Deletion, VolumeEntry
@@ -93,11 +93,13 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
 
 
 def _require_listed(view: ClusterView, command: commands.VolumeOrder, entry_id: int) -> None:
-    """Refuse a volume whose copies have come into the wastebasket since the caller's listing."""
-    # No listing shows a deleted volume before a node reports a copy of it.
-    if not command.id and any(kept.entry_id == entry_id for _node, kept in view.kept()):
-        subject, listing = f"The deleted {command.name}", f"replctl list {command.name} --deleted"
-        require_meant_part(command.meant, f"{entry_id:016x}", subject, listing)
+    """Refuse a volume that was deleted, or has left a replica, since the caller's listing."""
+    entry = view.catalogue.volumes.get(entry_id)
+    is_deleted = entry is not None and entry.is_deleted and entry.name == command.name
+    # A listing shows the replica of any other volume only once its node has reported it.
+    is_reported = any(kept.entry_id == entry_id for _node, kept in view.kept())
+    if not command.id and (is_deleted or is_reported):
+        require_meant_kept(command.meant, command.name, f"{entry_id:016x}", is_deleted=is_deleted)
 
 
 def _require_unneeded(view: ClusterView, entry: VolumeEntry) -> None:
