@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final, TypeVar
 
+from repl.api.binding import Binding, require_meant
 from repl.api.commands import (
     Acquire,
     Fence,
@@ -104,25 +105,32 @@ class Relay:
             raise NoSuchThing(f"there is no volume {self._name} on {node}", why)
         return volume
 
-    async def _require_present(self, node: str) -> None:
-        """Keep a command from a node that has a former volume, or that does not tell."""
+    async def _require_meant(self, node: str, meant: Binding) -> None:
+        """Keep a command from a node that has another volume, or that does not tell."""
         try:
-            await self._present_on(node)
+            volume = await self._present_on(node)
         except ReplError as error:
             if error.code != "NODE_SILENT":
                 raise
             raise Refused(error.what, error.why, error.advice, code="NODE_UNREACHABLE") from None
+        if meant.field == "entry_id" and (entry_id := volume.get("entry_id")):
+            require_meant(meant, self._name, entry_id=entry_id, volume_id="")
 
     async def run(self, command: Command, caller_fd: int | None) -> JsonObject:
         if command.is_local or (isinstance(command, VerifyRun) and command.alone):
             raise no_replica_here(self._name, self._nodes)
 
+        is_query = command.route.startswith("GET")
+        meant = Binding.parse(command.meant)
+        # A node of release 0.5 does not compare the id itself.
+        is_bound = meant.field == "entry_id" and not is_query
+
         async def ask(node: str) -> JsonObject:
-            if self._former_ids:
-                await self._require_present(node)
+            if self._former_ids or is_bound:
+                await self._require_meant(node, meant)
             return await run_on(self._remote, node, command, self._name, caller_fd)
 
-        return await self._first(ask, is_query=command.route.startswith("GET"))
+        return await self._first(ask, is_query=is_query)
 
     async def _first(self, ask: Callable[[str], Awaitable[_T]], *, is_query: bool) -> _T:
         """Ask the nodes in turn. A command that one of them may have run goes to no other."""

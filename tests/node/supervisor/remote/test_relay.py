@@ -34,7 +34,7 @@ async def test_a_stopped_replica_is_named_if_no_other_answers(code):
         await acquire(alpha="VOLUME_STOPPED", beta=code)
 
 
-def relay_of_reused_name(**entry_ids):
+def relay_of_reused_name(former_ids=("deleted",), **entry_ids):
     """Return a relay to nodes that run these entries. A node without one is silent."""
 
     async def volume(node, name):
@@ -49,7 +49,7 @@ def relay_of_reused_name(**entry_ids):
         return {"node": node}
 
     remote = SimpleNamespace(run=run, volume=volume, status=status)
-    return Relay(remote, "r0", ["alpha", "beta"], {"deleted"})
+    return Relay(remote, "r0", ["alpha", "beta"], former_ids)
 
 
 @pytest.mark.parametrize("alpha", [{"alpha": "deleted"}, {}])
@@ -64,3 +64,18 @@ async def test_a_command_goes_only_to_a_node_that_shows_the_present_volume(alpha
 async def test_a_former_volume_does_not_answer_for_the_present_one(query):
     with pytest.raises(Refused, match="No node that has r0 answers"):
         await query(relay_of_reused_name(beta="deleted"))
+
+
+@in_loop
+async def test_a_command_for_an_erased_volume_goes_to_no_node_that_has_its_successor():
+    relay = relay_of_reused_name(former_ids=(), alpha="present", beta="present")
+    with pytest.raises(Refused) as refusal:
+        await relay.run(Acquire(node="gamma", meant="r0 entry_id erased"), None)
+    assert "r0 was deleted or renamed meanwhile" in refusal.value.why
+
+
+@in_loop
+async def test_a_command_for_the_present_volume_goes_to_its_first_node():
+    relay = relay_of_reused_name(former_ids=(), alpha="present", beta="present")
+    command = Acquire(node="gamma", meant="r0 entry_id present")
+    assert await relay.run(command, None) == {"node": "alpha"}
