@@ -9,6 +9,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import re
 import stat
 import struct
 from collections.abc import Iterable, Iterator, Sequence
@@ -27,7 +28,7 @@ SYSFS = Path("/sys/class/block")
 _LOOP_GET_STATUS64 = 0x4C05
 _LOOP_INFO = struct.Struct("=Q224x")
 #: How the file of each of our own loop devices is shown. It has a filesystem to itself.
-_OWN_FILE_PREFIX = "/repl-"
+_OWN_FILE = re.compile(r"/repl-(?:volume|hidden|overlay)-[^/]+")
 #: Fields of a device's `stat`. Reads and writes precede the first, and flushes follow the second.
 _IN_FLIGHT, _DISCARDS = 8, 11
 #: The fields with the sectors that were written, and discarded.
@@ -194,16 +195,28 @@ def _has_file(mount: Mount, loop: str, file: str) -> bool:
 def _has_file_anywhere(layer: Layer, loop: str, file: str) -> bool:
     """Whether the file of a loop device is in a layer's filesystem, wherever that is mounted."""
     # Opening the device of another volume could make its detach fail.
-    if file.startswith(_OWN_FILE_PREFIX):
+    if _OWN_FILE.fullmatch(file):
         return False
 
     def is_inside() -> bool:
         try:
             return spelled(_filesystem_under(loop)) == layer.number
-        except OSError:
-            return False
+        except OSError as error:
+            # An XFS that has shut itself down cannot be asked. Nor can a network filesystem
+            # during an outage, which must be spared.
+            is_xfs = "xfs" in superblocks.kinds_on(layer.path)
+            return is_xfs and error.errno == errno.EIO and not _leads_to_failure(file)
 
     return bounded(is_inside, late=False, key=f"file of {loop}")
+
+
+def _leads_to_failure(path: str) -> bool:
+    """Whether a path of this namespace leads into a filesystem that fails."""
+    try:
+        os.stat(path)
+    except OSError as error:
+        return error.errno == errno.EIO
+    return False
 
 
 def _filesystem_under(loop: str) -> int:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from repl.attach.host.host import Host
 from repl.attach.registry import Folder
 from tests.e2e.proxmox.scene import end_hold, refusal
 from tests.support.daemon import wait_for
@@ -22,10 +23,11 @@ def mount(alpha, disk, folder):
 
 
 @pytest.fixture
-def disk(site, alpha, tmp_path):
+def disk(site, alpha, tmp_path, request):
     """A disk that is mounted on `tmp_path`, and has the synced file `invoice`."""
-    name = alpha.alloc(site.new_guest(), 32 << 10)
-    subprocess.run(["mkfs.ext4", "-q", alpha.activate(name)], check=True)
+    kind = getattr(request, "param", "ext4")
+    name = alpha.alloc(site.new_guest(), {"ext4": 32 << 10, "xfs": 320 << 10}[kind])
+    subprocess.run([f"mkfs.{kind}", "-q", alpha.activate(name)], check=True)
     mount(alpha, name, tmp_path)
     try:
         (tmp_path / "invoice").touch()
@@ -136,8 +138,20 @@ def mounted_image(image, folder):
         subprocess.run(["umount", "--quiet", folder], check=False)
 
 
-def test_nor_does_an_image_on_such_a_disk(site, disk, tmp_path, tmp_path_factory):
+@pytest.mark.parametrize("name", ["image", "repl-data.img"])
+def test_nor_does_an_image_on_such_a_disk(site, disk, tmp_path, tmp_path_factory, name):
+    with mounted_image(tmp_path / name, tmp_path_factory.mktemp("inner")) as file:
+        subprocess.run(["umount", "--lazy", tmp_path], check=True)
+        lose_hold(site, disk)
+        with pytest.raises(OSError, match="Input/output error"):
+            os.pread(file, 6, 0)
+
+
+@pytest.mark.parametrize("disk", ["xfs"], indirect=True)
+def test_nor_does_an_image_on_an_xfs_that_has_failed_first(site, disk, tmp_path, tmp_path_factory):
     with mounted_image(tmp_path / "image", tmp_path_factory.mktemp("inner")) as file:
+        host = Host()
+        host.shut_down(next(each for each in host.mounts() if each.point == str(tmp_path)))
         subprocess.run(["umount", "--lazy", tmp_path], check=True)
         lose_hold(site, disk)
         with pytest.raises(OSError, match="Input/output error"):
