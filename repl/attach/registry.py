@@ -14,6 +14,7 @@
                                     held by a command that mounts on that directory
     RUN/attached/.logs/VOL          the monitor's log, kept after it exits
     RUN/attached/.lost/VOL          the record of the last force-detached device, with the reason
+    RUN/attached/.lost/VOL+DEVICE   that of an earlier one
     RUN/attached/.pending/VOL       a release that could not finish (`PendingRelease`)
     RUN/attached/.uses/DIGEST       a path that a pod has got, and the monitor of its first device
     RUN/devices/VOL                 a symbolic link to the device, while it is attached
@@ -344,10 +345,18 @@ class Folder:
             else:
                 entry.unlink(missing_ok=True)
         if lost and record.exists():
+            self._keep_earlier_loss()
             record.rename(self._lost_path)
         record.unlink(missing_ok=True)
         with contextlib.suppress(OSError):
             self.path.rmdir()
+
+    def _keep_earlier_loss(self) -> None:
+        """Set the previous record aside, because its device may still be open."""
+        if earlier := _record_in(self._lost_path):
+            # This replaces only the record of a device whose number has been used again.
+            name = f"{self.volume}+{Path(earlier.device).name}"
+            self._lost_path.rename(self._lost_path.with_name(name))
 
     def why_lost(self, monitor: ProcessId) -> str:
         """Return why the device of an exited monitor was force-detached; "" if it was not."""
@@ -475,8 +484,9 @@ def folders(run: Path) -> list[Folder]:
 
 
 def lost_records(run: Path) -> list[Record]:
-    """Return the record of each volume's last force-detached device."""
-    return list(filter(None, map(_record_in, (run / FOLDER_NAME / ".lost").glob("*"))))
+    """Return the records of force-detached devices. A volume's latest follows its others."""
+    paths = sorted((run / FOLDER_NAME / ".lost").glob("*"), reverse=True)
+    return list(filter(None, map(_record_in, paths)))
 
 
 def failed_devices(run: Path) -> dict[str, str]:

@@ -64,7 +64,7 @@ def snapshot_devices_on(run: Path) -> list[SnapshotDeviceStatus]:
 
 
 def failed_but_open(run: Path) -> dict[str, str]:
-    """Return by volume the last force-detached device, if a user still keeps it in existence."""
+    """Return by volume a force-detached device that a user still keeps in existence."""
     return {each.volume: each.device for each in lost_records(run) if device_exists(each)}
 
 

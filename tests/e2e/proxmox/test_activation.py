@@ -283,6 +283,20 @@ def test_the_manuals_command_lets_a_guest_migrate_again_after_its_target_died(si
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("losses", [1, 2])
+def test_but_not_one_that_has_a_failed_device(site, alpha, disk, losses):
+    folder = Folder(site.nodes["alpha"].folder, disk)
+    options = ("--no-partitions", "--hold", "--take-over", "--confirm", disk)
+    with opened(alpha.path(disk)):
+        for _ in range(losses):
+            end_hold(site, disk)
+            wait_for(lambda: not folder.load(), what="the device has failed")
+            site.nodes["alpha"].ctl_ok("attach", disk, *options)
+        error = refusal(site.storage("gamma").activate, disk, migrated_from="alpha")
+    assert error.code == "HOLD_LOST"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("node", ["beta", "gamma"])
 def test_a_guest_that_is_recovered_amid_a_migration_has_the_last_write(
     site, alpha, guest, disk, node

@@ -796,6 +796,7 @@ sub acquire ($daemon, $disk) {
         my @strangers = grep { $_->{node} ne $source } @others;
         my $why = "its guest migrates from $source";
         refuse_held($disk, $why, @strangers) if @strangers;
+        require_no_failed_device_on($daemon, $disk, $source) if @others;
         my %request = (node => this_node(), beside => $source);
         my $join = sub { $daemon->post("volumes/$volume/acquire", %request) };
         return ('--beside', $source) if unless_code(['NOT_ATTACHED'], $join);
@@ -840,6 +841,17 @@ sub require_no_failed_device ($daemon, $disk) {
     my $next = 'stop the guest, or run pct unmount if you have mounted it, and start it again. '
         . "To see what has it open:  fuser -v $device";
     return fail('DEVICE_IN_USE', "$disk->{volname} cannot be activated.", $why, $next);
+}
+
+# An operator can give the source a new hold and a new device, but its guest keeps the failed one.
+sub require_no_failed_device_on ($daemon, $disk, $source) {
+    my $failures = $daemon->post('failed-devices', node => $source);
+    my $device = $failures->{open}{ volume_of($disk) } or return;
+    my $what = "The guest that uses $disk->{volname} cannot migrate to this node.";
+    my $why = "$source has lost the disk, and its failed device $device is still open";
+    my $next = "on $source, stop the guest, and start it again. "
+        . "To see what has it open:  fuser -v $device";
+    return fail('HOLD_LOST', $what, $why, $next);
 }
 
 sub refuse_lost ($disk, $source) {
