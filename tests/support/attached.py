@@ -33,7 +33,8 @@ from tests.support.immutable import make_removable
 from tests.support.pair import Pair
 from tests.support.patience import PATIENCE
 
-CLONE_NEWNS, MS_REC, MS_PRIVATE = 0x20000, 1 << 14, 1 << 18
+CLONE_FS, CLONE_NEWNS = 0x200, 0x20000
+MS_REC, MS_PRIVATE = 1 << 14, 1 << 18
 WRITER = ROOT / "deploy/demo/writer.py"
 #: The drivers whose leftovers these helpers know. Tests use them even if a better one exists.
 BY_FUSE = ("--way", "fuse")
@@ -114,6 +115,8 @@ def own_mounts() -> Iterator[None]:
         _checked(libc.mount(b"none", b"/", None, MS_REC | MS_PRIVATE, None))
         yield
     finally:
+        # Linux refuses this while a thread that began in the namespace shares our root.
+        _checked(libc.unshare(CLONE_FS))
         _checked(libc.setns(before, CLONE_NEWNS))
         os.close(before)
         # Entering a namespace begins at its root.
