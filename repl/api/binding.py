@@ -69,6 +69,8 @@ class Bindings:
         self._listed: dict[str, list[str]] | None = None
         #: The deleted volumes and the copies in the wastebaskets in that listing, the newest first.
         self._deleted: list[Mapping[str, Any]] = []
+        #: By the id of each volume in that listing: its former replicas that were not put away yet.
+        self._retired: dict[str, list[str]] = {}
         #: By volume, and by a snapshot's name or an undo version's number: the first id.
         self._parts: dict[tuple[str, str | int], str] = {}
 
@@ -99,6 +101,7 @@ class Bindings:
         for each in volumes:
             if each.get("id"):
                 self._listed.setdefault(each["name"], []).append(each["id"])
+                self._retired[each["id"]] = each.get("retired_ids", [])
 
     def note_entry(self, name: str, entry_id: str) -> None:
         """Take the volume that the command itself has created, named or changed."""
@@ -136,6 +139,15 @@ class Bindings:
         ids.pop(meant.id, None)
         return meant._replace(parts=(NO_ENTRY, *list(ids)[:DELETED_MAX]))
 
+    def for_former_replicas(self, name: str, entry_id: str, node: str) -> Binding | None:
+        """Return what the erasure of a volume's former replicas on a node means."""
+        if entry_id not in self._retired:  # only a volume in service can leave further replicas
+            return self.for_wastebasket(name)
+        kept = (each for each in self._deleted if each["id"] == entry_id)
+        ids = [each.get("copy_id", NO_ENTRY) for each in kept if each.get("node") == node]
+        parts = (NO_ENTRY, *self._retired[entry_id], *ids[:DELETED_MAX])
+        return Binding(name, "entry_id", entry_id, parts)
+
     def with_part(self, meant: Binding | None, part: str | int) -> Binding | None:
         """Add the id of a snapshot or of an undo version, if a reply has told it."""
         if meant is None or (meant.name, part) not in self._parts:
@@ -154,6 +166,18 @@ def require_meant_kept(meant: str, name: str, entry_id: str, *, is_deleted: bool
     """Raise `replaced_part` unless the text of a binding allows this volume's kept replicas."""
     if is_deleted or Binding.parse(meant).id != entry_id:
         require_meant_part(meant, entry_id, f"The deleted {name}", f"replctl list {name} --deleted")
+
+
+def require_meant_former(meant: str, name: str, entry_id: str, copy_ids: Iterable[str]) -> None:
+    """Raise NoSuchThing if the caller found the volume in service, and not all these copies."""
+    binding = Binding.parse(meant)
+    if binding.id == entry_id and binding.parts and not set(copy_ids) <= set(binding.parts):
+        raise NoSuchThing(
+            f"Nothing of {name} was erased.",
+            "a move, a rebuild or a deletion has left another replica there since the command's "
+            "start",
+            f"check the copies, and repeat the command:  replctl list {name} --deleted",
+        )
 
 
 def replaced_part(subject: str, listing: str) -> NoSuchThing:

@@ -338,6 +338,8 @@ class BoundClient(Client):
             source, _, snapshot = given["source"].partition("@")
             return self._bindings.with_part(self._bindings.for_source(source), snapshot)
         name = quote(given.get("name", ""))
+        if given.get("former_on"):
+            return self._bindings.for_former_replicas(name, given.get("id", ""), given["former_on"])
         if command.verb in ("delete", "undelete"):
             return self._bindings.for_wastebasket(name)
         return self._bindings.for_catalogue(name)

@@ -1280,6 +1280,9 @@ class ListedVolume(TypedDict):
     volume_ids: NotRequired[
         Annotated[list[str], "Its `volume_id`, after those from before each restore of its loss."]
     ]
+    retired_ids: NotRequired[
+        Annotated[list[str], "The `copy_id` of each former replica that is not put away yet."]
+    ]
 
 
 class ListedKept(TypedDict):

@@ -8,7 +8,14 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from repl.api.binding import Binding, Bindings, instance_id, require_meant, require_meant_kept
+from repl.api.binding import (
+    Binding,
+    Bindings,
+    instance_id,
+    require_meant,
+    require_meant_former,
+    require_meant_kept,
+)
 from repl.messages.errors import NoSuchThing
 
 STEPS_MAX = 3
@@ -124,3 +131,24 @@ def test_a_purge_or_an_undelete_takes_only_a_volume_that_was_deleted_at_the_star
         for each in world.deleted:
             accepted = is_accepted(require_meant_kept, meant, "db", each.entry_id, is_deleted=True)
             assert accepted == (each in first), (before, meanwhile)
+
+
+def test_an_erasure_takes_only_the_former_replicas_that_were_there_at_the_start():
+    def take(steps, retired, kept):
+        for step in steps:
+            if step == "move":
+                retired.append(f"c{len(retired) + len(kept)}")
+            else:
+                kept += retired
+                retired.clear()
+
+    for before, meanwhile in histories(["move", "put away"]):
+        retired, kept, bindings = [], [], Bindings()
+        take(before, retired, kept)
+        volume = {"name": "db", "id": "e1"}
+        copies = [volume | {"copy_id": each, "node": "beta", "since_s": 0} for each in kept]
+        bindings.note_listing([volume | {"retired_ids": list(retired)}], copies)
+        take(meanwhile, retired, kept)
+        meant = str(bindings.for_former_replicas("db", "e1", "beta"))
+        accepted = is_accepted(require_meant_former, meant, "db", "e1", retired + kept)
+        assert accepted == ("move" not in meanwhile), (before, meanwhile)

@@ -336,6 +336,16 @@ def with_id(view: ClusterView, name: str, copy_id: int) -> tuple[str, Kept] | No
     return None
 
 
+def ids_on(view: ClusterView, entry_id: int, node: str) -> list[int]:
+    """Return the ids of a volume's former replicas on a node, also those not put away yet."""
+    ids = [each.id for at, each in view.kept() if (at, each.entry_id) == (node, entry_id)]
+    if (volume := view.catalogue.volumes.get(entry_id)) is not None:
+        former = (each.replica for each in volume.retired)
+        replicas = volume.named_replicas if volume.is_deleted else former
+        ids += [each.id for each in replicas if each.node == node]
+    return list(dict.fromkeys(ids))
+
+
 def nodes_with_other_copies(view: ClusterView, kept: Kept) -> list[str]:
     """Return the nodes that keep another copy of the same volume, each of them once."""
     others = {

@@ -264,6 +264,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         "settings_from": entry.settings_from,
         "standby": standbys.to_json(entry.standby),
         "volume_ids": [f"{each:016x}" for each in (*entry.former_volume_ids, entry.volume_id)],
+        "retired_ids": [f"{each.replica.id:016x}" for each in entry.retired],
         "settings": dict(entry.settings),
     }
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from repl.api import cluster_commands as commands
-from repl.api.binding import require_meant_kept
+from repl.api.binding import require_meant_former, require_meant_kept
 from repl.api.commands import JsonObject, ServicesStart, ServicesStop, caller_gone
 from repl.cluster.catalogue.model import encoding
 from repl.cluster.catalogue.model.entries import Deletion, VolumeEntry
@@ -270,22 +270,25 @@ async def _erase_former(
     placement.require_node(view, node)
     entry_id = orders.former_id(view, command.name, entry_id, node)
     _require_listed(view, command, entry_id)
+    copy_ids = kept_copies.ids_on(view, entry_id, node)
 
     def given_up(view: ClusterView) -> VolumeEntry:
         assert named is not None
         entry = view.catalogue.current(named)
         retired = [
-            replace(r, is_given_up=r.is_given_up or r.replica.node == node) for r in entry.retired
+            replace(r, is_given_up=r.is_given_up or r.replica.id in copy_ids) for r in entry.retired
         ]
         return replace(entry, retired=tuple(retired))
 
     def lags_of(view: ClusterView) -> list[Lag]:
         entry = view.catalogue.volumes.get(entry_id)
         nodes = [each.replica.node for each in (entry.retired if entry else ()) if each.is_given_up]
-        is_kept = is_changed and any((n, k.entry_id) == (node, entry_id) for n, k in view.kept())
+        is_kept = is_changed and any(n == node and k.id in copy_ids for n, k in view.kept())
         return [Lag(node, "it erases its former replica")] if node in nodes or is_kept else []
 
     if not command.only_wait:
+        copies = [f"{each:016x}" for each in copy_ids]
+        require_meant_former(command.meant, command.name, f"{entry_id:016x}", copies)
         named = view.catalogue.volumes.get(entry_id)
         is_named = named is not None and any(each.replica.node == node for each in named.retired)
         if not (view.is_up(node) or is_named):
@@ -295,14 +298,24 @@ async def _erase_former(
             preview = previews.of_erasure(view, command.name, entry_id, node)
             return preview.as_result() | {"id": f"{entry_id:016x}"}
         if view.is_up(node) and view.are_upgraded([node]):
-            order = commands.KeptErase(entry_id=entry_id, by=command.operator)
-            is_changed = bool((await participant.inquiry.run(node, order))["count"])
+            for order in _erasures(view, command, entry_id, copy_ids):
+                is_changed |= bool((await participant.inquiry.run(node, order))["count"])
         if named is not None and not is_changed:
             _entry, is_changed = await ordering.change(participant, given_up)
         note = "" if is_changed else f"{node} keeps no former replica of {command.name}."
     _view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     notes = [note] if note and not lags else []
     return ordering.progress(lags, is_changed) | {"id": f"{entry_id:016x}", "notes": notes}
+
+
+def _erasures(
+    view: ClusterView, command: commands.ClusterDelete, entry_id: int, copy_ids: list[int]
+) -> list[commands.KeptErase]:
+    """Return an order for each copy, because the node may have another one when it gets them."""
+    order = commands.KeptErase(entry_id=entry_id, by=command.operator)
+    if view.older_than_0_5([command.former_on]):
+        return [order]
+    return [commands.KeptErase(**vars(order), kept_id=each) for each in copy_ids]
 
 
 @handles(commands.ClusterUndelete)
