@@ -13,7 +13,7 @@ from repl.api.usage import local_use
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_redundancy, same_volume
 from repl.config.file_edits import without_volume
 from repl.messages.sanitize import one_line
 
@@ -38,10 +38,12 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
         raise refusal
     command = f"replctl volume remove {name}" + (" --delete-data" if delete_data else "")
     loss = f"{_DATA} are deleted" if delete_data else "this node stops replicating it"
-    with same_volume(client, name, confirm):
-        confirm_by_name(
-            name, confirm, f"{command} --confirm {name}", lambda: _stake(volume, delete_data), loss
-        )
+
+    def describe_stake() -> str:
+        return _stake(read_volume(client.volume_here(name)), delete_data)
+
+    with same_volume(client, name, confirm), same_redundancy(client, name, confirm):
+        confirm_by_name(name, confirm, f"{command} --confirm {name}", describe_stake, loss)
     with config_edits.editing(client, name, removing=True) as (main, _node):
         edits = without_volume(main, name)
         doomed = name if delete_data else ""

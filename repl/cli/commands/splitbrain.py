@@ -16,7 +16,7 @@ from repl.cli import parameters
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session, write_words
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_volume, unchanged
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused
 from repl.messages.sanitize import one_line
@@ -77,6 +77,26 @@ def show(session: Session, volume: str) -> None:
 def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> None:
     """Keep one replica of VOL and overwrite the blocks that differ on the other."""
     session.client.keep_to(volume)
+
+    def identify() -> object:
+        return _discarded(session.client.run(SplitBrainShow(), volume), keep)
+
+    with (
+        same_volume(session.client, volume, confirm),
+        unchanged("the split-brain", confirm, identify),
+    ):
+        _confirm(session, volume, keep, confirm)
+    reply = session.client.run(SplitBrainResolve(keep=keep), volume)
+    session.done(reply, f"{keep} is kept.")
+
+
+def _discarded(found: dict[str, Any], keep: str) -> list[object]:
+    """Return the generations that the other side has made since the fork."""
+    return [side.get("generations") for side in _tables(found, "sides") if side.get("node") != keep]
+
+
+def _confirm(session: Session, volume: str, keep: str, confirm: str | None) -> None:
+    """Raise if the resolution is impossible, or if the operator does not confirm it."""
     found = session.client.run(SplitBrainShow(), volume)
     _check(volume, keep, found)
     if _text(found, "third") and (keep == found["third"] or found.get("split_brain") is not True):
@@ -92,14 +112,9 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
     command = f"replctl splitbrain resolve {volume} --keep {keep} --confirm {volume}"
     outlook = _outlook(session, volume, keep, found)
     loss = f"every change that {keep} lacks is overwritten on the other node"
-    with same_volume(session.client, volume, confirm):
-        confirm_by_name(
-            volume, confirm, command, lambda: _stake(volume, keep, found, outlook), loss
-        )
+    confirm_by_name(volume, confirm, command, lambda: _stake(volume, keep, found, outlook), loss)
     if confirm and not outlook.fits:
         write_words(outlook.text)
-    reply = session.client.run(SplitBrainResolve(keep=keep), volume)
-    session.done(reply, f"{keep} is kept.")
 
 
 def _check(volume: str, keep: str, found: dict[str, Any]) -> None:

@@ -25,7 +25,7 @@ from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, report, write_words
 from repl.cli.progress_line import ProgressLine
 from repl.cli.render import verify as render
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_volume, unchanged
 from repl.config import kinds
 from repl.messages import units
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError, TimedOut, UsageError
@@ -178,7 +178,15 @@ def _run(session: Session, name: str, given: dict[str, Any], plain: bool) -> dic
     arguments |= {key: True for key in ("heal", "alone") if f"--{key}" in given}
     if "--repair" in given:
         arguments["source"] = given["--from"]
-        with same_volume(session.client, name, given.get("--confirm")):
+        confirm = given.get("--confirm")
+
+        def list_ranges() -> object:
+            return _result(name, client.run(VerifyShow(), name), given)["ranges"]
+
+        with (
+            same_volume(client, name, confirm),
+            unchanged("the list of differences", confirm, list_ranges),
+        ):
             _confirm_repair(session, name, arguments, given)
         reply = client.run(VerifyRepair(**arguments), name)
     else:

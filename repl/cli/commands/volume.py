@@ -10,7 +10,7 @@ from repl.api.status import read_volume
 from repl.cli import lost, parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_redundancy, same_volume
 from repl.messages.errors import UsageError
 from repl.messages.sanitize import one_line
 
@@ -77,9 +77,12 @@ def adopt(session: Session, name: str, discard: bool, lose_data: bool, confirm: 
     command = f"replctl volume adopt {name}{words} --confirm {name}"
     if discard:
         session.client.keep_to(name)
-        lost.warn_of_only_copy(session.client, name)
         loss = "everything in this node's backing is overwritten, and its snapshots are deleted"
-        with same_volume(session.client, name, confirm):
+        with (
+            same_volume(session.client, name, confirm),
+            same_redundancy(session.client, name, confirm),
+        ):
+            lost.warn_of_only_copy(session.client, name)
             confirm_by_name(name, confirm, command, lambda: _stake(session, name), loss)
     elif lose_data:
         loss = "the writes that only another replica has are lost"

@@ -156,6 +156,7 @@ def test_repair_starts_only_when_confirmed(
 ) -> None:
     daemon.serve_status(recorded.status(recorded.secondary("r0")))
     daemon.on("GET", "/v1/volumes/r0/undo", (200, {"rooms": {}}))
+    daemon.on("GET", "/v1/volumes/r0/verify", reply("finished", RANGE))
     done = reply("finished", kind="repair", source="beta")
     daemon.on("POST", "/v1/volumes/r0/verify-repair", reply("finished", RANGE), done)
     if typed is not None:
