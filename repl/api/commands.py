@@ -390,7 +390,7 @@ class FailedDevices(
 ):
     """Tell why a node's devices have failed for good, and which pods' paths have lost theirs.
 
-    `open` has, by volume, a force-detached device that is still open.
+    `open` has, by volume, a failed device that is still open.
     """
 
     node: Annotated[str, "the node to ask, or empty for this one"] = ""

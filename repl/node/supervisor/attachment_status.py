@@ -64,8 +64,18 @@ def snapshot_devices_on(run: Path) -> list[SnapshotDeviceStatus]:
 
 
 def failed_but_open(run: Path) -> dict[str, str]:
-    """Return by volume a force-detached device that a user still keeps in existence."""
-    return {each.volume: each.device for each in lost_records(run) if device_exists(each)}
+    """Return by volume a failed device that a user still keeps in existence."""
+    # A record moves from its folder to the lost ones, so this order misses none.
+    present = filter(None, (folder.load() for folder in folders(run)))
+    failed = [*filter(_has_failed, present), *lost_records(run)]
+    return {each.volume: each.device for each in failed if device_exists(each)}
+
+
+def _has_failed(record: Record) -> bool:
+    """Return whether a device has lost its program, or its force-detach has begun."""
+    if record.program is not None and not record.program.alive:
+        return True
+    return record.phase is Phase.ENDING and bool(record.frozen) and not record.is_attempt
 
 
 def current_record(run: Path, volume: str) -> Record | None:

@@ -8,11 +8,13 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from repl.attach.drivers.loop_device import binding_of, set_autoclear
 from repl.attach.registry import ATTEMPT_SIGNAL, FORCE_SIGNAL, Folder
+from repl.node.supervisor.attachment_status import device_record
 from tests.e2e.proxmox.scene import end_hold, import_disk, opened, read, running_site, write
 from tests.support.daemon import MIB, wait_for
 from tests.support.proxmox import PluginError, TaskEnded
@@ -170,6 +172,63 @@ def test_a_guest_resumes_only_when_its_ram_can_be_deleted(site, alpha):
             wait([start], timeout=HEAD_START_S)
         start.result()
     assert not alpha.sizes(guest)
+
+
+@pytest.fixture
+def unflushed(site, alpha):
+    """A hibernating guest, whose `drive` has cache=unsafe, and writes in the page cache."""
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    site.place(guest, "alpha", lock="suspending", config=f"scsi0: repl:{disk},cache=unsafe\n")
+    with alpha.activate(disk).open("r+b", buffering=0) as drive:
+        drive.write(DATA)
+        ram = f"vm-{guest}-state-suspend-2027-01-04"
+        yield SimpleNamespace(guest=guest, disk=disk, drive=drive, ram=ram)
+
+
+def fail_device(site, disk):
+    """Kill the monitor of a device that stays open. Its node keeps the hold."""
+    record = attachment_of(site, disk).load()
+    if record.way != "fuse":
+        pytest.skip("an nbd device outlives its monitor")
+    record.guardian.signal(signal.SIGKILL)
+    wait_for(lambda: not record.program.alive)
+
+
+def test_a_guest_whose_disk_has_lost_only_its_monitor_cannot_hibernate(site, alpha, unflushed):
+    fail_device(site, unflushed.disk)
+    with pytest.raises(PluginError, match="HOLD_LOST"):
+        alpha.alloc(unflushed.guest, name=unflushed.ram)
+
+
+@pytest.mark.parametrize("fault", [fail_device, end_hold])
+def test_a_hibernation_ends_if_writes_that_qemu_never_flushes_are_lost(
+    site, alpha, unflushed, fault
+):
+    def task():
+        with copying(alpha, unflushed.ram, "return"):
+            os.pwrite(unflushed.drive.fileno(), b"acknowledged", 0)
+            fault(site, unflushed.disk)
+
+    with pytest.raises(TaskEnded, match=r"--delete vmstate.*WRITES_LOST"):
+        task()
+
+
+def test_otherwise_the_volume_has_those_writes(site, alpha, unflushed):
+    with copying(alpha, unflushed.ram, "return"):
+        pass
+    fail_device(site, unflushed.disk)
+    unflushed.drive.close()
+    wait_for(lambda: not device_record(site.nodes["alpha"].folder, unflushed.disk))
+    assert alpha.activate(unflushed.disk).read_bytes() == DATA
+
+
+def test_the_cleanup_of_such_a_disk_does_not_disturb_the_hibernation(site, alpha, unflushed):
+    with copying(alpha, unflushed.ram, "return"):
+        unflushed.drive.close()
+        alpha.deactivate(unflushed.disk)
+    site.proxmox.guests[unflushed.guest].update(node="beta", lock="suspended")
+    assert site.storage("beta").activate(unflushed.disk).read_bytes() == DATA
 
 
 def move_live_in_vain(site, storage, drives):

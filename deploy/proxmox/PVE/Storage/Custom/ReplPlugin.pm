@@ -22,7 +22,7 @@ use List::Util qw(any first max min uniq);
 use PVE::INotify;
 use PVE::Storage::Custom::Repl::Copies qw(
     check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy is_task
-    refuse_lost_rewrite sync_rewrite watch_copy
+    refuse_lost_rewrite sync_rewrite watch_copy watch_with_ram
 );
 use PVE::Storage::Custom::Repl::Daemon qw(
     checked fail has_code is_interruption number open_device patiently unless_code
@@ -355,24 +355,29 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $volname, $size_kib, @
     my $size_bytes = volume_bytes(1024 * checked($size_kib, qr/[0-9]{1,15}(?:\.[0-9]+)?/, 'size'));
     $volname ||= $class->find_free_diskname($storeid, $scfg, $vmid);
     my $name = $class->name_for_guest($volname, $vmid);
-    require_no_lost_disk(daemon($scfg), $vmid) if $name =~ /\Avm-$VMID-state-/;
-    create_disk(daemon($scfg), $storeid, $scfg, $name, size_bytes => $size_bytes);
+    my $daemon = daemon($scfg);
+    require_not_lost($daemon, disks_of_guest($daemon, $vmid)) if $name =~ /\Avm-$VMID-state-/;
+    create_disk($daemon, $storeid, $scfg, $name, size_bytes => $size_bytes);
     return $name;
 }
 
 # The guest's disks may be on other storages of this type.
-sub require_no_lost_disk ($daemon, $vmid) {
+sub disks_of_guest ($daemon, $vmid) {
     my $listing = current($daemon, 'cluster/owned');
     my @labels = map { $_->{owner} // '' } $listing->{volumes}->@*;
     my @storeids = uniq map { m{\Aproxmox/([^/]+)/} } @labels;
     my @disks = map { values disks_in($listing, $_)->%* } @storeids;
-    return require_not_lost($daemon, disks_used_by($vmid, @disks));
+    return disks_used_by($vmid, @disks);
 }
 
 # From its saved memory, a guest with a failed device would go on with a working one.
 sub require_not_lost ($daemon, @disks) {
+
+    # In the opposite order, a device could fail between the two questions.
+    my $lost = first { is_about_to_fail($daemon, $_) } @disks;
     my $failed = $daemon->post('failed-devices')->{open};
-    my $lost = first { $failed->{ $_->{name} } || is_about_to_fail($daemon, $_) } @disks or return;
+    $lost //= first { $failed->{ $_->{name} } } @disks;
+    return if !$lost;
     my $what = "The guest's memory cannot be saved.";
     my $why = "this node has lost $lost->{volname}, which may lack writes that the guest has made";
     return fail('HOLD_LOST', $what, $why, 'stop the guest, and start it again');
@@ -745,11 +750,22 @@ sub watch_new_disk ($scfg, $disk, $is_mapped) {
 
         # Otherwise the cleanup after QEMU's exit would fail, because this task has the device open.
         pin($daemon, $volume, $volume);
+        watch_unflushed_disks($daemon, $disk);
     }
 
     # Until the configuration has the disk, a failed copy must reach Proxmox's own cleanup.
     check_at_end_of_block($disk->{volid}) if $is_mapped && disks_used_by($disk->{vmid}, $disk);
     return check_at_end_of($scfg, $disk->{volid});
+}
+
+# QEMU does not notice if such a disk loses writes, and the guest would resume without them.
+sub watch_unflushed_disks ($daemon, $ram) {
+    for my $disk (grep { unsafe_writer_of($_) } disks_of_guest($daemon, $ram->{vmid})) {
+        my $volume = volume_of($disk);
+        pin($daemon, $volume, $volume);
+        watch_with_ram($ram->{volid}, $disk->{volid}, $daemon->device_path($volume));
+    }
+    return;
 }
 
 # While this process runs, no other task's deactivation removes the device of VOL or VOL@SNAPSHOT.

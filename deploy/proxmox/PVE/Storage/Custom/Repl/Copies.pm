@@ -21,11 +21,12 @@ use PVE::Storage::Custom::Repl::Guests qw(lock_of unsafe_source_of);
 
 our @EXPORT_OK = qw(
     check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy is_task
-    refuse_lost_rewrite sync_rewrite watch_copy
+    refuse_lost_rewrite sync_rewrite watch_copy watch_with_ram
 );
 
 # By process and disk, because a forked task inherits this. Each has its `disk` and its `path`, and
 # a task's open `device` or a request's `scfg`, which is undefined once that request has ended.
+# A guest's saved RAM also has `unflushed`: by disk, the open devices that QEMU never flushes.
 my %copies;
 # By a storage's configuration or a signal's handler. Perl deletes an entry when it frees that.
 fieldhash my %final_checks;
@@ -49,6 +50,13 @@ sub watch_copy ($daemon, $scfg, $disk, $volume) {
     }
     $copies{$$}{ $disk->{volid} } = \%copy;
     return defined $copy{device};
+}
+
+# Have each check of a guest's saved RAM also sync this disk of the guest.
+sub watch_with_ram ($ram_volid, $volid, $path) {
+    sysopen(my $device, $path, O_RDONLY) or end_as_mismatched($ram_volid, $volid, "$!");
+    $copies{$$}{$ram_volid}{unflushed}{$volid} = $device;
+    return;
 }
 
 sub is_task () {
@@ -104,6 +112,10 @@ sub confirm_copy_of_request ($volid) {
 }
 
 sub check_copy ($copy) {
+    my $unflushed = $copy->{unflushed} // {};
+    for my $volid (sort keys $unflushed->%*) {
+        $unflushed->{$volid}->sync() or end_as_mismatched($copy->{disk}{volid}, $volid, "$!");
+    }
 
     # After a live move, the guest already runs on this disk. Its QEMU has synced the copy, unless
     # the drive's cache mode ignores flushes. QEMU never syncs what it streams from a backup.
@@ -114,9 +126,16 @@ sub check_copy ($copy) {
 }
 
 sub end_as_incomplete ($volid, $error) {
-    my $why = "its device has failed: $error";
-    my $next = advice_for($volid);
-    eval { fail('WRITES_LOST', "The new disk $volid is incomplete.", $why, $next) } or warn $@;
+    return end_task("The new disk $volid is incomplete.", $error, advice_for($volid));
+}
+
+sub end_as_mismatched ($ram_volid, $volid, $error) {
+    my $what = "$volid may lack writes that the guest has made before its RAM was saved.";
+    return end_task($what, $error, advice_for($ram_volid));
+}
+
+sub end_task ($what, $error, $next) {
+    eval { fail('WRITES_LOST', $what, "its device has failed: $error", $next) } or warn $@;
     return POSIX::_exit(1);
 }
 
