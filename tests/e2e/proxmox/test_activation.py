@@ -1,16 +1,27 @@
 """Which node the plugin lets write to a disk: at a start, in a migration, and after a failure."""
 
 import hashlib
+import os
 import random
 import re
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
 
 from repl.attach.registry import Folder
-from tests.e2e.proxmox.scene import at_once, end_hold, opened, read, refusal, write, write_to
+from tests.e2e.proxmox.scene import (
+    at_once,
+    end_hold,
+    opened,
+    paused_at,
+    read,
+    refusal,
+    write,
+    write_to,
+)
 from tests.support.daemon import MIB, wait_for
 
 pytestmark = [pytest.mark.timeout(600)]
@@ -174,6 +185,21 @@ def test_nor_does_it_before_its_device_has_noticed_the_loss(site, alpha, disk):
         finally:
             monitor.signal(signal.SIGCONT)
     assert error.code == "HOLD_LOST"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("saving_memory")
+def test_nor_does_one_that_is_lost_just_before_the_request(site, alpha, disk, tmp_path):
+    fifo = tmp_path / "fifo"
+    os.mkfifo(fifo)
+    call = ("volume_snapshot", alpha.config, alpha.name, disk, "monday")
+    with opened(alpha.path(disk)), ThreadPoolExecutor(1) as thread:
+        pause = {"pauses_before": "snapshot-create", "pauses_at": [str(fifo)]}
+        task = thread.submit(alpha.call, *call, **pause)
+        with paused_at(fifo):
+            site.nodes["alpha"].ctl_ok("detach", disk, "--force")
+        assert refusal(task.result).code == "HOLD_LOST"
+    assert site.snapshots(disk) == []
 
 
 @pytest.mark.slow

@@ -1075,17 +1075,22 @@ sub volume_snapshot_needs_fsfreeze (@) {
 sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $daemon = daemon($scfg);
     my $disk = current_or_open_disk($daemon, $storeid, $volname);
-
-    # The RAM may be on any storage, and the disk may have been lost while that was being saved.
-    require_not_lost($daemon, $disk) if is_snapshot_with_ram($disk, $snapname);
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
     my $unsafe_drive = $daemon->is_attached($volume) && unsafe_writer_of($disk);
     my $doubt = $daemon->post("volumes/$volume/snapshot-create", name => $name)->{doubt};
 
-    # With that mode, only the daemon's sync brings the guest's flushed writes into the snapshot.
-    return if !$unsafe_drive || !$doubt;
-    eval { delete_snapshot($daemon, $volume, $name); 1 } or warn $@;
+    # The RAM may be on any storage, and the disk may have been lost at any time until now.
+    my $check = sub {
+        require_not_lost($daemon, $disk) if is_snapshot_with_ram($disk, $snapname);
+        refuse_unsynced($volname, $unsafe_drive, $doubt) if $unsafe_drive && $doubt;
+    };
+    eval { $check->(); 1 } or undo_and_die($@, sub { delete_snapshot($daemon, $volume, $name) });
+    return;
+}
+
+# With that mode, only the daemon's sync brings the guest's flushed writes into the snapshot.
+sub refuse_unsynced ($volname, $unsafe_drive, $doubt) {
     my $what = "The snapshot of $volname would lack writes that the guest has flushed.";
     my $why = "$unsafe_drive has cache=unsafe, and $doubt";
     return fail('SNAPSHOT_FAILED', $what, $why, 'repeat the task, or stop the guest first');
