@@ -852,11 +852,14 @@ sub require_flushed ($disk, $source) {
 
 # A guest keeps its failed device. With a new hold on its node, it could migrate to a working one.
 sub require_no_failed_device ($daemon, $disk) {
+
+    # Amid its force-detach, a device exists even without a user. The caller outwaits that.
+    my $code = -d $daemon->records_path(volume_of($disk)) ? 'ATTACH_BUSY' : 'DEVICE_IN_USE';
     my $device = $daemon->post('failed-devices')->{open}{ volume_of($disk) } or return;
     my $why = "this node has lost the disk, and its failed device $device is still open";
     my $next = 'stop the guest, or run pct unmount if you have mounted it, and start it again. '
         . "To see what has it open:  fuser -v $device";
-    return fail('DEVICE_IN_USE', "$disk->{volname} cannot be activated.", $why, $next);
+    return fail($code, "$disk->{volname} cannot be activated.", $why, $next);
 }
 
 # An operator can give the source a new hold and a new device, but its guest keeps the failed one.
