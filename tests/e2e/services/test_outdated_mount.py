@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
 import shutil
@@ -96,11 +97,11 @@ class Scene:
         return found
 
 
-@pytest.fixture
-def blank() -> Iterator[Scene]:
+@contextlib.contextmanager
+def scene_of(node_count: int) -> Iterator[Scene]:
     if os.geteuid():
         pytest.skip("mounting needs root")
-    with Nodes.make(2, lease_s=1) as nodes:
+    with Nodes.make(node_count, lease_s=1) as nodes:
         try:
             yield Scene(nodes)
         finally:
@@ -108,6 +109,12 @@ def blank() -> Iterator[Scene]:
                 if node.process is not None:
                     node.stop()
             make_removable(nodes.folder / "db")
+
+
+@pytest.fixture
+def blank() -> Iterator[Scene]:
+    with scene_of(2) as scene:
+        yield scene
 
 
 @pytest.fixture
@@ -147,13 +154,13 @@ def outcome_on(node: ClusterNode) -> str:
     return wait_for(settled, DEADLINE_S)
 
 
-def lose_and_overtake(scene: Scene, snapshot: Path | None = None) -> None:
+def lose_and_overtake(scene: Scene, snapshot: Path | None = None, writes: int = 4) -> None:
     """Let etcd lose the change while alpha is down, and write the entry several times."""
     scene.alpha.stop()
     scene.nodes.voters.wipe(snapshot)
     scene.restart(scene.beta, has_etcd=True)
     wait_for(lambda: listed(scene.beta, "r0"), DEADLINE_S)
-    for limit in range(1000, 1004):
+    for limit in range(1000, 1000 + writes):
         assert code_of(scene.beta, "set", "r0", f"iops_limit={limit}") == "NODE_LAGS"
 
 
@@ -453,3 +460,49 @@ def test_a_change_passes_after_a_node_without_a_lineup_has_set_the_lost_list_aga
     blank.change(blank.mount, blank.successor)
     ctl(blank.alpha, "switch", "r0", "--to", "beta")
     assert outcome_on(blank.beta) == "running"
+
+
+def stored_catalogue(node: ClusterNode) -> str:
+    return (node.state_dir / "catalogue.json").read_text()
+
+
+@pytest.fixture
+def three() -> Iterator[Scene]:
+    with scene_of(3) as scene:
+        scene.create(scene.mount, scene.app)
+        yield scene
+
+
+def lose_move_and_replacement(scene: Scene) -> None:
+    """Let gamma run the successor. Then let beta's outdated entry replace the one of gamma."""
+    alpha, _beta, gamma = scene.nodes
+    wait_for(lambda: not listed(alpha, "r0")["move"], DEADLINE_S)
+    scene.change(scene.mount, scene.successor)
+    wait_for(lambda: ctl(alpha, "switch", "r0", "--to", "gamma"), DEADLINE_S)
+    gamma.stop()
+    lose_and_overtake(scene, writes=12)
+    scene.take_starts()
+    scene.nodes.start(gamma)
+    wait_for(lambda: '"iops_limit":1011' in stored_catalogue(gamma), DEADLINE_S)
+    wait_for(lambda: ctl(gamma, "promote", "r0", "--peer-dead", "alpha"), DEADLINE_S)
+
+
+def test_the_newcomer_of_an_outdated_entry_does_not_start_the_replaced_program(three):
+    alpha, beta, gamma = three.nodes
+    ctl(alpha, "resync", "r0", "pause")
+    ctl(alpha, "move", "r0", "--from", "beta", "--to", "gamma", "--background")
+    wait_for(lambda: '"move":{' in stored_catalogue(beta), DEADLINE_S)
+    three.restart(beta, has_etcd=False)
+    ctl(alpha, "resync", "r0", "resume")
+    lose_move_and_replacement(three)
+    assert (outcome_on(gamma), three.take_starts()) == ("waiting", [])
+
+
+def test_a_backup_does_not_carry_the_list_of_an_entry_that_has_lost_its_node(three):
+    alpha, beta, gamma = three.nodes
+    three.restart(beta, has_etcd=False)
+    alpha.ctl("move", "r0", "--from", "beta", "--to", "gamma", "--background")
+    lose_move_and_replacement(three)
+    store = three.nodes.folder / "store"
+    gamma.ctl_ok("backup", "init", store, "--no-key")
+    assert "outdated `start` list" in error_of(gamma, "backup", "create", "r0", store)["why"]

@@ -187,7 +187,8 @@ class Copy:
     def _stamped(self, entry: _Entry) -> _Entry:
         if type(entry) is not VolumeEntry:
             return entry
-        return with_changes(self.catalogue.volumes.get(entry.id), entry, self.awaited(entry.id))
+        known = self.catalogue.volumes.get(entry.id) or self.catalogue.strays.get(entry.id)
+        return with_changes(known, entry, self.awaited(entry.id))
 
     async def _write(self, entry: _Entry) -> _Entry | None:
         known = self.etcd.entries.get(entry.key)

@@ -143,7 +143,8 @@ async def look_now(call: Call, _command: BackupDue) -> JsonObject:
 @handles(BackupTable)
 async def show_table(call: Call, _command: BackupTable) -> JsonObject:
     # The settings decide which volumes a backup covers.
-    if outdated := call.lifecycle.services.group.outdated_list():
+    group = call.lifecycle.services.group
+    if outdated := group.outdated_list() or group.outdated_entry():
         what = f"{call.config.node.name} cannot back {call.name} up."
         raise Refused(what, outdated.why, outdated.advice, code="CATALOGUE_UNAVAILABLE")
     entry_id = call.volumes[call.name].settings.entry_id

@@ -14,7 +14,7 @@ from repl.api.declaration import Command
 from repl.api.groups import fork_of
 from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, VolumeStatus
-from repl.cluster.catalogue.model import groups
+from repl.cluster.catalogue.model import groups, keys
 from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView
 from repl.cluster.catalogue.placement import handovers
@@ -171,10 +171,21 @@ class Group:
 
     def outdated_list(self) -> Hindrance | None:
         """Return why this node must not start its list, even one that mounts no other volume."""
-        for last in self._awaited():
-            leader = self._leader()
-            if not list_history.may_run(self._lineups.as_held(leader), self.start, last):
-                return group_start.outdated_list(self._node, leader, last.node)
+        if not self._awaited():
+            return None
+        return self._judge_list(self._lineups.as_held(self._leader()), self.start)
+
+    def outdated_entry(self) -> Hindrance | None:
+        """Return why a backup must not carry the catalogue's list. This node may run another."""
+        if not self._awaited():
+            return None
+        leader = self._leader()
+        return self._judge_list(leader, keys.parsed(leader).start)
+
+    def _judge_list(self, entry: VolumeEntry, start: Sequence[ServiceSettings]) -> Hindrance | None:
+        for last in self._lineups.awaited(entry.id):
+            if not list_history.may_run(entry, start, last):
+                return group_start.outdated_list(self._node, self._leader(), last.node)
         return None
 
     def knows_later_list(self) -> bool:

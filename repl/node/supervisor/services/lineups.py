@@ -135,9 +135,10 @@ class Lineups(StoredTable[_Awaited]):
 
         in_doubt: the ids of the volumes of which etcd may have lost a change.
         """
-        for entry_id, old in before.volumes.items():
-            new = after.volumes.get(entry_id, old)
-            if new is old or node not in new.nodes:
+        for entry_id, old in (*before.volumes.items(), *before.strays.items()):
+            new = after.volumes.get(entry_id) or after.strays.get(entry_id, old)
+            # The outdated entry may have lost a move too, so its nodes need not have the data.
+            if new is old or not (old.replica_on(node) or new.replica_on(node)):
                 continue
             if last := list_history.lost_lineup(old, new, has_etcd_gone_back=entry_id in in_doubt):
                 self.add(entry_id, last)

@@ -371,3 +371,19 @@ def test_a_node_that_refuses_the_first_list_makes_no_other_node_wait():
     refusing.lineups.hold([list_history.with_list_of(None, keys.with_services(entry, []))])
     refusing.tell(other)
     assert not other.waits
+
+
+def test_a_node_keeps_its_list_if_the_outdated_entry_has_lost_its_replica_too():
+    first = written(BLANK, "app")
+    node = Node("b", written(first, "db app"))
+    node.take(replace(overtaken(first, "app"), replicas=BLANK.replicas[:1]))
+    node.take(overtaken(overtaken(first, "app"), "app"))
+    assert node.waits
+
+
+def test_a_stray_entry_that_is_taken_back_does_not_replace_a_later_list():
+    first = written(BLANK, "app")
+    lineups = Lineups()
+    before = Catalogue(strays={first.id: written(first, "db app")})
+    lineups.keep_lost("a", before, Catalogue().merged([overtaken(first, "app")]), set())
+    assert lineups.awaited(first.id)
