@@ -153,6 +153,12 @@ def may_have_moved_on(
     return bool(changed & _programs(former)) or bool(changed and dropped)
 
 
+def drops_entry(former: Sequence[ServiceSettings], new: Sequence[ServiceSettings]) -> bool:
+    """Return whether a new list lacks an entry of the former one, other than an address."""
+    needed = (each for each in former if each.kind != "ip")
+    return not all(any(map(each.runs_like, new)) for each in needed)
+
+
 def _programs(services: Sequence[ServiceSettings]) -> set[tuple[str, ...]]:
     return {each.words for each in services if each.kind in ("unit", "command")}
 

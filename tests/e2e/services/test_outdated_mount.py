@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.daemon import PORTS, wait_for
+from tests.support.etcd import Voters
 from tests.support.immutable import make_removable
 from tests.support.listing import (
     code_of,
@@ -506,3 +507,45 @@ def test_a_backup_does_not_carry_the_list_of_an_entry_that_has_lost_its_node(thr
     store = three.nodes.folder / "store"
     gamma.ctl_ok("backup", "init", store, "--no-key")
     assert "outdated `start` list" in error_of(gamma, "backup", "create", "r0", store)["why"]
+
+
+def test_a_failed_change_does_not_return_to_a_list_whose_successor_etcd_has_on_trial(blank):
+    blank.create(blank.mount, blank.app)
+    ctl(blank.alpha, "failover", "pause", "r0")
+    ctl(blank.alpha, "services", "stop", "r0")
+    ctl(blank.alpha, "set", "r0", f"start=[{blank.mount}, {blank.successor}]")
+    blank.beta.stop()
+    snapshot = blank.nodes.folder / "etcd.db"
+    blank.nodes.voters.etcdctl("snapshot", "save", snapshot)
+    ctl(blank.alpha, "services", "start", "r0")
+    wait_for(lambda: '"trial":{' not in stored_catalogue(blank.alpha), DEADLINE_S)
+    ctl(blank.alpha, "services", "stop", "r0")
+    blank.take_starts()
+    with Voters.make(3) as restored:  # alpha does not reach these
+        restored.wipe(snapshot)
+        blank.beta.failover = restored.options(1)
+        blank.beta.write_config()
+        blank.nodes.start(blank.beta)
+        wait_for(lambda: listed(blank.beta, "r0"), DEADLINE_S)
+        for change in ("iops_limit=1000", f"start=[{blank.mount}, {blank.absent}]"):
+            blank.beta.ctl("set", "r0", change)
+        blank.restart(blank.beta, has_etcd=True)
+    wait_for(lambda: "commands/absent" in str(blank.alpha.volume()["services"]), DEADLINE_S)
+    code = code_of(blank.alpha, "services", "start", "r0")
+    assert (code, blank.take_starts()) == ("SERVICE_UNAVAILABLE", [])
+
+
+def test_a_restart_does_not_return_to_a_program_whose_successor_has_run(blank):
+    blank.create(blank.mount, blank.app)
+    entries = f"start=[{blank.mount}, {blank.successor}, {blank.absent}]"
+    assert code_of(blank.alpha, "set", "r0", entries) == "SERVICES_KEPT"
+    ctl(blank.alpha, "failover", "pause", "r0")
+    unusable = f'{{ service = {blank.mount}, options = "mistyped" }}'
+    assert code_of(blank.alpha, "set", "r0", f"start=[{unusable}]") == "SERVICES_KEPT"
+    for node in blank.nodes:
+        node.stop()
+    blank.take_starts()
+    blank.nodes.start()
+    primary = wait_for(lambda: [e for e in blank.nodes if e.volume()["serving"]], DEADLINE_S)[0]
+    wait_for(lambda: primary.volume()["services"]["state"] in ("failed", "running"), DEADLINE_S)
+    assert not blank.take_starts()

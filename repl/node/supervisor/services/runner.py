@@ -21,7 +21,13 @@ from typing import Any, Final
 
 from repl.cluster.catalogue.model.groups import KEPT
 from repl.cluster.catalogue.requests.group_start import Hindrance
-from repl.config.services import ServiceSettings, may_have_moved_on, may_return, other_mounts
+from repl.config.services import (
+    ServiceSettings,
+    drops_entry,
+    may_have_moved_on,
+    may_return,
+    other_mounts,
+)
 from repl.messages.errors import ReplError
 from repl.messages.steps import Advice
 from repl.node.supervisor.services import local_device, programs
@@ -182,7 +188,7 @@ class Runner:
     def open(self) -> None:
         """Take over what a crashed daemon has left, and start to follow the duty."""
         configured = [service.settings for service in self.services]
-        self._note_started(configured)  # before the restart, or on another node
+        self._note_unwatched()  # before the restart, or on another node
         left = self._leftovers.load()
         left = configured if left is None else left
         self._must_restart = left != configured[: len(left)]
@@ -283,6 +289,13 @@ class Runner:
         if self.former is not None and self.has_list(self._ordered):
             self._has_moved_on |= may_have_moved_on(self.former, self._ordered, started)
 
+    def _note_unwatched(self) -> None:
+        """Take it that this list, and any list in between, may have run since `former` did."""
+        self._note_started(self._ordered)
+        # A list in between may have had a successor for the entry that this one lacks.
+        if self.former is not None and drops_entry(self.former, self._ordered):
+            self._has_moved_on = True
+
     @property
     def stop_timeout_s(self) -> float:
         """How long it may take to stop the services that may be running."""
@@ -342,12 +355,14 @@ class Runner:
         if (list(settings), former) != (self._ordered, self.former):
             # A list that is set again after a loss of etcd has run before, here or elsewhere.
             is_set_again = self.has_list(settings) or self._group.knows_later_list()
-            may_have_run = self.duty is not Duty.RUN or is_set_again
+            # etcd may also have lost the record that the list in effect has run.
+            is_former_known = former is None or former == self.former or self.has_list(former)
+            is_watched = self.duty is Duty.RUN and is_former_known and not is_set_again
             self._has_moved_on &= former == self.former
             self._ordered, self.former, self.trial_outcome = list(settings), former, False
             self.change(settings)
-            if may_have_run:
-                self._note_started(settings)
+            if not is_watched:
+                self._note_unwatched()
 
     def _reject_if_on_trial(self, service: Service, error: ReplError) -> bool:
         """Restore the former `start` list if the failure may be due to a service on trial.

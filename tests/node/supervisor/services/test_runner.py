@@ -357,6 +357,25 @@ async def test_a_later_primary_undoes_no_replacement(on_trial, new, result):
 
 
 @in_loop
+async def test_a_list_that_has_run_here_keeps_an_earlier_one_away(on_trial):
+    opened = on_trial.open("a", "c")
+    await serve(opened)
+    assert await outcome_of(on_trial, opened, "ab", "ax") == "ax"
+
+
+@in_loop
+async def test_a_later_primary_brings_no_dropped_program_back(on_trial):
+    opened = on_trial.open("x", "b")
+    await leave(opened)
+    former = [parse_service({"service": on_trial.entry("x"), "stop_timeout_s": 9})]
+    opened.try_out(listed(on_trial, "x"), [*former, *listed(on_trial, "b")])
+    opened.follow(Duty.RUN)
+    with contextlib.suppress(ReplError):
+        await opened.await_start()
+    assert opened.has_list(listed(on_trial, "x"))
+
+
+@in_loop
 async def test_a_second_change_does_not_undo_a_replacement_that_has_run(on_trial):
     opened = on_trial.open("a", "b")
     await serve(opened)
